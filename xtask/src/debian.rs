@@ -60,7 +60,9 @@ pub(crate) fn installed(name: &str) -> Option<PathBuf> {
 /// Returns an error if the package does not have the program.
 pub(crate) fn unpacked(folder: &Path, name: &str) -> Result<Command> {
     let found = PROGRAM_FOLDERS.iter().map(|programs| folder.join(programs).join(name)).find(|file| file.is_file());
-    let found = found.with_context(|| format!("{} has no program {name}", folder.display()))?;
+    let found = found.with_context(|| {
+        format!("{} has no program {name}; delete the folder to download it again", folder.display())
+    })?;
     let mut command = Command::new(found);
     command.env("LD_LIBRARY_PATH", libraries(folder));
     Ok(command)
@@ -112,7 +114,33 @@ pub(crate) fn unpack(packages: &[&str], folder: &Path) -> Result<()> {
     for archive in fs::read_dir(&archives)? {
         stdout_of(Command::new("dpkg-deb").arg("-x").arg(archive?.path()).arg(folder))?;
     }
-    fs::remove_dir_all(&archives).context("could not delete the packages' archives")
+    fs::remove_dir_all(&archives).context("could not delete the packages' archives")?;
+    link_to_installed(folder, Path::new("/"))
+}
+
+/// Redirects links to programs that were not unpacked, because their package is installed below `system`.
+///
+/// For example, `redis-server` is only a link to a program of the package `redis-tools`.
+#[cfg(unix)]
+fn link_to_installed(folder: &Path, system: &Path) -> Result<()> {
+    for programs in PROGRAM_FOLDERS {
+        for entry in fs::read_dir(folder.join(programs)).into_iter().flatten() {
+            let link = entry?.path();
+            let Ok(target) = fs::read_link(&link) else { continue };
+            let installed = system.join(programs).join(target);
+            if !link.exists() && installed.exists() {
+                fs::remove_file(&link)
+                    .and_then(|()| std::os::unix::fs::symlink(&installed, &link))
+                    .with_context(|| format!("could not link {} to {}", link.display(), installed.display()))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(not(unix))]
+fn link_to_installed(_: &Path, _: &Path) -> Result<()> {
+    bail!("the packages are only for Unix")
 }
 
 /// Downloads packages and their missing dependencies.
@@ -180,5 +208,27 @@ mod tests {
         assert_eq!(env::split_paths(path).next(), Some(libraries));
         assert!(unpacked(&folder, "other").unwrap_err().to_string().contains("no program other"));
         fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn link_to_a_program_of_an_installed_package_is_found() {
+        let base = env::temp_dir().join(format!("coracle-linked-{}", std::process::id()));
+        let (folder, system) = (base.join("package"), base.join("system"));
+        for (root, files) in [(&folder, &["both"][..]), (&system, &["both", "installed"])] {
+            fs::create_dir_all(root.join("usr/bin")).unwrap();
+            for file in files {
+                fs::write(root.join("usr/bin").join(file), root.as_os_str().as_encoded_bytes()).unwrap();
+            }
+        }
+        for target in ["both", "installed", "absent"] {
+            std::os::unix::fs::symlink(target, folder.join(format!("usr/bin/to-{target}"))).unwrap();
+        }
+        link_to_installed(&folder, &system).unwrap();
+        let origin = |name| PathBuf::from(fs::read_to_string(unpacked(&folder, name).unwrap().get_program()).unwrap());
+        assert_eq!(origin("to-installed"), system);
+        assert_eq!(origin("to-both"), folder);
+        assert!(unpacked(&folder, "to-absent").is_err());
+        fs::remove_dir_all(&base).unwrap();
     }
 }
