@@ -8,7 +8,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Connection, Greeting, Received, SessionError, refuse, shared::Shared};
+use super::{Connection, Greeting, Received, SessionError, idle::IdleTimer, refuse, shared::Shared};
 use crate::{Frame, FrameError, Host, Inbound, Introduction, links::Closing};
 
 /// Serves the connections that other processes make. [`Adapter::serve`](super::Adapter::serve) receives one.
@@ -75,6 +75,7 @@ impl Server {
         let mut server = self.clone();
         tokio::spawn(async move {
             tokio::select! {
+                biased;
                 () = server.closed() => {}
                 ended = conversation => if let Err(error) = ended {
                     server.report(&from, &error);
@@ -131,11 +132,16 @@ impl<C: Connection> Incoming<C> {
     /// # Errors
     /// The fault of the other process, or the failure of the connection.
     pub async fn receive(mut self) -> Result<(), SessionError> {
-        let idle_timeout = self.shared.options.idle_timeout;
+        let mut idle = IdleTimer::new(self.shared.options.idle_timeout);
         loop {
-            let received = match timeout(idle_timeout, self.connection.read()).await {
-                Err(_) | Ok(Err(SessionError::Closed)) => return Ok(()),
-                Ok(received) => received?,
+            idle.restart();
+            let received = tokio::select! {
+                biased;
+                received = self.connection.read() => match received {
+                    Err(SessionError::Closed) => return Ok(()),
+                    received => received?,
+                },
+                () = idle.expired() => return Ok(()),
             };
             match received {
                 Received::Frames(frames) => self.deliver(frames).await?,

@@ -13,6 +13,7 @@
 
 mod endpoint;
 mod error;
+mod idle;
 mod incoming;
 mod options;
 mod outgoing;

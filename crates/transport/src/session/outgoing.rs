@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Adapter, Connection, Greeting, SessionError, SessionOptions, refuse, shared::Shared};
+use super::{Adapter, Connection, Greeting, SessionError, SessionOptions, idle::IdleTimer, refuse, shared::Shared};
 use crate::{
     Address, Fault, Host, Hosted, Introduction, Refusal, check_introduction,
     links::{Backoff, Closing, Link, Member, Queued, expect_any},
@@ -128,7 +128,10 @@ impl<'a, C: Connection> Session<'a, C> {
     async fn run(mut self, closing: &mut Closing) -> Result<End, SessionError> {
         let SessionOptions { batch_bytes_max, idle_timeout, shutdown_timeout, .. } = self.shared.options;
         let mut batch = Vec::new();
+        // The other process closes after the whole time, and would lose frames that are in flight then.
+        let mut idle = IdleTimer::new(idle_timeout / 2);
         loop {
+            idle.restart();
             tokio::select! {
                 biased;
                 () = closing.closed() => {
@@ -146,8 +149,7 @@ impl<'a, C: Connection> Session<'a, C> {
                 is_needed = self.link.ready() => if !is_needed {
                     return Ok(self.close(End::Closed).await);
                 },
-                // The other process closes after the whole time, and would lose frames that are in flight then.
-                () = sleep(idle_timeout / 2) => return Ok(self.close(End::Idle).await),
+                () = idle.expired() => return Ok(self.close(End::Idle).await),
             }
             self.link.take(batch_bytes_max, &mut batch);
             if batch.is_empty() {
@@ -155,6 +157,8 @@ impl<'a, C: Connection> Session<'a, C> {
                 continue;
             }
             tokio::select! {
+                // Most writes complete at once.
+                biased;
                 written = self.send(&mut batch) => written?,
                 () = async { closing.closed().await; sleep(shutdown_timeout).await } => return Ok(End::Closed),
             }
