@@ -7,10 +7,7 @@ use coracle_core::{CalledOff, Config, Event, Fatal, MemberRole, NodeId, NodeReco
 use coracle_replica::{Completion, Consistency, Effect, Input, Replica, RequestError, RequestId, RequestMap};
 use coracle_storage::Store;
 use coracle_transport::{Address, Peer, Transport};
-use tokio::{
-    runtime::Handle,
-    sync::{broadcast, watch},
-};
+use tokio::sync::{broadcast, watch};
 
 use crate::{
     Detail, Leadership, NodeEvent, Observation, StopReason,
@@ -26,7 +23,7 @@ use crate::{
     shared_state::{MembershipState, SharedNodeState},
     stopwatch::{PendingRequest, Stopwatch},
     storage::Storage,
-    wait::{Alarm, gather},
+    wait::{Alarm, Gathering},
     workers::{ReadRange, SnapshotWork},
 };
 
@@ -87,7 +84,7 @@ impl EventLoop {
         let mut items = Vec::new();
         let mut end_at = None;
         let mut alarm = Alarm::new(self.clock);
-        let is_single_thread = Handle::current().metrics().num_workers() == 1;
+        let gathering = Gathering::new(self.storage.log_blocks());
         loop {
             self.storage.reclaim();
             let (lifecycle, unreachable) = self.inbox.take(&mut items);
@@ -120,9 +117,9 @@ impl EventLoop {
             })
             .await;
             // Several requests are likely to follow several replies. Otherwise, the first of them would have a write or a read round of its own, and the others would wait for its end.
-            let expects_several = is_single_thread && self.completed_together > 1;
+            let expects_several = gathering != Gathering::ReadyTasks && self.completed_together > 1;
             if self.pending.len() + self.reads.unconfirmed() > 1 || expects_several {
-                gather(&self.inbox, is_single_thread).await;
+                gathering.gather(&self.inbox).await;
             }
         }
     }

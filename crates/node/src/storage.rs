@@ -216,6 +216,11 @@ impl Storage {
         Ok(Storage { log, state, snapshots: snapshot_queue, state_time, refresh: Refresh::new(external), tracker })
     }
 
+    /// Returns whether a write to the log waits for a device.
+    pub(crate) fn log_blocks(&self) -> bool {
+        matches!(self.log, LogAccess::Threads { .. })
+    }
+
     pub(crate) fn write_log(&self, persist: Persist) -> Option<Completion> {
         match &self.log {
             LogAccess::Inline(worker) => Some(worker.write(persist)),

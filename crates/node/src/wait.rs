@@ -9,12 +9,14 @@ use std::{
 };
 
 use coracle_core::Time;
-use tokio::time::Sleep;
+use tokio::{runtime::Handle, time::Sleep};
 
 use crate::{clock::Clock, inbox::Inbox};
 
-/// Maximum number of further yields while items keep arriving.
-const YIELDS_MAX: usize = 3;
+/// Maximum number of further passes over the ready tasks while items keep arriving.
+const TASK_PASSES_MAX: usize = 3;
+/// Maximum number of looks at the sockets while items keep arriving. The responses of peers wait meanwhile.
+const SOCKET_PASSES_MAX: usize = 4;
 
 /// A timer that may fire too early, but not too late. Deadlines move with every message, and resetting a timer costs more than a turn of the loop without work.
 pub(crate) struct Alarm {
@@ -59,16 +61,48 @@ async fn yield_once() {
     .await;
 }
 
-/// Lets other tasks add their items first, so that the loop processes them in one turn, with fewer messages and writes.
-/// A connection spawns a task for each of its requests, so the first items may arrive only after the second yield.
-/// On several threads, each yield may wake another thread, which costs more than it gains.
-pub(crate) async fn gather(inbox: &Inbox, is_single_thread: bool) {
-    yield_once().await;
-    let mut waiting = inbox.len();
-    for _ in 0..if is_single_thread { YIELDS_MAX } else { 0 } {
-        yield_once().await;
-        if mem::replace(&mut waiting, inbox.len()) == waiting {
-            return;
+/// Sources of further items that the event loop waits for before a turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Gathering {
+    /// The tasks that are ready now. On several threads, each further yield may wake another thread, which costs more than it gains.
+    ReadyTasks,
+    /// Also the tasks that these wake or spawn. A connection may spawn a task for each of its requests.
+    WokenTasks,
+    /// Also requests that have arrived on sockets meanwhile. A look at the sockets is a system call, which pays if each batch needs a sync.
+    Sockets,
+}
+
+impl Gathering {
+    /// Chooses the sources for an event loop on the current runtime.
+    pub(crate) fn new(log_blocks: bool) -> Gathering {
+        match Handle::current().metrics().num_workers() {
+            1 if log_blocks => Gathering::Sockets,
+            1 => Gathering::WokenTasks,
+            _ => Gathering::ReadyTasks,
+        }
+    }
+
+    /// Lets other tasks add their items first, so that the loop processes them in one turn, with fewer messages and writes.
+    /// Returns as soon as a pass adds nothing, and never waits for a timer.
+    pub(crate) async fn gather(self, inbox: &Inbox) {
+        if self != Gathering::Sockets {
+            yield_once().await;
+        }
+        let mut waiting = inbox.len();
+        let passes = match self {
+            Gathering::ReadyTasks => 0,
+            Gathering::WokenTasks => TASK_PASSES_MAX,
+            Gathering::Sockets => SOCKET_PASSES_MAX,
+        };
+        for _ in 0..passes {
+            if self == Gathering::Sockets {
+                // Unlike the next yield, this one ends only after the runtime has looked for events.
+                tokio::task::yield_now().await;
+            }
+            yield_once().await;
+            if mem::replace(&mut waiting, inbox.len()) == waiting {
+                return;
+            }
         }
     }
 }
@@ -106,11 +140,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_includes_items_of_tasks_that_other_tasks_spawn() {
-        for (is_single_thread, expected) in [(false, 1), (true, 2)] {
+        for (sources, expected) in [(Gathering::ReadyTasks, 1), (Gathering::WokenTasks, 2), (Gathering::Sockets, 2)] {
             let inbox = Arc::new(open_inbox());
             let gathering = inbox.clone();
             let gathered = tokio::spawn(async move {
-                gather(&gathering, is_single_thread).await;
+                sources.gather(&gathering).await;
                 gathering.len()
             });
             let early = inbox.clone();
@@ -119,5 +153,43 @@ mod tests {
             tokio::spawn(async { drop(tokio::spawn(late)) });
             assert_eq!(gathered.await.unwrap(), expected);
         }
+    }
+
+    #[cfg(unix)]
+    #[tokio::test]
+    async fn a_batch_for_a_disk_includes_requests_that_wait_on_sockets() {
+        for (log_blocks, expected) in [(false, 0), (true, 1)] {
+            let inbox = Arc::new(open_inbox());
+            let (client, server) = tokio::net::UnixStream::pair().unwrap();
+            client.writable().await.unwrap();
+            let receiver = inbox.clone();
+            tokio::spawn(async move {
+                server.readable().await.unwrap();
+                receiver.push_control(Control::PeersHinted);
+            });
+            let gathered = tokio::spawn(async move {
+                client.try_write(b"request").unwrap();
+                Gathering::new(log_blocks).gather(&inbox).await;
+                inbox.len()
+            });
+            assert_eq!(gathered.await.unwrap(), expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn gathering_ends_although_items_keep_arriving() {
+        let inbox = Arc::new(open_inbox());
+        let receiver = inbox.clone();
+        let client = tokio::spawn(async move {
+            for _ in 0..10_000 {
+                receiver.push_control(Control::PeersHinted);
+                yield_once().await;
+            }
+        });
+        let gathered = tokio::spawn(async move {
+            Gathering::Sockets.gather(&inbox).await;
+            client.is_finished()
+        });
+        assert!(!gathered.await.unwrap());
     }
 }
