@@ -48,8 +48,9 @@ impl SegmentAllocator {
         Ok(allocator)
     }
 
-    /// Requests a spare file.
+    /// Requests a spare file. Its zeros are paced, because the log is written meanwhile.
     pub(crate) fn prepare(&self, bytes: u64, zeros: ZeroFill) {
+        let zeros = if zeros == ZeroFill::Written { ZeroFill::Paced } else { zeros };
         self.send(Job::Make(bytes, zeros));
     }
 

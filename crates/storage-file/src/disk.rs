@@ -25,12 +25,16 @@ const UNREADABLE_FILL: u8 = 0xbd;
 /// Size of the writes that fill a new file with zeros.
 /// Linux may cache the pages of one write as one large folio, and each later small write or sync walks all of it. With 1 MiB, a durable put took 10 % longer.
 const ZERO_WRITE_BYTES: usize = 16 * 1024;
+/// Size of the zeros between two syncs of [`ZeroFill::Paced`]. A multiple of [`ZERO_WRITE_BYTES`].
+const ZERO_SYNC_BYTES: u64 = 1 << 20;
 
 /// Way in which a new file gets its zeros.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ZeroFill {
     /// Write the zeros. Later writes then overwrite allocated blocks and change no file system metadata, for which an `fdatasync` would have to wait.
     Written,
+    /// Write the zeros, and sync them in parts. A sync of the log on the same disk then waits for one part, and not for the whole file.
+    Paced,
     /// Only reserve the space, which the file system returns as zeros. This suits large writes: the change of metadata costs little beside them, and writing all bytes twice costs much.
     Reserved,
 }
@@ -135,11 +139,14 @@ fn create_zeroed(path: &Path, bytes: u64, zeros: ZeroFill) -> io::Result<File> {
         Ok(()) | Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {}
         Err(error) => return Err(error.into()),
     }
-    let zeros = vec![0; ZERO_WRITE_BYTES];
+    let buffer = vec![0; ZERO_WRITE_BYTES];
     let mut offset = 0;
     while offset < bytes {
+        if zeros == ZeroFill::Paced && offset > 0 && offset.is_multiple_of(ZERO_SYNC_BYTES) {
+            file.sync_data()?;
+        }
         let len = (bytes - offset).min(ZERO_WRITE_BYTES as u64);
-        file.write_all_at(&zeros[..len as usize], offset)?;
+        file.write_all_at(&buffer[..len as usize], offset)?;
         offset += len;
     }
     file.sync_all()?;
@@ -202,9 +209,9 @@ mod tests {
     fn new_file_has_its_space_allocated_and_reads_as_zeros() {
         let dir = tempfile::tempdir().unwrap();
         let disk = OsDisk::new(dir.path().to_owned());
-        for zeros in [ZeroFill::Written, ZeroFill::Reserved] {
-            let file = disk.allocate("file", 3 * ZERO_WRITE_BYTES as u64 / 2, zeros).unwrap();
-            let mut bytes = vec![1; 3 * ZERO_WRITE_BYTES / 2];
+        for zeros in [ZeroFill::Written, ZeroFill::Paced, ZeroFill::Reserved] {
+            let mut bytes = vec![1; ZERO_SYNC_BYTES as usize + 3 * ZERO_WRITE_BYTES / 2];
+            let file = disk.allocate("file", bytes.len() as u64, zeros).unwrap();
             file.read_at(&mut bytes, 0).unwrap();
             assert!(bytes.iter().all(|byte| *byte == 0), "{zeros:?}");
             let metadata = fs::metadata(dir.path().join("file")).unwrap();
