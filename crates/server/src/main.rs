@@ -29,6 +29,7 @@ mod exit;
 mod node_state;
 mod out;
 mod rates;
+mod runtime;
 mod shell;
 mod shutdown;
 mod text;
@@ -47,17 +48,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let cli = Cli::from_env().unwrap_or_else(|error| error.exit());
     serve::open_files::raise_limit();
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    if let Command::Serve(args) = &cli.command {
-        runtime.worker_threads(serve::threads(args));
-    }
-    let runtime = match runtime.enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => return Failure::io("could not start the runtime", &error).report(),
+    let threads = if let Command::Serve(args) = &cli.command { Some(serve::threads(args)) } else { None };
+    let outcome = match runtime::block_on(threads, commands::run(cli)) {
+        Ok(outcome) => outcome,
+        Err(error) => Err(Failure::io("could not start the runtime", &error)),
     };
-    let outcome = runtime.block_on(commands::run(cli));
-    // Blocked threads, such as a reader of standard input, must not delay the exit.
-    runtime.shutdown_background();
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
