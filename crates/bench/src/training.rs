@@ -7,8 +7,10 @@ use crate::{
     redis,
 };
 
-/// Duration of each row's load.
+/// Duration of each row's load over gRPC.
 const TIMING: Timing = Timing { warm_up: Duration::from_millis(300), window: Duration::from_millis(1200) };
+/// Duration of each row's load on the Redis port. It has fewer rows, and gets a similar share of the time.
+const REDIS_TIMING: Timing = Timing { window: Duration::from_millis(3500), ..TIMING };
 
 /// Runs the load of the benchmarks `cluster` and `redis` on three durable processes. They shut down at the end, because they write their counters then.
 ///
@@ -17,7 +19,7 @@ const TIMING: Timing = Timing { warm_up: Duration::from_millis(300), window: Dur
 pub fn run() -> io::Result<()> {
     cluster::until_interrupted(async {
         let system = redis::start(&env::temp_dir()).await?;
-        redis::run_all(&system, TIMING).await?;
+        redis::run_all(&system, REDIS_TIMING).await?;
         cluster::run_all(&system, TIMING).await?;
         system.shut_down().await
     })
