@@ -14,7 +14,7 @@ use crate::{Configuration, StartError};
 /// Generator of a node's ID.
 pub type IdGenerator = Box<dyn FnOnce() -> NodeId + Send + Sync>;
 
-/// Reads the store's identity. Creates and persists one in a new store, which must not have a log of `group`.
+/// Reads the store's identity. Creates and persists one in a new store, which must not have data of `group`.
 pub(crate) fn establish(
     store: &dyn Store,
     cluster_name: &str,
@@ -22,10 +22,8 @@ pub(crate) fn establish(
     new_id: Option<IdGenerator>,
 ) -> Result<Identity, StartError> {
     let Some(identity) = store.identity()? else {
-        if let Some(group) = group
-            && !store.log().recover(group, 0)?.is_empty()
-        {
-            return Err(Configuration::IdentityMissing.into());
+        if let Some(group) = group {
+            check_empty(store, group)?;
         }
         let node = match new_id {
             Some(new_id) => new_id(),
@@ -53,6 +51,18 @@ pub(crate) fn establish(
         return Err(Configuration::ClusterName { found: identity.cluster_name, expected }.into());
     }
     Ok(identity)
+}
+
+/// Checks that a store without an identity has no data that a new node would hide.
+fn check_empty(store: &dyn Store, group: GroupId) -> Result<(), StartError> {
+    if !store.log().recover(group, 0)?.is_empty() {
+        return Err(Configuration::IdentityMissing.into());
+    }
+    if store.has_begun_snapshot(group)? {
+        let what = "a backup was not restored completely into this store: repeat `coracle restore`, or use another store for a node without the backup's data";
+        return Err(Configuration::Invalid { what: what.to_owned() }.into());
+    }
+    Ok(())
 }
 
 /// Returns the store's log. Before it writes an entry that older versions do not support, it makes the store refuse them (C26).

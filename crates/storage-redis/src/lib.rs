@@ -271,6 +271,10 @@ impl Store for RedisStore {
         Ok(opened)
     }
 
+    fn has_begun_snapshot(&self, group: GroupId) -> Result<bool> {
+        RedisSnapshots::has_catalog(&self.shared.server, group)
+    }
+
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         let mut kv = lock(&self.shared.kv);
         if let Some(found) = kv.get(&group) {

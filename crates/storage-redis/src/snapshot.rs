@@ -68,15 +68,7 @@ struct Shared {
 impl RedisSnapshots {
     /// Opens the snapshots of a group, and deletes unfinished ones of this node's own state.
     pub(crate) fn open(server: Arc<Server>, group: GroupId) -> Result<RedisSnapshots> {
-        let key = server.key(&format!("snapshots:{group}"));
-        let mut commands = Commands::default();
-        commands.push("HGET", &key, KeyType::Hash, [FIELD.into()]);
-        let replies = server.read(commands)?.into_iter().next().unwrap_or_default();
-        let record = reply::bytes(replies).map_err(|what| server.malformed(&what))?;
-        let opened = record.map(|record| codec::open::<Catalog>(FIELD, &record)).transpose();
-        let catalog = opened.map_err(|what| {
-            StorageError::damaged(&server.place, format!("the list of snapshots of group {group} is damaged: {what}"))
-        })?;
+        let (key, catalog) = read_catalog(&server, group)?;
         let shared = Shared {
             lane: Lane::new(format!("snapshots:{group}")),
             key,
@@ -89,6 +81,11 @@ impl RedisSnapshots {
             shared.change(unfinished, Commands::default(), |catalog| catalog.unfinished.clear())?;
         }
         Ok(RedisSnapshots { shared: Arc::new(shared) })
+    }
+
+    /// Returns whether a group has a list of snapshots, which its first snapshot creates.
+    pub(crate) fn has_catalog(server: &Server, group: GroupId) -> Result<bool> {
+        Ok(read_catalog(server, group)?.1.is_some())
     }
 
     fn writer(&self, pieces_id: u64, content: Option<u64>) -> Writer {
@@ -175,6 +172,20 @@ impl Shared {
             _ => Err(self.server.malformed("the number of pieces is missing")),
         }
     }
+}
+
+/// Returns the key of a group's list of snapshots, and the list if there is one.
+fn read_catalog(server: &Server, group: GroupId) -> Result<(String, Option<Catalog>)> {
+    let key = server.key(&format!("snapshots:{group}"));
+    let mut commands = Commands::default();
+    commands.push("HGET", &key, KeyType::Hash, [FIELD.into()]);
+    let replies = server.read(commands)?.into_iter().next().unwrap_or_default();
+    let record = reply::bytes(replies).map_err(|what| server.malformed(&what))?;
+    let opened = record.map(|record| codec::open::<Catalog>(FIELD, &record)).transpose();
+    let catalog = opened.map_err(|what| {
+        StorageError::damaged(&server.place, format!("the list of snapshots of group {group} is damaged: {what}"))
+    })?;
+    Ok((key, catalog))
 }
 
 impl SnapshotStore for RedisSnapshots {

@@ -139,6 +139,15 @@ pub trait Store: Send + Sync {
     /// Fails if the snapshots cannot be opened.
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>>;
 
+    /// Returns whether a snapshot of a group was ever begun here. A node asks a store without an identity, in which only an incomplete restore of a backup has done that, and then refuses to start.
+    /// The default is `false`, for a store that keeps no trace of an incomplete snapshot.
+    ///
+    /// # Errors
+    /// Fails if the snapshots cannot be read.
+    fn has_begun_snapshot(&self, _group: GroupId) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Returns the key-value data of a group.
     ///
     /// # Errors

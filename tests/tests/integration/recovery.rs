@@ -12,6 +12,7 @@ use coracle_tests::{
     cli::{coracle, printed_commands, shell},
     cluster::Cluster,
     node::Node,
+    redis::Redis,
     wait::{eventually, wait_until},
 };
 
@@ -64,37 +65,63 @@ fn interrupted_recovery_does_not_start_as_an_empty_cluster() {
     assert_eq!(cluster.cli_at(0, &["get", "key"]).expect(0).stdout, "value");
 }
 
-#[test]
-fn interrupted_restore_does_not_start_as_an_empty_cluster() {
+/// Returns a cluster with one key, and its backup in the file `backup` of the cluster's folder.
+fn cluster_with_backup() -> Cluster {
     let cluster = Cluster::with_nodes(1, &[]);
     cluster.cli(&["put", "key", "value"]).expect(0);
-    let file = cluster.folder().join("backup");
-    cluster.cli(&["backup", &text(&file)]).expect(0);
-    let backup = fs::read(&file).unwrap();
+    cluster.cli(&["backup", &text(&cluster.folder().join("backup"))]).expect(0);
+    cluster
+}
+
+/// Kills `coracle restore` while it waits for the last byte of the backup.
+fn kill_restore(cluster: &Cluster, storage: &str, has_begun: impl Fn() -> bool) {
+    let backup = fs::read(cluster.folder().join("backup")).unwrap();
+    let mut restore =
+        Command::new(binary()).args(["restore", "-", "--storage", storage]).stdin(Stdio::piped()).spawn().unwrap();
+    restore.stdin.as_mut().unwrap().write_all(&backup[..backup.len() - 1]).unwrap();
+    wait_until("the command writes a snapshot", has_begun);
+    restore.kill().unwrap();
+    restore.wait().unwrap();
+}
+
+/// Restores the whole backup, and checks that the node has its key.
+#[track_caller]
+fn expect_restored(cluster: &Cluster, storage: &str, node: &mut Node) {
+    coracle(["restore", &text(&cluster.folder().join("backup")), "--storage", storage]).expect(0);
+    node.start();
+    node.expect_ready();
+    assert_eq!(coracle(["get", "key", "--endpoints", &node.endpoint()]).expect(0).stdout, "value");
+}
+
+#[test]
+fn interrupted_restore_does_not_start_as_an_empty_cluster() {
+    let cluster = cluster_with_backup();
     for (name, exists) in [("new", false), ("existing", true)] {
         let mut node = Node::new(name, cluster.folder());
         if exists {
             fs::create_dir(&node.data).unwrap();
         }
-        let mut restore = Command::new(binary())
-            .args(["restore", "-", "--storage", &format!("file:{}", text(&node.data))])
-            .stdin(Stdio::piped())
-            .spawn()
-            .unwrap();
-        restore.stdin.as_mut().unwrap().write_all(&backup[..backup.len() - 1]).unwrap();
-        wait_until("the command writes a snapshot", || {
+        let storage = format!("file:{}", text(&node.data));
+        kill_restore(&cluster, &storage, || {
             let mut places = [node.data.clone(), node.data.with_extension("part")].into_iter();
             places.any(|place| place.join("snapshots/1/0000000000000000.new").exists())
         });
-        restore.kill().unwrap();
-        restore.wait().unwrap();
         coracle(node.arguments()).expect(78).stderr_has(&["`coracle restore` was interrupted"]);
-        let again = format!("coracle restore backup --storage file:{name}");
-        shell(&again, cluster.folder(), &[], "").expect(0);
-        node.start();
-        node.expect_ready();
-        assert_eq!(coracle(["get", "key", "--endpoints", &node.endpoint()]).expect(0).stdout, "value");
+        expect_restored(&cluster, &storage, &mut node);
     }
+}
+
+#[test]
+fn interrupted_restore_into_redis_does_not_start_as_an_empty_cluster() {
+    let (cluster, redis) = (cluster_with_backup(), Redis::start());
+    let (mut node, storage) = (Node::new("restored", cluster.folder()), redis.url("restored"));
+    node.storage = Some(storage.clone());
+    kill_restore(&cluster, &storage, || redis.command(&["KEYS", "*snapshots:1"]).unwrap().starts_with("*1"));
+    // A refused start must not remove the traces of the restore.
+    for _ in 0..2 {
+        coracle(node.arguments()).expect(78).stderr_has(&["repeat `coracle restore`"]);
+    }
+    expect_restored(&cluster, &storage, &mut node);
 }
 
 #[test]
