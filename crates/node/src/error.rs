@@ -74,6 +74,9 @@ pub enum Configuration {
     /// The store has a log but no identity.
     #[error("the store has a log but no identity: it is damaged, or an incomplete copy")]
     IdentityMissing,
+    /// The store has a part of a backup, and no identity.
+    #[error("the restore of a backup into this store was interrupted or has failed")]
+    RestoreIncomplete,
     /// The store's identity and its log name different clusters.
     #[error("the store's identity names cluster {identity}, its log names cluster {log}")]
     ClusterId {

@@ -11,10 +11,13 @@ use coracle_storage::{Identity, LogStore, SnapshotStore, StorageError, Store};
 
 use crate::{Configuration, StartError};
 
+/// Group into which backups are restored.
+const RESTORED_GROUP: GroupId = GroupId(1);
+
 /// Generator of a node's ID.
 pub type IdGenerator = Box<dyn FnOnce() -> NodeId + Send + Sync>;
 
-/// Reads the store's identity. Creates and persists one in a new store, which must not have data of `group`.
+/// Reads the store's identity. Creates and persists one in a new store, which must have neither a log of `group` nor a part of a backup.
 pub(crate) fn establish(
     store: &dyn Store,
     cluster_name: &str,
@@ -22,8 +25,13 @@ pub(crate) fn establish(
     new_id: Option<IdGenerator>,
 ) -> Result<Identity, StartError> {
     let Some(identity) = store.identity()? else {
-        if let Some(group) = group {
-            check_empty(store, group)?;
+        if let Some(group) = group
+            && !store.log().recover(group, 0)?.is_empty()
+        {
+            return Err(Configuration::IdentityMissing.into());
+        }
+        if store.has_begun_snapshot(RESTORED_GROUP)? {
+            return Err(Configuration::RestoreIncomplete.into());
         }
         let node = match new_id {
             Some(new_id) => new_id(),
@@ -51,18 +59,6 @@ pub(crate) fn establish(
         return Err(Configuration::ClusterName { found: identity.cluster_name, expected }.into());
     }
     Ok(identity)
-}
-
-/// Checks that a store without an identity has no data that a new node would hide.
-fn check_empty(store: &dyn Store, group: GroupId) -> Result<(), StartError> {
-    if !store.log().recover(group, 0)?.is_empty() {
-        return Err(Configuration::IdentityMissing.into());
-    }
-    if store.has_begun_snapshot(group)? {
-        let what = "a backup was not restored completely into this store: repeat `coracle restore`, or use another store for a node without the backup's data";
-        return Err(Configuration::Invalid { what: what.to_owned() }.into());
-    }
-    Ok(())
 }
 
 /// Returns the store's log. Before it writes an entry that older versions do not support, it makes the store refuse them (C26).

@@ -15,7 +15,7 @@ use crate::{clock::Clock, inbox::Inbox};
 
 /// Maximum number of further passes over the ready tasks while items keep arriving.
 const TASK_PASSES_MAX: usize = 3;
-/// Maximum number of looks at the sockets while items keep arriving. The responses of peers wait meanwhile.
+/// Maximum number of polls of the I/O driver while items keep arriving. The responses of peers wait meanwhile.
 const SOCKET_PASSES_MAX: usize = 4;
 
 /// A timer that may fire too early, but not too late. Deadlines move with every message, and resetting a timer costs more than a turn of the loop without work.
@@ -68,7 +68,7 @@ pub(crate) enum Gathering {
     ReadyTasks,
     /// Also the tasks that these wake or spawn. A connection may spawn a task for each of its requests.
     WokenTasks,
-    /// Also requests that have arrived on sockets meanwhile. A look at the sockets is a system call, which pays if each batch needs a sync.
+    /// Also requests that have arrived on sockets meanwhile. A poll of the I/O driver is a system call, which costs little beside the sync of a batch.
     Sockets,
 }
 
@@ -96,7 +96,7 @@ impl Gathering {
         };
         for _ in 0..passes {
             if self == Gathering::Sockets {
-                // Unlike the next yield, this one ends only after the runtime has looked for events.
+                // Unlike the next yield, this one lets the runtime poll its I/O driver.
                 tokio::task::yield_now().await;
             }
             yield_once().await;

@@ -149,3 +149,19 @@ impl Removals {
 fn lock(spare: &Mutex<Spare>) -> MutexGuard<'_, Spare> {
     spare.lock().unwrap_or_else(PoisonError::into_inner)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim_disk::SimDisk;
+
+    #[test]
+    fn written_zeros_are_paced_in_the_background() {
+        for (requested, expected) in [(ZeroFill::Written, ZeroFill::Paced), (ZeroFill::Reserved, ZeroFill::Reserved)] {
+            let disk = SimDisk::default();
+            // Dropping the allocator waits for its thread.
+            SegmentAllocator::new(Arc::new(disk.clone()), true).unwrap().prepare(4096, requested);
+            assert_eq!(disk.lock().made, [expected]);
+        }
+    }
+}

@@ -139,8 +139,9 @@ pub trait Store: Send + Sync {
     /// Fails if the snapshots cannot be opened.
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>>;
 
-    /// Returns whether a snapshot of a group was ever begun here. A node asks a store without an identity, in which only an incomplete restore of a backup has done that, and then refuses to start.
-    /// The default is `false`, for a store that keeps no trace of an incomplete snapshot.
+    /// Returns whether the store has a trace of a snapshot of a group.
+    /// In a store without an identity, this means that the restore of a backup is incomplete, and a node refuses to start.
+    /// The default returns `false`, which skips that check.
     ///
     /// # Errors
     /// Fails if the snapshots cannot be read.

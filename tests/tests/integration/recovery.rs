@@ -119,7 +119,7 @@ fn interrupted_restore_into_redis_does_not_start_as_an_empty_cluster() {
     kill_restore(&cluster, &storage, || redis.command(&["KEYS", "*snapshots:1"]).unwrap().starts_with("*1"));
     // A refused start must not remove the traces of the restore.
     for _ in 0..2 {
-        coracle(node.arguments()).expect(78).stderr_has(&["repeat `coracle restore`"]);
+        coracle(node.arguments()).expect(78).stderr_has(&["Repeat `coracle restore`"]);
     }
     expect_restored(&cluster, &storage, &mut node);
 }

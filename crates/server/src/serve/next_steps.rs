@@ -299,6 +299,12 @@ fn configuration(problem: &Configuration, args: &ServeArgs) -> Steps {
         Configuration::IdentityMissing | Configuration::ClusterId { .. } | Configuration::NotInLog { .. } => {
             damaged(args)
         }
+        Configuration::RestoreIncomplete => (
+            "Repeat `coracle restore` with the same --storage, or use another namespace for a node without the backup's data. \
+             This explains the command:"
+                .to_owned(),
+            vec!["coracle restore --help".to_owned()],
+        ),
         Configuration::Replica(ConfigError::ElectionTimeout { heartbeat, .. }) => {
             let timeout = format!("{}ms..{}ms", 5 * heartbeat.as_millis(), 10 * heartbeat.as_millis());
             ("Use a longer election timeout:".to_owned(), vec![with_option(args, "election-timeout", &timeout)])

@@ -104,6 +104,10 @@ impl Store for FaultyStore {
         Ok(Arc::new(FaultySnapshots::new(self.inner.snapshots(group)?, self.faults.clone())))
     }
 
+    fn has_begun_snapshot(&self, group: GroupId) -> Result<bool> {
+        self.inner.has_begun_snapshot(group)
+    }
+
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         Ok(Arc::new(FaultyKv::new(self.inner.kv(group)?, self.faults.clone())))
     }
