@@ -196,7 +196,10 @@ mod tests {
     #[tokio::test]
     async fn clients_have_to_log_in_once_there_are_users() {
         let served = start_with(Arc::new(MemoryKv::new()), ApiLimits::default()).await;
-        let connect = |options| Client::connect_lazy([&served.address], options).unwrap();
+        // The hash of a password can take seconds on a busy machine.
+        let connect = |options: ClientOptions| {
+            Client::connect_lazy([&served.address], options.with_deadline(Duration::from_secs(60))).unwrap()
+        };
         let anyone = connect(ClientOptions::default());
         put(&anyone, "a/1").await.unwrap();
         for (invalid, part) in [

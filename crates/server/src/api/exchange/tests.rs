@@ -442,13 +442,20 @@ async fn closed_stream_cancels_its_calls() {
 
 #[tokio::test]
 async fn stream_without_calls_does_not_keep_its_connection_open() {
-    let short = Duration::from_millis(100);
-    let served =
-        start_with(Arc::new(MemoryKv::new()), ApiLimits { idle_time_max: short, ..ApiLimits::default() }).await;
-    let mut stream = open(&channel(&served).await).await.unwrap();
-    stream.send(vec![put(1, 1)]).await;
-    stream.answers(1).await;
-    let end = stream.next().await.unwrap_err();
+    let mut limits = ApiLimits { idle_time_max: Duration::from_millis(100), ..ApiLimits::default() };
+    let end = loop {
+        let served = start_with(Arc::new(MemoryKv::new()), limits).await;
+        if let Ok(mut stream) = open(&channel(&served).await).await
+            && let Some(sender) = &stream.sender
+            && sender.send(pb::ExchangeRequest { calls: vec![put(1, 1)] }).await.is_ok()
+            && matches!(stream.next().await, Ok(Some(_)))
+        {
+            break stream.next().await.unwrap_err();
+        }
+        // On a busy machine, the connection can be idle for that long before its first call.
+        limits.idle_time_max *= 4;
+        assert!(limits.idle_time_max < Duration::from_secs(10), "no call was answered");
+    };
     assert_eq!(status::to_error(&end), Some(Error::Closed));
     assert!(end.message().contains("it was idle") && end.message().contains("open the stream again"), "{end}");
 }
