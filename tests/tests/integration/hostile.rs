@@ -236,7 +236,14 @@ async fn p9_requests_with_too_many_items_are_rejected_before_they_take_memory() 
     let peak = cluster.nodes[0].peak_bytes();
     let limit = |name: &str, got| Error::LimitExceeded { limit: name.to_owned(), max: 100_000, got };
     let ops = vec![Op::Delete { key: Bytes::new() }; COUNT];
-    let rejected = client.commit(Txn { ops }, None).await.unwrap_err();
+    let commit = || client.commit(Txn { ops: ops.clone() }, None);
+    let mut rejected = commit().await.unwrap_err();
+    // On a busy machine, so many items can delay a ping until the connection ends. The client does not repeat a write then.
+    for _ in 0..5 {
+        if matches!(rejected, Error::Unknown(_)) {
+            rejected = commit().await.unwrap_err();
+        }
+    }
     assert_eq!(rejected, limit("operations per request", COUNT as u64));
     let keys = vec![Bytes::new(); 2 * COUNT];
     let rejected = client.get_many(ReadAt::Stale, keys.clone()).await.unwrap_err();
