@@ -139,18 +139,24 @@ fn create_zeroed(path: &Path, bytes: u64, zeros: ZeroFill) -> io::Result<File> {
         Ok(()) | Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {}
         Err(error) => return Err(error.into()),
     }
+    write_zeros(&file, bytes, zeros)?;
+    file.sync_all()?;
+    Ok(file)
+}
+
+/// Fills the beginning of a file with zeros. The caller syncs the last ones.
+fn write_zeros(file: &dyn DiskFile, bytes: u64, zeros: ZeroFill) -> io::Result<()> {
     let buffer = vec![0; ZERO_WRITE_BYTES];
     let mut offset = 0;
     while offset < bytes {
         if zeros == ZeroFill::Paced && offset > 0 && offset.is_multiple_of(ZERO_SYNC_BYTES) {
-            file.sync_data()?;
+            file.sync()?;
         }
         let len = (bytes - offset).min(ZERO_WRITE_BYTES as u64);
-        file.write_all_at(&buffer[..len as usize], offset)?;
+        file.write_at(&buffer[..len as usize], offset)?;
         offset += len;
     }
-    file.sync_all()?;
-    Ok(file)
+    Ok(())
 }
 
 impl DiskFile for File {
@@ -204,6 +210,18 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
+    use crate::sim_disk::SimDisk;
+
+    #[test]
+    fn paced_zeros_are_synced_in_parts() {
+        for (zeros, expected) in [(ZeroFill::Written, 0), (ZeroFill::Paced, 2)] {
+            let (disk, bytes) = (SimDisk::default(), 5 * ZERO_SYNC_BYTES / 2);
+            let file = disk.allocate("file", bytes, ZeroFill::Reserved).unwrap();
+            let before = disk.lock().syncs;
+            write_zeros(&*file, bytes, zeros).unwrap();
+            assert_eq!(disk.lock().syncs - before, expected, "{zeros:?}");
+        }
+    }
 
     #[test]
     fn new_file_has_its_space_allocated_and_reads_as_zeros() {
