@@ -4,6 +4,7 @@
 
 use std::{
     io,
+    net::SocketAddr,
     pin::Pin,
     sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
@@ -22,7 +23,7 @@ use coracle::{
 use futures_util::future::BoxFuture;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket, TcpStream},
     task::yield_now,
     time::sleep,
 };
@@ -32,6 +33,19 @@ use tokio::{
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// Pause after the system could not accept a connection, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of connections that wait to be accepted. The system may have a lower limit: `net.core.somaxconn` on Linux.
+const BACKLOG: u32 = 4096;
+
+/// Listens for clients.
+///
+/// With the usual backlog of 128, further clients of a pool that connects at once would repeat their attempt after a second.
+pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // A restarted node needs its port while the system still has the old connections.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
 
 /// Accepts connections from a listener.
 pub(crate) struct Acceptor {
@@ -311,6 +325,19 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn many_clients_connect_before_the_first_is_accepted() {
+        let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let mut clients = Vec::new();
+        for client in 0..system_max.trim().parse::<u32>().unwrap().min(300) {
+            let connect = TcpStream::connect(listener.local_addr().unwrap());
+            let connected = tokio::time::timeout(Duration::from_secs(30), connect).await;
+            clients.push(connected.unwrap_or_else(|_| panic!("the backlog has no room for client {client}")).unwrap());
+        }
+    }
 
     #[tokio::test]
     async fn other_tasks_run_between_two_new_connections() {

@@ -10,7 +10,7 @@ pub(crate) mod open_files;
 #[cfg(feature = "tls")]
 mod tls;
 
-use std::{io, net::SocketAddr, sync::Arc, thread};
+use std::{net::SocketAddr, sync::Arc, thread};
 
 use coracle::{
     BootstrapControl, Builder, JoinRole, Node, NodeStatus, StoreOptions, storage::Durability, transport::Route,
@@ -35,7 +35,7 @@ use crate::{
     log,
     node::{LocalNode, resources::ResourceMonitor},
     out,
-    port::PortSecurity,
+    port::{self, PortSecurity},
     redis::RedisPort,
     shutdown::{ServingTask, ShutdownRequest},
 };
@@ -57,11 +57,11 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs) -> Outcome {
     let connections_max = open_files::clients_max(args.addresses.len(), ports)?;
     let limits = ApiLimits { connections_max, ..ApiLimits::default() };
     let mut shutdown = ShutdownRequest::watch(args.exit_with_stdin)?;
-    let (listener, api) = listen(&args, "api", "clients", args.api).await?;
+    let (listener, api) = listen(&args, "api", "clients", args.api)?;
     let (builder, security) = (Node::builder(), PortSecurity::plaintext(args.insecure));
     #[cfg(feature = "tls")]
     let (builder, security) = tls::load(&args, builder, security)?;
-    let (redis, mut http) = open_ports(&args, &security, connections_max).await?;
+    let (redis, mut http) = open_ports(&args, &security, connections_max)?;
     let discovery = start_discovery(&args)?;
     let control = BootstrapControl::default();
     let (listener, not_ready) = reject_requests(listener, &security, &args, control.clone(), limits)?;
@@ -138,33 +138,24 @@ fn watch_log_level(args: &ServeArgs) -> Outcome {
 }
 
 /// Listens for clients at the address in an option. Also returns the address, whose port the system may have chosen.
-async fn listen(
-    args: &ServeArgs,
-    option: &str,
-    clients: &str,
-    address: SocketAddr,
-) -> Outcome<(TcpListener, SocketAddr)> {
-    let listening = async {
-        let listener = TcpListener::bind(address).await?;
-        let address = listener.local_addr()?;
-        Ok::<_, io::Error>((listener, address))
-    };
-    listening.await.map_err(|error| failure::from_listen_error(&error, args, option, clients, address))
+fn listen(args: &ServeArgs, option: &str, clients: &str, address: SocketAddr) -> Outcome<(TcpListener, SocketAddr)> {
+    let listening = port::bind(address).and_then(|listener| listener.local_addr().map(|address| (listener, address)));
+    listening.map_err(|error| failure::from_listen_error(&error, args, option, clients, address))
 }
 
 /// Opens the ports that need an option.
-async fn open_ports(
+fn open_ports(
     args: &ServeArgs,
     security: &PortSecurity,
     connections_max: usize,
 ) -> Outcome<(Option<RedisPort>, Option<HttpPort>)> {
     let (mut redis, mut http) = (None, None);
     if let Some(address) = args.redis {
-        let listener = listen(args, "redis", "Redis clients", address).await?;
+        let listener = listen(args, "redis", "Redis clients", address)?;
         redis = Some(RedisPort::open(listener, security, connections_max));
     }
     if let Some(address) = args.http {
-        let listener = listen(args, "http", "HTTP", address).await?;
+        let listener = listen(args, "http", "HTTP", address)?;
         http = Some(HttpPort::open(listener, security, connections_max, args.advertise_api.clone()));
     }
     Ok((redis, http))
