@@ -43,7 +43,7 @@ pub enum MemberRequestError {
         /// The member.
         member: NodeId,
     },
-    /// There is no answer in time. The request may have been processed.
+    /// There is no answer in time. The request may have been processed, for example before a restart of the member.
     #[error("node {member} has not answered in time: {reason}")]
     TimedOut {
         /// The member.
@@ -95,19 +95,28 @@ impl Node {
         let mut reason = "it has no known address".to_owned();
         let asking = async {
             let (mut interval, mut is_accepted) = (INTERVAL_MIN, false);
+            // At these addresses, the member may have started the work, and only its response may be lost.
+            let mut unanswered = Vec::new();
             loop {
                 for address in state.possible_addresses(member) {
                     match transport.ask(&address, question.clone()).await.map(Progress::decode) {
                         Ok(Progress::Answered(answer)) => return Ok(answer),
-                        Ok(Progress::Unsupported) if !is_accepted => {
+                        Ok(Progress::Unsupported) if !is_accepted && !unanswered.contains(&address) => {
                             return Err(MemberRequestError::Unsupported { member });
                         }
-                        Ok(Progress::Unsupported) => reason = "it has restarted".to_owned(),
+                        Ok(Progress::Unsupported) => {
+                            reason = "it answers no requests now, and may have restarted".to_owned()
+                        }
                         Ok(Progress::Working) => {
                             is_accepted = true;
                             reason = "it is still working on the request".to_owned();
                         }
-                        Err(error) => reason = error.to_string(),
+                        Err(error) => {
+                            reason = error.to_string();
+                            if !unanswered.contains(&address) {
+                                unanswered.push(address);
+                            }
+                        }
                     }
                 }
                 sleep(interval).await;
