@@ -85,6 +85,12 @@ async fn commands_need_a_login_and_the_rights_of_its_user() {
         assert_eq!(client.reply().await, expected);
     }
     assert_eq!(client.ask("HSET a:h f 1").await, ":1");
+    assert_eq!(client.ask("GET b:1").await, denied);
+    // Other commands continue after a request whose reads are all forbidden, also between two writes.
+    client.send("GET b:1\r\nGET b:2\r\nHLEN a:h\r\nSET a:2 y\r\nGET b:1\r\nSET a:2 z\r\n").await;
+    for expected in [denied, denied, ":1", "+OK", denied, "+OK"] {
+        assert_eq!(client.reply().await, expected);
+    }
     assert_eq!(client.ask("HGETALL a:h").await, "[\"f\", \"1\"]");
     assert_eq!(client.ask("RPUSH a:l x").await, ":1");
     assert_eq!(client.ask("BLPOP a:l 0").await, "[\"a:l\", \"x\"]");
