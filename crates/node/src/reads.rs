@@ -1,7 +1,10 @@
 //! Linearizable queries that are confirmed together.
 //!
-//! All such queries of a turn need the same: a read round that begins after them (C12), and a state with the entries up to its index.
+//! Such queries that wait at the same time need the same: a read round that begins after them (C12), and a state with the entries up to its index.
 //! They therefore share a read barrier, which is one request of the replica. After it, the state machine answers one query after the other.
+//!
+//! A leader has one round at a time. Queries that arrive during the round of such a barrier stay here until the turn after its end, unless another round follows at once.
+//! The answers of that round are sent in between, and the next queries of their clients share the next round.
 
 use std::mem;
 
@@ -23,7 +26,7 @@ struct Query {
 
 /// Linearizable queries in progress.
 pub(crate) struct SharedReads {
-    /// Queries of the present turn.
+    /// Queries that the replica does not have yet.
     arrived: Vec<Query>,
     /// Queries that wait, by the request of their barrier.
     waiting: RequestMap<Vec<Query>>,
@@ -60,7 +63,7 @@ impl SharedReads {
 
     /// Returns whether a client waits for any of the queries.
     pub(crate) fn has_waiters(&self) -> bool {
-        let waiting = self.waiting.values().flatten().map(|query| &query.pending);
+        let waiting = self.waiting.values().flatten().chain(&self.arrived).map(|query| &query.pending);
         let running = self.running.values().map(|(pending, _)| pending);
         waiting.chain(running).any(|pending| !pending.waiter.is_abandoned())
     }
@@ -70,8 +73,11 @@ impl SharedReads {
         !self.running.is_empty() && self.running.contains_key(&request)
     }
 
-    /// Ends all queries with an unknown outcome.
+    /// Ends all queries. Those that the replica has seen have an unknown outcome.
     pub(crate) fn clear(&mut self) {
+        for Query { pending, .. } in self.arrived.drain(..) {
+            pending.waiter.complete(Err(RequestError::Rejected(RejectReason::Stopped)));
+        }
         *self = SharedReads::new(self.count_max, self.bytes_max);
     }
 
@@ -83,7 +89,14 @@ impl SharedReads {
 }
 
 impl EventLoop {
-    /// Adds a linearizable query to those of this turn.
+    /// Returns whether queries can be passed to the replica, so that the next turn must not wait for other items.
+    pub(crate) fn has_due_reads(&self) -> bool {
+        // Without a barrier, the round is for few queries or for followers, and there are few answers to send first.
+        let must_wait = !self.reads.waiting.is_empty() && self.replica.raft().is_in_last_read_round();
+        !self.reads.arrived.is_empty() && !must_wait
+    }
+
+    /// Adds a linearizable query.
     pub(crate) fn add_read(&mut self, now: Time, request: RequestId, query: Bytes, pending: PendingRequest) {
         let reads = &mut self.reads;
         // A single query may have any size.
@@ -96,8 +109,11 @@ impl EventLoop {
         reads.arrived.push(Query { request, query, pending });
     }
 
-    /// Passes the queries of this turn to the replica: as one barrier, if there are several and the state machine can answer them at once.
+    /// Passes the due queries to the replica: as one barrier, if there are several and the state machine can answer them at once.
     pub(crate) fn confirm_reads(&mut self, now: Time) {
+        if !self.has_due_reads() {
+            return;
+        }
         let consistency = Consistency::Linearizable;
         if self.reads.arrived.len() > 1 && self.storage.answers_at_once() {
             let queries = mem::take(&mut self.reads.arrived);
@@ -109,7 +125,7 @@ impl EventLoop {
         let mut queries = mem::take(&mut self.reads.arrived);
         for Query { request, query, pending } in queries.drain(..) {
             self.reads.release(&query);
-            // A cancellation in the same turn has not found the request.
+            // A cancellation has not found the request here.
             if !pending.waiter.is_abandoned() {
                 self.pending.insert(request, pending);
                 self.replica.handle(now, Input::Query { request, query, consistency });
@@ -145,8 +161,10 @@ impl EventLoop {
             };
             self.finish(now, pending, outcome);
         }
-        // The queries of this turn were passed on before, so their buffer is free.
-        self.reads.arrived = queries;
+        if self.reads.arrived.is_empty() {
+            // This saves an allocation.
+            self.reads.arrived = queries;
+        }
     }
 
     /// Takes an answer from a thread of the state machine.
@@ -182,5 +200,10 @@ mod tests {
         assert!(reads.has_waiters());
         drop(second);
         assert!(!reads.has_waiters());
+        let (arrived, mut third) = pending();
+        reads.arrived.push(Query { request: RequestId(3), query: Bytes::new(), pending: arrived });
+        assert!(reads.has_waiters());
+        reads.clear();
+        assert_eq!(third.try_recv(), Ok(Err(RequestError::Rejected(RejectReason::Stopped))));
     }
 }

@@ -31,8 +31,17 @@ impl Alarm {
         Alarm { clock, sleep: Box::pin(tokio::time::sleep(Duration::ZERO)), set: None }
     }
 
+    /// Waits until the inbox has changed, but not beyond `at`.
+    pub(crate) async fn wait(&mut self, at: Option<Time>, inbox: &Inbox) {
+        poll_fn(|context| match inbox.poll_ready(context) {
+            Poll::Ready(()) => Poll::Ready(()),
+            Poll::Pending => self.poll_reached(at, context),
+        })
+        .await;
+    }
+
     /// Returns `Ready` at `at` or earlier. Without `at`, it may stay `Pending` forever.
-    pub(crate) fn poll_reached(&mut self, at: Option<Time>, context: &mut Context<'_>) -> Poll<()> {
+    fn poll_reached(&mut self, at: Option<Time>, context: &mut Context<'_>) -> Poll<()> {
         if let Some(at) = at
             && self.set.is_none_or(|set| at < set)
             && let Some(instant) = self.clock.instant(at)

@@ -153,6 +153,7 @@ impl Shape {
             is_upgraded,
             has_moves,
             has_refreshes,
+            has_delays,
             state_latency,
         } = self;
         settings.add("shape.election_timeout_max", election_timeout_max);
@@ -170,6 +171,7 @@ impl Shape {
         settings.add("shape.lease_drift_percent", lease_drift_percent);
         settings.add("shape.is_state_rebuilt", is_state_rebuilt).add("shape.is_upgraded", is_upgraded);
         settings.add("shape.has_moves", has_moves).add("shape.has_refreshes", has_refreshes);
+        settings.add("shape.has_delays", has_delays);
         settings.add("shape.promotion_timeout", promotion_timeout).add("shape.state_latency", state_latency);
     }
 }

@@ -89,6 +89,8 @@ pub(crate) struct Shape {
     pub(crate) has_moves: bool,
     /// Whether nodes that need a snapshot also load states from other places. No seed draws it, for the same reason.
     pub(crate) has_refreshes: bool,
+    /// Whether leaders delay commands during a write, as real nodes do. No seed draws it, for the same reason.
+    pub(crate) has_delays: bool,
     /// Mean duration of a step of a state machine.
     pub(crate) state_latency: Duration,
 }
@@ -330,6 +332,7 @@ impl Shape {
             is_upgraded: false,
             has_moves: false,
             has_refreshes: false,
+            has_delays: false,
             state_latency: if rng.chance(0.5) {
                 Duration::ZERO
             } else {

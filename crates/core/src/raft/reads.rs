@@ -114,6 +114,13 @@ pub(super) struct ReadRequest {
 }
 
 impl Raft {
+    /// Returns whether this leader has a read round in progress, and no reads for a further one.
+    /// A driver can then keep new reads until the end of the round: their own round cannot begin earlier.
+    pub fn is_in_last_read_round(&self) -> bool {
+        let RoleState::Leader(leader) = &self.role else { return false };
+        leader.reads.open_round().is_some() && leader.reads.arrived.is_empty()
+    }
+
     pub(super) fn on_read(&mut self, first: ReadId, count: u32, is_lease: bool) {
         if count == 0 {
             return;

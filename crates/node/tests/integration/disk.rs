@@ -2,13 +2,16 @@
 
 use crate::common;
 use std::{
+    future::poll_fn,
+    pin::pin,
     sync::{Arc, atomic::Ordering},
+    task::{Context, Poll, Waker},
     time::{Duration, Instant},
 };
 
 use crate::common::{DEADLINE, Mode, cluster, options, start, stores, wait_until};
 use coracle_core::Event;
-use coracle_node::{Consistency, Node, NodeEvent, RequestError, StopReason};
+use coracle_node::{Consistency, Detail, Node, NodeEvent, Observation, RequestError, StopReason};
 use coracle_transport_memory::MemoryNetwork;
 
 /// Starts a single node, which is the leader and idle.
@@ -50,6 +53,40 @@ async fn commands_that_arrive_during_a_write_share_the_next_one() {
     }
     let writes = store.disk.writes.load(Ordering::SeqCst) - before;
     assert!(writes <= 5, "{writes} writes for 100 proposals");
+}
+
+#[tokio::test]
+async fn commands_that_arrive_during_a_write_share_their_message() {
+    let stores = stores(2);
+    let nodes = cluster(&MemoryNetwork::new(), &stores).await;
+    let start = Instant::now();
+    // The delay of the commands has a time limit, which a busy machine can exceed in an attempt.
+    loop {
+        assert!(start.elapsed() < DEADLINE, "each command has a message of its own");
+        wait_until("a node is the leader", || nodes.iter().any(|node| node.status().role == "leader")).await;
+        let Some(at) = nodes.iter().position(|node| node.status().role == "leader") else { continue };
+        let (leader, disk) = (&nodes[at], &stores[at].disk);
+        // The follower is up to date after this, and gets each batch at once.
+        leader.propose("x").await.unwrap();
+        let (mut observer, mut pipeline) = (leader.observe(Detail::Traffic), leader.pipeline(usize::MAX));
+        disk.set(Mode::Hangs);
+        for _ in 0..5 {
+            pipeline.propose((), "x".into());
+            pipeline.submit();
+            // Each command arrives in a turn of its own.
+            leader.query("", Consistency::Stale).await.unwrap();
+        }
+        disk.set(Mode::Works);
+        while !pipeline.is_empty() {
+            poll_fn(|cx| pipeline.poll_ended(cx, |(), _| {})).await;
+        }
+        let mut context = Context::from_waker(Waker::noop());
+        while let Poll::Ready(Some(observation)) = pin!(observer.next()).poll(&mut context) {
+            if matches!(observation, Observation::MessageSent(message) if message.entries >= 4) {
+                return;
+            }
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

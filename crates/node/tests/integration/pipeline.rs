@@ -8,12 +8,13 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Instant,
 };
 
 use crate::common::{DEADLINE, Mode, cluster, cluster_with, options, stores, wait_until};
 use bytes::Bytes;
 use coracle_core::{EntryKind, Index, RejectReason, Run};
-use coracle_node::{Consistency, Node, Pipeline, Reply, RequestError};
+use coracle_node::{Consistency, Detail, Node, Observation, Pipeline, Reply, RequestError};
 use coracle_storage::{Applied, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport_memory::MemoryNetwork;
@@ -299,4 +300,32 @@ async fn a_dropped_pipeline_makes_room_for_other_requests() {
     stores[0].disk.set(Mode::Works);
     let one = async { while node.propose("one more").await.is_err() {} };
     tokio::time::timeout(DEADLINE, one).await.unwrap();
+}
+
+/// Otherwise, the clients would stay in two groups that take turns, each with rounds of its own.
+#[tokio::test]
+async fn clients_that_read_in_turns_come_to_share_their_rounds() {
+    const READS: usize = 100;
+    let nodes = cluster(&MemoryNetwork::new(), &stores(2)).await;
+    let node = leading(&nodes).await;
+    node.propose("first").await.unwrap();
+    let mut observer = node.observe(Detail::Traffic);
+    let client = |node: Node| async move {
+        for _ in 0..READS {
+            node.query(Bytes::new(), Consistency::Linearizable).await.unwrap();
+        }
+    };
+    let (mut clients, start) = (JoinSet::new(), Instant::now());
+    (0..10).for_each(|_| drop(clients.spawn(client(node.clone()))));
+    // The other clients begin during the first round.
+    while !matches!(observer.next().await.unwrap(), Observation::MessageSent(_)) {}
+    (0..10).for_each(|_| drop(clients.spawn(client(node.clone()))));
+    clients.join_all().await;
+    node.shutdown().await;
+    let mut rounds = 0;
+    while let Some(observation) = observer.next().await {
+        rounds += usize::from(matches!(observation, Observation::MessageSent(_)));
+    }
+    let heartbeats = start.elapsed().div_duration_f64(options(1, 2).replica.raft.heartbeat_interval) as usize;
+    assert!((READS..3 * READS / 2 + heartbeats).contains(&rounds), "{rounds} rounds");
 }

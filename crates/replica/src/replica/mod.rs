@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `mod.rs` | State, inputs, and the order of effects |
 //! | `proposals.rs` | Commands of clients and peers, from arrival to outcome |
+//! | `delay.rs` | Commands that wait on the leader for further ones |
 //! | `forward.rs` | Commands that are forwarded to the leader |
 //! | `apply.rs` | Entries that the state machine applies, and the replies |
 //! | `reads.rs` | Queries |
@@ -22,6 +23,7 @@
 mod apply;
 mod change;
 mod compact;
+mod delay;
 mod format;
 mod forward;
 mod log_time;
@@ -156,9 +158,12 @@ impl Replica {
     pub fn handle(&mut self, now: Time, input: Input) {
         self.now = self.now.max(now);
         // The answer to a query only adds a reply, so nothing else has to be considered again.
-        self.is_drained &= matches!(input, Input::Done(Completion::Answered { .. }));
+        self.is_drained &= matches!(input, Input::Done(Completion::Answered { .. })) && !self.is_delay_over();
         if self.is_stopped {
             return self.handle_stopped(input);
+        }
+        if matches!(input, Input::Transfer { .. } | Input::Weaken { .. }) {
+            self.propose_delayed();
         }
         match input {
             Input::Message(message) => self.on_message(message),

@@ -15,7 +15,7 @@ use crate::{
 /// Commands that wait for the core or the state machine. [`Forwarding`](super::forward::Forwarding) has those that were sent to another leader.
 #[derive(Debug)]
 pub(super) struct Proposals {
-    /// Client commands that wait for a leader, the oldest first.
+    /// Client commands that wait for a leader or for the end of a delay, the oldest first.
     pub(super) waiting: VecDeque<Waiting>,
     /// Commands of peers that wait for the core.
     forwarded: VecDeque<(ForwardedCommand, Bytes)>,
@@ -23,9 +23,11 @@ pub(super) struct Proposals {
     pub(super) proposed: NumberedQueue<Origin>,
     /// Committed commands that wait to be applied, by index.
     committed: VecDeque<(Index, Origin)>,
+    /// Latest end of the delay that the driver has requested.
+    pub(super) delayed_until: Option<Time>,
 }
 
-/// Client command that waits for a leader.
+/// Client command that is not proposed or forwarded yet.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) request: RequestId,
@@ -66,7 +68,15 @@ impl Default for Proposals {
             forwarded: VecDeque::new(),
             proposed: NumberedQueue::new(1),
             committed: VecDeque::new(),
+            delayed_until: None,
         }
+    }
+}
+
+impl Proposals {
+    /// Returns the number of commands that wait for the core or a leader.
+    pub(super) fn count(&self) -> usize {
+        self.waiting.len() + self.forwarded.len()
     }
 }
 
@@ -127,9 +137,11 @@ impl Replica {
     }
 
     fn propose_waiting(&mut self) {
-        if self.proposals.waiting.is_empty() && self.proposals.forwarded.is_empty() {
+        if self.proposals.count() == 0 || self.commands_delayed_until().is_some() {
             return;
         }
+        // End the delay: the write of this batch begins as soon as the log is free, and later commands should not miss it.
+        self.proposals.delayed_until = None;
         self.write_time_for_commands();
         let mut batch = Batch::new(&self.options);
         while let Some((forwarded, command)) = self.proposals.forwarded.pop_front() {

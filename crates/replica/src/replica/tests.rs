@@ -12,6 +12,7 @@ use crate::{
 
 mod compaction;
 mod damaged_snapshots;
+mod delay;
 mod forward;
 mod loaded_states;
 mod log_time;

@@ -24,6 +24,7 @@ impl Replica {
             self.core_idle.and_then(|idle| idle.wake),
             self.forwarding.next_expiry(),
             self.waiting_deadline(),
+            self.commands_delayed_until(),
             self.reads.waiting.front().map(|query| query.deadline),
             self.ready_deadline(),
             self.reads.retry_at.filter(|_| !self.reads.waiting.is_empty()),

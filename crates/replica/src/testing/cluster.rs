@@ -206,6 +206,12 @@ impl Cluster {
         running.inbox.push_back(Input::Time);
     }
 
+    /// Calls [`Replica::delay_commands`], and lets the node run afterwards.
+    pub(crate) fn delay_commands(&mut self, id: NodeId, until: Option<Time>) {
+        self.nodes.get_mut(&id).unwrap().running.as_mut().unwrap().replica.delay_commands(until);
+        self.input(id, Input::Time);
+    }
+
     pub(crate) fn fatal(&self, id: NodeId) -> Option<&str> {
         self.nodes[&id].running.as_ref().unwrap().fatal.as_deref()
     }

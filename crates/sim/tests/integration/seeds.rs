@@ -26,34 +26,34 @@ fn forty_seeds_hold_every_invariant() {
     assert!(sum.acknowledged > 1000 && sum.answered > 500, "{sum}");
 }
 
-#[test]
-fn c16_members_that_move_hold_every_invariant() {
+/// Runs seeds with a setting that no seed draws. All must pass, and one must reach the milestone.
+fn check_setting(setting: &str, milestone: &str) {
     let mut sum = Report::default();
     for seed in 0..20 {
-        let still = Plan::draw(seed, &options(Nodes::Exactly(3))).to_string();
-        let moving = still.replace("shape.has_moves = false", "shape.has_moves = true");
-        assert_ne!(moving, still);
-        match moving.parse::<Plan>().unwrap().run() {
+        let drawn = Plan::draw(seed, &options(Nodes::Exactly(3))).to_string();
+        let changed = drawn.replace(&format!("{setting} = false"), &format!("{setting} = true"));
+        assert_ne!(changed, drawn);
+        match changed.parse::<Plan>().unwrap().run() {
             Ok(report) => sum.add(&report),
             Err(failure) => panic!("{failure}"),
         }
     }
-    assert!(sum.milestones.of("a member has moved") > 0, "{sum}");
+    assert!(sum.milestones.of(milestone) > 0, "{sum}");
+}
+
+#[test]
+fn c16_members_that_move_hold_every_invariant() {
+    check_setting("shape.has_moves", "a member has moved");
 }
 
 #[test]
 fn c08_states_from_other_places_hold_every_invariant() {
-    let mut sum = Report::default();
-    for seed in 0..20 {
-        let received = Plan::draw(seed, &options(Nodes::Exactly(3))).to_string();
-        let loaded = received.replace("shape.has_refreshes = false", "shape.has_refreshes = true");
-        assert_ne!(loaded, received);
-        match loaded.parse::<Plan>().unwrap().run() {
-            Ok(report) => sum.add(&report),
-            Err(failure) => panic!("{failure}"),
-        }
-    }
-    assert!(sum.milestones.of("a state from another place was confirmed") > 0, "{sum}");
+    check_setting("shape.has_refreshes", "a state from another place was confirmed");
+}
+
+#[test]
+fn delayed_commands_hold_every_invariant() {
+    check_setting("shape.has_delays", "commands have waited for a write");
 }
 
 /// Seeds that have found a bug. They stop reproducing it when a random number is drawn differently.

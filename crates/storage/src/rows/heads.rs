@@ -75,7 +75,7 @@ impl Heads {
         compare(key.get(..self.prefix_len).unwrap_or(key), &known[..self.prefix_len])
     }
 
-    /// Counts the first heads, for which `is_before` holds.
+    /// Counts the leading heads for which `is_before` holds.
     fn count(&self, is_before: impl Fn(u32) -> bool) -> usize {
         let (mut low, mut high) = (0, self.heads.len());
         while high - low > SCANNED_MAX {

@@ -35,7 +35,7 @@ impl Leaf {
     }
 
     /// Returns the size of all keys and values.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn bytes_len(&self) -> usize {
         self.bytes.len()
     }
 

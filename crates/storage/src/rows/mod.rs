@@ -1,7 +1,7 @@
 //! An ordered map of bytes that stores neighbouring rows in one block of memory.
 //!
 //! A block is called a leaf. A row takes its own bytes and a few more, and a scan reads memory in order.
-//! The standard library's map, which allocates each value separately, needs 1.5 times the memory for rows of 100 bytes.
+//! The standard library's map, which allocates each value separately, needs more memory for small rows.
 //! Leaves are in groups, so that inserting a leaf moves few others. The list of groups is short, so that inserting a group is cheap, too.
 
 mod heads;
@@ -138,7 +138,7 @@ impl Rows {
     fn merge(&mut self, group: usize, leaf_at: usize) {
         let leaves = &mut self.groups[group];
         let (is_empty, is_last) = (leaves[leaf_at].len() == 0, leaf_at + 1 == leaves.len());
-        if !is_last && leaves[leaf_at].has_room(leaves[leaf_at + 1].bytes()) {
+        if !is_last && leaves[leaf_at].has_room(leaves[leaf_at + 1].bytes_len()) {
             let next = leaves.remove(leaf_at + 1);
             leaves[leaf_at].append(&next);
         } else if is_last && is_empty && leaf_at > 0 {

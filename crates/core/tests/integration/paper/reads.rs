@@ -183,3 +183,14 @@ fn follower_repeats_a_lost_read_request() {
     cluster.run(Duration::from_secs(3));
     assert!(cluster.node(follower).failed_reads.contains(&lost));
 }
+
+#[test]
+fn round_is_the_last_one_until_another_read_waits() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.elect();
+    assert!(!cluster.raft(leader).is_in_last_read_round());
+    for is_last in [true, false] {
+        cluster.read(leader);
+        assert_eq!(cluster.raft(leader).is_in_last_read_round(), is_last);
+    }
+}

@@ -1,0 +1,44 @@
+//! Commands that wait on the leader for further ones, so that all share a batch.
+//!
+//! Each batch costs a message to each follower, and a write and a sync there.
+
+use coracle_core::Time;
+
+use super::Replica;
+
+/// Number of commands at or above which a batch is not delayed. A larger batch would save little.
+pub(super) const DELAYED_COMMANDS_MAX: usize = 256;
+/// Size of the waiting requests at or above which a batch is not delayed, so that its transfer overlaps with the leader's write.
+pub(super) const DELAYED_BYTES_MAX: usize = 256 << 10;
+
+impl Replica {
+    /// Lets commands wait on the leader for further ones, at most until the given time. `None` ends the delay.
+    ///
+    /// A driver can use this while the log is busy with a write: the leader cannot write the commands before its end, and mostly the followers cannot either.
+    /// A large batch or a leadership transfer ends the delay, too. A follower forwards its commands at once.
+    pub fn delay_commands(&mut self, until: Option<Time>) {
+        self.proposals.delayed_until = until;
+        self.is_drained &= self.proposals.count() == 0;
+    }
+
+    /// Returns the time at which the delayed commands are proposed, or `None` if no command is delayed.
+    pub fn commands_delayed_until(&self) -> Option<Time> {
+        let until = self.proposals.delayed_until.filter(|until| self.now < *until && self.raft.is_leader())?;
+        let is_small =
+            (1..DELAYED_COMMANDS_MAX).contains(&self.proposals.count()) && self.requests.bytes() < DELAYED_BYTES_MAX;
+        // A command that has waited long for a leader must not be rejected now.
+        (is_small && self.waiting_deadline().is_none_or(|deadline| until < deadline)).then_some(until)
+    }
+
+    /// Returns whether commands wait although their delay has reached its time limit.
+    pub(super) fn is_delay_over(&self) -> bool {
+        self.proposals.delayed_until.is_some_and(|until| until <= self.now && self.proposals.count() > 0)
+    }
+
+    /// Ends the delay, and proposes its commands at once. During a leadership transfer, they would have to wait for its end.
+    pub(super) fn propose_delayed(&mut self) {
+        if self.proposals.delayed_until.take().is_some() {
+            self.dispatch();
+        }
+    }
+}
