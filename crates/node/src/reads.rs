@@ -1,10 +1,10 @@
 //! Linearizable queries that are confirmed together.
 //!
-//! Such queries that wait at the same time need the same: a read round that begins after them (C12), and a state with the entries up to its index.
-//! They therefore share a read barrier, which is one request of the replica. After it, the state machine answers one query after the other.
+//! Each query needs a read round that begins after it (C12), and a state with the entries up to the round's index.
+//! Waiting queries therefore share a read barrier, which is one request of the replica. After it, the state machine answers one query after the other.
 //!
-//! A leader has one round at a time. Queries that arrive during the round of such a barrier stay here until the turn after its end, unless another round follows at once.
-//! The answers of that round are sent in between, and the next queries of their clients share the next round.
+//! A leader has one round at a time. Queries that arrive during the round of a barrier stay here until its answers are sent.
+//! The clients of these answers can then join the next round. If other reads start that round at once, the queries do not stay.
 
 use std::mem;
 
@@ -125,7 +125,7 @@ impl EventLoop {
         let mut queries = mem::take(&mut self.reads.arrived);
         for Query { request, query, pending } in queries.drain(..) {
             self.reads.release(&query);
-            // A cancellation has not found the request here.
+            // Cancellations do not remove queries from `arrived`.
             if !pending.waiter.is_abandoned() {
                 self.pending.insert(request, pending);
                 self.replica.handle(now, Input::Query { request, query, consistency });

@@ -29,8 +29,6 @@ use crate::{
 
 /// Shortest time between two publications of the status. Events publish it at once.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum time that commands wait for a write, counted from its start. The followers then get them, although the leader's disk is slow.
-const COMMAND_DELAY_MAX: Duration = Duration::from_millis(5);
 /// Time for the storage to finish its work at the end.
 pub(crate) const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -63,8 +61,6 @@ pub(crate) struct EventLoop {
     pub(crate) reads: SharedReads,
     /// Number of requests that were completed in the latest turn that completed any.
     pub(crate) completed_together: usize,
-    /// Whether the log's thread has a write of this group.
-    pub(crate) is_writing: bool,
     pub(crate) stopwatch: Stopwatch,
     /// Pipelines to wake at the end of the turn, once for all outcomes of the turn.
     pub(crate) to_wake: Vec<Arc<OutcomeQueue>>,
@@ -115,7 +111,7 @@ impl EventLoop {
             let wake = [wake, publish_at, end_at, expire_at].into_iter().flatten().min();
             // With a full inbox, the loop would otherwise keep the runtime's other tasks from running.
             tokio::task::coop::consume_budget().await;
-            let has_due_commands = !self.is_writing && self.replica.commands_delayed_until().is_some();
+            let has_due_commands = !self.replica.raft().is_writing() && self.replica.has_delayed_commands();
             if !has_due_commands && !self.has_due_reads() {
                 alarm.wait(wake, &self.inbox).await;
             }
@@ -137,9 +133,9 @@ impl EventLoop {
             self.emit(NodeEvent::Unreachable { peer });
             self.replica.handle(now, Input::Unreachable { peer });
         }
-        // This is one turn after the end of the write, so that the requests that have arrived meanwhile join the batch.
-        if !self.is_writing {
-            self.replica.delay_commands(None);
+        // The delay ends one turn after the write, so that the requests that have arrived meanwhile join the batch.
+        if !self.replica.raft().is_writing() {
+            self.replica.end_delay();
         }
         self.is_changed |= !items.is_empty();
         let completed_before = mem::take(&mut self.completed_together);
@@ -259,7 +255,6 @@ impl EventLoop {
     pub(crate) fn complete(&mut self, now: Time, completion: Completion) {
         self.measure_completion(&completion);
         match &completion {
-            Completion::Written { .. } => self.is_writing = false,
             Completion::Applied { applied, .. } => {
                 let index = applied.applied;
                 self.state.observers.publish(Detail::Traffic, || Observation::Applied { index });
@@ -321,10 +316,7 @@ impl EventLoop {
             Effect::Write(persist) => {
                 self.stopwatch.start_write(&self.state.meter);
                 if self.storage.log_blocks() {
-                    self.is_writing = true;
-                    // Commands that have waited for the previous write keep their time limit.
-                    let until = self.replica.commands_delayed_until().unwrap_or(now.plus(COMMAND_DELAY_MAX));
-                    self.replica.delay_commands(Some(until));
+                    self.replica.delay_commands();
                 }
                 return self.storage.write_log(persist);
             }

@@ -186,7 +186,6 @@ impl Starting {
             pending: RequestMap::default(),
             reads: SharedReads::new(options.replica.requests_max, options.replica.request_bytes_max),
             completed_together: 0,
-            is_writing: false,
             stopwatch: Stopwatch::default(),
             to_wake: Vec::new(),
             unreachable: BTreeSet::new(),

@@ -133,6 +133,11 @@ impl Persistence {
 }
 
 impl Raft {
+    /// Returns whether the driver has a write to the log that is not durable yet.
+    pub fn is_writing(&self) -> bool {
+        self.persistence.writing.is_some()
+    }
+
     /// Starts the next write if there is something to write. Only one write is pending at a time. Everything that arrives until it ends is the next batch, and shares one sync.
     #[inline(always)]
     pub(super) fn start_write(&mut self) {

@@ -115,7 +115,7 @@ pub(super) struct ReadRequest {
 
 impl Raft {
     /// Returns whether this leader has a read round in progress, and no reads for a further one.
-    /// A driver can then keep new reads until the end of the round: their own round cannot begin earlier.
+    /// A driver can then hold new reads back until the round ends, because their round cannot begin earlier.
     pub fn is_in_last_read_round(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         leader.reads.open_round().is_some() && leader.reads.arrived.is_empty()

@@ -2,27 +2,42 @@
 //!
 //! Each batch costs a message to each follower, and a write and a sync there.
 
+use std::time::Duration;
+
 use coracle_core::Time;
 
 use super::Replica;
 
+/// Maximum duration of a delay. The followers then get the commands, although the leader's disk is slow.
+pub(super) const DELAY_MAX: Duration = Duration::from_millis(5);
 /// Number of commands at or above which a batch is not delayed. A larger batch would save little.
 pub(super) const DELAYED_COMMANDS_MAX: usize = 256;
 /// Size of the waiting requests at or above which a batch is not delayed, so that its transfer overlaps with the leader's write.
 pub(super) const DELAYED_BYTES_MAX: usize = 256 << 10;
 
 impl Replica {
-    /// Lets commands wait on the leader for further ones, at most until the given time. `None` ends the delay.
+    /// Lets commands wait on the leader for further ones, until [`end_delay`](Replica::end_delay), but at most for 5 ms.
     ///
-    /// A driver can use this while the log is busy with a write: the leader cannot write the commands before its end, and mostly the followers cannot either.
-    /// A large batch or a leadership transfer ends the delay, too. A follower forwards its commands at once.
-    pub fn delay_commands(&mut self, until: Option<Time>) {
-        self.proposals.delayed_until = until;
+    /// A driver can call this when it begins a write to the log, because the leader cannot write further commands before that write ends.
+    /// A large batch or a leadership transfer also ends the delay. A follower forwards its commands at once.
+    pub fn delay_commands(&mut self) {
+        // Commands that are delayed already keep their time limit.
+        self.proposals.delayed_until = Some(self.commands_delayed_until().unwrap_or(self.now.plus(DELAY_MAX)));
+    }
+
+    /// Ends the delay of commands. The next [`poll`](Replica::poll) proposes them.
+    pub fn end_delay(&mut self) {
+        self.proposals.delayed_until = None;
         self.is_drained &= self.proposals.count() == 0;
     }
 
+    /// Returns whether commands wait for the end of a delay.
+    pub fn has_delayed_commands(&self) -> bool {
+        self.commands_delayed_until().is_some()
+    }
+
     /// Returns the time at which the delayed commands are proposed, or `None` if no command is delayed.
-    pub fn commands_delayed_until(&self) -> Option<Time> {
+    pub(super) fn commands_delayed_until(&self) -> Option<Time> {
         let until = self.proposals.delayed_until.filter(|until| self.now < *until && self.raft.is_leader())?;
         let is_small =
             (1..DELAYED_COMMANDS_MAX).contains(&self.proposals.count()) && self.requests.bytes() < DELAYED_BYTES_MAX;

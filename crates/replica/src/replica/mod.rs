@@ -157,7 +157,7 @@ impl Replica {
     /// Handles an input. The resulting effects are returned by [`poll`](Replica::poll).
     pub fn handle(&mut self, now: Time, input: Input) {
         self.now = self.now.max(now);
-        // The answer to a query only adds a reply, so nothing else has to be considered again.
+        // The answer to a query only adds a reply, so nothing else has to be considered again, unless a delay has expired.
         self.is_drained &= matches!(input, Input::Done(Completion::Answered { .. })) && !self.is_delay_over();
         if self.is_stopped {
             return self.handle_stopped(input);

@@ -206,9 +206,11 @@ impl Cluster {
         running.inbox.push_back(Input::Time);
     }
 
-    /// Calls [`Replica::delay_commands`], and lets the node run afterwards.
-    pub(crate) fn delay_commands(&mut self, id: NodeId, until: Option<Time>) {
-        self.nodes.get_mut(&id).unwrap().running.as_mut().unwrap().replica.delay_commands(until);
+    /// Calls a method of a replica, and lets the node run afterwards.
+    pub(crate) fn call(&mut self, id: NodeId, method: fn(&mut Replica)) {
+        let running = self.nodes.get_mut(&id).unwrap().running.as_mut().unwrap();
+        running.replica.handle(self.now.plus(running.clock_offset), Input::Time);
+        method(&mut running.replica);
         self.input(id, Input::Time);
     }
 

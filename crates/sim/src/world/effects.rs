@@ -12,8 +12,6 @@ use crate::{Bug, Invariant, Violation, check, coverage::Milestone, disk::GROUP, 
 
 /// Time after which a write that found no space is retried.
 const FULL_PAUSE: Duration = Duration::from_millis(100);
-/// Maximum time that commands wait for a write.
-const COMMAND_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// Work for the snapshots' worker. `Load` stores a state from another place, and then handles the leader's offer.
 #[derive(Debug)]
@@ -166,7 +164,7 @@ impl World {
         }
         let Some(running) = &mut self.nodes[node].running else { return Ok(()) };
         if self.shape.has_delays {
-            running.replica.delay_commands(Some(running.clock.read(self.now).plus(COMMAND_DELAY_MAX)));
+            running.replica.delay_commands();
         }
         running.log_queue.push_back(persist);
         self.begin_write(node)
@@ -258,10 +256,10 @@ impl World {
         self.observe_disk(node)?;
         if let Some(running) = &mut self.nodes[node].running {
             running.is_log_busy = false;
-            if running.replica.commands_delayed_until().is_some() {
+            if running.replica.has_delayed_commands() {
                 self.report.milestones.count("commands have waited for a write");
             }
-            running.replica.delay_commands(None);
+            running.replica.end_delay();
         }
         if let Some(completion) = completion {
             self.input(node, Input::Done(completion));

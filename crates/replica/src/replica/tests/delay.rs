@@ -1,16 +1,17 @@
 //! Commands that wait on the leader for further ones.
 
 use super::*;
-use crate::replica::delay::{DELAYED_BYTES_MAX, DELAYED_COMMANDS_MAX};
-
-const DELAY: Duration = Duration::from_millis(5);
+use crate::{
+    Replica,
+    replica::delay::{DELAY_MAX, DELAYED_BYTES_MAX, DELAYED_COMMANDS_MAX},
+};
 
 /// Returns a cluster whose leader delays commands, and that leader.
 fn delaying(configure: fn(&mut ReplicaOptions)) -> (Cluster, NodeId) {
     let mut cluster = Cluster::new(3, false, 1, configure);
     let leader = cluster.elect();
     cluster.run_for(SECOND);
-    cluster.delay_commands(leader, Some(cluster.now.plus(DELAY)));
+    cluster.call(leader, Replica::delay_commands);
     (cluster, leader)
 }
 
@@ -24,10 +25,29 @@ fn delayed_commands_are_proposed_at_the_time_limit() {
     let (mut cluster, leader) = delaying(defaults);
     let (before, follower) = (cluster.replica(leader).raft().last_index(), cluster.other_than(leader));
     let (own, forwarded) = (cluster.propose(leader), cluster.propose(follower));
-    cluster.run_for(DELAY / 2);
+    cluster.run_for(DELAY_MAX / 2);
     assert_eq!(cluster.replica(leader).raft().last_index(), before);
-    assert!(succeed_within(&mut cluster, DELAY / 2, &[own]));
+    assert!(succeed_within(&mut cluster, DELAY_MAX / 2, &[own]));
     assert!(succeed_within(&mut cluster, SECOND, &[forwarded]));
+}
+
+#[test]
+fn second_delay_does_not_extend_the_first() {
+    let (mut cluster, leader) = delaying(defaults);
+    let write = cluster.propose(leader);
+    assert!(!succeed_within(&mut cluster, DELAY_MAX / 2, &[write]));
+    cluster.call(leader, Replica::delay_commands);
+    assert!(succeed_within(&mut cluster, DELAY_MAX / 2, &[write]));
+}
+
+#[test]
+fn answer_to_a_query_does_not_hide_the_time_limit() {
+    let (mut cluster, leader) = delaying(defaults);
+    let write = cluster.propose(leader);
+    assert!(!succeed_within(&mut cluster, Duration::ZERO, &[write]));
+    cluster.now = cluster.now.plus(DELAY_MAX);
+    cluster.input(leader, Input::Done(Completion::Answered { request: RequestId(900), answer: Bytes::new() }));
+    assert!(succeed_within(&mut cluster, Duration::ZERO, &[write]));
 }
 
 #[test]
@@ -35,7 +55,7 @@ fn driver_ends_the_delay() {
     let (mut cluster, leader) = delaying(defaults);
     let write = cluster.propose(leader);
     assert!(!succeed_within(&mut cluster, Duration::ZERO, &[write]));
-    cluster.delay_commands(leader, None);
+    cluster.call(leader, Replica::end_delay);
     assert!(succeed_within(&mut cluster, Duration::ZERO, &[write]));
 }
 
@@ -62,9 +82,9 @@ fn large_command_is_not_delayed() {
 
 #[test]
 fn delay_does_not_let_a_command_time_out() {
-    let (mut cluster, leader) = delaying(|options| options.leader_wait = DELAY / 2);
+    let (mut cluster, leader) = delaying(|options| options.leader_wait = DELAY_MAX / 2);
     let write = cluster.propose(leader);
-    assert!(succeed_within(&mut cluster, DELAY, &[write]));
+    assert!(succeed_within(&mut cluster, DELAY_MAX, &[write]));
 }
 
 #[test]
