@@ -10,6 +10,9 @@ use std::{
 use clap::{Parser, ValueEnum};
 use coracle_model::{Bug, HEAD, Limits, Report, Scope, Settings, check};
 
+/// Default time limit for each scope.
+const TIME_LIMIT: Duration = Duration::from_secs(600);
+
 /// Check the consensus exhaustively in small scopes: every order of messages, timers, writes and crashes
 #[derive(Parser)]
 #[command(name = "cargo xtask model", bin_name = "cargo xtask model")]
@@ -17,9 +20,9 @@ struct Cli {
     /// Check only this scope; can be given more than once
     #[arg(long, value_name = "NAME", value_parser = names())]
     scope: Vec<String>,
-    /// Time limit for each scope, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..))]
-    seconds: u64,
+    /// Time limit for each scope, in seconds; default: 600, or a day with --steps
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: Option<u64>,
     /// Limit for the steps of each scope. Scopes whose goals need more steps have a higher limit
     #[arg(long, value_name = "COUNT")]
     steps: Option<usize>,
@@ -41,6 +44,19 @@ struct Cli {
     /// List the scopes without checking them
     #[arg(long)]
     list: bool,
+}
+
+impl Cli {
+    fn limits(&self, scope: &Scope) -> Limits {
+        let defaults = Limits::default();
+        // With a limit on steps, the result must not depend on the speed or the load of the machine.
+        let default_time = if self.steps.is_some() { defaults.time } else { TIME_LIMIT };
+        Limits {
+            threads: self.threads.map_or(defaults.threads, usize::from),
+            time: self.seconds.map_or(default_time, Duration::from_secs),
+            steps: self.steps.map(|steps| steps.max(scope.steps_min)),
+        }
+    }
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -73,12 +89,7 @@ fn main() -> ExitCode {
 }
 
 fn run(cli: &Cli, mut scope: Scope) -> Report {
-    let defaults = Limits::default();
-    let limits = Limits {
-        threads: cli.threads.map_or(defaults.threads, usize::from),
-        time: Duration::from_secs(cli.seconds),
-        steps: cli.steps.map(|steps| steps.max(scope.steps_min)),
-    };
+    let limits = cli.limits(&scope);
     scope.depth_max = if cli.deep { None } else { cli.depth.or(scope.depth_max) };
     let name = scope.name;
     let bug = cli.bug.map(|bug| match bug {
@@ -100,6 +111,9 @@ fn run(cli: &Cli, mut scope: Scope) -> Report {
     println!("{report}");
     for failure in report.failures() {
         println!("  FAILED: {failure}");
+    }
+    if report.time >= limits.time {
+        println!("  the time limit of {} s ended this scope", limits.time.as_secs());
     }
     for (number, line) in report.counterexample.iter().enumerate() {
         println!("  {:>3}. {line}", number + 1);
@@ -131,5 +145,13 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn limit_on_steps_replaces_the_default_time_limit() {
+        let time = |line: &str| Cli::parse_from(line.split(' ')).limits(&Scope::elections()).time;
+        assert_eq!(time("model"), TIME_LIMIT);
+        assert_eq!(time("model --steps 1000"), Limits::default().time);
+        assert_eq!(time("model --steps 1000 --seconds 5"), Duration::from_secs(5));
     }
 }
