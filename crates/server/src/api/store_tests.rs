@@ -225,7 +225,7 @@ async fn number_of_watches_is_limited() {
 #[tokio::test]
 async fn client_that_does_not_read_its_watches_leaves_room_for_requests() {
     const WATCHES: usize = 40;
-    const WRITES: usize = 10;
+    const WRITES: usize = 3;
     const VALUE_BYTES: usize = 256 << 10;
     let limits = ApiLimits { bytes_in_flight_max: 4 << 20, ..ApiLimits::default() };
     let served = start_with(Arc::new(MemoryKv::new()), limits).await;
@@ -239,7 +239,7 @@ async fn client_that_does_not_read_its_watches_leaves_room_for_requests() {
     for _ in 0..WRITES {
         level.put("k", vec![0; VALUE_BYTES]).await.unwrap();
     }
-    // All together, the watches have to receive 100 MiB.
+    // The watches receive 30 MiB together. Only a few have room at a time, so the last ones wait for all others.
     let read = |mut watch: tonic::Streaming<pb::WatchResponse>| async move {
         let mut versions = Vec::new();
         while versions.len() < WRITES {

@@ -470,13 +470,18 @@ async fn idle_connection_is_closed_and_its_client_reconnects() {
 #[tokio::test]
 async fn bytes_in_flight_are_limited_over_all_connections() {
     let served = start(ApiLimits { bytes_in_flight_max: 3000, ..ApiLimits::default() }).await;
-    let options = ClientOptions::default().with_deadline(Duration::from_millis(300));
-    let hasty = Client::connect([&served.address], options).await.unwrap();
-    let put = |len: usize| Txn { ops: vec![Op::Put { key: bytes("k"), value: Bytes::from(vec![b'v'; len]) }] };
-    let large = hasty.commit(put(3000), None).await;
-    assert!(matches!(large, Err(Error::Busy { .. })), "{large:?}");
+    // This client has no deadline, and does not repeat rejected requests.
+    let client = KvClient::connect(format!("http://{}", served.address)).await.unwrap();
+    let is_accepted = async |len: usize| {
+        let put = pb::Put { key: bytes("k"), value: Bytes::from(vec![b'v'; len]) };
+        let request = pb::CommitRequest { ops: vec![pb::Op { op: Some(pb::op::Op::Put(put)) }], once: None };
+        let Err(rejection) = client.clone().commit(request).await else { return true };
+        assert!(matches!(status::to_error(&rejection), Some(Error::Busy { .. })), "{rejection:?}");
+        false
+    };
+    assert!(!is_accepted(3000).await);
     for _ in 0..20 {
-        hasty.commit(put(2000), None).await.unwrap();
+        assert!(is_accepted(2000).await);
     }
     // Requests on another connection, with the longest addresses that are allowed.
     let address = format!("/memory/{}404", "0".repeat(900));
@@ -486,10 +491,15 @@ async fn bytes_in_flight_are_limited_over_all_connections() {
             tokio::spawn(async move { client.join(&address, false).await })
         })
         .collect();
-    let rejected = async { while !matches!(hasty.commit(put(2000), None).await, Err(Error::Busy { .. })) {} };
-    tokio::time::timeout(Duration::from_secs(20), rejected).await.unwrap();
-    hasty.commit(put(100), None).await.unwrap();
+    let arrived = async {
+        while served.node.stuck.load(Ordering::Relaxed) < waiting.len() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), arrived).await.unwrap();
+    assert!(!is_accepted(2000).await);
+    assert!(is_accepted(100).await);
     waiting.iter().for_each(JoinHandle::abort);
-    let released = async { while hasty.commit(put(2000), None).await.is_err() {} };
+    let released = async { while !is_accepted(2000).await {} };
     tokio::time::timeout(Duration::from_secs(20), released).await.unwrap();
 }
