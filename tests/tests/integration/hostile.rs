@@ -9,9 +9,13 @@ use std::{
 
 use bytes::Bytes;
 use coracle::{
-    client::{Client, ClientOptions},
+    client::{
+        Client, ClientOptions,
+        pb::{self, kv_client::KvClient},
+        status,
+    },
     core::{ClusterId, GroupId, Incarnation, NodeId},
-    level::{Error, Kv, Op, ReadAt, Txn},
+    level::{Error, Kv, Op, Txn},
     transport::{GroupHello, Hello, PROTOCOL_VERSION},
 };
 use coracle_tests::{
@@ -224,32 +228,25 @@ async fn invalid_bytes_on_the_redis_and_http_ports_do_no_harm() {
 async fn p9_requests_with_too_many_items_are_rejected_before_they_take_memory() {
     const COUNT: usize = 1 << 20;
     let cluster = Cluster::with_nodes(1, &[]);
-    let mut options = ClientOptions::default().with_deadline(Duration::from_secs(60));
-    // In a debug build on a busy machine, millions of keys take longer than the default timeout of an attempt.
-    options.attempt = options.deadline;
-    options.message_bytes_max = 64 << 20;
-    let client = Client::connect_lazy([cluster.endpoints()], options).unwrap();
+    // This client sends no pings. In a debug build on a busy machine, so many items would delay one until the connection ends.
+    let mut client = KvClient::connect(format!("http://{}", cluster.endpoints())).await.unwrap();
+    let commit = |op, count| pb::CommitRequest { ops: vec![pb::Op { op: Some(op) }; count], once: None };
     // A large valid request first, so that the measured growth does not include the buffers of any large request.
-    let large = Op::Put { key: Bytes::from("key"), value: vec![b'v'; 1 << 20].into() };
-    client.commit(Txn { ops: vec![large; 3] }, None).await.unwrap();
+    let large = pb::Put { key: Bytes::from("key"), value: vec![b'v'; 1 << 20].into() };
+    client.commit(commit(pb::op::Op::Put(large), 3)).await.unwrap();
     let before = write_and_settle(&cluster, 0).await;
     let peak = cluster.nodes[0].peak_bytes();
-    let limit = |name: &str, got| Error::LimitExceeded { limit: name.to_owned(), max: 100_000, got };
-    let ops = vec![Op::Delete { key: Bytes::new() }; COUNT];
-    let commit = || client.commit(Txn { ops: ops.clone() }, None);
-    let mut rejected = commit().await.unwrap_err();
-    // On a busy machine, so many items can delay a ping until the connection ends. The client does not repeat a write then.
-    for _ in 0..5 {
-        if matches!(rejected, Error::Unknown(_)) {
-            rejected = commit().await.unwrap_err();
-        }
-    }
-    assert_eq!(rejected, limit("operations per request", COUNT as u64));
+    let limit = |name: &str, got: usize| Error::LimitExceeded { limit: name.to_owned(), max: 100_000, got: got as u64 };
+    let rejected = client.commit(commit(pb::op::Op::Delete(pb::Delete::default()), COUNT)).await.unwrap_err();
+    assert_eq!(status::to_error(&rejected), Some(limit("operations per request", COUNT)), "{rejected}");
     let keys = vec![Bytes::new(); 2 * COUNT];
-    let rejected = client.get_many(ReadAt::Stale, keys.clone()).await.unwrap_err();
-    assert_eq!(rejected, limit("keys per request", 2 * COUNT as u64));
-    let rejected = client.contains_many(ReadAt::Stale, keys).await.unwrap_err();
-    assert_eq!(rejected, limit("keys per request", 2 * COUNT as u64));
+    let rejections = [
+        client.get_many(pb::GetManyRequest { at: None, keys: keys.clone() }).await.unwrap_err(),
+        client.contains_many(pb::ContainsManyRequest { at: None, keys }).await.unwrap_err(),
+    ];
+    for rejected in rejections {
+        assert_eq!(status::to_error(&rejected), Some(limit("keys per request", 2 * COUNT)), "{rejected}");
+    }
     check_growth(peak, cluster.nodes[0].peak_bytes());
     assert_eq!(raft_state(&cluster, 0), before, "term, leader and last index");
 }

@@ -133,6 +133,8 @@ fn recovery_uses_the_credentials_of_an_admin() {
     });
     let folder = cluster.folder().to_owned();
     fs::write(folder.join("ada.token"), token).unwrap();
+    // A follower may apply the entry after the response, and cannot catch up once the others are lost.
+    wait_until("the surviving node has the user", || cluster.cli_at(2, &["get", "--stale", "key"]).code == Some(77));
     for lost in [0, 1] {
         cluster.nodes[lost].kill();
         cluster.nodes[lost].wait();
