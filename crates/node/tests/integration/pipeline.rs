@@ -329,3 +329,28 @@ async fn clients_that_read_in_turns_come_to_share_their_rounds() {
     let heartbeats = start.elapsed().div_duration_f64(options(1, 2).replica.raft.heartbeat_interval) as usize;
     assert!((READS..3 * READS / 2 + heartbeats).contains(&rounds), "{rounds} rounds");
 }
+
+/// A paused clock advances only when all tasks wait for timers.
+#[tokio::test]
+async fn query_that_arrives_during_a_round_waits_for_no_timer() {
+    const ATTEMPTS: usize = 40;
+    let nodes = cluster(&MemoryNetwork::new(), &stores(2)).await;
+    let node = leading(&nodes).await;
+    let query = || node.query(Bytes::new(), Consistency::Linearizable);
+    node.propose("first").await.unwrap();
+    let mut waits = 0;
+    for _ in 0..ATTEMPTS {
+        let mut observer = node.observe(Detail::Traffic);
+        let late = async {
+            while !matches!(observer.next().await.unwrap(), Observation::MessageSent(_)) {}
+            query().await
+        };
+        tokio::time::pause();
+        let start = tokio::time::Instant::now();
+        tokio::try_join!(query(), query(), late).unwrap();
+        waits += usize::from(!start.elapsed().is_zero());
+        tokio::time::resume();
+    }
+    // Single attempts can wait for the thread of a log, while the new cluster writes its first entries.
+    assert!(waits < ATTEMPTS / 2, "{waits} attempts have waited for a timer");
+}
