@@ -249,7 +249,10 @@ pub fn decode_reply(bytes: &[u8]) -> Result<CommandReply> {
 
 /// Encodes a query.
 pub fn encode_query(query: &Query) -> Bytes {
-    encode(VERSION, query, query_bytes(query))
+    match query {
+        Query::GetMany { at: None, keys } if keys.len() == 1 => get::encode_get(&keys[0]),
+        _ => encode(VERSION, query, query_bytes(query)),
+    }
 }
 
 /// Returns the exact length of an encoded query for keys, and a usual one for other queries.

@@ -97,23 +97,22 @@ impl InlineState {
     }
 
     fn run(&mut self, effect: StateEffect) -> Option<Completion> {
-        // The thread holds the lock while it works, so the lock comes last in this condition.
-        let must_offload = self.is_offloaded
-            || matches!(effect, StateEffect::InstallSnapshot { .. })
-            || !lock(&self.runner).worker.machine().is_quick(entry_bytes(&effect));
-        if must_offload && self.queue.is_none() {
+        // The thread holds the lock while it works, so these conditions come before the lock.
+        if !self.is_offloaded && !matches!(effect, StateEffect::InstallSnapshot { .. }) {
+            let mut runner = lock(&self.runner);
+            if runner.worker.machine().is_quick(entry_bytes(&effect)) {
+                return runner.run(effect);
+            }
+        }
+        if self.queue.is_none() {
             let queue = self.create_queue();
             self.queue = queue.map_err(|error| tracing::warn!(%error, "no thread for the state machine")).ok();
         }
-        match &self.queue {
-            Some(queue) if must_offload => {
-                self.is_offloaded = true;
-                self.pending.fetch_add(1, Ordering::Relaxed);
-                queue.push(effect);
-                None
-            }
-            _ => lock(&self.runner).run(effect),
-        }
+        let Some(queue) = &self.queue else { return lock(&self.runner).run(effect) };
+        self.is_offloaded = true;
+        self.pending.fetch_add(1, Ordering::Relaxed);
+        queue.push(effect);
+        None
     }
 
     /// Takes the state machine back from the thread if nothing is pending. The completions are in the inbox by then, so later effects cannot overtake them.

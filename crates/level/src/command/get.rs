@@ -14,6 +14,15 @@ const ANSWER: [u8; 17] = [VERSION, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 
 /// Length of an integer.
 const NUMBER_BYTES: usize = 8;
 
+/// Encodes the query.
+pub(super) fn encode_get(key: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(QUERY.len() + NUMBER_BYTES + key.len());
+    out.extend_from_slice(&QUERY);
+    out.extend_from_slice(&(key.len() as u64).to_le_bytes());
+    out.extend_from_slice(key);
+    out.into()
+}
+
 /// Returns the key of the query. Returns `None` for any other query.
 pub(crate) fn read_get(query: &[u8]) -> Option<&[u8]> {
     if query.len() > MESSAGE_BYTES_MAX {
@@ -69,7 +78,7 @@ mod tests {
     use super::*;
     use crate::{
         Query, QueryReply, Result,
-        command::{decode, decode_answer, decode_query, encode_answer, encode_query},
+        command::{decode, decode_answer, decode_query, encode, encode_answer, encode_query},
     };
 
     /// Returns the key that the general decoder finds in a query for the newest value of one key.
@@ -98,7 +107,9 @@ mod tests {
         let queries = [(None, keys(1, 0)), (None, keys(1, 40)), (None, keys(2, 1)), (Some(Revision(1)), keys(1, 1))];
         for (at, keys) in queries {
             let is_single = at.is_none() && keys.len() == 1;
-            let query = encode_query(&Query::GetMany { at, keys });
+            let general = Query::GetMany { at, keys };
+            let query = encode_query(&general);
+            assert_eq!(query, encode(VERSION, &general, 0));
             assert_eq!(read_get(&query).is_some(), is_single);
             for_variants(&query, |query| assert_eq!(read_get(query).map(Bytes::copy_from_slice), single_key(query)));
         }

@@ -283,17 +283,9 @@ const fn letters(commands: &[Spec]) -> [u8; 27] {
 
 /// Returns the command with a name in upper or lower case.
 pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
-    // The longest name fits, and the buffer needs no allocation.
-    let mut lower = [0; 16];
-    let lower = lower.get_mut(..name.len())?;
-    lower.copy_from_slice(name);
-    lower.make_ascii_lowercase();
-    let lower = &*lower;
-    let letter = usize::from(lower.first()?.checked_sub(b'a')?);
+    let letter = usize::from(name.first()?.to_ascii_lowercase().checked_sub(b'a')?);
     let (first, end) = (*LETTERS.get(letter)?, *LETTERS.get(letter + 1)?);
-    let commands = &COMMANDS[usize::from(first)..usize::from(end)];
-    let found = commands.binary_search_by(|spec| spec.name.as_bytes().cmp(lower));
-    found.ok().map(|at| &commands[at])
+    COMMANDS[usize::from(first)..usize::from(end)].iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
 /// Returns whether Redis has a command that Coracle does not have.

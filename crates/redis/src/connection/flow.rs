@@ -268,12 +268,12 @@ impl Flow {
     /// Takes the results that have arrived. Returns `Pending` if there are none.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut progress = Poll::Pending;
-        let mut answers = mem::take(&mut self.answers);
-        if self.is_in_flight() && self.pipeline.poll_answers(cx, &mut answers).is_ready() {
+        if self.is_in_flight() && self.pipeline.poll_answers(cx, &mut self.answers).is_ready() {
             progress = Poll::Ready(());
+            let mut answers = mem::take(&mut self.answers);
             answers.drain(..).for_each(|(number, answer)| self.complete(number, answer));
+            self.answers = answers;
         }
-        self.answers = answers;
         // Most connections run no procedure, and polling an empty set takes as long as a lock.
         while !self.running.is_empty()
             && let Poll::Ready(Some(replies)) = self.running.poll_next_unpin(cx)
@@ -370,7 +370,12 @@ fn pipeline(node: &Node) -> Box<dyn Pipeline> {
 /// Returns the values of this many keys that reads have found, as a request of their own or through the log.
 fn values(answer: Answer, keys: usize) -> Result<Vec<Option<Bytes>>, Error> {
     let values: Vec<Option<Bytes>> = match answer {
-        Answer::Values(read) => read.value.into_iter().map(|value| value.map(|value| value.value)).collect(),
+        Answer::Values(read) => {
+            // `collect` would shrink the store's list in place, which takes longer than a new one.
+            let mut values = Vec::with_capacity(keys);
+            values.extend(read.value.into_iter().map(|value| value.map(|value| value.value)));
+            values
+        }
         answer => work::written(answer)?.results.into_iter().map(execute::value).collect(),
     };
     if values.len() == keys { Ok(values) } else { Err(work::mismatched()) }

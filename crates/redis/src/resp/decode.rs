@@ -125,9 +125,12 @@ fn invalid(reason: String) -> DecodeError {
 
 /// Parses a line such as `$3`. Returns the number and the length of the line, or `None` if the line is incomplete.
 fn number(input: &[u8], error: &str) -> Result<Option<(i64, usize)>, DecodeError> {
-    if let Some(found) = short_number(input) {
-        return Ok(Some(found));
-    }
+    short_number(input).map_or_else(|| any_number(input, error), |found| Ok(Some(found)))
+}
+
+/// Parses a line like [`number`], also with a sign or many digits.
+#[cold]
+fn any_number(input: &[u8], error: &str) -> Result<Option<(i64, usize)>, DecodeError> {
     let Some(end) = input.iter().take(NUMBER_BYTES_MAX).position(|byte| *byte == b'\n') else {
         let is_incomplete = input.len() < NUMBER_BYTES_MAX;
         return if is_incomplete { Ok(None) } else { Err(invalid(error.to_owned())) };

@@ -32,7 +32,12 @@ impl Heads {
     pub(super) fn find<'a>(&self, key: &[u8], key_at: impl Fn(usize) -> &'a [u8]) -> Result<usize, usize> {
         let Some(last) = self.heads.len().checked_sub(1) else { return Err(0) };
         let head = head(key, self.prefix_len);
-        let (mut low, mut high) = (self.count(|other| other < head), self.count(|other| other <= head));
+        let mut low = self.count(|other| other < head);
+        let mut high = match self.heads[low..] {
+            [_, second, ..] if second == head => self.count(|other| other <= head),
+            [first, ..] if first == head => low + 1,
+            _ => low,
+        };
         while low < high {
             let middle = (low + high) / 2;
             match compare(key_at(middle), key) {
