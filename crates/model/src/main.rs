@@ -11,7 +11,7 @@ use clap::{Parser, ValueEnum};
 use coracle_model::{Bug, HEAD, Limits, Report, Scope, Settings, check};
 
 /// Default time limit for each scope.
-const TIME_LIMIT: Duration = Duration::from_secs(600);
+const TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(600);
 
 /// Check the consensus exhaustively in small scopes: every order of messages, timers, writes and crashes
 #[derive(Parser)]
@@ -50,7 +50,7 @@ impl Cli {
     fn limits(&self, scope: &Scope) -> Limits {
         let defaults = Limits::default();
         // With a limit on steps, the result must not depend on the speed or the load of the machine.
-        let default_time = if self.steps.is_some() { defaults.time } else { TIME_LIMIT };
+        let default_time = if self.steps.is_some() { defaults.time } else { TIME_LIMIT_DEFAULT };
         Limits {
             threads: self.threads.map_or(defaults.threads, usize::from),
             time: self.seconds.map_or(default_time, Duration::from_secs),
@@ -109,11 +109,11 @@ fn run(cli: &Cli, mut scope: Scope) -> Report {
         eprint!("\r{:60}\r", "");
     }
     println!("{report}");
-    for failure in report.failures() {
-        println!("  FAILED: {failure}");
-    }
     if report.time >= limits.time {
         println!("  the time limit of {} s ended this scope", limits.time.as_secs());
+    }
+    for failure in report.failures() {
+        println!("  FAILED: {failure}");
     }
     for (number, line) in report.counterexample.iter().enumerate() {
         println!("  {:>3}. {line}", number + 1);
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn limit_on_steps_replaces_the_default_time_limit() {
         let time = |line: &str| Cli::parse_from(line.split(' ')).limits(&Scope::elections()).time;
-        assert_eq!(time("model"), TIME_LIMIT);
+        assert_eq!(time("model"), TIME_LIMIT_DEFAULT);
         assert_eq!(time("model --steps 1000"), Limits::default().time);
         assert_eq!(time("model --steps 1000 --seconds 5"), Duration::from_secs(5));
     }

@@ -12,7 +12,7 @@ use coracle::{
     client::{
         Client, ClientOptions,
         pb::{self, kv_client::KvClient},
-        status,
+        status, wire,
     },
     core::{ClusterId, GroupId, Incarnation, NodeId},
     level::{Error, Kv, Op, Txn},
@@ -228,16 +228,16 @@ async fn invalid_bytes_on_the_redis_and_http_ports_do_no_harm() {
 async fn p9_requests_with_too_many_items_are_rejected_before_they_take_memory() {
     const COUNT: usize = 1 << 20;
     let cluster = Cluster::with_nodes(1, &[]);
-    // This client sends no pings. In a debug build on a busy machine, so many items would delay one until the connection ends.
+    // This client sends no pings. In a debug build on a busy machine, so many items would delay a ping until the connection ends.
     let mut client = KvClient::connect(format!("http://{}", cluster.endpoints())).await.unwrap();
-    let commit = |op, count| pb::CommitRequest { ops: vec![pb::Op { op: Some(op) }; count], once: None };
+    let commit = |op, count| wire::commit_to_wire(Txn { ops: vec![op; count] }, None);
     // A large valid request first, so that the measured growth does not include the buffers of any large request.
-    let large = pb::Put { key: Bytes::from("key"), value: vec![b'v'; 1 << 20].into() };
-    client.commit(commit(pb::op::Op::Put(large), 3)).await.unwrap();
+    let large = Op::Put { key: Bytes::from("key"), value: vec![b'v'; 1 << 20].into() };
+    client.commit(commit(large, 3)).await.unwrap();
     let before = write_and_settle(&cluster, 0).await;
     let peak = cluster.nodes[0].peak_bytes();
     let limit = |name: &str, got: usize| Error::LimitExceeded { limit: name.to_owned(), max: 100_000, got: got as u64 };
-    let rejected = client.commit(commit(pb::op::Op::Delete(pb::Delete::default()), COUNT)).await.unwrap_err();
+    let rejected = client.commit(commit(Op::Delete { key: Bytes::new() }, COUNT)).await.unwrap_err();
     assert_eq!(status::to_error(&rejected), Some(limit("operations per request", COUNT)), "{rejected}");
     let keys = vec![Bytes::new(); 2 * COUNT];
     let rejections = [

@@ -107,9 +107,9 @@ mod tests {
         let queries = [(None, keys(1, 0)), (None, keys(1, 40)), (None, keys(2, 1)), (Some(Revision(1)), keys(1, 1))];
         for (at, keys) in queries {
             let is_single = at.is_none() && keys.len() == 1;
-            let general = Query::GetMany { at, keys };
-            let query = encode_query(&general);
-            assert_eq!(query, encode(VERSION, &general, 0));
+            let plain = Query::GetMany { at, keys };
+            let query = encode_query(&plain);
+            assert_eq!(query, encode(VERSION, &plain, 0));
             assert_eq!(read_get(&query).is_some(), is_single);
             for_variants(&query, |query| assert_eq!(read_get(query).map(Bytes::copy_from_slice), single_key(query)));
         }

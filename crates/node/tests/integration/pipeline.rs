@@ -339,18 +339,21 @@ async fn query_that_arrives_during_a_round_waits_for_no_timer() {
     let query = || node.query(Bytes::new(), Consistency::Linearizable);
     node.propose("first").await.unwrap();
     let mut waits = 0;
+    tokio::time::pause();
     for _ in 0..ATTEMPTS {
+        // The node sets its timers by the real clock. They would fire at once while the paused clock is ahead.
+        while Instant::now() < tokio::time::Instant::now().into_std() {
+            tokio::task::yield_now().await;
+        }
         let mut observer = node.observe(Detail::Traffic);
         let late = async {
             while !matches!(observer.next().await.unwrap(), Observation::MessageSent(_)) {}
             query().await
         };
-        tokio::time::pause();
         let start = tokio::time::Instant::now();
         tokio::try_join!(query(), query(), late).unwrap();
         waits += usize::from(!start.elapsed().is_zero());
-        tokio::time::resume();
     }
-    // Single attempts can wait for the thread of a log, while the new cluster writes its first entries.
+    // A few attempts can wait for the thread of a log, while the new cluster writes its first entries.
     assert!(waits < ATTEMPTS / 2, "{waits} attempts have waited for a timer");
 }

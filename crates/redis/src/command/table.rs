@@ -305,7 +305,7 @@ mod tests {
             assert_eq!(found, Some(spec.name));
             assert!(!is_unsupported(spec.name.as_bytes()), "{}", spec.name);
         }
-        for other in ["", "ge", "gett", "a name that is longer than all"] {
+        for other in ["", "ge", "gett", "1"] {
             assert!(find(other.as_bytes()).is_none());
         }
     }

@@ -14,7 +14,7 @@ use coracle::{
     client::{
         CLUSTER_ID_HEADER, Client, ClientOptions, ClusterError, Refusal, RefusalKind,
         pb::{self, MembersResponse, Role, StatusResponse, cluster_client::ClusterClient, kv_client::KvClient},
-        status,
+        status, wire,
     },
     core::{Index, NodeId, Term},
     level::{Error, Kv, Level, MemoryKv, Once, Op, ReadAt, Revision, ScanSpec, SessionId, Txn},
@@ -470,11 +470,12 @@ async fn idle_connection_is_closed_and_its_client_reconnects() {
 #[tokio::test]
 async fn bytes_in_flight_are_limited_over_all_connections() {
     let served = start(ApiLimits { bytes_in_flight_max: 3000, ..ApiLimits::default() }).await;
-    // This client has no deadline, and does not repeat rejected requests.
+    // These clients have no deadline, and do not repeat rejected requests.
     let client = KvClient::connect(format!("http://{}", served.address)).await.unwrap();
+    let operator = ClusterClient::connect(format!("http://{}", served.address)).await.unwrap();
     let is_accepted = async |len: usize| {
-        let put = pb::Put { key: bytes("k"), value: Bytes::from(vec![b'v'; len]) };
-        let request = pb::CommitRequest { ops: vec![pb::Op { op: Some(pb::op::Op::Put(put)) }], once: None };
+        let put = Op::Put { key: bytes("k"), value: Bytes::from(vec![b'v'; len]) };
+        let request = wire::commit_to_wire(Txn { ops: vec![put] }, None);
         let Err(rejection) = client.clone().commit(request).await else { return true };
         assert!(matches!(status::to_error(&rejection), Some(Error::Busy { .. })), "{rejection:?}");
         false
@@ -487,8 +488,8 @@ async fn bytes_in_flight_are_limited_over_all_connections() {
     let address = format!("/memory/{}404", "0".repeat(900));
     let waiting: Vec<_> = (0..2)
         .map(|_| {
-            let (client, address) = (served.client.clone(), address.clone());
-            tokio::spawn(async move { client.join(&address, false).await })
+            let (mut operator, address) = (operator.clone(), address.clone());
+            tokio::spawn(async move { operator.join(pb::JoinRequest { address, learner: false }).await })
         })
         .collect();
     let arrived = async {

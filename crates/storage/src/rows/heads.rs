@@ -33,6 +33,7 @@ impl Heads {
         let Some(last) = self.heads.len().checked_sub(1) else { return Err(0) };
         let head = head(key, self.prefix_len);
         let mut low = self.count(|other| other < head);
+        // Most heads are unique, which saves the second scan.
         let mut high = match self.heads[low..] {
             [_, second, ..] if second == head => self.count(|other| other <= head),
             [first, ..] if first == head => low + 1,
