@@ -14,6 +14,9 @@ use super::{Failure, system::System, usage::Usage};
 /// Maximum latency that the histogram records. Longer ones count as this one.
 const LATENCY_NANOS_MAX: u64 = 100_000_000_000;
 
+/// Maximum time by which a measurement is extended until its first operation completes.
+const EXTENSION_MAX: Duration = Duration::from_secs(5);
+
 /// Duration of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
@@ -91,6 +94,11 @@ pub(crate) async fn measure<T>(
     let meter = Meter::start(system)?;
     recorder.is_measuring.set(true);
     let done = what.await;
+    // A short window can end before a slow server has completed an operation.
+    let deadline = Instant::now() + EXTENSION_MAX;
+    while done.is_ok() && recorder.latencies.borrow().is_empty() && Instant::now() < deadline {
+        time::sleep(Duration::from_millis(1)).await;
+    }
     recorder.is_measuring.set(false);
     let metered = meter.read(system)?;
     recorder.is_over.set(true);
