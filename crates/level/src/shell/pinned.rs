@@ -45,7 +45,7 @@ impl Pinned {
         self.snapshot.pin.store.update(update).await.map(drop)
     }
 
-    /// Ends the pin on all nodes. Clones and scans of the snapshot return errors from then on.
+    /// Ends the pin on all nodes. Clones and scans of the snapshot return errors from then on, unless another snapshot has the same revision.
     ///
     /// # Errors
     /// As for [`Level::write`].

@@ -112,7 +112,7 @@ impl Snapshot {
         Typed::new(self.clone(), sublevel)
     }
 
-    /// Releases the snapshot, and waits until the node has done so. Clones and scans of the snapshot return errors from then on.
+    /// Releases the snapshot, and waits until the node has done so. Clones and scans of the snapshot return errors from then on, unless another snapshot has the same revision.
     ///
     /// # Errors
     /// The error of [`Kv::release`], which is called only once. After an error, the snapshot ends when it expires.

@@ -145,28 +145,37 @@ async fn scan_keeps_its_snapshot(scope: Scope) -> Result<()> {
     Ok(())
 }
 
-/// Waits until a released revision is gone. Other cases may have taken a snapshot of the same one, and end soon.
-async fn wait_until_gone(snapshot: &Snapshot) -> Result<()> {
-    loop {
-        match snapshot.get("").await {
-            Ok(_) => tokio::task::yield_now().await,
-            Err(Error::SnapshotGone(revision)) => {
-                assert_eq!(revision, snapshot.revision());
-                return Ok(());
-            }
-            Err(error) => return Err(error),
+async fn is_gone(snapshot: &Snapshot) -> Result<bool> {
+    match snapshot.get("").await {
+        Ok(_) => Ok(false),
+        Err(Error::SnapshotGone(revision)) => {
+            assert_eq!(revision, snapshot.revision());
+            Ok(true)
         }
+        Err(error) => Err(error),
     }
 }
 
+/// Waits until a released pin is gone. Other cases may have taken a snapshot of its revision, and end soon.
+async fn wait_until_gone(pinned: &Snapshot) -> Result<()> {
+    while !is_gone(pinned).await? {
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}
+
 async fn released_snapshot_is_gone(scope: Scope) -> Result<()> {
-    let snapshot = scope.db.snapshot().await?;
-    let clone = snapshot.clone();
-    // Later snapshots have another revision.
-    scope.db.put(scope.key("a"), "").await?;
-    snapshot.release().await?;
-    wait_until_gone(&clone).await?;
-    clone.release().await
+    // Another case may have pinned the same revision. Its pin stays for an hour if a kill interrupts that case.
+    loop {
+        let snapshot = scope.db.snapshot().await?;
+        let clone = snapshot.clone();
+        // Later snapshots have another revision.
+        scope.db.put(scope.key("a"), "").await?;
+        snapshot.release().await?;
+        if is_gone(&clone).await? {
+            return clone.release().await;
+        }
+    }
 }
 
 /// Changes keys during a scan, which must not show that.
