@@ -94,30 +94,29 @@ impl Node {
         let question = question.encode();
         let mut reason = "it has no known address".to_owned();
         let asking = async {
-            let (mut interval, mut is_accepted) = (INTERVAL_MIN, false);
-            // At these addresses, the member may have started the work, and only its response may be lost.
-            let mut unanswered = Vec::new();
+            let (mut interval, mut may_have_arrived) = (INTERVAL_MIN, false);
             loop {
-                for address in state.possible_addresses(member) {
-                    match transport.ask(&address, question.clone()).await.map(Progress::decode) {
+                let addresses = state.possible_addresses(member);
+                for address in &addresses {
+                    // A dead address must not leave the outcome unknown. An empty question has no effect, and each version responds to it.
+                    if addresses.len() > 1
+                        && !may_have_arrived
+                        && let Err(error) = transport.ask(address, Bytes::new()).await
+                    {
+                        reason = error.to_string();
+                        continue;
+                    }
+                    reason = match transport.ask(address, question.clone()).await.map(Progress::decode) {
                         Ok(Progress::Answered(answer)) => return Ok(answer),
-                        Ok(Progress::Unsupported) if !is_accepted && !unanswered.contains(&address) => {
+                        Ok(Progress::Unsupported) if !may_have_arrived => {
                             return Err(MemberRequestError::Unsupported { member });
                         }
-                        Ok(Progress::Unsupported) => {
-                            reason = "it answers no requests now, and may have restarted".to_owned()
-                        }
-                        Ok(Progress::Working) => {
-                            is_accepted = true;
-                            reason = "it is still working on the request".to_owned();
-                        }
-                        Err(error) => {
-                            reason = error.to_string();
-                            if !unanswered.contains(&address) {
-                                unanswered.push(address);
-                            }
-                        }
-                    }
+                        Ok(Progress::Unsupported) => "it answers no requests now, and may have restarted".to_owned(),
+                        Ok(Progress::Working) => "it is still working on the request".to_owned(),
+                        // The member may have started the work, and only its response may be lost.
+                        Err(error) => error.to_string(),
+                    };
+                    may_have_arrived = true;
                 }
                 sleep(interval).await;
                 interval = (interval * 2).min(INTERVAL_MAX);
