@@ -8,6 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    task::{Context, Waker},
     time::Instant,
 };
 
@@ -356,4 +357,40 @@ async fn query_that_arrives_during_a_round_waits_for_no_timer() {
     }
     // A few attempts can wait for the thread of a log, while the new cluster writes its first entries.
     assert!(waits < ATTEMPTS / 2, "{waits} attempts have waited for a timer");
+}
+
+/// No timer fires: a paused clock does not advance while a task is ready.
+#[tokio::test]
+async fn command_that_arrives_during_a_write_waits_for_no_timer() {
+    let stores = stores(1);
+    let nodes = cluster(&MemoryNetwork::new(), &stores).await;
+    let (node, disk) = (leading(&nodes).await, &stores[0].disk);
+    node.propose("first").await.unwrap();
+    tokio::time::pause();
+    let mut pipeline = node.pipeline(usize::MAX);
+    for _ in 0..10 {
+        disk.set(Mode::Hangs);
+        pipeline.propose(0, Bytes::from_static(b"written"));
+        pipeline.submit();
+        spin_until("the write has begun", || disk.hanging.load(Ordering::SeqCst) > 0).await;
+        pipeline.propose(1, Bytes::from_static(b"delayed"));
+        pipeline.submit();
+        // The event loop takes the command before the write ends.
+        tokio::task::yield_now().await;
+        disk.set(Mode::Works);
+        spin_until("both commands are applied", || {
+            let _ = pipeline.poll_ended(&mut Context::from_waker(Waker::noop()), |_, outcome| drop(outcome.unwrap()));
+            pipeline.is_empty()
+        })
+        .await;
+    }
+}
+
+/// Waits like [`wait_until`], but without a timer.
+async fn spin_until(what: &str, mut is_true: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !is_true() {
+        assert!(start.elapsed() < DEADLINE, "timed out: {what}");
+        tokio::task::yield_now().await;
+    }
 }
