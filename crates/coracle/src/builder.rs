@@ -18,10 +18,11 @@ use crate::RedisClient;
 use crate::{
     BuildError, Node, PreparedNode, StorageUrl, StorageUrlError, StoreOptions,
     error::Problems,
+    incomplete_restore::open_for_start,
     machine::Machine,
     node::KvOptions,
     open::{GivenStore, TransportOptions, check_reach},
-    open_store_with, open_transport, runtime,
+    open_transport, runtime,
 };
 
 /// Builder of a node. [`Node::builder`] creates one.
@@ -296,7 +297,7 @@ impl Builder {
                 Some(store) => (store.open(&self.store_options)?, None),
                 None => {
                     let url = url.map_or_else(StorageUrl::found_or_default, Ok)?;
-                    let store = open_store_with(&url, &self.store_options)?;
+                    let store = open_for_start(&url, &self.store_options)?;
                     let is_new = store.identity()?.is_none_or(|identity| !identity.clusters.contains_key(&group));
                     (store, Some(url).filter(|url| is_new && *url != StorageUrl::Memory))
                 }

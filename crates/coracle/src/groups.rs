@@ -19,10 +19,11 @@ use crate::{
     BuildError, Node, StorageUrl, StorageUrlError, StoreOptions,
     builder::{blocking, parse},
     error::Problems,
+    incomplete_restore::open_for_start,
     machine::Machine,
     node::KvOptions,
     open::{GivenStore, TransportOptions, check_reach},
-    open_store_with, open_transport, runtime,
+    open_transport, runtime,
 };
 
 /// Several Raft groups in one process, over one store and one transport. Each group replicates its own data, with its own leader and log.
@@ -231,7 +232,7 @@ impl GroupsBuilder {
         };
         let store = blocking(move || match self.store {
             Some(store) => store.open(&self.store_options),
-            None => open_store_with(&url.map_or_else(StorageUrl::found_or_default, Ok)?, &self.store_options),
+            None => open_for_start(&url.map_or_else(StorageUrl::found_or_default, Ok)?, &self.store_options),
         })
         .await?;
         identify(&store, &options.cluster_name, None, self.new_id).await?;

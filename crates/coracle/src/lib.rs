@@ -22,6 +22,7 @@
 mod builder;
 mod error;
 mod groups;
+mod incomplete_restore;
 mod local_kv;
 mod local_users;
 mod machine;
@@ -46,6 +47,7 @@ pub mod prelude;
 pub use builder::Builder;
 pub use error::BuildError;
 pub use groups::{GroupBuilder, Groups, GroupsBuilder};
+pub use incomplete_restore::incomplete_restore;
 pub use local_kv::LocalKv;
 pub use metrics::{Labels, Metric, Metrics, Samples};
 pub use node::Node;

@@ -4,7 +4,6 @@ use std::{
     fs,
     io::{self, Read},
     ops::Bound,
-    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -20,7 +19,13 @@ use coracle_storage::{
     Store, files,
 };
 
-use crate::{BuildError, StorageUrl, StoreOptions, open::open_stopped, open_store_with, overlay::Overlay};
+use crate::{
+    BuildError, StorageUrl, StoreOptions,
+    incomplete_restore::{is_of_restore, part_of},
+    open::open_stopped,
+    open_store_with,
+    overlay::Overlay,
+};
 
 /// Group of a node in a process of its own.
 const GROUP: GroupId = GroupId(1);
@@ -236,6 +241,7 @@ pub struct RestoredCluster {
 /// The cluster and the node have new IDs, so that nodes and clients of an earlier cluster with the same data are refused.
 ///
 /// A new directory gets its name when it is complete. Until then, the data is in `NAME.part` beside it, which the next call for the same directory deletes.
+/// A node does not start in a directory with an [incomplete restore](crate::incomplete_restore()).
 ///
 /// # Errors
 /// Returns an error if the place is not empty, the backup is damaged, or the store cannot be written.
@@ -252,9 +258,7 @@ pub fn restore(
     };
     let part = part_of(directory);
     if part.exists() {
-        let is_empty = fs::read_dir(&part).is_ok_and(|mut files| files.next().is_none());
-        if !is_empty && !part.join("lock").is_file() {
-            // An earlier call did not write this.
+        if !is_of_restore(&part) {
             return Err(RecoveryError::NotEmpty { place: part.display().to_string() });
         }
         // Another process may still write this data, and has locked it then.
@@ -277,13 +281,6 @@ pub fn restore(
         let _ = fs::remove_dir_all(&part);
     }
     restored
-}
-
-/// Returns the path of a directory until it is complete.
-fn part_of(directory: &Path) -> PathBuf {
-    let mut name = directory.file_name().unwrap_or_default().to_owned();
-    name.push(".part");
-    directory.with_file_name(name)
 }
 
 /// Writes the data of a new cluster to the empty place `url`.

@@ -1,10 +1,16 @@
 //! Backups, and new clusters with existing data.
 #![cfg(all(feature = "file", feature = "memory"))]
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    fs,
+    io::{self, Read},
+    path::Path,
+    time::Duration,
+};
 
 use coracle::{
-    BackupReader, MemoryNetwork, Node, RecoveryError, StoppedNode, StorageUrl, StoreOptions,
+    BackupReader, BuildError, Configuration, Groups, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode,
+    StorageUrl, StoreOptions, incomplete_restore,
     level::{UserChange, UserCommand, UserRole},
     restore,
 };
@@ -125,4 +131,41 @@ async fn stopped_node_has_the_writes_that_only_its_log_has() {
         assert_eq!(get(&node.db(), "count").await.as_deref(), Some("50"));
         node.shutdown().await;
     }
+}
+
+/// Backup whose first read panics. The restore then leaves its unfinished directory, as after a kill.
+struct Interrupted;
+
+impl Read for Interrupted {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        panic!("interruption of the test");
+    }
+}
+
+fn is_incomplete<T>(started: &Result<T, BuildError>) -> bool {
+    matches!(started, Err(BuildError::Start(StartError::Configuration(Configuration::RestoreIncomplete))))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_does_not_start_in_place_of_an_interrupted_restore() {
+    let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
+    let (directory, storage) = (folder.path().join("new"), url(folder.path(), "new"));
+    let target = storage.clone();
+    let restoring = std::thread::spawn(move || restore(&target, &StoreOptions::default(), "coracle", &mut Interrupted));
+    restoring.join().unwrap_err();
+    let node = Node::builder().network(&network).address("/memory/1").storage_url(storage.clone());
+    assert!(is_incomplete(&node.build().await));
+    let groups = Groups::builder().network(&network).address("/memory/1").storage_url(storage.clone());
+    assert!(is_incomplete(&groups.open().await));
+    assert!(!directory.exists(), "a repeated restore needs the place as it was");
+
+    fs::remove_dir_all(incomplete_restore(&directory).unwrap()).unwrap();
+    start(&network, "/memory/1", storage).await.db().put("key", "value").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_starts_beside_an_unrelated_directory_with_the_name_of_a_restore() {
+    let folder = tempfile::tempdir().unwrap();
+    fs::create_dir_all(folder.path().join("data.part/photos")).unwrap();
+    start(&MemoryNetwork::new(), "/memory/1", url(folder.path(), "data")).await;
 }

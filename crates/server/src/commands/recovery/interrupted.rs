@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use coracle::storage::files::identity;
+use coracle::{incomplete_restore, storage::files::identity};
 
 use super::exchange::names;
 use crate::{
@@ -13,9 +13,6 @@ use crate::{
     exit::{Code, Failure, Outcome},
     shell::{holder, quote},
 };
-
-/// First snapshot that a store writes. `coracle restore` has not completed it if the directory has no identity.
-const SNAPSHOT: &str = "snapshots/1/0000000000000000.new";
 
 /// Rejects the start of a new node in a directory whose data an interrupted command was writing. The node would begin with an empty cluster.
 pub(crate) fn check_start(directory: &Path) -> Outcome {
@@ -26,7 +23,7 @@ pub(crate) fn check_start(directory: &Path) -> Outcome {
         let failure = Failure::new(Code::Configuration, text);
         return Err(failure.steps("This completes it:", [format!("coracle recover {}", quote(&place))]));
     }
-    let Some(remains) = [part_of(&path), path.join(SNAPSHOT)].into_iter().find(|remains| remains.exists()) else {
+    let Some(remains) = incomplete_restore(&path) else {
         return Ok(());
     };
     if [part_of(&path), path].iter().any(|directory| holder(directory).is_some()) {
