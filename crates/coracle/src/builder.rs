@@ -267,7 +267,7 @@ impl Builder {
     /// Checks all options, and opens the store, but does not listen yet. [`PreparedNode::listen`] starts the node later.
     ///
     /// # Errors
-    /// Returns an error if options are invalid, or the store cannot be opened.
+    /// Returns an error if options are invalid, the store cannot be opened, or it has an [incomplete restore](crate::incomplete_restore()).
     pub async fn prepare(self) -> Result<PreparedNode, BuildError> {
         let (mut problems, mut options) = (Problems::default(), self.options);
         options.addresses = problems.check(parse(&self.addresses)).unwrap_or_default();

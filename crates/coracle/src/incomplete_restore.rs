@@ -15,34 +15,33 @@ use crate::{BuildError, StorageUrl, StoreOptions, open_store_with};
 const SNAPSHOT: &str = "snapshots/1/0000000000000000.new";
 
 /// Returns the path of the remains if a [`restore`](crate::restore) into `directory` was interrupted, or still runs.
+/// The remains are the directory `NAME.part` beside `directory`, or a file in `directory`.
 ///
-/// A node does not start in such a directory. Repeat the restore, or delete the remains to start without the data of the backup.
+/// A node does not start there. Wait for a restore that still runs, and repeat one that was interrupted.
+/// To start without the data of the backup, delete the remains once no restore runs.
 pub fn incomplete_restore(directory: &Path) -> Option<PathBuf> {
     if !matches!(identity::read(directory), Ok(None)) {
         return None;
     }
-    let (part, snapshot) = (part_of(directory), directory.join(SNAPSHOT));
-    if is_of_restore(&part) { Some(part) } else { snapshot.exists().then_some(snapshot) }
+    // The directory may be a link that was created after the restore.
+    let target = fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned());
+    [part_of(directory), part_of(&target), directory.join(SNAPSHOT)].into_iter().find(|remains| remains.exists())
 }
 
 /// Opens the store for the start of a node, unless its directory has an incomplete restore.
 pub(crate) fn open_for_start(url: &StorageUrl, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url
-        && incomplete_restore(path).is_some()
+        && let Some(remains) = incomplete_restore(path)
     {
+        tracing::error!(remains = %remains.display(), "found an incomplete restore: complete it, or delete its remains");
         return Err(StartError::from(Configuration::RestoreIncomplete).into());
     }
     open_store_with(url, options)
 }
 
-/// Returns the path of a directory until it is complete.
+/// Returns the temporary path `NAME.part` of a directory that is being restored.
 pub(crate) fn part_of(directory: &Path) -> PathBuf {
     let mut name = directory.file_name().unwrap_or_default().to_owned();
     name.push(".part");
     directory.with_file_name(name)
-}
-
-/// Returns whether a restore has created the directory `part`. Its first file is the lock.
-pub(crate) fn is_of_restore(part: &Path) -> bool {
-    fs::read_dir(part).is_ok_and(|mut files| files.next().is_none()) || part.join("lock").is_file()
 }

@@ -20,10 +20,7 @@ use coracle_storage::{
 };
 
 use crate::{
-    BuildError, StorageUrl, StoreOptions,
-    incomplete_restore::{is_of_restore, part_of},
-    open::open_stopped,
-    open_store_with,
+    BuildError, StorageUrl, StoreOptions, incomplete_restore::part_of, open::open_stopped, open_store_with,
     overlay::Overlay,
 };
 
@@ -258,7 +255,9 @@ pub fn restore(
     };
     let part = part_of(directory);
     if part.exists() {
-        if !is_of_restore(&part) {
+        let is_empty = fs::read_dir(&part).is_ok_and(|mut files| files.next().is_none());
+        if !is_empty && !part.join("lock").is_file() {
+            // An earlier call did not write this.
             return Err(RecoveryError::NotEmpty { place: part.display().to_string() });
         }
         // Another process may still write this data, and has locked it then.

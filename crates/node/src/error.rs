@@ -74,7 +74,7 @@ pub enum Configuration {
     /// The store has a log but no identity.
     #[error("the store has a log but no identity: it is damaged, or an incomplete copy")]
     IdentityMissing,
-    /// The store has a part of a backup, and no identity.
+    /// The store has no identity, and a part of a backup is in it, or in the directory `NAME.part` beside it.
     #[error("the restore of a backup into this store was interrupted or has failed")]
     RestoreIncomplete,
     /// The store's identity and its log name different clusters.

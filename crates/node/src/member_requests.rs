@@ -98,7 +98,8 @@ impl Node {
             loop {
                 let addresses = state.possible_addresses(member);
                 for address in &addresses {
-                    // A dead address must not leave the outcome unknown. An empty question has no effect, and each version responds to it.
+                    // An error leaves the outcome unknown, so a dead address must not get the request before a live one.
+                    // An empty question has no effect, and each version responds to it.
                     if addresses.len() > 1
                         && !may_have_arrived
                         && let Err(error) = transport.ask(address, Bytes::new()).await

@@ -157,15 +157,24 @@ async fn node_does_not_start_in_place_of_an_interrupted_restore() {
     assert!(is_incomplete(&node.build().await));
     let groups = Groups::builder().network(&network).address("/memory/1").storage_url(storage.clone());
     assert!(is_incomplete(&groups.open().await));
-    assert!(!directory.exists(), "a repeated restore needs the place as it was");
+    assert!(!directory.exists(), "the failed start must not create the directory");
 
     fs::remove_dir_all(incomplete_restore(&directory).unwrap()).unwrap();
     start(&network, "/memory/1", storage).await.db().put("key", "value").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn node_starts_beside_an_unrelated_directory_with_the_name_of_a_restore() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::create_dir_all(folder.path().join("data.part/photos")).unwrap();
-    start(&MemoryNetwork::new(), "/memory/1", url(folder.path(), "data")).await;
+#[cfg(unix)]
+#[test]
+fn remains_of_a_restore_are_found_in_the_directory_and_beside_it() {
+    for remains in ["link.part", "data.part", "link/snapshots/1/0000000000000000.new"] {
+        let folder = tempfile::tempdir().unwrap();
+        let folder = fs::canonicalize(folder.path()).unwrap();
+        let (link, remains) = (folder.join("link"), folder.join(remains));
+        fs::create_dir(folder.join("data")).unwrap();
+        std::os::unix::fs::symlink("data", &link).unwrap();
+        assert_eq!(incomplete_restore(&link), None);
+        // An interrupted deletion of the remains can leave any of their files.
+        fs::create_dir_all(remains.join("log")).unwrap();
+        assert_eq!(incomplete_restore(&link), Some(remains));
+    }
 }

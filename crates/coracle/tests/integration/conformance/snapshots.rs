@@ -165,7 +165,7 @@ async fn wait_until_gone(pinned: &Snapshot) -> Result<()> {
 }
 
 async fn released_snapshot_is_gone(scope: Scope) -> Result<()> {
-    // Another case may have pinned the same revision. Its pin stays for an hour if a kill interrupts that case.
+    // The same revision may be pinned for an hour, by a case that a kill has interrupted.
     loop {
         let snapshot = scope.db.snapshot().await?;
         let clone = snapshot.clone();

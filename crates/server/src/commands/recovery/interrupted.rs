@@ -9,7 +9,7 @@ use coracle::{incomplete_restore, storage::files::identity};
 
 use super::exchange::names;
 use crate::{
-    commands::output::{parent, part_of},
+    commands::output::parent,
     exit::{Code, Failure, Outcome},
     shell::{holder, quote},
 };
@@ -23,10 +23,10 @@ pub(crate) fn check_start(directory: &Path) -> Outcome {
         let failure = Failure::new(Code::Configuration, text);
         return Err(failure.steps("This completes it:", [format!("coracle recover {}", quote(&place))]));
     }
-    let Some(remains) = incomplete_restore(&path) else {
+    let Some(remains) = incomplete_restore(directory) else {
         return Ok(());
     };
-    if [part_of(&path), path].iter().any(|directory| holder(directory).is_some()) {
+    if [&remains, &path].iter().any(|directory| holder(directory).is_some()) {
         let text = format!("`coracle restore` is still writing the data of {place}");
         return Err(Failure::new(Code::Configuration, text).hint("Start the node when that command has ended."));
     }
