@@ -1,5 +1,7 @@
 //! Table of all commands.
 
+use std::{collections::HashSet, sync::LazyLock};
+
 use super::{Arguments, Parsed, hashes, keys, lists, scan, server, sets, sorted_ranges, sorted_sets, strings};
 use crate::{node::Node, script};
 
@@ -254,6 +256,9 @@ pub(crate) static COMMANDS: &[Spec] = &[
     read("zscore", 3, ONE, sorted_sets::zscore),
 ];
 
+/// Maximum length of a name of Redis. Longer names are not copied for a search.
+const NAME_BYTES_MAX: usize = 32;
+
 /// Commands of Redis that Coracle does not have.
 const UNSUPPORTED: &str = "acl asking bgrewriteaof bgsave bitcount bitfield bitfield_ro bitop bitpos blmpop bzmpop \
     bzpopmax bzpopmin cluster debug digest dump eval_ro evalsha_ro failover fcall fcall_ro function geoadd geodist \
@@ -290,7 +295,10 @@ pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
 
 /// Returns whether Redis has a command that Coracle does not have.
 pub(super) fn is_unsupported(name: &[u8]) -> bool {
-    UNSUPPORTED.split_whitespace().any(|known| known.as_bytes().eq_ignore_ascii_case(name))
+    // A client can send thousands of unknown commands at once, and a search in the text takes microseconds.
+    static NAMES: LazyLock<HashSet<&[u8]>> =
+        LazyLock::new(|| UNSUPPORTED.split_whitespace().map(str::as_bytes).collect());
+    name.len() <= NAME_BYTES_MAX && NAMES.contains(&*name.to_ascii_lowercase())
 }
 
 #[cfg(test)]
