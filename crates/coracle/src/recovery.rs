@@ -257,7 +257,7 @@ pub fn restore(
     if part.exists() {
         let is_empty = fs::read_dir(&part).is_ok_and(|mut files| files.next().is_none());
         if !is_empty && !part.join("lock").is_file() {
-            // An earlier call did not write this.
+            // No restore has created this directory.
             return Err(RecoveryError::NotEmpty { place: part.display().to_string() });
         }
         // Another process may still write this data, and has locked it then.

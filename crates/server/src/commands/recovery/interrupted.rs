@@ -33,7 +33,7 @@ pub(crate) fn check_start(directory: &Path) -> Outcome {
     let text = format!("`coracle restore` was interrupted, and {place} has no complete data");
     let delete = format!("rm -r {}", quote(&remains.display().to_string()));
     Err(Failure::new(Code::Configuration, text)
-        .steps("Repeat that command. To start a node without the data of the backup, delete the remains:", [delete]))
+        .steps("Repeat that command. To start a node without the data of the backup, check that this path has nothing else, and delete it:", [delete]))
 }
 
 /// Returns the path of a node's directory if `coracle recover` was interrupted between its last two steps: the old data has another name already, and the new data has its final name not yet.
