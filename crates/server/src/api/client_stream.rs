@@ -13,7 +13,7 @@ use tokio::{
     time::{self, Instant, Sleep},
 };
 
-use super::metered::Activity;
+use super::{metered::Activity, pieces::Pieces};
 use crate::port::ClientSocket;
 
 /// Maximum size of a write that is delayed so that others can join it. Larger ones are worth a system call of their own.
@@ -29,6 +29,7 @@ const PREFACE_LEN: usize = 24;
 /// Client connection that fails if it does not begin in time, and asks for its end if it is idle for too long.
 pub(crate) struct ClientStream {
     stream: ClientSocket,
+    pieces: Pieces,
     /// Number of bytes of the preface that have not arrived.
     preface_missing: usize,
     activity: Activity,
@@ -44,6 +45,7 @@ impl ClientStream {
     pub(crate) fn new(stream: ClientSocket, handshake_time_max: Duration, idle_time_max: Duration) -> ClientStream {
         ClientStream {
             stream,
+            pieces: Pieces::default(),
             preface_missing: PREFACE_LEN,
             activity: Activity::new(),
             idle_time_max,
@@ -68,9 +70,9 @@ impl ClientStream {
 
     /// Lets other tasks run before a write if several requests are in flight. Answers that become ready together are then sent with one system call.
     ///
-    /// Large writes, and writes in several `pieces`, are not delayed: the HTTP/2 layer adds nothing to these until they are written.
-    fn poll_coalesce(&mut self, bytes: usize, pieces: usize, cx: &mut Context<'_>) -> Poll<()> {
-        if bytes > COALESCED_BYTES_MAX || pieces > 1 || !self.activity.has_concurrent_requests() {
+    /// Large writes, and writes in several `slices`, are not delayed: the HTTP/2 layer adds nothing to these until they are written.
+    fn poll_coalesce(&mut self, bytes: usize, slices: usize, cx: &mut Context<'_>) -> Poll<()> {
+        if bytes > COALESCED_BYTES_MAX || slices > 1 || !self.activity.has_concurrent_requests() {
             return Poll::Ready(());
         }
         if mem::replace(&mut self.has_yielded, true) {
@@ -116,7 +118,8 @@ fn use_budget(bytes: usize, cx: &mut Context<'_>) {
 impl AsyncRead for ClientStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        match Pin::new(&mut self.stream).poll_read(cx, buf) {
+        let ClientStream { stream, pieces, .. } = &mut *self;
+        match pieces.poll_read(stream, cx, buf) {
             Poll::Pending => self.poll_timeout(cx),
             ready => {
                 let bytes = buf.filled().len() - before;
@@ -148,8 +151,8 @@ impl AsyncWrite for ClientStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let pieces = bufs.iter().filter(|piece| !piece.is_empty()).count();
-        ready!(self.poll_coalesce(bufs.iter().map(|piece| piece.len()).sum(), pieces, cx));
+        let slices = bufs.iter().filter(|slice| !slice.is_empty()).count();
+        ready!(self.poll_coalesce(bufs.iter().map(|slice| slice.len()).sum(), slices, cx));
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         self.record_write(result)
     }
@@ -164,13 +167,16 @@ mod tests {
     use std::{future::poll_fn, sync::Arc};
 
     use tokio::{
-        io::AsyncWriteExt,
+        io::{AsyncReadExt, AsyncWriteExt},
         net::{TcpListener, TcpStream},
         task::yield_now,
     };
 
     use super::{
-        super::metered::{ByteBudget, Reservation},
+        super::{
+            metered::{ByteBudget, Reservation},
+            pieces::tests::alternating,
+        },
         *,
     };
     use crate::port::{Acceptor, PortSecurity};
@@ -182,8 +188,8 @@ mod tests {
 
     /// Returns whether the first attempt to write a header and a body succeeds.
     async fn is_written_with_header(stream: &mut ClientStream) -> bool {
-        let pieces = [io::IoSlice::new(b"header"), io::IoSlice::new(b"x")];
-        poll_fn(|cx| Poll::Ready(Pin::new(&mut *stream).poll_write_vectored(cx, &pieces).is_ready())).await
+        let slices = [io::IoSlice::new(b"header"), io::IoSlice::new(b"x")];
+        poll_fn(|cx| Poll::Ready(Pin::new(&mut *stream).poll_write_vectored(cx, &slices).is_ready())).await
     }
 
     /// Reads until other tasks have to run, or no data is left. Returns the number of bytes.
@@ -214,6 +220,22 @@ mod tests {
             read += turn;
         }
         sending.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn alternating_requests_and_cancellations_are_read_in_pieces() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (socket, _) = PortSecurity::plaintext(false).accept(Acceptor::new(listener).accept().await);
+        let mut stream = ClientStream::new(socket, Duration::from_secs(60), Duration::from_secs(60));
+        let (sent, mut read, mut piece) = (alternating(100), Vec::new(), [0; 16 << 10]);
+        client.write_all(&sent).await.unwrap();
+        while read.len() < sent.len() {
+            let bytes = stream.read(&mut piece).await.unwrap();
+            assert!((1..2 << 10).contains(&bytes), "{bytes} bytes were read at a time");
+            read.extend_from_slice(&piece[..bytes]);
+        }
+        assert_eq!(read, sent);
     }
 
     #[tokio::test]

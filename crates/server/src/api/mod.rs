@@ -11,6 +11,7 @@ mod gate;
 mod goaway;
 mod grpc;
 mod metered;
+mod pieces;
 mod service;
 mod slots;
 mod unary;
