@@ -256,7 +256,7 @@ pub(crate) static COMMANDS: &[Spec] = &[
     read("zscore", 3, ONE, sorted_sets::zscore),
 ];
 
-/// Maximum length of a name of Redis. Longer names are not copied for a search.
+/// Maximum length of a command's name. Longer names are not copied for a search.
 const NAME_BYTES_MAX: usize = 32;
 
 /// Commands of Redis that Coracle does not have.

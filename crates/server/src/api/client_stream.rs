@@ -181,6 +181,15 @@ mod tests {
     };
     use crate::port::{Acceptor, PortSecurity};
 
+    /// Returns the client's and the server's end of a new connection.
+    async fn connect() -> (TcpStream, ClientStream) {
+        const LONG: Duration = Duration::from_secs(60);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (socket, _) = PortSecurity::plaintext(false).accept(Acceptor::new(listener).accept().await);
+        (client, ClientStream::new(socket, LONG, LONG))
+    }
+
     /// Returns whether the first attempt to write succeeds.
     async fn is_written(stream: &mut ClientStream, bytes: &[u8]) -> bool {
         poll_fn(|cx| Poll::Ready(Pin::new(&mut *stream).poll_write(cx, bytes).is_ready())).await
@@ -207,10 +216,7 @@ mod tests {
     #[tokio::test]
     async fn other_tasks_run_before_a_connection_has_read_thousands_of_requests() {
         const SENT: usize = 64 << 10;
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (socket, _) = PortSecurity::plaintext(false).accept(Acceptor::new(listener).accept().await);
-        let mut stream = ClientStream::new(socket, Duration::from_secs(60), Duration::from_secs(60));
+        let (mut client, mut stream) = connect().await;
         let sending = tokio::spawn(async move { client.write_all(&[0; SENT]).await.map(|()| client) });
         let mut read = 0;
         while read < SENT {
@@ -224,10 +230,7 @@ mod tests {
 
     #[tokio::test]
     async fn alternating_requests_and_cancellations_are_read_in_pieces() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (socket, _) = PortSecurity::plaintext(false).accept(Acceptor::new(listener).accept().await);
-        let mut stream = ClientStream::new(socket, Duration::from_secs(60), Duration::from_secs(60));
+        let (mut client, mut stream) = connect().await;
         let (sent, mut read, mut piece) = (alternating(100), Vec::new(), [0; 16 << 10]);
         client.write_all(&sent).await.unwrap();
         while read.len() < sent.len() {
@@ -240,11 +243,7 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_requests_let_other_tasks_run_before_each_write() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let long = Duration::from_secs(60);
-        let (socket, _) = PortSecurity::plaintext(false).accept(Acceptor::new(listener).accept().await);
-        let mut stream = ClientStream::new(socket, long, long);
+        let (_client, mut stream) = connect().await;
         let budget = Arc::new(ByteBudget::new(1));
         let activity = stream.activity();
         let first = Reservation::new(&budget, Some(&activity));
