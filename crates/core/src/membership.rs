@@ -87,7 +87,9 @@ const VERSION: u8 = 1;
 /// Format 2 adds time entries ([`Entry::log_time`](crate::Entry::log_time)), and the commands, rows and snapshot contents of the key-value store for conditional updates, expiring keys, leases and pins.
 ///
 /// Format 3 adds the commands, rows and snapshot contents of the key-value store for users, and the steps of its transactions for collections, lists and rankings.
-pub const FORMAT_MAX: u32 = 3;
+///
+/// Format 4 adds ordered writes within a session and per-user limits to the key-value store.
+pub const FORMAT_MAX: u32 = 4;
 
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them continues after this ID.
 const FORMAT_MARK: NodeId = NodeId(u64::MAX);
