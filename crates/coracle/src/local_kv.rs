@@ -17,7 +17,8 @@ use coracle_level::{
     Answer, BackupFeed, Call, ChangeFeed, ChangeStream, Command, CommandReply, Committed, Error, Found, Kv, KvPipeline,
     Limits, Lookup, Once, Pipeline, Query, QueryReply, Read, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId,
     SessionLimits, Txn, Update, Updated, UserFeed, UserId, Users, Value, WatchSpec, decode_answer, decode_found,
-    decode_reply, decode_updated, encode_command_of, encode_lookup, encode_query, encode_update_of, ended_watch,
+    decode_reply, decode_updated, encode_after, encode_command_of, encode_lookup, encode_query, encode_update_of,
+    ended_watch,
 };
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
@@ -34,6 +35,9 @@ const RETRY_AFTER: Duration = Duration::from_millis(20);
 const SWITCH_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of log entries of a new cluster. Older clusters can keep their format for long, and calls must not wait for them.
 const NEW_LOG_MAX: u64 = 100;
+
+/// First cluster format with [`Call::After`].
+const ORDER_FORMAT: u32 = 4;
 
 /// Number of answers of the maximum size that may wait in a pipeline.
 const ANSWERS_MAX: usize = 8;
@@ -109,6 +113,7 @@ impl LocalKv {
                 let command = encode_update_of(self.author(), &update, once);
                 return Ok(Request::Command(command, LocalKv::decode_updated));
             }
+            Call::After { previous, write } => return self.encode_after(previous, *write),
             Call::GetMany { at, keys } => {
                 self.limits.check_keys(&keys)?;
                 (at, encode_query(&Query::GetMany { at: at.revision(), keys }), LocalKv::decode_read)
@@ -135,6 +140,22 @@ impl LocalKv {
             other => return Err(Error::Protocol(format!("this node does not support reads at {other:?}"))),
         };
         Ok(Request::Query(query, consistency, decode))
+    }
+
+    fn encode_after(&self, previous: u64, write: Call) -> Result<Request> {
+        if !self.supports_order() {
+            return Err(Error::Unsupported(format!("ordered writes need cluster format {ORDER_FORMAT}")));
+        }
+        if let Call::Commit { once: Some(once), .. } | Call::Update { once: Some(once), .. } = write
+            && let Request::Command(command, decode) = self.encode(write)?
+        {
+            return Ok(Request::Command(encode_after(once.session, previous, &command), decode));
+        }
+        Err(Error::Protocol("only a write with an idempotency key can follow another one".to_owned()))
+    }
+
+    fn supports_order(&self) -> bool {
+        self.users.as_ref().is_some_and(|users| users.format() >= ORDER_FORMAT)
     }
 
     fn decode_committed(&self, outcome: Outcome) -> Result<Answer> {
@@ -452,6 +473,10 @@ impl Pipeline for LocalPipeline {
             }
             Err(error) => self.failed.push((number, error)),
         }
+    }
+
+    fn supports_order(&self) -> bool {
+        self.kv.supports_order()
     }
 
     fn submit(&mut self) {

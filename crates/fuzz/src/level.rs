@@ -213,7 +213,7 @@ fn some_queries() -> Vec<Query> {
 }
 
 pub(crate) fn rows_seeds() -> Vec<Vec<u8>> {
-    let rows: [&[u8]; 13] = [
+    let rows: [&[u8]; 14] = [
         b"\x00ha\0\xffb\0\0\0\0\0\0\0\0\x01\x02",
         b"\x01s\0\0\0\0\0\0\0\x01",
         b"\x02r\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02",
@@ -227,6 +227,7 @@ pub(crate) fn rows_seeds() -> Vec<Vec<u8>> {
         b"\x06\x02\0\0\0\0\0\0\x03\xe8\0\0\0\0\0\0\0\x02",
         b"\x07\x02\0\0\0\0\0\0\0\xc8",
         b"\x08\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x03k",
+        b"\x0b\x03\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x09\x05reply",
     ];
     rows.map(Into::into).into()
 }

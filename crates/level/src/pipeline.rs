@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 
 use crate::{
-    Committed, Found, Kv, Lookup, Once, Read, ReadAt, Result, ScanPage, ScanSpec, Txn, Update, Updated, Value,
+    Committed, Error, Found, Kv, Lookup, Once, Read, ReadAt, Result, ScanPage, ScanSpec, Txn, Update, Updated, Value,
 };
 
 /// Maximum number of answers that [`KvPipeline`] returns at once. Each of them may be large.
@@ -61,6 +61,14 @@ pub enum Call {
         /// The request.
         lookup: Lookup,
     },
+    /// A write that takes effect only after an earlier write of its session, and fails with [`Error::Unavailable`] otherwise.
+    /// It needs a pipeline that [supports ordering](Pipeline::supports_order).
+    After {
+        /// Sequence number of the earlier write, which must be above the session's floor.
+        previous: u64,
+        /// A `Commit` or an `Update` with an idempotency key.
+        write: Box<Call>,
+    },
 }
 
 /// Result of a [`Call`].
@@ -89,6 +97,11 @@ pub enum Answer {
 pub trait Pipeline: Send {
     /// Adds a call to the next batch. The caller chooses `number`, which the answer carries.
     fn push(&mut self, number: u64, call: Call);
+
+    /// Returns whether the pipeline accepts [`Call::After`]. A cluster does from format 4 on.
+    fn supports_order(&self) -> bool {
+        false
+    }
 
     /// Submits the calls pushed so far. Poll for the answers afterwards.
     fn submit(&mut self);
@@ -141,6 +154,7 @@ async fn perform(kv: &dyn Kv, call: Call) -> Result<Answer> {
         Call::Commit { txn, once } => kv.commit(txn, once).await.map(Answer::Committed),
         Call::Update { update, once } => kv.update(update, once).await.map(Answer::Updated),
         Call::Lookup { at, lookup } => kv.lookup(at, lookup).await.map(Answer::Found),
+        Call::After { .. } => Err(Error::Unsupported("this store cannot order pipelined writes".to_owned())),
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     ops::Bound,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -263,6 +263,7 @@ impl User {
             Call::Commit { txn, .. } => self.check_txn(txn),
             Call::Update { update, .. } => self.check_update(update),
             Call::Lookup { lookup, .. } => self.check_lookup(lookup),
+            Call::After { write, .. } => self.check_call(write),
         }
     }
 }
@@ -319,7 +320,7 @@ pub struct UserFeed(Arc<Published>);
 
 #[derive(Debug, Default)]
 struct Published {
-    is_supported: AtomicBool,
+    format: AtomicU32,
     version: AtomicU64,
     table: Mutex<Arc<UserTable>>,
     changed: Notify,
@@ -350,11 +351,16 @@ impl UserFeed {
 
     /// Returns whether the replica has applied the switch to a cluster format with users.
     pub fn is_supported(&self) -> bool {
-        self.0.is_supported.load(Ordering::Relaxed)
+        self.format() >= crate::machine::format::USERS
     }
 
-    pub(crate) fn set_supported(&self) {
-        self.0.is_supported.store(true, Ordering::Relaxed);
+    /// Returns the cluster format that the replica has applied, which is therefore committed.
+    pub fn format(&self) -> u32 {
+        self.0.format.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_format(&self, format: u32) {
+        self.0.format.store(format, Ordering::Relaxed);
     }
 
     pub(crate) fn publish(&self, table: Arc<UserTable>) {

@@ -7,7 +7,7 @@ use coracle_core::{LogTime, Run};
 
 use crate::{
     Change, KeyRange, Revision, Value,
-    command::{read_put, split_user},
+    command::{read_put, split_previous, split_user},
 };
 
 /// Maximum size of the history.
@@ -81,7 +81,9 @@ impl Block {
             match effect {
                 Effect::None => {}
                 Effect::Put { .. } => {
-                    if let Some((key, ..)) = self.data(revision).and_then(|data| read_put(split_user(data).1)) {
+                    if let Some((key, ..)) =
+                        self.data(revision).and_then(|data| read_put(split_user(split_previous(data).1).1))
+                    {
                         each(revision, key);
                     }
                 }
@@ -116,7 +118,7 @@ impl Block {
 
 /// Returns the change of an entry with a single put, if the key is in `range`. Key and value share the memory of the entry.
 fn put_change(data: &Bytes, revision: u64, created: Revision, version: u64, range: &KeyRange) -> Option<Change> {
-    let (key, value, _) = read_put(split_user(data).1).filter(|(key, ..)| range.contains(key))?;
+    let (key, value, _) = read_put(split_user(split_previous(data).1).1).filter(|(key, ..)| range.contains(key))?;
     let value = Value { value: data.slice_ref(value), created, modified: Revision(revision), version };
     Some(Change::Put { key: data.slice_ref(key), value })
 }

@@ -13,9 +13,11 @@ use crate::{Error, Expiry, Step, Update};
 /// First format with conditional updates, expiry, leases, replicated pins and watches.
 pub(super) const UPDATES: u32 = 2;
 /// First format with users, and commands on their behalf.
-pub(super) const USERS: u32 = 3;
+pub(crate) const USERS: u32 = 3;
 /// First format with the steps that [`needs_collections`] looks for.
 pub(super) const COLLECTIONS: u32 = 3;
+/// First format with writes that name their predecessor, and with replies that share a row.
+pub(super) const ORDER: u32 = 4;
 /// Key of the row, and its kind.
 pub(super) const ROW: u8 = b'f';
 
@@ -67,12 +69,10 @@ impl LevelMachine {
     /// Sets the format that is in force at `revision`, when the state was opened or replaced.
     pub(crate) fn restore_format(&mut self, format: u32, revision: u64) {
         self.format = format;
+        self.sessions.set_format(format);
+        self.users.feed().set_format(format);
         if format >= UPDATES {
-            self.sessions.expect_values();
             self.changes.start(revision);
-        }
-        if format >= USERS {
-            self.users.feed().set_supported();
         }
     }
 
@@ -83,13 +83,11 @@ impl LevelMachine {
             return;
         }
         if self.format < UPDATES {
-            self.sessions.expect_values();
             self.deletions.begin(index.0, &mut self.batch);
             self.changes.start(index.0);
         }
-        if format >= USERS {
-            self.users.feed().set_supported();
-        }
+        self.sessions.set_format(format);
+        self.users.feed().set_format(format);
         self.format = format;
         if let Some((row, value)) = row(format) {
             self.batch.set(row, Some(value));

@@ -7,7 +7,7 @@ use super::{
     deletions, expiry,
     head::StoredValue,
     layout::{self, ReplyRow, SessionRow},
-    leases, pins, users,
+    leases, pins, replies, users,
 };
 
 /// Length of the header of a snapshot: magic, version, revision.
@@ -24,7 +24,7 @@ const CHECKSUM: usize = 4;
 pub fn rows(data: &[u8]) {
     let Some((kind, row)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(row);
-    let encoded = match kind % 11 {
+    let encoded = match kind % 12 {
         0 => layout::parse_history(row).map(|(key, revision)| layout::history_key(&key, revision)),
         1 => layout::parse_session(row).map(layout::session_key),
         2 => layout::parse_reply(row).map(|(id, sequence)| layout::reply_key(id, sequence)),
@@ -36,7 +36,10 @@ pub fn rows(data: &[u8]) {
             .map(|(pinned, deadline)| pins::encode(pinned, deadline).1),
         8 => deletions::parse(b"g\0\0", row).map(|(number, revision, key)| deletions::encode(number, revision, key)),
         9 => expiry::decode_time(row).map(|time| expiry::time_row(time).1),
-        _ => users::parse_user(b"un", row).map(|(_, user)| users::encode_user(&user)),
+        10 => users::parse_user(b"un", row).map(|(_, user)| users::encode_user(&user)),
+        _ => replies::decode_shared(b"r", bytes).map(|rows| {
+            replies::encode_shared(&rows.iter().map(|(sequence, row)| (*sequence, row)).collect::<Vec<_>>())
+        }),
     };
     if let Ok(encoded) = encoded {
         assert_eq!(encoded, row);

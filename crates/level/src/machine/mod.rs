@@ -6,7 +6,7 @@ mod collections;
 mod commit;
 mod deletions;
 mod expiry;
-mod format;
+pub(crate) mod format;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod hash;
@@ -17,6 +17,7 @@ mod pins;
 mod put;
 mod queries;
 mod read;
+mod replies;
 mod sessions;
 mod snapshot;
 mod sweep;
@@ -172,11 +173,13 @@ impl LevelMachine {
 
     /// Executes the command in the entry at `index`. Returns the encoded reply.
     fn execute(&mut self, index: Index, data: &[u8]) -> Result<Bytes> {
+        let (previous, data) = if self.format >= format::ORDER { command::split_previous(data) } else { (None, data) };
         let (user, command) = command::split_user(data);
         if user.is_none() && command::is_user_command(command) {
             return Ok(self.execute_user_command(index.0, command));
         }
-        match self.admit(index.0, user, command) {
+        let order = previous.map_or(Ok(()), |(session, previous)| self.sessions.check_previous(session, previous));
+        match order.and_then(|()| self.admit(index.0, user, command)) {
             Ok(()) => self.execute_command(index.0, command),
             Err(error) => Ok(command::encode_failure(command, error)),
         }

@@ -7,9 +7,11 @@ use coracle_storage::{KvStore, Page, Result};
 
 use super::{
     batch::Batch,
+    format,
     layout::{self, ReplyRow, RowScan, SessionRow},
+    replies::Replies,
 };
-use crate::{Error, Once, SessionLimits};
+use crate::{Error, Once, SessionId, SessionLimits};
 
 /// Maximum size of the replies that a session keeps in a cluster of format 1.
 const PENDING_BYTES_MAX: usize = 1 << 20;
@@ -25,8 +27,8 @@ pub(super) struct Sessions {
     by_use: BTreeMap<u64, u64>,
     /// IDs of the sessions whose rows the next batch has to write.
     dirty: BTreeSet<u64>,
-    /// Whether replies can have values.
-    has_values: bool,
+    /// Cluster format in force.
+    format: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -37,10 +39,7 @@ struct Session {
     last_used: u64,
     /// Maximum number of replies kept.
     pending_max: u32,
-    /// Replies by sequence number, for all executed writes above the floor. The exact set tells a repeated write from a late one.
-    replies: BTreeMap<u64, ReplyRow>,
-    /// Size of `replies`.
-    bytes: usize,
+    replies: Replies,
 }
 
 /// Decision about a write in a session.
@@ -61,7 +60,7 @@ impl Sessions {
             let (row, bytes) = row?;
             let id = layout::parse_session(&row)?;
             let SessionRow { floor, last_used, pending_max } = SessionRow::decode(&row, &bytes)?;
-            let session = Session { floor, last_used, pending_max, replies: BTreeMap::new(), bytes: 0 };
+            let session = Session { floor, last_used, pending_max, replies: Replies::default() };
             if sessions.by_use.insert(last_used, id).is_some() {
                 return Err(layout::damaged(&row, "another session was last used by the same entry"));
             }
@@ -70,19 +69,14 @@ impl Sessions {
         for row in RowScan::new(kv, layout::all(layout::REPLY)) {
             let (row, bytes) = row?;
             let (id, sequence) = layout::parse_reply(&row)?;
-            let mut reply = ReplyRow::decode(&row, bytes)?;
-            // The copy releases the memory of the page, which the reply would otherwise keep alive.
-            reply.reply = Bytes::copy_from_slice(&reply.reply);
             let session = sessions.table.get_mut(&id).ok_or_else(|| layout::damaged(&row, "its session is missing"))?;
-            session.bytes += reply.reply.len();
-            session.replies.insert(sequence, reply);
+            session.replies.load(&row, sequence, bytes, session.floor)?;
         }
         Ok(sessions)
     }
 
-    /// Raises the limit of the replies' size, because they can have values from now on.
-    pub(super) fn expect_values(&mut self) {
-        self.has_values = true;
+    pub(super) fn set_format(&mut self, format: u32) {
+        self.format = format;
     }
 
     /// Opens the session that the entry at `index` requests. At the limit, the least recently used session is closed.
@@ -93,7 +87,7 @@ impl Sessions {
             self.close(oldest, batch);
         }
         let pending_max = limits.session_pending_max;
-        let session = Session { floor: 0, last_used: index, pending_max, replies: BTreeMap::new(), bytes: 0 };
+        let session = Session { floor: 0, last_used: index, pending_max, replies: Replies::default() };
         self.table.insert(index, session);
         self.by_use.insert(index, index);
         if batch.keeps_tables() {
@@ -103,12 +97,21 @@ impl Sessions {
 
     /// Closes a session if it exists.
     pub(super) fn close(&mut self, id: u64, batch: &mut Batch) {
-        let Some(session) = self.table.remove(&id) else { return };
+        let Some(mut session) = self.table.remove(&id) else { return };
         self.by_use.remove(&session.last_used);
         self.dirty.remove(&id);
         batch.set_table(|| (layout::session_key(id), None));
-        for sequence in session.replies.into_keys() {
-            batch.set_table(|| (layout::reply_key(id, sequence), None));
+        session.replies.release(id, u64::MAX, batch);
+    }
+
+    /// Checks that the write `previous` of a session was executed.
+    ///
+    /// The floor is no proof, because it also passes writes that the client has given up. A client that has the reply no longer names that write.
+    pub(super) fn check_previous(&self, id: SessionId, previous: u64) -> crate::Result<()> {
+        let session = self.table.get(&id.0).ok_or(Error::SessionExpired(id))?;
+        match session.replies.get(previous) {
+            Some(_) => Ok(()),
+            None => Err(Error::Unavailable("the previous write has not been applied".to_owned())),
         }
     }
 
@@ -134,10 +137,14 @@ impl Sessions {
         }
         session.last_used = index;
         session.raise_floor(id, once.floor, batch);
-        if let Some(reply) = session.replies.get(&once.sequence) {
-            return Admission::Repeated(reply.reply.clone());
+        if let Some(reply) = session.replies.get(once.sequence) {
+            return Admission::Repeated(reply.clone());
         }
-        let bytes_max = if self.has_values { PENDING_VALUES_MAX } else { PENDING_BYTES_MAX };
+        // Later writes may have filled the session while the oldest one was lost, and only the oldest one can raise the floor.
+        if self.format >= format::ORDER && once.sequence - 1 == session.floor {
+            return Admission::Execute;
+        }
+        let bytes_max = if self.format >= format::UPDATES { PENDING_VALUES_MAX } else { PENDING_BYTES_MAX };
         match session.check_room(reply_bytes, bytes_max) {
             Ok(()) => Admission::Execute,
             Err(error) => Admission::Rejected(error),
@@ -147,11 +154,8 @@ impl Sessions {
     /// Keeps the reply to an executed write.
     pub(super) fn keep_reply(&mut self, index: u64, once: Once, reply: Bytes, batch: &mut Batch) {
         let Some(session) = self.table.get_mut(&once.session.0) else { return };
-        let reply = ReplyRow { index, reply };
-        batch.set_table(|| (layout::reply_key(once.session.0, once.sequence), Some(reply.encode())));
-        session.bytes += reply.reply.len();
-        let earlier = session.replies.insert(once.sequence, reply);
-        assert!(earlier.is_none(), "write {} of session {} was executed twice", once.sequence, once.session);
+        let may_share = self.format >= format::ORDER;
+        session.replies.insert(once.session.0, once.sequence, ReplyRow { index, reply }, may_share, batch);
     }
 
     /// Returns whether the next batch has to write any session.
@@ -162,7 +166,8 @@ impl Sessions {
     /// Adds the rows of changed sessions to the batch.
     pub(super) fn write(&mut self, batch: &mut Batch) {
         for id in std::mem::take(&mut self.dirty) {
-            if let Some(session) = self.table.get(&id) {
+            if let Some(session) = self.table.get_mut(&id) {
+                session.replies.write(id, batch);
                 batch.set(layout::session_key(id), Some(session.row().encode()));
             }
         }
@@ -173,8 +178,7 @@ impl Sessions {
         let mut rows = Page::new();
         for (&id, session) in &self.table {
             rows.push((layout::session_key(id), session.row().encode()));
-            let replies = session.replies.iter();
-            rows.extend(replies.map(|(&sequence, reply)| (layout::reply_key(id, sequence), reply.encode())));
+            rows.extend(session.replies.rows(id));
         }
         rows
     }
@@ -199,24 +203,19 @@ impl Session {
             return;
         }
         self.floor = floor;
-        while let Some(first) = self.replies.first_entry().filter(|first| *first.key() <= floor) {
-            let (sequence, reply) = first.remove_entry();
-            self.bytes -= reply.reply.len();
-            batch.set_table(|| (layout::reply_key(id, sequence), None));
-        }
+        self.replies.release(id, floor, batch);
     }
 
     /// Checks the limits for another reply.
     fn check_room(&self, reply_bytes: usize, bytes_max: usize) -> crate::Result<()> {
         crate::limits::within("session_pending_max", self.pending_max as usize, self.replies.len() + 1)?;
-        crate::limits::within("session_pending_bytes_max", bytes_max, self.bytes + reply_bytes)
+        crate::limits::within("session_pending_bytes_max", bytes_max, self.replies.bytes() + reply_bytes)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::SessionId;
 
     fn once(session: u64, sequence: u64, floor: u64) -> Once {
         Once { session: SessionId(session), sequence, floor }

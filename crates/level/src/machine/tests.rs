@@ -3,6 +3,7 @@
 mod backup;
 mod limits;
 mod model;
+mod order;
 mod support;
 mod updates;
 mod users;

@@ -195,6 +195,10 @@ impl Pipeline for CheckedPipeline {
         }
     }
 
+    fn supports_order(&self) -> bool {
+        self.pipeline.supports_order()
+    }
+
     fn submit(&mut self) {
         self.pipeline.submit();
     }
