@@ -144,6 +144,15 @@ impl Builder {
         self
     }
 
+    /// Names the state machine, in 1 to 128 bytes. Default: no name.
+    ///
+    /// A node always refuses data and clusters of the other kind, key-value or custom. A name also tells two applications apart.
+    /// The store records the name for good, so do not put a version in it. Existing unnamed data takes on the name.
+    pub fn state_machine_name(mut self, name: impl Into<String>) -> Builder {
+        self.start.machine_name = Some(name.into());
+        self
+    }
+
     /// Uses an open store, of any adapter, instead of one named by a URL.
     pub fn store(mut self, store: Arc<dyn Store>) -> Builder {
         self.store = Some(GivenStore::Open(store));
@@ -291,8 +300,8 @@ impl Builder {
             None => runtime.enter(async { open_transport(binds, &self.transport_options) }).await?,
         };
         let kv = self.kv.resolve(self.start.command_timeout);
-        let (group, limits) = (options.group, kv.limits.clone());
-        let (store, machine, new_store) = blocking(move || {
+        let (group, limits, mut start) = (options.group, kv.limits.clone(), self.start);
+        let (store, machine, new_store, start) = blocking(move || {
             let (store, new_store) = match self.store {
                 Some(store) => (store.open(&self.store_options)?, None),
                 None => {
@@ -302,15 +311,12 @@ impl Builder {
                     (store, Some(url).filter(|url| is_new && *url != StorageUrl::Memory))
                 }
             };
-            let machine = match self.machine {
-                Some(machine) => machine,
-                None => Machine::key_value(&*store, group, limits)?,
-            };
-            Ok((store, machine, new_store))
+            let machine = Machine::open(self.machine, &*store, group, limits, &mut start)?;
+            Ok((store, machine, new_store, start))
         })
         .await?;
         let id = identify(&store, &options.cluster_name, Some(group), self.new_id).await?;
-        Ok(PreparedNode { id, options, start: self.start, runtime, store, transport, machine, kv, new_store })
+        Ok(PreparedNode { id, options, start, runtime, store, transport, machine, kv, new_store })
     }
 }
 

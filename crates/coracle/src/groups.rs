@@ -295,6 +295,12 @@ impl GroupBuilder {
         self
     }
 
+    /// Names the group's state machine, as [`Builder::state_machine_name`](crate::Builder::state_machine_name) does.
+    pub fn state_machine_name(mut self, name: impl Into<String>) -> GroupBuilder {
+        self.start.machine_name = Some(name.into());
+        self
+    }
+
     /// Sets the time between two heartbeats of a leader. Default: 100 ms.
     pub fn heartbeat_interval(mut self, interval: Duration) -> GroupBuilder {
         self.options.replica.raft.heartbeat_interval = interval;
@@ -364,14 +370,11 @@ impl GroupBuilder {
         problems.finish()?;
         let kv = self.kv.resolve(self.start.command_timeout);
         let _reservation = self.process.groups.reserve(options.group)?;
-        let Machine { machine, changes } = match self.machine {
-            Some(machine) => machine,
-            None => {
-                let (store, group, limits) = (self.process.groups.store()?, options.group, kv.limits.clone());
-                blocking(move || Machine::key_value(&*store, group, limits)).await?
-            }
-        };
-        let node = self.process.groups.start_with(options, self.start, machine).await?;
+        let (store, group, limits) = (self.process.groups.store()?, options.group, kv.limits.clone());
+        let (custom, mut start) = (self.machine, self.start);
+        let (Machine { machine, changes }, start) =
+            blocking(move || Ok((Machine::open(custom, &*store, group, limits, &mut start)?, start))).await?;
+        let node = self.process.groups.start_with(options, start, machine).await?;
         Ok(Node::new(node, changes, kv))
     }
 }

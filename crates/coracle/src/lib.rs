@@ -32,6 +32,7 @@ mod no_kv;
 mod node;
 mod open;
 mod overlay;
+mod owner;
 mod pinned_revisions;
 mod prepared;
 #[cfg(feature = "metrics")]

@@ -2,11 +2,12 @@
 
 use std::any::Any;
 
-use coracle_core::GroupId;
+use coracle_core::{GroupId, Index};
 use coracle_level::{BackupFeed, ChangeFeed, LevelMachine, LevelOptions, Limits, UserFeed};
-use coracle_storage::{StateMachine, Store};
+use coracle_node::{Configuration, StartOptions};
+use coracle_storage::{MachineId, MachineKind, StateMachine, Store};
 
-use crate::BuildError;
+use crate::{BuildError, owner};
 
 /// Changes that a key-value store applies, its users and its backups; `None` for other state machines.
 pub(crate) type MachineChanges = Option<(ChangeFeed, UserFeed, BackupFeed)>;
@@ -24,9 +25,30 @@ impl Machine {
         Machine { machine: Box::new(machine), changes }
     }
 
-    /// Opens the key-value store, whose state is in the group's part of the store. May wait for a disk.
-    pub(crate) fn key_value(store: &dyn Store, group: GroupId, limits: Limits) -> Result<Machine, BuildError> {
+    /// Returns the application's state machine, or else opens the key-value store in the group's part of the store.
+    /// Refuses data of a different state machine, and notes the owner in `start`. May wait for a disk.
+    pub(crate) fn open(
+        custom: Option<Machine>,
+        store: &dyn Store,
+        group: GroupId,
+        limits: Limits,
+        start: &mut StartOptions,
+    ) -> Result<Machine, BuildError> {
+        let given = custom.as_ref().map(|custom| &custom.machine);
+        let kind = given.map_or(MachineKind::KeyValue, |machine| machine.kind());
+        let has_own_state = kind == MachineKind::Custom && given.is_some_and(|it| it.applied().applied > Index::ZERO);
+        // The node checks the owner, too, but opening the key-value store already writes to the store.
+        if let Some(found) = owner::find(store, group, has_own_state)? {
+            let expected = MachineId::new(kind, start.machine_name.clone());
+            if !expected.may_open(&found) {
+                return Err(Configuration::StateMachine { group, found, expected }.into());
+            }
+            start.inferred_machine = Some(found.kind);
+        }
         let options = LevelOptions { limits, ..LevelOptions::default() };
-        Ok(Machine::new(LevelMachine::open(store.kv(group)?, options)?))
+        match custom {
+            Some(custom) => Ok(custom),
+            None => Ok(Machine::new(LevelMachine::open(store.kv(group)?, options)?)),
+        }
     }
 }

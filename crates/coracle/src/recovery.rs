@@ -69,6 +69,14 @@ pub enum RecoveryError {
         /// Latest format that this version supports.
         supported: u32,
     },
+    /// The data belongs to an application's own state machine.
+    #[error("{place} contains no key-value data: it belongs to {machine}; use the application that wrote it")]
+    CustomMachine {
+        /// Location of the data.
+        place: String,
+        /// The state machine that owns the data.
+        machine: coracle_storage::MachineId,
+    },
     /// The store cannot be opened, read or written.
     #[error(transparent)]
     Store(#[from] BuildError),
@@ -101,6 +109,9 @@ impl StoppedNode {
         let store = open_stopped(url, options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
         let identity = store.identity()?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
         check_format(identity.format())?;
+        if let Some(machine) = crate::owner::find_custom(&*store, GROUP)? {
+            return Err(RecoveryError::CustomMachine { place: place(), machine });
+        }
         let (log, snapshots) = (store.log(), store.snapshots(GROUP)?);
         let (data, damaged_state) = open_data(&*store, url)?;
         let mut machine = LevelMachine::open(Arc::new(data), LevelOptions::default())?;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Incarnation, Index, MemberRole, NodeId};
 use coracle_replica::{
-    Answer, AnswerState, Inquiry, Invite, InviteAnswer, JoinAnswer, JoinRefusal, JoinRequest, JoinRole, Question,
-    StateAnswer, StateRefusal, Wire,
+    Answer, AnswerState, Envelope, Inquiry, Invite, InviteAnswer, JoinAnswer, JoinRefusal, JoinRequest, JoinRole,
+    Question, StateAnswer, StateRefusal, Wire,
 };
 
 use crate::{
@@ -15,12 +15,13 @@ use crate::{
 /// Checks requests and responses. The first byte selects the type. Each message has a single encoding.
 pub(crate) fn questions(data: &[u8]) {
     let mut source = Source::new(data);
-    match source.below(5) {
+    match source.below(6) {
         0 => one_encoding::<Inquiry>(source.rest()),
         1 => one_encoding::<Answer>(source.rest()),
         2 => one_encoding::<InviteAnswer>(source.rest()),
         3 => one_encoding::<JoinAnswer>(source.rest()),
-        _ => one_encoding::<StateAnswer>(source.rest()),
+        4 => one_encoding::<StateAnswer>(source.rest()),
+        _ => one_encoding::<Envelope>(source.rest()),
     }
 }
 

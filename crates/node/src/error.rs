@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_core::{ConfigError, GroupId};
 use coracle_replica::{FoundingRefusal, JoinRefusal};
-use coracle_storage::StorageError;
+use coracle_storage::{MachineId, MachineKind, StorageError};
 use coracle_transport::TransportError;
 
 /// Reasons why a node does not start.
@@ -71,6 +71,19 @@ pub enum Configuration {
         /// The engine that opens the store.
         expected: &'static str,
     },
+    /// The group's data belongs to a different state machine.
+    #[error(
+        "state machine mismatch: the data of group {group} belongs to {found}, but this node runs {expected}; {}, or use different storage",
+        machine_fix(found, expected)
+    )]
+    StateMachine {
+        /// The group.
+        group: GroupId,
+        /// The state machine that owns the data.
+        found: MachineId,
+        /// The state machine of this node.
+        expected: MachineId,
+    },
     /// The store has a log but no identity.
     #[error("the store has a log but no identity: it is damaged, or an incomplete copy")]
     IdentityMissing,
@@ -134,6 +147,15 @@ pub enum Configuration {
     /// The replica's options are invalid.
     #[error(transparent)]
     Replica(#[from] ConfigError),
+}
+
+/// Describes how to start a node on data that belongs to `found`.
+fn machine_fix(found: &MachineId, expected: &MachineId) -> &'static str {
+    match found.kind {
+        kind if kind == expected.kind => "set the same name with Builder::state_machine_name",
+        MachineKind::KeyValue => "start the node without Builder::state_machine",
+        _ => "start the application that wrote the data, with its Builder::state_machine",
+    }
 }
 
 /// Reasons why a node has stopped.

@@ -11,7 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId};
-use coracle_replica::{Inquiry, Wire};
+use coracle_replica::{Envelope, Inquiry, InviteAnswer, JoinAnswer, JoinRefusal, Wire};
+use coracle_storage::MachineId;
 use coracle_transport::{Address, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal};
 use tokio::sync::watch;
 
@@ -127,6 +128,19 @@ impl GroupHost {
 
     fn hosted(&self, group: GroupId) -> Option<HostedGroup> {
         self.read().groups.get(&group).cloned()
+    }
+
+    /// Answers a bootstrap question, an invitation or a join request.
+    fn answer_inquiry(&self, question: Envelope) -> Envelope {
+        let inquiry = Inquiry::decode(&question.message)
+            .inspect_err(|error| tracing::debug!(%error, "ignored an invalid question from another process"));
+        let Some((hosted, inquiry)) = inquiry.ok().and_then(|inquiry| Some((self.hosted(inquiry.group())?, inquiry)))
+        else {
+            return Envelope { machine: None, message: Bytes::new() };
+        };
+        let refusal = question.machine.and_then(|theirs| hosted.refuse_machine(&inquiry, theirs));
+        let message = refusal.or_else(|| hosted.answer(inquiry)).unwrap_or_default();
+        Envelope { machine: Some(hosted.state.bootstrap.machine.clone()), message }
     }
 
     fn deliver(&self, group: GroupId, messages: impl Iterator<Item = Message>) {
@@ -298,20 +312,30 @@ impl Host for GroupHost {
             let hosted = self.hosted(request.group);
             return hosted.map(|hosted| hosted.state.answer_member(request)).unwrap_or_default();
         }
-        match Inquiry::decode(&question) {
-            Ok(inquiry) => {
-                let hosted = self.hosted(inquiry.group());
-                hosted.and_then(|hosted| hosted.answer(inquiry)).unwrap_or_default()
-            }
-            Err(error) => {
-                tracing::debug!(%error, "ignored an invalid question from another process");
-                Bytes::new()
-            }
+        match Envelope::decode(&question) {
+            Ok(envelope) => self.answer_inquiry(envelope).encode(),
+            Err(_) => self.answer_inquiry(Envelope { machine: None, message: question }).message,
         }
     }
 }
 
 impl HostedGroup {
+    /// Returns the refusal of an invitation or a join request from a node with a different state machine (C28).
+    /// A different cluster name takes precedence, and in a bootstrap the asking node decides.
+    fn refuse_machine(&self, inquiry: &Inquiry, theirs: MachineId) -> Option<Bytes> {
+        let (ours, name) = (self.state.bootstrap.machine.clone(), &self.state.own().cluster_name);
+        match inquiry {
+            _ if ours.is_compatible(&theirs) => None,
+            Inquiry::Invite(invite) if invite.cluster_name == *name => {
+                Some(InviteAnswer::Refused(JoinRefusal::StateMachine { node: ours, cluster: theirs }).encode())
+            }
+            Inquiry::Join(request) if request.cluster_name == *name && self.state.bootstrap.cluster().is_some() => {
+                Some(JoinAnswer::Refused(JoinRefusal::StateMachine { node: theirs, cluster: ours }).encode())
+            }
+            _ => None,
+        }
+    }
+
     /// Answers another node's question about a bootstrap. Returns `None` while the group is not ready to answer.
     fn answer(&self, inquiry: Inquiry) -> Option<Bytes> {
         match inquiry {

@@ -54,7 +54,7 @@ mod workers;
 mod tests;
 
 pub use applied::AppliedError;
-pub use bootstrap::{BootstrapControl, JoinError, PromotionError};
+pub use bootstrap::{BootstrapControl, JoinError, PromotionError, recorded_machine};
 pub use coracle_replica::{Consistency, FoundingRefusal, JoinRefusal, JoinRole, LeaveOutError, Reply, RequestError};
 pub use error::{Configuration, StartError, StopReason};
 pub use event::NodeEvent;

@@ -5,10 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_core::{Config, GroupId, NodeId};
 use coracle_replica::{JoinRole, ReplicaOptions};
+use coracle_storage::MachineKind;
 use coracle_transport::Address;
 use tokio::sync::watch;
 
 use crate::{BootstrapControl, Configuration, Observers, bootstrap::is_valid_group, metadata};
+
+/// Maximum length of a state machine's name in bytes.
+const MACHINE_NAME_BYTES_MAX: usize = 128;
 
 /// Ways for a node with an empty store to become part of a cluster. A node that already belongs to one ignores this, and logs a warning if it differs from the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -211,6 +215,11 @@ pub struct StartOptions {
     pub command_timeout: Option<Duration>,
     /// Metadata of the node, as for [`Node::set_metadata`](crate::Node::set_metadata). Default: the metadata that the cluster has.
     pub metadata: Option<Bytes>,
+    /// Name of the state machine, of 1 to 128 bytes. The store records it, and nodes with different names refuse each other. Default: none.
+    pub machine_name: Option<String>,
+    /// Kind of the state machine that wrote the existing data, for a store without [a record](crate::recorded_machine).
+    /// The node checks and records it. Default: unknown, so that such data is opened unchecked and stays without a record.
+    pub inferred_machine: Option<MachineKind>,
 }
 
 impl StartOptions {
@@ -219,6 +228,11 @@ impl StartOptions {
         let mut problems = Vec::new();
         if self.command_timeout.is_some_and(|timeout| timeout.is_zero()) {
             problems.push(Configuration::Invalid { what: "the command timeout must be longer than zero".to_owned() });
+        }
+        let name_bytes = self.machine_name.as_ref().map(String::len);
+        if let Some(bytes) = name_bytes.filter(|bytes| !(1..=MACHINE_NAME_BYTES_MAX).contains(bytes)) {
+            let what = format!("invalid state machine name: {bytes} bytes, expected 1 to {MACHINE_NAME_BYTES_MAX}");
+            problems.push(Configuration::Invalid { what });
         }
         let metadata = self.metadata.as_ref().map_or(Ok(()), metadata::check);
         problems.extend(metadata.err().map(Configuration::from));

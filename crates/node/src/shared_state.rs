@@ -7,6 +7,7 @@ use std::{
 
 use coracle_core::{ClusterId, GroupId, Index, NodeId, NodeRecord, Status, Term};
 use coracle_replica::Founder;
+use coracle_storage::MachineId;
 use coracle_transport::{Address, GroupHello, LogLimit, Refusal, Transport, links::LOG_INTERVAL};
 use tokio::sync::watch;
 
@@ -77,6 +78,7 @@ struct State {
 impl SharedNodeState {
     pub(crate) fn new(
         own: Founder,
+        machine: MachineId,
         cluster: Option<ClusterId>,
         format_max: u32,
         observers: Arc<ObserverList>,
@@ -93,7 +95,7 @@ impl SharedNodeState {
             log_end: (Term(0), Index::ZERO),
         };
         SharedNodeState {
-            bootstrap: BootstrapState::new(own, cluster, format_max),
+            bootstrap: BootstrapState::new(own, machine, cluster, format_max),
             connections: Connections::default(),
             observers,
             member_requests: MemberRequests::default(),

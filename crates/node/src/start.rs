@@ -8,7 +8,7 @@ use std::{
 
 use coracle_core::{ConfigError, GroupId, Time};
 use coracle_replica::{Founder, Replica, RequestMap, Start, recover};
-use coracle_storage::{StateMachine, StorageError, Store};
+use coracle_storage::{MachineId, StateMachine, StorageError, Store};
 use coracle_transport::Transport;
 use tokio::{
     runtime::Handle,
@@ -97,7 +97,8 @@ pub(crate) async fn start_group(
         return Err(Configuration::from(ConfigError::Format { format, supported }).into());
     }
     let observers = start.observers.list();
-    let state = Arc::new(SharedNodeState::new(founder(&options, &process), cluster, supported, observers));
+    let machine_id = MachineId::new(machine.kind(), start.machine_name.clone());
+    let state = Arc::new(SharedNodeState::new(founder(&options, &process), machine_id, cluster, supported, observers));
     if let Some(metadata) = &start.metadata {
         state.metadata.set(metadata.clone());
     }
@@ -107,7 +108,8 @@ pub(crate) async fn start_group(
     let registration = process.host.clone().register(state.clone(), inbox.clone())?;
     let limit = start.bootstrap_timeout.unwrap_or(Duration::MAX);
     let prepared = async {
-        bootstrap(&options, limit, &resources, &state, &process.transport).await?;
+        let inferred = start.inferred_machine.map(|kind| MachineId::new(kind, None));
+        bootstrap(&options, limit, inferred, &resources, &state, &process.transport).await?;
         recover_replica(&options, &resources, machine).await
     };
     let (machine, recovered) = tokio::select! {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_core::{ClusterId, FORMAT_MAX, GroupId, Incarnation, MemberRole, NodeId, NodeRecord};
 use coracle_replica::Founder;
+use coracle_storage::{MachineId, MachineKind};
 
 use crate::{
     inbox::{Inbox, InboxLimits, Lifecycle},
@@ -45,6 +46,10 @@ pub(crate) fn founder(group: u64, id: u64) -> Founder {
     }
 }
 
+pub(crate) fn machine() -> MachineId {
+    MachineId::new(MachineKind::Custom, None)
+}
+
 pub(crate) fn node_state(group: u64, id: u64, cluster: Option<u64>) -> SharedNodeState {
-    SharedNodeState::new(founder(group, id), cluster.map(ClusterId), FORMAT_MAX, Arc::default())
+    SharedNodeState::new(founder(group, id), machine(), cluster.map(ClusterId), FORMAT_MAX, Arc::default())
 }

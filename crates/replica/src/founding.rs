@@ -19,6 +19,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Incarnation, Membership, NodeId, Time};
+use coracle_storage::MachineId;
 
 pub use search::{Search, SearchStep};
 pub use wire::{Answer, AnswerState, Inquiry, Question, Wire, WireError};
@@ -156,6 +157,18 @@ pub enum FoundingRefusal {
         address: String,
         /// ID of both nodes.
         id: NodeId,
+    },
+    /// A peer runs a different state machine.
+    #[error(
+        "state machine mismatch: the node at {address} runs {theirs}, but this node runs {ours}; start all nodes with the same state machine"
+    )]
+    StateMachine {
+        /// Address of the peer.
+        address: String,
+        /// State machine of the peer.
+        theirs: MachineId,
+        /// State machine of this node.
+        ours: MachineId,
     },
     /// The first entry of a peer does not decode.
     #[error("the first log entry of the node at {address} does not decode")]

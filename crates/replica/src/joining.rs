@@ -8,6 +8,7 @@ mod tests;
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Incarnation, Index, MemberRole, Membership, NodeId, NodeRecord};
+use coracle_storage::MachineId;
 use serde::{Deserialize, Serialize};
 
 use crate::Founder;
@@ -179,6 +180,16 @@ pub enum JoinRefusal {
         node: NodeId,
         /// Address of the process that is the member.
         address: String,
+    },
+    /// The node runs a different state machine than the cluster. Only sent in an [`Envelope`](crate::Envelope).
+    #[error(
+        "state machine mismatch: the node runs {node}, but the cluster runs {cluster}; start the node with the cluster's state machine"
+    )]
+    StateMachine {
+        /// State machine of the node.
+        node: MachineId,
+        /// State machine of the cluster.
+        cluster: MachineId,
     },
 }
 

@@ -7,6 +7,7 @@
 
 mod compaction_policy;
 mod effects;
+mod envelope;
 mod format_log;
 mod format_snapshots;
 mod forwarded;
@@ -32,6 +33,7 @@ mod store_format;
 mod testing;
 
 pub use compaction_policy::{CompactionPolicy, LogUse};
+pub use envelope::Envelope;
 pub use format_log::FormatLog;
 pub use format_snapshots::FormatSnapshots;
 pub use founding::{

@@ -14,6 +14,7 @@ mod kv;
 mod lock_file;
 mod log;
 mod machine;
+mod machine_id;
 mod shape;
 mod snapshot;
 mod store;
@@ -35,6 +36,7 @@ pub use in_memory::{EntryContext, InMemory, Machine};
 pub use kv::{FlushJob, KvBatch, KvEngine, KvOp, KvStore, MakeValue, Page, ScanRange};
 pub use log::{LogBatch, LogStore, RecoveredLog};
 pub use machine::{Applied, SnapshotReader, SnapshotSource, StateMachine};
+pub use machine_id::{MachineId, MachineKind};
 #[cfg(feature = "rows")]
 pub use rows::Rows;
 pub use shape::{Bounded, LogEnd, LogShape};

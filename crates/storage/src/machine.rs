@@ -5,7 +5,7 @@ use std::io::Read;
 use bytes::Bytes;
 use coracle_core::{Index, LogTime, Run};
 
-use crate::{ExternalMachine, FlushJob, Result};
+use crate::{ExternalMachine, FlushJob, MachineKind, Result};
 
 /// Progress of a state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -99,6 +99,12 @@ pub trait StateMachine: Send {
     fn is_quick(&self, bytes: usize) -> bool {
         let _ = bytes;
         self.never_blocks()
+    }
+
+    /// Returns the kind of the state machine, which the node stores with the data and compares with its peers.
+    /// Only a wrapper around the key-value store needs to override this, by forwarding the call.
+    fn kind(&self) -> MachineKind {
+        MachineKind::Custom
     }
 
     /// Returns the further methods of a state machine whose state is outside of the node's store.

@@ -8,6 +8,7 @@ mod damaged_state;
 mod examples;
 mod groups;
 mod join;
+mod machines;
 mod memory;
 mod migrating;
 mod observing;

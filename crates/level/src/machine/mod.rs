@@ -17,6 +17,7 @@ mod pins;
 mod put;
 mod queries;
 mod read;
+mod recognize;
 mod replies;
 mod sessions;
 mod snapshot;
@@ -388,6 +389,10 @@ impl StateMachine for LevelMachine {
 
     fn state_hash(&mut self) -> Option<u64> {
         hash::state(self).ok()
+    }
+
+    fn kind(&self) -> coracle_storage::MachineKind {
+        coracle_storage::MachineKind::KeyValue
     }
 
     fn never_blocks(&self) -> bool {

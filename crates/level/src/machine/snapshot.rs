@@ -26,7 +26,7 @@ use super::{
 };
 use crate::KeyRange;
 
-const MAGIC: &[u8; 4] = b"CLVL";
+pub(super) const MAGIC: &[u8; 4] = b"CLVL";
 /// Version of the snapshots in a cluster of format 1.
 const FIRST_VERSION: u8 = 2;
 /// Version of the snapshots in clusters of later formats.

@@ -58,9 +58,14 @@ async fn search(
     let mut progress_at = clock.now().plus(PROGRESS_INTERVAL);
     loop {
         while let Some(answered) = questions.try_join_next() {
-            if let Ok((address, answer)) = answered {
-                state.end_question(&address, answer, clock.now());
-            }
+            let Ok(Answered { address, answer, mismatch }) = answered else { continue };
+            let answer = match (answer, mismatch) {
+                (Ok(answer), Some(mismatch)) if answer.state.cluster().is_some() => return Err(mismatch.into()),
+                // A stray node on the network must not stop the founders.
+                (_, Some(mismatch)) => Err(mismatch.to_string()),
+                (answer, None) => answer,
+            };
+            state.end_question(&address, answer, clock.now());
         }
         let now = clock.now();
         if now >= progress_at {
@@ -69,7 +74,7 @@ async fn search(
         }
         let addresses: BTreeSet<String> = nodes.addresses.borrow().iter().map(Address::to_string).collect();
         match state.poll_search(&addresses, now) {
-            Some(SearchStep::Ask { address, question }) => ask(&mut questions, transport, address, question),
+            Some(SearchStep::Ask { address, question }) => ask(&mut questions, state, transport, address, question),
             Some(SearchStep::Found(membership)) => {
                 let (first, membership) = first_entry(state, membership);
                 return Ok(Found::New(first, membership));

@@ -8,14 +8,20 @@ use coracle_replica::{Answer, Founding, FoundingRefusal, Inquiry, Question, Step
 use coracle_transport::{Address, Transport};
 use tokio::task::{JoinError, JoinSet};
 
-use super::{BootstrapState, Missing, PROGRESS_INTERVAL, describe, inquire};
+use super::{BootstrapState, Missing, PROGRESS_INTERVAL, describe, inquire_as};
 use crate::{StartError, clock::Clock, identity};
 
 /// Longest wait before the next look at the founding: questions from peers may have changed its state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A peer's address, and its answer or the reason for having none.
-pub(super) type Answered = (String, Result<Answer, String>);
+/// Outcome of a question to a peer.
+pub(super) struct Answered {
+    pub(super) address: String,
+    /// The answer, or the reason for having none.
+    pub(super) answer: Result<Answer, String>,
+    /// Set if the peer has this node's cluster name but runs a different state machine (C28).
+    pub(super) mismatch: Option<FoundingRefusal>,
+}
 
 /// Waits until the cluster's first entry is decided. Returns its data, and the membership in it.
 pub(super) async fn form_cluster(
@@ -36,7 +42,7 @@ pub(super) async fn form_cluster(
             log_progress(&state.own.addresses, &state.with_founding(|founding| founding.missing()));
         }
         match state.poll_founding(now) {
-            Step::Ask { address, question } => ask(&mut questions, transport, address, question),
+            Step::Ask { address, question } => ask(&mut questions, state, transport, address, question),
             Step::Found(membership) => return Ok(first_entry(state, membership)),
             Step::Copy { first, membership } => {
                 tracing::info!(cluster = %membership.cluster, "a peer bootstrapped the new cluster");
@@ -47,7 +53,7 @@ pub(super) async fn form_cluster(
                 let poll_at = now.plus(POLL_INTERVAL);
                 let until = until.map_or(poll_at, |until| until.min(poll_at));
                 tokio::select! {
-                    Some(answered) = questions.join_next() => record_answer(state, clock, answered),
+                    Some(answered) = questions.join_next() => record_answer(state, clock, answered)?,
                     () = tokio::time::sleep(until.since(now)) => {}
                 }
             }
@@ -58,17 +64,24 @@ pub(super) async fn form_cluster(
 /// Sends a question in a task of its own.
 pub(super) fn ask(
     questions: &mut JoinSet<Answered>,
+    state: &BootstrapState,
     transport: &Arc<dyn Transport>,
     address: String,
     question: Question,
 ) {
-    let transport = transport.clone();
+    let (transport, ours, name) = (transport.clone(), state.machine.clone(), question.cluster_name.clone());
     questions.spawn(async move {
-        let answer = match address.parse::<Address>() {
-            Ok(to) => inquire(&*transport, &to, &Inquiry::Founding(question)).await,
+        let answer: Result<(Answer, _), _> = match address.parse::<Address>() {
+            Ok(to) => inquire_as(&ours, &*transport, &to, &Inquiry::Founding(question)).await,
             Err(error) => Err(error.to_string()),
         };
-        (address, answer)
+        let mismatch = match &answer {
+            Ok((answer, Some(theirs))) if answer.cluster_name == name && !ours.is_compatible(theirs) => {
+                Some(FoundingRefusal::StateMachine { address: address.clone(), theirs: theirs.clone(), ours })
+            }
+            _ => None,
+        };
+        Answered { address, answer: answer.map(|(answer, _)| answer), mismatch }
     });
 }
 
@@ -82,13 +95,21 @@ pub(super) fn first_entry(state: &BootstrapState, mut membership: Membership) ->
     (membership.encode(), membership)
 }
 
-fn record_answer(state: &BootstrapState, clock: Clock, answered: Result<Answered, JoinError>) {
-    let Ok((address, answer)) = answered else { return };
+fn record_answer(
+    state: &BootstrapState,
+    clock: Clock,
+    answered: Result<Answered, JoinError>,
+) -> Result<(), StartError> {
+    let Ok(Answered { address, answer, mismatch }) = answered else { return Ok(()) };
+    if let Some(mismatch) = mismatch {
+        return Err(refused(mismatch));
+    }
     let now = clock.now();
     state.with_founding(|founding| match answer {
         Ok(answer) => founding.answered(&address, answer, now),
         Err(reason) => founding.unanswered(&address, reason, now),
     });
+    Ok(())
 }
 
 fn log_progress(own: &[String], missing: &[Missing]) {

@@ -10,7 +10,7 @@ use coracle_transport::{Address, Introduction};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
-    Background, inquire,
+    Background, inquire, inquire_as,
     moved::{MovedMembers, find_copy},
     reach,
 };
@@ -94,8 +94,8 @@ impl Node {
     pub async fn join(&self, address: &Address, role: JoinRole) -> Result<NodeId, JoinError> {
         let status = self.leader_status()?;
         let invite = invite(&self.shared.state, &status, None);
-        let answer = inquire(&*self.shared.transport, address, &invite).await;
-        let answer = answer.map_err(|reason| JoinError::Unreachable { address: address.to_string(), reason })?;
+        let answer = inquire_as(&self.shared.state.bootstrap.machine, &*self.shared.transport, address, &invite).await;
+        let (answer, _) = answer.map_err(|reason| JoinError::Unreachable { address: address.to_string(), reason })?;
         let refused = |refusal| JoinError::Refused { address: address.to_string(), refusal };
         let record = match answer {
             InviteAnswer::Accepted { record } => record,

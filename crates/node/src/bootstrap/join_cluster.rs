@@ -8,7 +8,7 @@ use coracle_transport::{Address, Transport};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Background, BootstrapState, Missing, PROGRESS_INTERVAL, describe, inquire,
+    Background, BootstrapState, Missing, PROGRESS_INTERVAL, describe, inquire_as,
     moved::{START_CHECK_MAX, ask_all, question_for},
     persist::Restored,
 };
@@ -146,7 +146,8 @@ pub(super) async fn request_round(
         let mut targets = VecDeque::from([address.clone()]);
         let mut is_redirected = false;
         while let Some(target) = targets.pop_front() {
-            let reason = match inquire(transport, &target, &inquiry).await {
+            let answer = inquire_as(&state.machine, transport, &target, &inquiry).await;
+            let reason = match answer.map(|(answer, _)| answer) {
                 Ok(JoinAnswer::Accepted { cluster, membership, index }) => {
                     return match members(&membership, cluster) {
                         Ok(membership) => Round::Accepted(MembershipHint { index, membership }),

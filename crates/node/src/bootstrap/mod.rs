@@ -35,14 +35,15 @@ mod join_requests;
 mod moved;
 mod persist;
 mod reach;
+mod side_log;
 mod state;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, GroupId, Membership, NodeId, NodeRecord, Status};
-use coracle_replica::{FoundingRefusal, Inquiry, Wire, list_differs};
-use coracle_storage::StorageError;
+use coracle_replica::{Envelope, FoundingRefusal, Inquiry, Wire, list_differs};
+use coracle_storage::{MachineId, StorageError};
 use coracle_transport::{Address, Transport};
 use tokio::{sync::watch, time::timeout};
 use tracing::Instrument;
@@ -50,12 +51,13 @@ use tracing::Instrument;
 pub use self::{
     control::BootstrapControl,
     invite::{JoinError, PromotionError},
+    side_log::recorded_machine,
 };
 use self::{find_cluster::Found, moved::MovedMembers, persist::Restored};
 pub(crate) use self::{
     join_requests::JoinRequests,
     moved::{RECORD_REQUEST, is_current, same_role},
-    persist::is_valid_group,
+    side_log::is_valid_group,
     state::BootstrapState,
 };
 use crate::{
@@ -69,19 +71,21 @@ use crate::{
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Restores the node's cluster from the store. If there is none, forms or joins one, as the options say, and persists it.
+/// `inferred` is the state machine that owns the stored data if the store has no record of it.
 ///
 /// # Errors
 /// Returns an error if the peers or the cluster refuse this node, or nothing is decided within `limit`.
 pub(crate) async fn bootstrap(
     options: &GroupOptions,
     limit: Duration,
+    inferred: Option<MachineId>,
     resources: &Resources,
     state: &Arc<SharedNodeState>,
     transport: &Arc<dyn Transport>,
 ) -> Result<(), StartError> {
     let restored = {
         let (resources, state) = (resources.clone(), state.clone());
-        blocking(move || persist::restore(&resources, state.own())).await?
+        blocking(move || persist::restore(&resources, state.own(), &state.bootstrap.machine, inferred)).await?
     };
     if let Some(restored) = restored {
         let (own, latest) = (state.own(), &restored.latest);
@@ -149,7 +153,8 @@ async fn complete_formation(
     membership: &Membership,
 ) -> Result<(), StartError> {
     let (cluster, resources, data) = (membership.cluster, resources.clone(), first.clone());
-    blocking(move || Ok(persist::persist_first_entry(&resources, group, &data, cluster)?)).await?;
+    let machine = state.bootstrap.machine.clone();
+    blocking(move || Ok(persist::persist_first_entry(&resources, group, &data, cluster, machine)?)).await?;
     state.set_peers(records(membership));
     state.bootstrap.complete(cluster, Some(first));
     Ok(())
@@ -189,8 +194,8 @@ async fn complete_join(
     state: &SharedNodeState,
     cluster: ClusterId,
 ) -> Result<(), StartError> {
-    let resources = resources.clone();
-    blocking(move || Ok(persist::persist_join(&resources, group, cluster)?)).await?;
+    let (resources, machine) = (resources.clone(), state.bootstrap.machine.clone());
+    blocking(move || Ok(persist::persist_join(&resources, group, cluster, machine)?)).await?;
     tracing::info!(%cluster, "joining the cluster");
     state.set_membership(MembershipState::Joining);
     state.set_peers(BTreeMap::new());
@@ -257,10 +262,31 @@ fn warn_of_ignored_options(options: &GroupOptions, state: &SharedNodeState, rest
 /// Sends a question from outside of any group, and decodes the answer.
 async fn inquire<A: Wire>(transport: &dyn Transport, to: &Address, inquiry: &Inquiry) -> Result<A, String> {
     let answer = transport.ask(to, inquiry.encode()).await.map_err(|error| error.to_string())?;
+    decode_answer(&answer)
+}
+
+/// Sends a question together with this node's state machine. Returns the answer, and the other node's state machine if it reports one.
+async fn inquire_as<A: Wire>(
+    machine: &MachineId,
+    transport: &dyn Transport,
+    to: &Address,
+    inquiry: &Inquiry,
+) -> Result<(A, Option<MachineId>), String> {
+    let question = Envelope { machine: Some(machine.clone()), message: inquiry.encode() };
+    let answer = transport.ask(to, question.encode()).await.map_err(|error| error.to_string())?;
+    if answer.is_empty() {
+        // The node runs a version without envelopes.
+        return Ok((inquire(transport, to, inquiry).await?, None));
+    }
+    let Envelope { machine, message } = decode_answer(&answer)?;
+    Ok((decode_answer(&message)?, machine))
+}
+
+fn decode_answer<A: Wire>(answer: &[u8]) -> Result<A, String> {
     if answer.is_empty() {
         return Err("the node is not ready yet".to_owned());
     }
-    A::decode(&answer).map_err(|error| error.to_string())
+    A::decode(answer).map_err(|error| error.to_string())
 }
 
 /// Context of the tasks that run beside a node's event loop, and end with it.

@@ -1,28 +1,15 @@
 //! Persists the cluster of a group, and restores it at the next start.
 //!
 //! Two places hold it: the group's log, and the store's identity. The log is written first, so a crash in between is repaired from the log.
-//! A copy of the cluster's first entry stays in a log of its own, since peers may ask for it after the group's log is compacted.
+//! The side log is written together with the group's log.
 
 use bytes::Bytes;
-use coracle_core::{
-    Base, ClusterId, Entry, EntryKind, GroupId, HardState, Index, LogRead, Membership, Recovered, Run, Term,
-};
+use coracle_core::{Base, ClusterId, Entry, EntryKind, GroupId, Index, Membership, Recovered, Run, Term};
 use coracle_replica::Founder;
-use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError};
+use coracle_storage::{LogBatch, LogStore, MachineId, RecoveredLog, StorageError};
 
+use super::side_log::{SideLog, read_entry, replacing_batch};
 use crate::{Configuration, StartError, identity::format_log, process::Resources, shared_state::MembershipState};
-
-/// First group number that applications cannot use: the log of group `g + COPIES` holds the copy for group `g`.
-const COPIES: u64 = 1 << 63;
-
-/// Returns whether an application may use the group's number.
-pub(crate) fn is_valid_group(group: GroupId) -> bool {
-    group.0 < COPIES
-}
-
-fn copy_of(group: GroupId) -> GroupId {
-    GroupId(group.0 | COPIES)
-}
 
 /// State of a group that an earlier start persisted.
 pub(super) struct Restored {
@@ -42,39 +29,62 @@ impl Restored {
 }
 
 /// Reads the group's cluster from its log, and completes the writes that a crash has interrupted. Returns `None` if the log is empty.
-pub(super) fn restore(resources: &Resources, own: &Founder) -> Result<Option<Restored>, StartError> {
+///
+/// Refuses data that does not belong to `machine` (C28). `inferred` is the owner of data without a record, if known.
+pub(super) fn restore(
+    resources: &Resources,
+    own: &Founder,
+    machine: &MachineId,
+    inferred: Option<MachineId>,
+) -> Result<Option<Restored>, StartError> {
     let log = resources.store.log();
     let mut recovered = log.recover(own.group, 0)?;
     if recovered.is_empty() {
         return Ok(None);
     }
-    if repair_first_entry(&*log, own.group, &recovered)? {
+    let side = SideLog::read(&*log, own.group)?;
+    let owner = side.machine.clone().or(inferred);
+    if let Some(found) = owner.clone().filter(|owner| !machine.may_open(owner)) {
+        return Err(Configuration::StateMachine { group: own.group, found, expected: machine.clone() }.into());
+    }
+    if repair_first_entry(&*log, own.group, &recovered, &side)? {
         recovered = log.recover(own.group, 0)?;
     }
     let cluster = restore_cluster(resources, own, &recovered)?;
-    let first = restore_copy(&*log, own.group, &recovered)?;
+    // Without a known owner nothing is recorded: a wrong record would lock the right state machine out.
+    let first = complete_side_log(&*log, own.group, &recovered, &side, owner.map(|_| machine.clone()))?;
     let membership = membership_state(own, &recovered);
     let latest = recovered.memberships.pop().map(|(_, membership)| membership).or(recovered.base.membership);
     Ok(Some(Restored { cluster, first, latest: latest.ok_or_else(no_membership)?, membership }))
 }
 
-/// Persists the first entry of a new cluster.
+/// Persists the first entry of a new cluster. It replaces any entry in the side log: a crash between the writes of the two
+/// logs leaves one that no peer has received.
 pub(super) fn persist_first_entry(
     resources: &Resources,
     group: GroupId,
     first: &Bytes,
     cluster: ClusterId,
+    machine: MachineId,
 ) -> Result<(), StorageError> {
     let log = format_log(&resources.store, &resources.identity);
-    log.write(&[first_batch(copy_of(group), first), first_batch(group, first)])?;
+    let side = SideLog { first: Some(first.clone()), machine: Some(machine) };
+    let entry = Entry { kind: EntryKind::Membership, data: first.clone() };
+    log.write(&[side.batch(group), replacing_batch(group, vec![entry])])?;
     persist_cluster(resources, group, cluster)
 }
 
 /// Persists the cluster that the node joins: its ID is in the base of an otherwise empty log.
-pub(super) fn persist_join(resources: &Resources, group: GroupId, cluster: ClusterId) -> Result<(), StorageError> {
+pub(super) fn persist_join(
+    resources: &Resources,
+    group: GroupId,
+    cluster: ClusterId,
+    machine: MachineId,
+) -> Result<(), StorageError> {
     let Recovered { base, hard_state, .. } = Recovered::joining(cluster);
     let batch = LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) };
-    resources.store.log().write(&[batch])?;
+    let side = SideLog { first: None, machine: Some(machine) };
+    resources.store.log().write(&[side.batch(group), batch])?;
     persist_cluster(resources, group, cluster)
 }
 
@@ -110,29 +120,42 @@ fn restore_cluster(resources: &Resources, own: &Founder, recovered: &RecoveredLo
     Ok(first.cluster)
 }
 
-/// Returns the data of the cluster's first entry. Writes its copy if there is none and the group's log still has the entry.
-fn restore_copy(log: &dyn LogStore, group: GroupId, recovered: &RecoveredLog) -> Result<Option<Bytes>, StorageError> {
-    let copy = copy_of(group);
-    if !log.recover(copy, 0)?.is_empty() {
-        return read_first(log, copy);
+/// Returns the data of the cluster's first entry. Adds what is missing to the side log: that entry if the group's log still
+/// has it, and `machine`.
+fn complete_side_log(
+    log: &dyn LogStore,
+    group: GroupId,
+    recovered: &RecoveredLog,
+    stored: &SideLog,
+    machine: Option<MachineId>,
+) -> Result<Option<Bytes>, StorageError> {
+    let mut side = SideLog { first: stored.first.clone(), machine };
+    if side.first.is_none() && recovered.base.index == Index::ZERO && recovered.last_index > Index::ZERO {
+        let first = read_entry(log, group, Index(1))?;
+        side.first = first.filter(|entry| entry.kind == EntryKind::Membership).map(|entry| entry.data);
     }
-    if recovered.base.index > Index::ZERO || recovered.last_index == Index::ZERO {
-        return Ok(None);
+    if side != *stored {
+        match log.write(&[side.batch(group)]) {
+            // A node with a full disk still serves reads.
+            Err(error @ StorageError::Full { .. }) => {
+                tracing::warn!(%error, "cannot record the state machine and the first log entry: the next start retries");
+            }
+            written => written?,
+        }
     }
-    let first = read_first(log, group)?;
-    if let Some(first) = &first {
-        log.write(&[first_batch(copy, first)])?;
-    }
-    Ok(first)
+    Ok(side.first)
 }
 
 /// Repairs the first entry of the group's log from its copy if only the copy is whole (C19). Returns whether it has.
-fn repair_first_entry(log: &dyn LogStore, group: GroupId, recovered: &RecoveredLog) -> Result<bool, StorageError> {
-    let copy = copy_of(group);
-    if recovered.damaged.first() != Some(&Index(1)) || log.recover(copy, 0)?.is_empty() {
+fn repair_first_entry(
+    log: &dyn LogStore,
+    group: GroupId,
+    recovered: &RecoveredLog,
+    side: &SideLog,
+) -> Result<bool, StorageError> {
+    let Some(data) = side.first.clone().filter(|_| recovered.damaged.first() == Some(&Index(1))) else {
         return Ok(false);
-    }
-    let Some(data) = read_first(log, copy)? else { return Ok(false) };
+    };
     let entry = Entry { kind: EntryKind::Membership, data };
     let repaired = Run::new(Index(1), Term(1), [entry]).into();
     log.write(&[LogBatch { repaired, ..LogBatch::append(group, Vec::new()) }])?;
@@ -161,22 +184,4 @@ fn is_listed(own: &Founder, membership: &Membership) -> bool {
 
 fn no_membership() -> StorageError {
     StorageError::damaged("the log", "it holds no membership")
-}
-
-/// Returns the write of a cluster's first entry: the membership at index 1 of term 1, committed.
-/// It replaces an existing entry: a crash between the writes of the two logs leaves one that no peer has received.
-fn first_batch(group: GroupId, first: &Bytes) -> LogBatch {
-    let entry = Entry { kind: EntryKind::Membership, data: first.clone() };
-    LogBatch {
-        truncate_from: Some(Index(1)),
-        hard_state: Some(HardState { term: Term(1), commit_index: Index(1), ..HardState::default() }),
-        ..LogBatch::append(group, vec![Run::new(Index(1), Term(1), [entry])])
-    }
-}
-
-/// Returns the data of the entry at index 1 if the entry is whole and holds a membership.
-fn read_first(log: &dyn LogStore, group: GroupId) -> Result<Option<Bytes>, StorageError> {
-    let LogRead::Entries(runs) = log.read(group, Index(1), Index(1), usize::MAX)? else { return Ok(None) };
-    let entry = runs.first().and_then(|run| run.entries().first());
-    Ok(entry.filter(|entry| entry.kind == EntryKind::Membership).map(|entry| entry.data.clone()))
 }

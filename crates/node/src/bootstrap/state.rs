@@ -11,6 +11,7 @@ use coracle_replica::{
     Answer, AnswerState, Bond, Founder, Founding, Invite, InviteAnswer, LeaveOutError, Question, Search, SearchStep,
     Step, with_format_max,
 };
+use coracle_storage::MachineId;
 use tokio::sync::Notify;
 
 use crate::known_peers::MembershipHint;
@@ -19,6 +20,8 @@ use crate::known_peers::MembershipHint;
 pub(crate) struct BootstrapState {
     /// Description of this node for other nodes.
     pub(crate) own: Founder,
+    /// State machine that this node runs.
+    pub(crate) machine: MachineId,
     /// Highest cluster format that this node supports.
     pub(crate) format_max: u32,
     state: Mutex<State>,
@@ -48,9 +51,9 @@ enum Phase {
 }
 
 impl BootstrapState {
-    pub(crate) fn new(own: Founder, cluster: Option<ClusterId>, format_max: u32) -> BootstrapState {
+    pub(crate) fn new(own: Founder, machine: MachineId, cluster: Option<ClusterId>, format_max: u32) -> BootstrapState {
         let state = Mutex::new(State { phase: Phase::Storing, cluster, hint: None });
-        BootstrapState { own, format_max, state, invited: Notify::new() }
+        BootstrapState { own, machine, format_max, state, invited: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -241,7 +244,7 @@ mod tests {
     use coracle_core::{FORMAT_MAX, GroupId, Incarnation, NodeId};
 
     use super::*;
-    use crate::tests::founder;
+    use crate::tests::{founder, machine};
 
     fn question(node: u64) -> Question {
         Question {
@@ -256,7 +259,7 @@ mod tests {
 
     #[test]
     fn c02_a_node_that_has_found_a_cluster_does_not_answer_as_a_founder() {
-        let state = BootstrapState::new(founder(1, 2), None, FORMAT_MAX);
+        let state = BootstrapState::new(founder(1, 2), machine(), None, FORMAT_MAX);
         state.begin_searching(Search::new(founder(1, 2), 2, ClusterId(1), Time::ZERO));
         assert!(state.answer(&question(4)).is_some());
         let addresses = BTreeSet::from(["/memory/3".to_owned()]);
@@ -269,7 +272,7 @@ mod tests {
 
     #[test]
     fn h54_a_node_that_persists_a_new_cluster_does_not_answer_as_one_without_a_cluster() {
-        let state = BootstrapState::new(founder(1, 2), None, FORMAT_MAX);
+        let state = BootstrapState::new(founder(1, 2), machine(), None, FORMAT_MAX);
         let peers = vec!["/memory/2".to_owned(), "/memory/3".to_owned()];
         state.begin_forming(Founding::new(founder(1, 2), peers.clone(), ClusterId(1), Time::ZERO));
         assert!(state.answer(&question(3)).is_some());

@@ -1,0 +1,109 @@
+//! Finds the state machine that owns a group's data (C28).
+
+use coracle_core::{EntryKind, FORMAT_MAX, GroupId, Index, LogRead, SnapshotMeta};
+use coracle_level::LevelMachine;
+use coracle_node::recorded_machine;
+use coracle_storage::{LogStore, MachineId, MachineKind, RecoveredLog, Result, SnapshotStore, Store};
+
+/// Number of commands that are enough to tell who wrote a log.
+const COMMANDS_MAX: usize = 1000;
+/// Number of bytes that are read at once.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// Returns the recorded owner of a group's data, or else infers it from the data. Returns `None` if nothing shows the owner.
+///
+/// `has_own_state` is whether a custom state machine has recovered a state from its own storage. It then wrote this log,
+/// even if it wraps the key-value store and the data looks like that.
+pub(crate) fn find(store: &dyn Store, group: GroupId, has_own_state: bool) -> Result<Option<MachineId>> {
+    // The start refuses such stores for better reasons.
+    let Some(identity) = store.identity()?.filter(|identity| identity.format() <= FORMAT_MAX) else { return Ok(None) };
+    let log = store.log();
+    // An interrupted bootstrap may leave a record without data, and then no cluster ID.
+    let recorded = recorded_machine(&*log, group)?;
+    if recorded.is_some() && identity.clusters.contains_key(&group) {
+        return Ok(recorded);
+    }
+    let recovered = log.recover(group, 0)?;
+    if recovered.is_empty() {
+        return Ok(None);
+    }
+    if recorded.is_some() {
+        return Ok(recorded);
+    }
+    let mut kind = from_snapshot(&*store.snapshots(group)?)?;
+    if kind.is_none() {
+        kind = from_commands(&*log, group, &recovered)?;
+        // Opening the key-value data may create a database, so it is the last resort.
+        if kind != Some(MachineKind::KeyValue) && !has_own_state && has_key_value_state(store, group, &recovered)? {
+            kind = Some(MachineKind::KeyValue);
+        }
+    }
+    let kind = kind.filter(|kind| *kind == MachineKind::Custom || !has_own_state);
+    Ok(kind.map(|kind| MachineId::new(kind, None)))
+}
+
+/// Returns the owner of a group's data, unless that is the key-value store or unknown.
+pub(crate) fn find_custom(store: &dyn Store, group: GroupId) -> Result<Option<MachineId>> {
+    Ok(find(store, group, false)?.filter(|owner| owner.kind != MachineKind::KeyValue))
+}
+
+fn from_snapshot(snapshots: &dyn SnapshotStore) -> Result<Option<MachineKind>> {
+    let Some(meta) = snapshots.latest()? else { return Ok(None) };
+    let head = unless_damaged(snapshots.read(meta.content, 0, PIECE_BYTES))?.flatten();
+    if head.is_some_and(|head| LevelMachine::is_snapshot(&head)) {
+        return Ok(Some(MachineKind::KeyValue));
+    }
+    // A key-value snapshot with a damaged header must not pass for a custom one.
+    Ok((unless_damaged(is_intact(snapshots, &meta))? == Some(true)).then_some(MachineKind::Custom))
+}
+
+fn is_intact(snapshots: &dyn SnapshotStore, meta: &SnapshotMeta) -> Result<bool> {
+    let (mut hasher, mut offset) = (crc32fast::Hasher::new(), 0);
+    while offset < meta.size {
+        let piece = snapshots.read(meta.content, offset, PIECE_BYTES)?;
+        let Some(piece) = piece.filter(|piece| !piece.is_empty()) else { return Ok(false) };
+        hasher.update(&piece);
+        offset += piece.len() as u64;
+    }
+    Ok(hasher.finalize() == meta.checksum)
+}
+
+/// Returns the kind of the oldest command, unless most commands are of the other kind. A log may contain both: any node
+/// accepts any bytes as a command, and older versions let the wrong state machine start.
+fn from_commands(log: &dyn LogStore, group: GroupId, recovered: &RecoveredLog) -> Result<Option<MachineKind>> {
+    let (mut is_key_value, mut next) = (Vec::new(), recovered.base.index.next());
+    while next <= recovered.last_index && is_key_value.len() < COMMANDS_MAX {
+        match log.read(group, next, recovered.last_index, PIECE_BYTES)? {
+            LogRead::Entries(runs) => {
+                let entries = runs.iter().flat_map(|run| run.entries());
+                let commands = entries.filter(|entry| entry.kind == EntryKind::Command);
+                is_key_value.extend(commands.map(|entry| LevelMachine::is_command(&entry.data)));
+                next = runs.last().map_or(recovered.last_index, |run| run.last()).next();
+            }
+            LogRead::Damaged { at } => next = at.max(next).next(),
+            LogRead::Compacted => break,
+        }
+    }
+    let Some(&oldest) = is_key_value.first() else { return Ok(None) };
+    let agreeing = is_key_value.iter().filter(|other| **other == oldest).count();
+    let kind = if oldest { MachineKind::KeyValue } else { MachineKind::Custom };
+    Ok((2 * agreeing >= is_key_value.len()).then_some(kind))
+}
+
+/// Returns whether the entries that were compacted away live on in key-value data.
+fn has_key_value_state(store: &dyn Store, group: GroupId, recovered: &RecoveredLog) -> Result<bool> {
+    let base = recovered.base.index;
+    if base == Index::ZERO {
+        return Ok(false);
+    }
+    let found = store.kv(group).and_then(|kv| Ok(kv.applied()? >= Some(base) && LevelMachine::is_state(&*kv)?));
+    Ok(unless_damaged(found)? == Some(true))
+}
+
+/// Turns damage into `None`. Damaged data shows no owner, and recovery deals with it later.
+fn unless_damaged<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.is_damage() => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,34 @@
+//! Tells the key-value store's data from that of other state machines, for stores that do not record their owner.
+
+use coracle_storage::{KvStore, Result};
+
+use super::{LevelMachine, format, head::ValueHead, layout, snapshot};
+use crate::command;
+
+impl LevelMachine {
+    /// Returns whether `data` is a well-formed command of the key-value store.
+    #[doc(hidden)]
+    pub fn is_command(data: &[u8]) -> bool {
+        let (_, data) = command::split_user(data);
+        command::read_command(data).is_ok()
+            || command::decode_update(data).is_ok()
+            || command::decode_user_command(data).is_ok()
+    }
+
+    /// Returns whether a snapshot that begins with `head` is in the key-value store's format.
+    #[doc(hidden)]
+    pub fn is_snapshot(head: &[u8]) -> bool {
+        head.starts_with(snapshot::MAGIC)
+    }
+
+    /// Returns whether `kv` contains rows of the key-value store.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    #[doc(hidden)]
+    pub fn is_state(kv: &dyn KvStore) -> Result<bool> {
+        let first = layout::scan(kv, &layout::all(layout::DATA), 1, 1)?;
+        let has_value = first.iter().any(|(row, bytes)| ValueHead::decode(row, bytes).is_ok());
+        Ok(has_value || kv.get(&[format::ROW])?.is_some_and(|row| format::decode(&row).is_ok()))
+    }
+}

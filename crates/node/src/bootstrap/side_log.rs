@@ -1,0 +1,71 @@
+//! The side log of a group, which is never compacted: a copy of the cluster's first entry, and the state machine that owns
+//! the data (C28).
+//!
+//! Either entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
+
+use bytes::Bytes;
+use coracle_core::{Entry, EntryKind, GroupId, HardState, Index, LogRead, Run, Term};
+use coracle_replica::Wire;
+use coracle_storage::{LogBatch, LogStore, MachineId, StorageError};
+
+/// First group number that applications cannot use: the side log of group `g` is the log of group `g + SIDE_LOGS`.
+const SIDE_LOGS: u64 = 1 << 63;
+
+/// Returns whether an application may use the group's number.
+pub(crate) fn is_valid_group(group: GroupId) -> bool {
+    group.0 < SIDE_LOGS
+}
+
+/// Returns the state machine that a store has recorded as the owner of a group's data.
+/// Returns `None` if an older version wrote the data, it was restored from a backup, or the record is damaged.
+///
+/// # Errors
+/// Fails if the log cannot be read.
+pub fn recorded_machine(log: &dyn LogStore, group: GroupId) -> Result<Option<MachineId>, StorageError> {
+    Ok(SideLog::read(log, group)?.machine)
+}
+
+/// Contents of a side log.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct SideLog {
+    /// Data of the cluster's first entry. Peers may ask for it after the group's log is compacted.
+    pub(super) first: Option<Bytes>,
+    pub(super) machine: Option<MachineId>,
+}
+
+impl SideLog {
+    /// Reads the side log of a group, without its damaged entries.
+    pub(super) fn read(log: &dyn LogStore, group: GroupId) -> Result<SideLog, StorageError> {
+        let (side, mut found) = (GroupId(group.0 | SIDE_LOGS), SideLog::default());
+        for index in 1..=log.recover(side, 0)?.last_index.0.min(2) {
+            match read_entry(log, side, Index(index))? {
+                Some(Entry { kind: EntryKind::Membership, data }) => found.first = Some(data),
+                Some(Entry { data, .. }) => found.machine = MachineId::decode(&data).ok(),
+                None => {}
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the write that replaces the side log of a group.
+    pub(super) fn batch(&self, group: GroupId) -> LogBatch {
+        let first = self.first.clone().map(|data| Entry { kind: EntryKind::Membership, data });
+        let machine = self.machine.as_ref().map(|machine| Entry::command(machine.encode()));
+        replacing_batch(GroupId(group.0 | SIDE_LOGS), first.into_iter().chain(machine).collect())
+    }
+}
+
+/// Returns the write that replaces a log by entries of term 1, of which the first is committed.
+pub(super) fn replacing_batch(group: GroupId, entries: Vec<Entry>) -> LogBatch {
+    LogBatch {
+        truncate_from: Some(Index(1)),
+        hard_state: Some(HardState { term: Term(1), commit_index: Index(1), ..HardState::default() }),
+        ..LogBatch::append(group, vec![Run::new(Index(1), Term(1), entries)])
+    }
+}
+
+/// Returns the entry at `index`, unless it is damaged or compacted.
+pub(super) fn read_entry(log: &dyn LogStore, group: GroupId, index: Index) -> Result<Option<Entry>, StorageError> {
+    let LogRead::Entries(runs) = log.read(group, index, index, usize::MAX)? else { return Ok(None) };
+    Ok(runs.first().and_then(|run| run.entries().first()).cloned())
+}

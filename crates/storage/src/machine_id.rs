@@ -1,0 +1,54 @@
+//! Identifies the state machine that owns a group's data.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Kind of a state machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum MachineKind {
+    /// Coracle's key-value store.
+    KeyValue,
+    /// An application's own state machine.
+    Custom,
+}
+
+/// Identifies a state machine. Nodes store it with each group's data, and compare it on start, bootstrap and join.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MachineId {
+    /// Kind of the state machine.
+    pub kind: MachineKind,
+    /// Name that the application has set, if any.
+    pub name: Option<String>,
+}
+
+impl MachineId {
+    /// Creates an ID.
+    pub fn new(kind: MachineKind, name: Option<String>) -> MachineId {
+        MachineId { kind, name }
+    }
+
+    /// Returns whether this state machine may open data that belongs to `owner`. Unnamed data accepts any name.
+    pub fn may_open(&self, owner: &MachineId) -> bool {
+        self.kind == owner.kind && (owner.name.is_none() || self.name == owner.name)
+    }
+
+    /// Returns whether the two may run in one cluster. A missing name matches any name, so that an application can
+    /// introduce a name one node at a time.
+    pub fn is_compatible(&self, peer: &MachineId) -> bool {
+        self.may_open(peer) || peer.may_open(self)
+    }
+}
+
+impl fmt::Display for MachineId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.kind, &self.name) {
+            (MachineKind::KeyValue, None) => f.write_str("the key-value store"),
+            (MachineKind::KeyValue, Some(name)) => write!(f, "the key-value store {name:?}"),
+            (MachineKind::Custom, None) => f.write_str("a custom state machine"),
+            (MachineKind::Custom, Some(name)) => write!(f, "the custom state machine {name:?}"),
+        }
+    }
+}
