@@ -129,7 +129,11 @@ impl FromStr for StorageUrl {
     type Err = StorageUrlError;
 
     fn from_str(url: &str) -> Result<StorageUrl, StorageUrlError> {
-        let wrong = |reason: String| StorageUrlError { what: format!("\"{url}\" is not a storage URL"), reason };
+        // With a mistyped scheme, the text may be a Redis URL with a password.
+        let may_have_login = url.contains('@') || url.contains("pass") || url.matches(':').count() > 1;
+        let what =
+            if may_have_login { "invalid storage URL".to_owned() } else { format!("\"{url}\" is not a storage URL") };
+        let wrong = |reason: String| StorageUrlError { what: what.clone(), reason };
         let (scheme, rest) = url.split_once(':').ok_or_else(|| wrong("it has no scheme".to_owned()))?;
         match scheme {
             "memory" if rest.is_empty() => Ok(StorageUrl::Memory),
@@ -142,11 +146,9 @@ impl FromStr for StorageUrl {
                 Ok(StorageUrl::File { path, state: state_engine(query).map_err(wrong)? })
             }
             "redis" | "rediss" | "redis+unix" => redis(url),
-            // The text may have a login.
-            _ if url.contains('@') => Err(StorageUrlError {
-                what: "invalid storage URL".to_owned(),
-                reason: "it has none of the schemes file, sled, memory, redis, rediss and redis+unix".to_owned(),
-            }),
+            _ if may_have_login => {
+                Err(wrong("it has none of the schemes file, sled, memory, redis, rediss and redis+unix".to_owned()))
+            }
             scheme => Err(wrong(format!("the scheme \"{scheme}\" is unknown"))),
         }
     }
@@ -264,7 +266,14 @@ mod tests {
 
     #[test]
     fn errors_do_not_contain_passwords() {
-        for url in ["redis://:hunter2@host", "reddis://:hunter2@host/0?namespace=n1", "ada:hunter2@host"] {
+        for url in [
+            "redis://:hunter2@host",
+            "reddis://:hunter2@host/0?namespace=n1",
+            "ada:hunter2@host",
+            "hunter2@host",
+            "unix:///run/redis.sock?password=hunter2",
+            "file://ada:hunter2@host",
+        ] {
             let error = url.parse::<StorageUrl>().unwrap_err();
             assert!(!format!("{error} {error:?}").contains("hunter2"), "{error:?}");
         }

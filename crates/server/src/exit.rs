@@ -81,7 +81,8 @@ impl Failure {
     /// Prints the message, if there is one, to standard error, and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if !self.message.is_empty() {
-            out::message(format_args!("error: {self}"));
+            let text = crate::secrets::hide_logins(&self.to_string(), std::env::args_os());
+            out::message(format_args!("error: {text}"));
         }
         ExitCode::from(self.code as u8)
     }
@@ -220,16 +221,19 @@ fn storage_code(error: &StorageError) -> Code {
 
 fn refusal_code(refusal: &FoundingRefusal) -> Code {
     match refusal {
-        FoundingRefusal::ClusterName { .. } | FoundingRefusal::ListsDisagree { .. } => Code::Configuration,
+        FoundingRefusal::ClusterName { .. }
+        | FoundingRefusal::ListsDisagree { .. }
+        | FoundingRefusal::StateMachine { .. } => Code::Configuration,
         _ => Code::Refused,
     }
 }
 
 fn join_code(refusal: &JoinRefusal) -> Code {
     match refusal {
-        JoinRefusal::ClusterName { .. } | JoinRefusal::OtherCluster { .. } | JoinRefusal::OutOfReach { .. } => {
-            Code::Configuration
-        }
+        JoinRefusal::ClusterName { .. }
+        | JoinRefusal::OtherCluster { .. }
+        | JoinRefusal::OutOfReach { .. }
+        | JoinRefusal::StateMachine { .. } => Code::Configuration,
         _ => Code::Refused,
     }
 }

@@ -30,6 +30,7 @@ mod node_state;
 mod out;
 mod rates;
 mod runtime;
+mod secrets;
 mod shell;
 mod shutdown;
 mod text;

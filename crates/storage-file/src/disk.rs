@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_storage::files::is_unreadable;
+use coracle_storage::files::{is_unreadable, private_file};
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::retry_on_intr,
@@ -130,7 +130,7 @@ impl Disk for OsDisk {
 
 /// Creates a file of `bytes` zeros. It reserves the space first, so that a full disk is noticed at once. On a file system that cannot reserve space, the zeros are always written.
 fn create_zeroed(path: &Path, bytes: u64, zeros: ZeroFill) -> io::Result<File> {
-    let file = OpenOptions::new().create(true).truncate(true).read(true).write(true).open(path)?;
+    let file = private_file().truncate(true).open(path)?;
     match retry_on_intr(|| fallocate(&file, FallocateFlags::empty(), 0, bytes)) {
         Ok(()) if zeros == ZeroFill::Reserved => {
             file.sync_all()?;

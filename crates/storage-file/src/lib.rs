@@ -141,7 +141,7 @@ impl FileStore {
         // Check the engine before anything is written: the directory may belong to another one.
         let found = Layout::of(path)?;
         let dir = path.join("log");
-        files::ensure_dir(path)?;
+        files::ensure_store_dir(path)?;
         let lock = Arc::new(files::lock(path)?);
         files::ensure_dir(&dir)?;
         let durability = files::durability(path)?.min(files::durability(&dir)?);
@@ -192,7 +192,9 @@ impl Store for FileStore {
         if let Some(found) = snapshots.get(&group) {
             return Ok(found.clone());
         }
-        let dir = self.shared.path.join("snapshots").join(group.to_string());
+        let all = self.shared.path.join("snapshots");
+        files::ensure_dir(&all)?;
+        let dir = all.join(group.to_string());
         let opened = Arc::new(FileSnapshots::open_locked(dir, self.shared.log.lock.clone())?);
         snapshots.insert(group, opened.clone());
         Ok(opened)

@@ -68,7 +68,7 @@ impl Database {
             let mut new = path.as_os_str().to_owned();
             new.push(".new");
             let new = Path::new(&new);
-            File::create(new).map_err(files::io("create", new))?;
+            files::private_file().truncate(true).open(new).map_err(files::io("create", new))?;
             Database::from_file(Box::new(open_locked(new)?), new, cache_bytes, space.clone())?;
             files::rename(new, path)?;
         }

@@ -185,6 +185,7 @@ impl RedisStore {
     /// Fails like [`open`](RedisStore::open).
     #[doc(hidden)]
     pub fn open_with_takeover(url: &RedisUrl, options: RedisOptions, takeover: Duration) -> Result<RedisStore> {
+        let url = &url.with_password_read()?;
         let client = client(url, &url.tls(&options.tls)?)?;
         RedisStore::open_on(url, client, options, takeover)
     }

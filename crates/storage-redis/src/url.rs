@@ -1,7 +1,9 @@
 //! URLs of Redis stores.
 
 use std::{
-    fmt, fs,
+    fmt,
+    fs::{self, File},
+    io::{self, Read},
     net::IpAddr,
     path::{Path, PathBuf},
     str::FromStr,
@@ -16,6 +18,8 @@ use crate::RedisTls;
 const PORT: u16 = 6379;
 /// Maximum length of a namespace in bytes. The namespace is a part of every key.
 const NAMESPACE_BYTES_MAX: usize = 64;
+/// Maximum size of a password file in bytes.
+const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// URL of a Redis server and of this node's namespace on it.
 ///
@@ -23,8 +27,9 @@ const NAMESPACE_BYTES_MAX: usize = 64;
 /// - `rediss://…`: the same over TLS. `&ca=FILE` names the authority that signed the server's certificate, if the system does not trust it. `&cert=FILE&key=FILE` name the certificate and key of this node. All files are in PEM format.
 /// - `redis+unix:///path/to/socket?namespace=n1[&db=0][&user=…][&password=…]`
 ///
+/// In all three forms, `&password-file=FILE` reads the password from a file when the store is opened.
 /// Reserved characters are percent-encoded, such as `%40` for `@`.
-/// The displayed URL has no user and no password.
+/// The displayed URL has no password, and includes the user only with a password file.
 ///
 /// ```
 /// use coracle_storage_redis::RedisUrl;
@@ -47,7 +52,23 @@ pub struct RedisUrl {
 pub(crate) struct Login {
     pub(crate) user: Option<String>,
     pub(crate) password: Option<String>,
+    /// File that contains the password.
+    password_file: Option<PathBuf>,
     pub(crate) db: u32,
+}
+
+/// Reads a password from the only line of a file.
+fn read_password(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(PASSWORD_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    let text = str::from_utf8(&bytes).ok().filter(|_| bytes.len() as u64 <= PASSWORD_BYTES_MAX);
+    // Windows editors add a byte order mark.
+    let line = text.map(|text| text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']));
+    let password = line.filter(|line| !line.is_empty() && !line.contains(['\r', '\n', '\0']));
+    password.map(str::to_owned).ok_or_else(|| {
+        let expected = format!("expected one line of UTF-8 text, at most {PASSWORD_BYTES_MAX} bytes");
+        io::Error::new(io::ErrorKind::InvalidData, expected)
+    })
 }
 
 /// Certificate files that a URL names.
@@ -102,7 +123,7 @@ impl RedisUrl {
         let settings = info.redis_settings();
         let (user, password) = (settings.username().map(str::to_owned), settings.password().map(str::to_owned));
         let db = parse_number("db", &settings.db().to_string())?;
-        let login = Login { user, password, db };
+        let login = Login { user, password, password_file: None, db };
         let (namespace, certificates) = (namespace.to_owned(), Certificates::default());
         Ok(RedisUrl { address, login, namespace, certificates })
     }
@@ -125,6 +146,16 @@ impl RedisUrl {
     /// Returns whether the connection uses TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self.address, Address::Tcp { is_tls: true, .. })
+    }
+
+    /// Returns the URL with the password from its password file, if it has one.
+    pub(crate) fn with_password_read(&self) -> StorageResult<RedisUrl> {
+        let mut url = self.clone();
+        if let Some(path) = &self.login.password_file {
+            let failed = |error| StorageError::io(format!("read the password file {}", path.display()), error);
+            url.login.password = Some(read_password(path).map_err(failed)?);
+        }
+        Ok(url)
     }
 
     /// Reads the certificate files of the URL. Certificates that it does not name are taken from `given`.
@@ -154,6 +185,7 @@ impl FromStr for RedisUrl {
         let mut url = match scheme {
             "redis" | "rediss" => parse_server(place, scheme == "rediss", &mut options)?,
             "redis+unix" => parse_socket(place, &mut options)?,
+            scheme if scheme.contains([':', '@', '=']) => return invalid("the scheme is unknown"),
             scheme => return invalid(format!("the scheme \"{scheme}\" is unknown")),
         };
         let Some(namespace) = options.take("namespace")? else {
@@ -161,8 +193,19 @@ impl FromStr for RedisUrl {
         };
         check_namespace(&namespace)?;
         url.namespace = namespace;
+        url.login.password_file = match options.take("password-file")? {
+            Some(path) if path.is_empty() => return invalid("the option password-file names no file"),
+            Some(_) if url.login.password.is_some() => {
+                return invalid("it has both a password and the option password-file; remove one");
+            }
+            path => path.map(PathBuf::from),
+        };
         if url.is_tls() {
             url.certificates = certificates(&mut options)?;
+        }
+        if query.contains("password=") && !options.0.is_empty() && scheme == "redis+unix" {
+            // The name of the unknown option may be the rest of the password.
+            return invalid("an option is unknown; write & in a password as %26");
         }
         options.expect_empty()?;
         Ok(url)
@@ -201,7 +244,7 @@ fn parse_server(place: &str, is_tls: bool, options: &mut Options) -> Result<Redi
         (_, Some(_)) => return invalid("the option db is given, but the path has a database, too"),
     };
     let address = Address::Tcp { host, port, is_tls };
-    let login = Login { user, password, db };
+    let login = Login { user, password, password_file: None, db };
     Ok(RedisUrl { address, login, namespace: String::new(), certificates: Certificates::default() })
 }
 
@@ -209,12 +252,12 @@ fn parse_server(place: &str, is_tls: bool, options: &mut Options) -> Result<Redi
 fn parse_socket(place: &str, options: &mut Options) -> Result<RedisUrl, RedisUrlError> {
     let path = percent_decode(place)?;
     if !path.starts_with('/') || path.ends_with('/') {
-        return invalid(format!("\"{path}\" is not the absolute path of a socket, expected redis+unix:///path"));
+        return invalid("expected the absolute path of a socket, as in redis+unix:///path");
     }
     let db = options.take("db")?.map_or(Ok(0), |db| parse_number("db", &db))?;
     let (user, password) = (options.take("user")?, options.take("password")?);
     let address = Address::Unix(path.into());
-    let login = Login { user, password, db };
+    let login = Login { user, password, password_file: None, db };
     Ok(RedisUrl { address, login, namespace: String::new(), certificates: Certificates::default() })
 }
 
@@ -224,7 +267,7 @@ fn parse_host_and_port(address: &str) -> Result<(String, u16), RedisUrlError> {
         match port.strip_prefix(':') {
             None if port.is_empty() => (host, None),
             Some(port) => (host, Some(port)),
-            None => return invalid(format!("\"{port}\" after an IPv6 address is not a port")),
+            None => return invalid("the text after an IPv6 address is not a port"),
         }
     } else {
         match address.split_once(':') {
@@ -257,8 +300,9 @@ fn non_empty(text: String) -> Option<String> {
 fn check_namespace(namespace: &str) -> Result<(), RedisUrlError> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if namespace.is_empty() || namespace.len() > NAMESPACE_BYTES_MAX || !namespace.bytes().all(is_plain) {
+        // After a mistyped separator, the value may include the password.
         return invalid(format!(
-            "the namespace \"{namespace}\" is not 1 to {NAMESPACE_BYTES_MAX} letters, digits, dots, hyphens and underscores"
+            "the namespace is not 1 to {NAMESPACE_BYTES_MAX} letters, digits, dots, hyphens and underscores"
         ));
     }
     Ok(())
@@ -314,19 +358,28 @@ impl Options {
 
 impl fmt::Display for RedisUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RedisUrl { address, login: Login { db, user: _, password: _ }, namespace, certificates } = self;
+        let RedisUrl { address, login: Login { db, user, password: _, password_file }, namespace, certificates } = self;
+        // With a password file, the URL contains no secret and has to work as it is displayed.
+        let user = user.as_deref().filter(|_| password_file.is_some()).map(percent_encode_user);
         match address {
             Address::Tcp { host, port, is_tls } => {
                 let scheme = if *is_tls { "rediss" } else { "redis" };
                 let (open, close) = if host.contains(':') { ("[", "]") } else { ("", "") };
-                write!(f, "{scheme}://{open}{host}{close}:{port}/{db}?namespace={namespace}")?;
+                let user = user.map(|user| format!("{user}@")).unwrap_or_default();
+                write!(f, "{scheme}://{user}{open}{host}{close}:{port}/{db}?namespace={namespace}")?;
             }
             Address::Unix(path) => {
                 write!(f, "redis+unix://{}?namespace={namespace}", percent_encode(path))?;
                 if *db != 0 {
                     write!(f, "&db={db}")?;
                 }
+                if let Some(user) = user {
+                    write!(f, "&user={user}")?;
+                }
             }
+        }
+        if let Some(file) = password_file {
+            write!(f, "&password-file={}", percent_encode(file))?;
         }
         let Certificates { authority, identity } = certificates;
         if let Some(authority) = authority {
@@ -348,6 +401,10 @@ fn percent_encode(path: &Path) -> String {
     text
 }
 
+fn percent_encode_user(user: &str) -> String {
+    percent_encode(Path::new(user)).replace(':', "%3A").replace('/', "%2F").replace('@', "%40")
+}
+
 impl fmt::Debug for RedisUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "RedisUrl({self})")
@@ -364,7 +421,7 @@ mod tests {
 
     fn url(address: Address, user: Option<&str>, password: Option<&str>, db: u32) -> RedisUrl {
         let (user, password) = (user.map(str::to_owned), password.map(str::to_owned));
-        let login = Login { user, password, db };
+        let login = Login { user, password, password_file: None, db };
         RedisUrl { address, login, namespace: "n1".into(), certificates: Certificates::default() }
     }
 
@@ -413,6 +470,8 @@ mod tests {
             ("redis://h?namespace=n1&timeout=5", "option \"timeout\" is unknown"),
             ("redis://epass%40h:1?namespace=n1", "invalid character"),
             ("redis://h?namespace", "has no value"),
+            ("redis://h?namespace=n1&password-file=", "names no file"),
+            ("redis://:p@h?namespace=n1&password-file=f", "remove one"),
             ("redis://h?namespace=n1&ca=a.pem", "option \"ca\" is unknown"),
             ("rediss://h?namespace=n1&ca=", "ca names no file"),
             ("rediss://h?namespace=n1&cert=c.pem", "valid together"),
@@ -424,6 +483,36 @@ mod tests {
         ] {
             let error = RedisUrl::parse(text).expect_err(text).to_string();
             assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn errors_of_mistyped_urls_contain_no_password() {
+        for text in [
+            "redis+unix://:hunter2@/run/socket?namespace=n1",
+            "redis+unix:///run/socket?namespace=n1?password=hunter2",
+            "redis+unix:///run/socket?namespace=n1&password=a&hunter2=b",
+            "redis:hunter2@h://",
+        ] {
+            let error = RedisUrl::parse(text).expect_err(text).to_string();
+            assert!(!error.contains("hunter2"), "{error}");
+        }
+    }
+
+    #[test]
+    fn password_file_has_one_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let url = RedisUrl::parse(&format!("redis://h?namespace=n1&password-file={}", file.path().display())).unwrap();
+        let read = |content: &[u8]| {
+            fs::write(&file, content).unwrap();
+            url.with_password_read().map(|url| url.login.password.unwrap()).map_err(|error| error.to_string())
+        };
+        for content in ["a b", "a b\n", "\u{feff}a b\r\n\r\n"] {
+            assert_eq!(read(content.as_bytes()).as_deref(), Ok("a b"));
+        }
+        for content in [&b"\n"[..], b"hunter2\nb", b"\xff\xfea\0", b"a\0b\0", &[b'a'; 4097]] {
+            let error = read(content).unwrap_err();
+            assert!(error.contains("one line") && !error.contains("hunter2"), "{error}");
         }
     }
 
@@ -448,6 +537,8 @@ mod tests {
             "redis+unix:///run/socket?namespace=n1",
             "redis+unix:///run/socket?namespace=n1&db=2",
             "redis+unix:///run/a%3Fb%25%23?namespace=n1",
+            "redis://a%40b@h:6379/0?namespace=n1&password-file=/etc/a%26b",
+            "redis+unix:///run/socket?namespace=n1&user=u&password-file=p",
         ] {
             let url = RedisUrl::parse(text).unwrap();
             assert_eq!(url.to_string(), text);

@@ -1,7 +1,7 @@
 //! Access to sled. It converts sled's panics to errors, completes its syncs, and stops after the first failure.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
@@ -55,6 +55,7 @@ impl Engine {
     fn open_with(path: &Path, options: &SledOptions, lock: File, sync_file: SyncFile) -> Result<Engine> {
         let place = path.display().to_string();
         let db = open_database(path, options)?;
+        make_sled_files_private(path);
         let (syncing, stopped) = (Mutex::new(()), OnceLock::new());
         let engine = Engine { place, db, sync_file, syncing, stopped, lock: Arc::new(lock) };
         engine.sync()?;
@@ -135,8 +136,19 @@ fn is_unfinished_snapshot(name: &str) -> bool {
 /// Opens another descriptor of the database file before anything is written. It also reports write-back errors that sled's own flusher only logs.
 fn open_database_file(path: &Path) -> Result<File> {
     let name = path.join(DATABASE);
-    let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&name);
-    file.map_err(files::io("open", &name))
+    files::private_file().open(&name).map_err(files::io("open", &name))
+}
+
+/// Makes the files private that sled has created by itself. sled has no option for permissions, so the large values that
+/// it writes to `blobs` later are protected by that directory only.
+fn make_sled_files_private(path: &Path) {
+    for file in fs::read_dir(path).into_iter().flatten().flatten() {
+        let name = file.file_name();
+        if name == "conf" || name == "blobs" || name.as_encoded_bytes().starts_with(b"snap.") {
+            // Some file systems have no permissions.
+            let _ = files::make_private(&file.path());
+        }
+    }
 }
 
 fn open_database(path: &Path, options: &SledOptions) -> Result<sled::Db> {

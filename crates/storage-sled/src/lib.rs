@@ -111,7 +111,7 @@ impl SledStore {
                 return Err(StorageError::damaged(path.display().to_string(), what));
             }
         }
-        files::ensure_dir(path)?;
+        files::ensure_store_dir(path)?;
         SledStore::with_engine(path, Engine::open(path, &options)?, &options)
     }
 
@@ -167,7 +167,9 @@ impl Store for SledStore {
         if let Some(found) = snapshots.get(&group) {
             return Ok(found.clone());
         }
-        let dir = self.shared.path.join("snapshots").join(group.to_string());
+        let all = self.shared.path.join("snapshots");
+        files::ensure_dir(&all)?;
+        let dir = all.join(group.to_string());
         let opened = Arc::new(FileSnapshots::open_locked(dir, self.shared.engine.lock().clone())?);
         snapshots.insert(group, opened.clone());
         Ok(opened)

@@ -5,12 +5,16 @@
 
 use std::{
     fs, io,
+    os::unix::fs::{MetadataExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use super::secret::{hash_token, new_token};
-use crate::exit::{Code, Failure, Outcome};
+use crate::{
+    exit::{Code, Failure, Outcome},
+    secrets::write_private,
+};
 
 const FILE: &str = "user-recovery";
 /// File that each directory of a node has.
@@ -38,16 +42,26 @@ pub(crate) struct RecoveryToken {
 impl RecoveryToken {
     /// Leaves the hash of a new token in the directory.
     pub(crate) fn create(directory: &Path) -> Outcome<RecoveryToken> {
-        if !directory.join(IDENTITY).exists() {
+        let identity = directory.join(IDENTITY);
+        // Other errors, such as a missing permission, are reported by the write.
+        if fs::metadata(&identity).is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied) {
             let text = format!("{} is not the directory of a node's data", directory.display());
             return Err(Failure::new(Code::Configuration, text)
                 .hint("It is the one in --storage of `coracle serve`, or ./coracle-data there."));
         }
         let (token, file) = (new_token("recovery-")?, directory.join(FILE));
-        fs::write(&file, hash_token(&token))
+        write_for_node(&file, &hash_token(&token), &identity)
             .map_err(|error| Failure::io(format_args!("could not write {}", file.display()), &error))?;
         Ok(RecoveryToken { token, file })
     }
+}
+
+/// Writes a file for the user who owns `identity`. The command often runs under sudo, while the node runs unprivileged.
+fn write_for_node(path: &Path, hash: &str, identity: &Path) -> io::Result<()> {
+    let file = write_private(path, hash.as_bytes())?;
+    // Only root can give a file away. The hash of a random token is safe for others to read.
+    fchown(&file, Some(fs::metadata(identity)?.uid()), None)
+        .or_else(|_| file.set_permissions(fs::Permissions::from_mode(0o644)))
 }
 
 impl Drop for RecoveryToken {

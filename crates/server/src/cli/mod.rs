@@ -67,7 +67,8 @@ impl Cli {
 
     pub(crate) fn read(args: &[OsString], variables: Variables<'_>) -> Result<Cli, Error> {
         let parse = |args: &[OsString]| {
-            values::parse(args).and_then(|matches| Cli::from_matches(&matches)).map_err(sources::hide_login)
+            let parsed = values::parse(args).and_then(|matches| Cli::from_matches(&matches));
+            parsed.map_err(|error| sources::hide_login(error, args))
         };
         let Some(serve_at) = values::command_at(args).filter(|at| args[*at] == "serve") else { return parse(args) };
         let (before, after) = args.split_at(serve_at + 1);

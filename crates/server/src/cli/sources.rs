@@ -4,7 +4,7 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    fs,
+    fmt, fs,
     os::unix::ffi::OsStrExt,
     path::Path,
 };
@@ -17,7 +17,7 @@ use coracle::StorageUrl;
 use toml::{Table, Value};
 
 use super::Cli;
-use crate::shell::quote;
+use crate::{secrets::hide_logins, shell::quote};
 
 /// ID of the argument without a name.
 const ADDRESSES: &str = "addresses";
@@ -52,7 +52,7 @@ pub(crate) fn variable(option: &Arg) -> String {
 }
 
 /// An option with its value, as arguments of the command line.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 struct Setting {
     id: String,
     /// The arguments for the definition. A switch that is off and an empty list have none.
@@ -95,8 +95,15 @@ impl Setting {
 }
 
 /// Arguments of `coracle serve` as the user has written them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Written(Vec<Setting>);
+
+/// Omits the storage password.
+impl fmt::Debug for Written {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.command(&[], &[]))
+    }
+}
 
 impl Written {
     fn parse(options: &[Arg], args: &[OsString]) -> Written {
@@ -167,14 +174,17 @@ fn without_login(argument: &str) -> String {
     }
 }
 
-/// Removes an invalid value from an error if it may be a URL with a login, because errors also reach logs. The error still has the reason.
-pub(super) fn hide_login(mut error: Error) -> Error {
+/// Removes anything that may be a login from an error about `args`, because errors also reach logs. The reason stays.
+pub(super) fn hide_login(mut error: Error, args: &[OsString]) -> Error {
     if let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue)
-        && (value.starts_with("redis") || value.contains('@'))
+        && (value.starts_with("redis") || value.contains('@') || value.contains("password="))
     {
         error.insert(ContextKind::InvalidValue, ContextValue::String("…".to_owned()));
     }
-    error
+    // Unexpected arguments, tips and the parsers' reasons quote the input, too.
+    let text = error.to_string();
+    let hidden = hide_logins(&text, args.iter().cloned());
+    if hidden == text { error } else { Error::raw(error.kind(), hidden.strip_prefix("error: ").unwrap_or(&hidden)) }
 }
 
 /// Options from all sources.
@@ -256,7 +266,9 @@ fn from_environment(options: &[Arg], variables: Variables<'_>) -> Result<Vec<(Se
 fn from_file(options: &[Arg], file: &Path) -> Result<Vec<(Setting, String)>, Error> {
     let place = file.display();
     let text = fs::read_to_string(file).map_err(|error| invalid(format!("could not read {place}: {error}")))?;
-    let table = text.parse::<Table>().map_err(|error| invalid(format!("{place} is not valid: {error}")))?;
+    let table = text
+        .parse::<Table>()
+        .map_err(|error| invalid(format!("{place} is not valid{}", syntax_error(&text, &error))))?;
     let mut settings = Vec::new();
     for (name, value) in table {
         let Some(option) = options.iter().find(|option| key(option) == name) else {
@@ -267,6 +279,15 @@ fn from_file(options: &[Arg], file: &Path) -> Result<Vec<(Setting, String)>, Err
         settings.extend(setting.map(|setting| (setting, place.to_string())));
     }
     Ok(settings)
+}
+
+/// Describes a syntax error by its position. The parser's own message quotes the line, which may contain a password.
+fn syntax_error(text: &str, error: &toml::de::Error) -> String {
+    let position = error.span().and_then(|span| text.get(..span.start)).map(|before| {
+        let column = before.chars().rev().take_while(|character| *character != '\n').count() + 1;
+        format!(" at line {}, column {column}", before.matches('\n').count() + 1)
+    });
+    format!(" TOML{}: {}", position.unwrap_or_default(), error.message())
 }
 
 /// Returns the values in a file as they would be on the command line.
@@ -399,6 +420,27 @@ mod tests {
                 let text = read(&line, &[], &file).unwrap_err().to_string();
                 assert!(text.contains("--storage") && !text.contains("zoe") && !text.contains("hunter2"), "{text}");
             }
+        }
+    }
+
+    #[test]
+    fn syntax_error_has_the_position_but_not_the_line() {
+        let url = "redis://:hunter2@127.0.0.1/0?namespace=n1";
+        for line in [format!("storage = {url}"), format!("storage = \"{url}"), format!("storage \"{url}\"")] {
+            let text = read("/memory/1", &[], &format!("lease = true\n{line}\n")).unwrap_err().to_string();
+            assert!(text.contains("line 2, column") && !text.contains("hunter2"), "{text}");
+        }
+    }
+
+    #[test]
+    fn storage_url_in_the_wrong_place_is_not_quoted() {
+        for url in ["redis://:hunter2@127.0.0.1/0?namespace=n1", "redis+unix:///s?namespace=n1&password=hunter2"] {
+            for (line, file) in [(url.to_owned(), String::new()), (String::new(), format!("peers = \"{url}\""))] {
+                let text = read(&format!("/memory/1 {line}"), &[], &file).unwrap_err().to_string();
+                assert!(!text.contains("hunter2"), "{text}");
+            }
+            let args = read(&format!("/memory/1 --storage {url}"), &[], "").unwrap();
+            assert!(!format!("{args:?}").contains("hunter2"));
         }
     }
 

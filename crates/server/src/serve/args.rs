@@ -63,7 +63,7 @@ pub(crate) struct ServeArgs {
     /// Name of the cluster. Nodes with different names reject each other, and do not find each other
     #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
     pub(crate) cluster: String,
-    /// Storage of this node: file:DIRECTORY, sled:DIRECTORY, memory: or redis://HOST:PORT/0?namespace=NAME. Default: ./coracle-data, with the engine that created it, or with file: if it is new
+    /// Storage of this node: file:DIRECTORY, sled:DIRECTORY, memory: or redis://HOST:PORT/0?namespace=NAME, with &password-file=FILE if the server needs a password. Default: ./coracle-data, with the engine that created it, or with file: if it is new
     #[arg(long, value_name = "URL")]
     pub(crate) storage: Option<StorageUrl>,
     /// Accept a Redis server that can lose acknowledged writes because of its settings

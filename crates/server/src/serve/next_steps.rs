@@ -95,7 +95,7 @@ fn storage(error: &StorageError, args: &ServeArgs) -> Steps {
             vec![with_switch(args, "allow-weaker-durability")],
         ),
         StorageError::Engine { .. } => other_engine(args),
-        StorageError::Io { source, .. } if is_not_writable_directory(source) => not_writable(source, args),
+        StorageError::Io { source, .. } if directory.is_some() && is_not_writable_directory(source) => not_writable(source, args),
         _ => match directory {
             Some(directory) => ("Check the disk and the data:".to_owned(), vec![doctor(directory)]),
             None => ("Check the server, and start the node again:".to_owned(), vec![restart(args)]),
@@ -251,6 +251,7 @@ fn not_bootstrapped(refusal: &FoundingRefusal, args: &ServeArgs) -> Steps {
             vec![args.written.command(&WAYS, &["--peers", &theirs.replace(", ", ",")])],
         ),
         FoundingRefusal::Copied { address, .. } => copied(args, address),
+        FoundingRefusal::StateMachine { .. } => other_machine(),
         _ => options(),
     }
 }
@@ -264,8 +265,14 @@ fn not_accepted(refusal: &JoinRefusal, args: &ServeArgs) -> Steps {
         ),
         JoinRefusal::Wiped { member } | JoinRefusal::Incarnation { node: member } => wiped(args, *member),
         JoinRefusal::Copied { address, .. } => copied(args, address),
+        JoinRefusal::StateMachine { .. } => other_machine(),
         _ => ("This shows the members of the cluster:".to_owned(), vec!["coracle members".to_owned()]),
     }
+}
+
+fn other_machine() -> Steps {
+    let text = "`coracle serve` runs only the key-value store. Check the addresses of the other nodes. This explains the options:";
+    (text.to_owned(), vec!["coracle serve --help".to_owned()])
 }
 
 fn cluster_name(args: &ServeArgs, name: &str) -> Steps {
@@ -296,6 +303,10 @@ fn configuration(problem: &Configuration, args: &ServeArgs) -> Steps {
     match problem {
         Configuration::ClusterName { found, .. } => cluster_name(args, found),
         Configuration::Engine { .. } => other_engine(args),
+        Configuration::StateMachine { .. } => (
+            "`coracle serve` cannot open an application's data. Start it with an empty directory:".to_owned(),
+            vec![with_option(args, "storage", &format!("file:{}", other_directory(args)))],
+        ),
         Configuration::IdentityMissing | Configuration::ClusterId { .. } | Configuration::NotInLog { .. } => {
             damaged(args)
         }

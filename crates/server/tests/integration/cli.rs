@@ -35,7 +35,7 @@ impl Served {
         Served::logging_to(Stdio::inherit(), args)
     }
 
-    fn logging_to(log: Stdio, args: &[&str]) -> Served {
+    pub(crate) fn logging_to(log: Stdio, args: &[&str]) -> Served {
         let base =
             ["serve", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--exit-with-stdin", "--log-level", "warn"];
         let mut command = coracle(&[&base[..], args].concat());

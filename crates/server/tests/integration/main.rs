@@ -3,4 +3,5 @@
 
 mod cli;
 mod open_files;
+mod privacy;
 mod scripts;

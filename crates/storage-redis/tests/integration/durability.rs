@@ -153,6 +153,18 @@ fn open_reports_connection_limit() {
 }
 
 #[test]
+fn password_comes_from_a_file() {
+    let server = Server::start();
+    server.ask(&["CONFIG", "SET", "requirepass", "secret"]);
+    let file = server.dir.path().join("password");
+    let url = format!("{}&password-file={}", server.url("n1"), file.display()).parse().unwrap();
+    let missing = RedisStore::open(&url, options()).unwrap_err().to_string();
+    assert!(missing.contains(&format!("password file {}", file.display())), "{missing}");
+    std::fs::write(&file, "secret\n").unwrap();
+    write(&RedisStore::open(&url, options()).unwrap(), 1);
+}
+
+#[test]
 fn configuration_errors_fail_open_at_once() {
     let server = Server::start();
     let why = refusal(&server, "&password=secret", options());

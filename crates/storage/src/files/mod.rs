@@ -3,13 +3,15 @@
 pub mod codec;
 mod device;
 pub mod identity;
+mod private;
 mod snapshot;
 
 pub use device::{can_reserve, durability, is_full, is_unreadable};
+pub use private::{ensure_store_dir, make_private, private_file};
 pub use snapshot::FileSnapshots;
 
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, File, TryLockError},
     io::{ErrorKind, Write},
     path::{Path, PathBuf},
     thread,
@@ -26,14 +28,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between attempts to lock a directory.
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Creates a directory and its missing parents, durably.
+/// Creates an owner-only directory and its missing parents, durably.
 /// The names in an existing directory are synced, too: a process that was killed may have left names that are not durable (C3).
 ///
 /// # Errors
 /// Fails if a directory cannot be created or synced.
 pub fn ensure_dir(path: &Path) -> Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
-    fs::create_dir_all(path).map_err(io("create the directory", path))?;
+    private::create_dir(path).map_err(io("create the directory", path))?;
     missing.into_iter().try_for_each(|dir| sync_dir(parent(dir)))?;
     sync_dir(path)
 }
@@ -122,7 +124,7 @@ pub fn remove(path: &Path) -> Result<()> {
 /// Fails with [`StorageError::Locked`] if another process holds the lock, or if this process does not close the directory in time.
 pub fn lock(dir: &Path) -> Result<File> {
     let name = lock_file::path(dir);
-    let file = OpenOptions::new().create(true).truncate(false).write(true).open(&name);
+    let file = private_file().open(&name);
     let mut file = file.map_err(io("open", &name))?;
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
@@ -160,7 +162,7 @@ fn write_temporary(path: &Path, content: &[u8], sync: bool) -> Result<PathBuf> {
     temporary.push(".tmp");
     let temporary = PathBuf::from(temporary);
     let write = || {
-        let mut file = File::create(&temporary)?;
+        let mut file = private_file().truncate(true).open(&temporary)?;
         file.write_all(content)?;
         if sync { file.sync_all() } else { Ok(()) }
     };

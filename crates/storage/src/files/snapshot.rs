@@ -9,7 +9,7 @@
 //! | `<name>.damaged` | Damaged file that was set aside. It is deleted once there is a new complete snapshot |
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
     sync::{
@@ -291,8 +291,7 @@ impl Writer {
     /// Opens a new file, or resumes one that has at most `resumed_max` bytes.
     fn open(dir: Dir, path: PathBuf, resumed_max: Option<u64>) -> Result<Writer> {
         let open = || {
-            let mut file =
-                OpenOptions::new().create(true).truncate(resumed_max.is_none()).read(true).write(true).open(&path)?;
+            let mut file = files::private_file().truncate(resumed_max.is_none()).open(&path)?;
             if resumed_max.is_some_and(|max| file.metadata().is_ok_and(|found| found.len() > max)) {
                 file.set_len(0)?;
             }

@@ -59,8 +59,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of records, and about the maximum size, that are written at once.
 const CHUNK_RECORDS: usize = 1000;
 const CHUNK_BYTES: usize = 1 << 20;
-/// Permissions of a new file. The umask removes some of them.
-const MODE: u32 = 0o666;
+/// Permissions of a new file: only its owner may read the data.
+const MODE: u32 = 0o600;
 /// Beginning of a CSV file: the mark by which spreadsheets recognize UTF-8, and the column names.
 pub(super) const CSV_HEAD: &str = "\u{feff}key,value,ttl_ms\n";
 

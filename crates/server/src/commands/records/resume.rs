@@ -30,7 +30,7 @@ impl StateFile {
         let new = with_suffix(path, ".new");
         let text = serde_json::to_vec(progress).unwrap_or_default();
         // The file is complete at any time, even if the process is killed here.
-        let written = fs::write(&new, text).and_then(|()| fs::rename(&new, path));
+        let written = crate::secrets::write_private(&new, &text).and_then(|_| fs::rename(&new, path));
         written.map_err(|error| Failure::io(format_args!("could not write {}", path.display()), &error))
     }
 
