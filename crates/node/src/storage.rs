@@ -14,6 +14,7 @@ use std::{
 use coracle_core::{GroupId, Persist, Run};
 use coracle_replica::{Completion, LogWorker, SnapshotWorker, StateEffect, StateTime, StateWorker};
 use coracle_storage::{LogStore, SnapshotStore, StateMachine};
+use tokio::time::Instant;
 
 use crate::{
     external::ExternalLink,
@@ -26,6 +27,8 @@ use crate::{
 
 /// Maximum number of threads for state machines that may block.
 const STATE_THREADS_MAX: usize = 4;
+/// Time after which a turn of the event loop offloads its remaining state effects. A burst of scans would otherwise delay heartbeats.
+const INLINE_TIME_MAX: Duration = Duration::from_millis(25);
 
 /// The storage threads of a process: at most seven, for any number of groups. Stores and external states may have threads of their own.
 pub(crate) struct StorageThreads {
@@ -85,6 +88,8 @@ struct InlineState {
     pending: Arc<AtomicUsize>,
     /// Whether the thread has pending effects, or completions that the event loop has not taken yet.
     is_offloaded: bool,
+    /// Time of the first effect in this turn of the event loop.
+    first_effect_at: Option<Instant>,
     /// Queue to the thread, from the first offloaded effect on.
     queue: Option<SerialQueue<StateEffect>>,
     states: Arc<Pool>,
@@ -93,12 +98,14 @@ struct InlineState {
 impl InlineState {
     fn new(runner: StateRunner, states: Arc<Pool>) -> InlineState {
         let runner = Arc::new(Mutex::new(runner));
-        InlineState { runner, pending: Arc::default(), is_offloaded: false, queue: None, states }
+        InlineState { runner, pending: Arc::default(), is_offloaded: false, first_effect_at: None, queue: None, states }
     }
 
     fn run(&mut self, effect: StateEffect) -> Option<Completion> {
+        let now = Instant::now();
+        let has_time = now - *self.first_effect_at.get_or_insert(now) < INLINE_TIME_MAX;
         // The thread holds the lock while it works, so these conditions come before the lock.
-        if !self.is_offloaded && !matches!(effect, StateEffect::InstallSnapshot { .. }) {
+        if has_time && !self.is_offloaded && !matches!(effect, StateEffect::InstallSnapshot { .. }) {
             let mut runner = lock(&self.runner);
             if runner.worker.machine().is_quick(entry_bytes(&effect)) {
                 return runner.run(effect);
@@ -117,6 +124,7 @@ impl InlineState {
 
     /// Takes the state machine back from the thread if nothing is pending. The completions are in the inbox by then, so later effects cannot overtake them.
     fn reclaim(&mut self) {
+        self.first_effect_at = None;
         self.is_offloaded = self.is_offloaded && self.pending.load(Ordering::Acquire) > 0;
     }
 
@@ -350,6 +358,21 @@ mod tests {
             Completion::Answered { request, answer } => (request.0, answer),
             other => panic!("unexpected {other:?}"),
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_turn_offloads_its_remaining_queries() {
+        let store = MemoryStore::new();
+        let (threads, _tracker) = StorageThreads::new(store.log()).unwrap();
+        let machine = Box::new(Slow { may_install: mpsc::channel().1, applied: Index(0) });
+        let (snapshots, inbox) = (store.snapshots(GroupId(1)).unwrap(), Arc::new(open_inbox()));
+        let mut storage = Storage::new(&threads, GroupId(1), snapshots, machine, inbox).unwrap();
+        for request in [1, 2] {
+            storage.reclaim();
+            assert!(storage.run_state(query(request)).is_some(), "each turn starts inline");
+            tokio::time::advance(INLINE_TIME_MAX).await;
+        }
+        assert!(storage.run_state(query(3)).is_none());
     }
 
     #[tokio::test]
