@@ -30,6 +30,14 @@ pub(crate) fn invalid_expiry(command: &str) -> Reply {
     Reply::error(format!("ERR invalid expire time in '{command}' command"))
 }
 
+/// Checks a size in bytes against one of the port's limits.
+pub(crate) fn check_size(what: &str, bytes: usize, max: usize) -> Result<(), Reply> {
+    if bytes <= max {
+        return Ok(());
+    }
+    Err(Reply::refusal(format!("ERR {what} too large: {bytes} bytes, maximum {max}")))
+}
+
 /// Returns the error of a read that went through the log. It had no effect, whatever has become of its entry.
 pub(crate) fn without_effect(error: Error) -> Error {
     match error {

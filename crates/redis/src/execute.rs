@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     attempt::Attempt,
-    command, error,
+    command, cpu, error,
     layout::Kind,
     node::{MESSAGES_MAX, Node},
     resp::{Reply, Request},
@@ -168,6 +168,7 @@ pub(crate) async fn execute(node: &Arc<Node>, at: ReadAt, requests: &[Request], 
         let mut works = Vec::with_capacity(requests.len());
         let mut reply_bytes = 0;
         for request in requests {
+            cpu::spend(command::cost(request)).await;
             let work = command::work(node, request.clone());
             reply_bytes += if let Work::Reply(reply) = &work { reply.bytes() } else { 0 };
             if reply_bytes > REPLY_BYTES_MAX {
@@ -291,10 +292,7 @@ async fn attempt_all(
     attempt.pin().await?;
     let mut replies = Vec::with_capacity(requests.len());
     for request in requests {
-        replies.push(match perform(&mut attempt, command::work(node, request.clone())).await {
-            Ok(reply) | Err(Failure::Command(reply)) => reply,
-            Err(Failure::Store(error)) => return Err(error),
-        });
+        replies.push(attempt.call(request.clone()).await?);
     }
     if attempt.commit(watched.to_vec()).await? {
         return Ok(Some(replies));

@@ -1,110 +1,116 @@
 //! Patterns for keys and channels, such as `user:*`.
 
+use bytes::Bytes;
+
+use crate::{error, resp::Reply};
+
+/// Maximum length of a pattern.
+pub(crate) const PATTERN_BYTES_MAX: usize = 4 << 10;
+/// [Cost](crate::cpu) of comparing a byte with one byte of a pattern.
+const STEP_COST: usize = 4;
+
 /// Pattern with `*`, `?`, sets such as `[a-c]` and `[^x]`, and `\` before a literal character.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// Matching interprets the text directly, so a pattern needs no memory besides its text.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Pattern {
-    parts: Vec<Part>,
+    text: Bytes,
+    /// Number of bytes after the first `*`, which a match may compare at each position.
+    tail: usize,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
-    Byte(u8),
-    /// Any byte.
-    One,
-    /// Any number of bytes.
-    Many,
-    Set {
-        ranges: Vec<(u8, u8)>,
-        is_negated: bool,
-    },
+/// Upper bound for the [cost](crate::cpu) of matching one or several patterns.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cost {
+    pub(crate) fixed: usize,
+    pub(crate) per_byte: usize,
+}
+
+impl Cost {
+    pub(crate) fn of(self, text: &[u8]) -> usize {
+        self.fixed.saturating_add(self.per_byte.saturating_mul(text.len()))
+    }
 }
 
 impl Pattern {
-    pub(crate) fn new(text: &[u8]) -> Pattern {
-        let (mut parts, mut rest) = (Vec::new(), text);
-        while let [first, after @ ..] = rest {
-            rest = after;
-            parts.push(match first {
-                b'*' => Part::Many,
-                b'?' => Part::One,
-                b'[' => {
-                    let (set, after) = set(rest);
-                    rest = after;
-                    set
-                }
-                b'\\' if !rest.is_empty() => {
-                    let escaped = rest[0];
-                    rest = &rest[1..];
-                    Part::Byte(escaped)
-                }
-                byte => Part::Byte(*byte),
-            });
-        }
-        parts.dedup_by(|one, other| *one == Part::Many && *other == Part::Many);
-        Pattern { parts }
+    /// Copies a pattern, because a slice would keep the whole request in memory.
+    ///
+    /// # Errors
+    /// The reply for a pattern that is too long.
+    pub(crate) fn new(text: &[u8]) -> Result<Pattern, Reply> {
+        error::check_size("pattern", text.len(), PATTERN_BYTES_MAX)?;
+        let tail = text.iter().position(|byte| *byte == b'*').map_or(0, |star| text.len() - star - 1);
+        Ok(Pattern { text: Bytes::copy_from_slice(text), tail })
+    }
+
+    pub(crate) fn cost(&self) -> Cost {
+        Cost { fixed: STEP_COST * (self.text.len() + 10), per_byte: STEP_COST * self.tail }
     }
 
     /// Returns the bytes with which every match begins.
     pub(crate) fn prefix(&self) -> Vec<u8> {
-        let byte = |part: &Part| if let Part::Byte(byte) = part { Some(*byte) } else { None };
-        self.parts.iter().map_while(byte).collect()
-    }
-
-    /// Returns whether a text matches. Takes at most as many steps as the product of both lengths.
-    pub(crate) fn matches(&self, text: &[u8]) -> bool {
-        let (mut part, mut at) = (0, 0);
-        // Position after the last `*`, and the beginning of the text that follows its match.
-        let mut many = None;
-        while at < text.len() {
-            match self.parts.get(part) {
-                Some(Part::Many) => {
-                    many = Some((part + 1, at));
-                    part += 1;
-                }
-                Some(other) if other.contains(text[at]) => {
-                    part += 1;
-                    at += 1;
-                }
-                _ => {
-                    let Some((after, begin)) = many else { return false };
-                    many = Some((after, begin + 1));
-                    (part, at) = (after, begin + 1);
+        let (mut prefix, mut rest) = (Vec::new(), &self.text[..]);
+        loop {
+            match rest {
+                [] | [b'*' | b'?' | b'[', ..] => return prefix,
+                [b'\\', byte, after @ ..] | [byte, after @ ..] => {
+                    prefix.push(*byte);
+                    rest = after;
                 }
             }
         }
-        self.parts[part..].iter().all(|part| *part == Part::Many)
     }
-}
 
-impl Part {
-    fn contains(&self, byte: u8) -> bool {
-        match self {
-            Part::Byte(expected) => byte == *expected,
-            Part::One => true,
-            Part::Many => false,
-            Part::Set { ranges, is_negated } => {
-                ranges.iter().any(|(first, last)| (*first..=*last).contains(&byte)) != *is_negated
+    /// Returns whether a text matches.
+    pub(crate) fn matches(&self, mut text: &[u8]) -> bool {
+        let mut pattern = &self.text[..];
+        // Pattern after the last `*`, and the text that follows the star's match.
+        let mut star = None;
+        while let [byte, rest @ ..] = text {
+            match pattern {
+                [b'*'] => return true,
+                [b'*', after @ ..] => (star, pattern) = (Some((after, text)), after),
+                _ => match (accept(pattern, *byte), star) {
+                    (Some(after), _) => (pattern, text) = (after, rest),
+                    (None, Some((after, [_, later @ ..]))) => {
+                        (star, pattern, text) = (Some((after, later)), after, later)
+                    }
+                    (None, _) => return false,
+                },
             }
         }
+        pattern.iter().all(|byte| *byte == b'*')
     }
 }
 
-/// Parses a set after its opening bracket. Returns the bytes after the set. A missing closing bracket is at the end.
-fn set(text: &[u8]) -> (Part, &[u8]) {
-    let (is_negated, mut rest) = match text {
-        [b'^', rest @ ..] => (true, rest),
-        rest => (false, rest),
+/// Returns the rest of a pattern if its first part, which is not a `*`, matches a byte.
+fn accept(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+    let (is_match, rest) = match pattern {
+        [] => return None,
+        [b'?', rest @ ..] => (true, rest),
+        [b'[', b'^', set @ ..] => {
+            let (is_member, rest) = search_set(set, byte);
+            (!is_member, rest)
+        }
+        [b'[', set @ ..] => search_set(set, byte),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte, rest),
     };
-    let mut ranges = Vec::new();
+    is_match.then_some(rest)
+}
+
+/// Returns whether a set contains a byte, and the pattern after the set. An unclosed set ends with the pattern.
+fn search_set(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
+    let mut is_member = false;
     loop {
-        let (range, after) = match rest {
-            [] | [b']', ..] => return (Part::Set { ranges, is_negated }, rest.get(1..).unwrap_or_default()),
-            [b'\\', escaped, after @ ..] => ((*escaped, *escaped), after),
-            [first, b'-', last, after @ ..] => ((*first.min(last), *first.max(last)), after),
-            [byte, after @ ..] => ((*byte, *byte), after),
+        let (is_match, rest) = match set {
+            [] => return (is_member, set),
+            [b']', rest @ ..] => return (is_member, rest),
+            [b'\\', escaped, rest @ ..] => (*escaped == byte, rest),
+            [first, b'-', last, rest @ ..] => ((*first.min(last)..=*first.max(last)).contains(&byte), rest),
+            [member, rest @ ..] => (*member == byte, rest),
         };
-        ranges.push(range);
-        rest = after;
+        is_member |= is_match;
+        set = rest;
     }
 }
 
@@ -115,7 +121,7 @@ mod tests {
     use super::*;
 
     fn matches(pattern: &str, text: &str) -> bool {
-        Pattern::new(pattern.as_bytes()).matches(text.as_bytes())
+        Pattern::new(pattern.as_bytes()).unwrap().matches(text.as_bytes())
     }
 
     #[test]
@@ -149,19 +155,18 @@ mod tests {
     #[test]
     fn prefix_ends_before_the_first_special_character() {
         for (pattern, prefix) in [("user:*", "user:"), ("a\\*b?", "a*b"), ("*", ""), ("ab", "ab"), ("a[b]", "a")] {
-            assert_eq!(Pattern::new(pattern.as_bytes()).prefix(), prefix.as_bytes(), "{pattern}");
+            assert_eq!(Pattern::new(pattern.as_bytes()).unwrap().prefix(), prefix.as_bytes(), "{pattern}");
         }
     }
 
     /// Compares the text with the pattern in every possible way.
-    fn matches_slowly(parts: &[Part], text: &[u8]) -> bool {
-        match (parts, text) {
-            ([], []) => true,
-            ([Part::Many, rest @ ..], _) => {
-                matches_slowly(rest, text) || !text.is_empty() && matches_slowly(parts, &text[1..])
+    fn matches_slowly(pattern: &[u8], text: &[u8]) -> bool {
+        match (pattern, text) {
+            ([b'*', rest @ ..], _) => {
+                matches_slowly(rest, text) || !text.is_empty() && matches_slowly(pattern, &text[1..])
             }
-            ([part, rest @ ..], [byte, text @ ..]) => part.contains(*byte) && matches_slowly(rest, text),
-            _ => false,
+            (_, [byte, text @ ..]) => accept(pattern, *byte).is_some_and(|rest| matches_slowly(rest, text)),
+            (_, []) => pattern.is_empty(),
         }
     }
 
@@ -169,10 +174,8 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn matches_are_those_of_a_plain_search(pattern in "[ab*?]{0,8}", text in "[ab]{0,8}") {
-            let pattern = Pattern::new(pattern.as_bytes());
-            let expected = matches_slowly(&pattern.parts, text.as_bytes());
-            prop_assert_eq!(pattern.matches(text.as_bytes()), expected);
+        fn matches_are_those_of_a_plain_search(pattern in r"[ab*?*\[\]\\]{0,8}", text in "[ab*]{0,8}") {
+            prop_assert_eq!(matches(&pattern, &text), matches_slowly(pattern.as_bytes(), text.as_bytes()));
         }
     }
 }

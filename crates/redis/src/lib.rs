@@ -33,6 +33,7 @@ mod attempt;
 mod blocking;
 mod command;
 mod connection;
+mod cpu;
 mod cursors;
 mod error;
 mod execute;

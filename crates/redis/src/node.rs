@@ -11,15 +11,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Error, KeyRange, Kv, Level, Transaction, Update};
+use coracle_level::{Error, KeyRange, Kv, Level, Transaction, Update, User};
 use tokio::{
     sync::{OnceCell, Semaphore},
     time::Instant,
 };
 
 use crate::{
-    Options, access::Rights, blocking::Waiting, command, cursors::Cursors, layout::MESSAGES, pubsub::Hub,
-    script::Scripts,
+    Options, access::Rights, blocking::Waiting, command, cpu::Scheduler, cursors::Cursors, layout::MESSAGES,
+    pubsub::Hub, script::Scripts,
 };
 
 /// Number of keys that published messages overwrite in turn. Messages of one transaction need different keys.
@@ -42,6 +42,7 @@ pub(crate) struct Node {
 /// State that all connections share.
 pub(crate) struct Shared {
     pub(crate) options: Options,
+    pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) hub: Arc<Hub>,
     pub(crate) cursors: Arc<Cursors>,
     pub(crate) scripts: Scripts,
@@ -58,6 +59,8 @@ pub(crate) struct Shared {
     pub(crate) buffer_bytes: AtomicUsize,
     /// Permits for commands that keep much data in memory.
     pub(crate) large_reads: Arc<Semaphore>,
+    /// Permits for transactions that watch large collections.
+    pub(crate) large_watches: Semaphore,
     next_message: AtomicU64,
     /// Unix time at the beginning of the log's time, in milliseconds.
     log_start: AtomicI64,
@@ -83,8 +86,10 @@ impl Node {
     /// Returns the node for clients that may do everything.
     pub(crate) fn new(kv: Arc<dyn Kv>, options: Options) -> Node {
         let db = Level::new(kv);
+        let scheduler = Arc::new(Scheduler::default());
         let shared = Shared {
-            hub: Arc::new(Hub::new(db.clone())),
+            hub: Arc::new(Hub::new(db.clone(), scheduler.clone())),
+            scheduler,
             options,
             cursors: Arc::default(),
             scripts: Scripts::default(),
@@ -95,6 +100,7 @@ impl Node {
             requests_total: AtomicU64::new(0),
             buffer_bytes: AtomicUsize::new(0),
             large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
+            large_watches: Semaphore::new(1),
             next_message: AtomicU64::new(0),
             log_start: AtomicI64::new(0),
             ready: OnceCell::new(),
@@ -105,6 +111,11 @@ impl Node {
     /// Returns the node for a client with these rights.
     pub(crate) fn with_rights(&self, rights: Arc<dyn Rights>) -> Node {
         Node { db: Level::new(rights.kv()), rights: Some(rights), shared: self.shared.clone() }
+    }
+
+    /// Returns the client's user with its current roles.
+    pub(crate) fn user(&self) -> Result<Arc<User>, Error> {
+        self.rights.as_ref().map_or_else(|| Ok(Arc::new(User::anyone())), |rights| rights.user())
     }
 
     /// Checks that the client may read keys. The store would reject all reads that share a request.

@@ -61,12 +61,12 @@ pub async fn serve(listener: TcpListener, kv: Arc<dyn Kv>, options: Options, sto
         }
         let connection = Connection::new(stream, login, node.clone(), &slots);
         let open = OpenConnection::new(node.clone());
-        connections.spawn(async move {
+        connections.spawn(node.scheduler.clone().run(Box::pin(async move {
             if let Err(error) = connection.run().await {
                 tracing::debug!(%error, "a connection of a Redis client has failed");
             }
             drop(open);
-        });
+        })));
     }
     drop(listener);
     slots.stop();

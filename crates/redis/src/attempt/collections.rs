@@ -52,6 +52,7 @@ impl Attempt {
             let page = self.node.db.kv().page(self.next_read()?, scan).await?;
             self.saw(page.revision);
             self.keep(entries_bytes(&page.value.entries)).await?;
+            self.before_merge(page.value.entries.len()).await;
             let Some((last, _)) = page.value.entries.last() else { break };
             *(if reverse { &mut rest.to } else { &mut rest.from }) = Bound::Excluded(last.clone());
             rows.extend(page.value.entries.into_iter().filter(|(key, _)| self.written(key).is_none()));
@@ -81,7 +82,7 @@ impl Attempt {
             return Ok(0);
         }
         self.reads.push(range.clone());
-        Ok(usize::try_from(self.range_len(range).await?).unwrap_or(usize::MAX))
+        self.range_len(range).await
     }
 
     /// Returns the positions of a list's elements. An absent list has none.
@@ -113,6 +114,8 @@ impl Attempt {
             if count > max {
                 return Err(Error::LimitExceeded { limit: "batch_ops_max".to_owned(), max, got: count });
             }
+            // The store key of each element repeats the list's key.
+            self.keep(list.len().saturating_mul(count as usize)).await?;
             let positions = outside.into_iter().flat_map(ListPositions::range);
             let keys: Vec<Bytes> = positions.map(|position| ListPositions::key(list, position)).collect();
             let elements = self.values(&keys).await?;

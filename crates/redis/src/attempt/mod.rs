@@ -1,5 +1,6 @@
 //! Attempt at a procedure: reads the store, collects writes, and commits them if nothing that it has read has changed.
 
+mod calls;
 mod collections;
 mod steps;
 
@@ -15,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 pub(crate) use self::collections::members_len;
 use crate::{
-    command, error,
+    command, cpu, error,
     layout::{Kind, MESSAGES},
     node::Node,
     work::{self, Failure},
@@ -23,6 +24,8 @@ use crate::{
 
 /// Maximum number of elements that are read together with the key of their collection.
 const PAGE_LEN: u32 = 1000;
+/// Maximum number of keys that one request to the store counts.
+const COUNT_LEN: u32 = 10_000;
 /// Maximum size of everything that a command keeps in memory.
 const KEPT_BYTES_MAX: usize = 64 << 20;
 /// Size from which on a command waits until few others keep as much.
@@ -43,13 +46,19 @@ pub(crate) struct Attempt {
     /// Ranges that the attempt removes before its other writes.
     cleared: Vec<KeyRange>,
     writes: BTreeMap<Bytes, Effect>,
+    /// Size of the keys and values in `writes` and `messages`.
+    written_bytes: usize,
+    /// Size of the replies to the commands of a transaction or script.
+    reply_bytes: usize,
     /// Keys and values of published messages, which subscribers receive in this order.
     messages: Vec<(Bytes, Bytes)>,
     /// Time of the log at the last look for a deadline in the store.
     log_time: Option<Duration>,
     /// Size of everything that the attempt keeps in memory.
     kept_bytes: usize,
-    /// Held by an attempt that keeps much.
+    /// Number of keys that the attempt has counted.
+    counted: usize,
+    /// Held by an attempt that keeps much, or whose commit checks many keys.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -64,11 +73,19 @@ enum View {
 }
 
 /// Last write to a key.
+#[derive(Clone)]
 enum Effect {
     Put(Bytes, Expiry),
     Delete,
     /// The value stays.
     Expire(Expiry),
+}
+
+impl Effect {
+    /// Returns the approximate size of the write in memory.
+    fn bytes(&self, key: &[u8]) -> usize {
+        KEY_BYTES + key.len() + if let Effect::Put(value, _) = self { value.len() } else { 0 }
+    }
 }
 
 impl Attempt {
@@ -81,9 +98,12 @@ impl Attempt {
             reads: Vec::new(),
             cleared: Vec::new(),
             writes: BTreeMap::new(),
+            written_bytes: 0,
+            reply_bytes: 0,
             messages: Vec::new(),
             log_time: None,
             kept_bytes: 0,
+            counted: 0,
             permit: None,
         }
     }
@@ -98,7 +118,17 @@ impl Attempt {
             let (limit, max) = ("the size of everything that a command reads".to_owned(), KEPT_BYTES_MAX as u64);
             return Err(Error::LimitExceeded { limit, max, got: self.kept_bytes as u64 });
         }
-        if self.kept_bytes > LARGE_BYTES && self.permit.is_none() {
+        let bytes = self.kept_bytes + self.written_bytes + self.reply_bytes;
+        if bytes > LARGE_BYTES {
+            self.take_permit().await?;
+        }
+        // The command goes on to sort, combine or encode everything that it has collected so far.
+        cpu::spend(2 * bytes).await;
+        Ok(())
+    }
+
+    async fn take_permit(&mut self) -> Result<(), Error> {
+        if self.permit.is_none() {
             // The semaphore is never closed.
             let permit = self.node.large_reads.clone().acquire_owned().await;
             self.permit = Some(permit.map_err(|_| Error::Closed)?);
@@ -151,16 +181,22 @@ impl Attempt {
         }
     }
 
+    /// Announces the cost of looking up this many keys among the cleared ranges.
+    async fn before_merge(&self, keys: usize) {
+        cpu::spend(keys.saturating_mul(20 * self.cleared.len())).await;
+    }
+
     fn is_cleared(&self, key: &Bytes) -> bool {
         self.cleared.iter().any(|range| range.contains(key))
     }
 
     /// Returns the values of keys, in the order of the keys.
     pub(crate) async fn values(&mut self, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>, Error> {
+        self.before_merge(keys.len()).await;
         let unwritten: Vec<Bytes> = keys.iter().filter(|key| self.written(key).is_none()).cloned().collect();
         let mut found = Vec::new().into_iter();
         if !unwritten.is_empty() {
-            self.reads.extend(unwritten.iter().map(KeyRange::key));
+            self.note_reads(&unwritten).await?;
             let read = self.node.db.kv().get_many(self.next_read()?, unwritten).await?;
             self.saw(read.revision);
             self.keep(read.value.iter().flatten().map(|value| value.value.len()).sum()).await?;
@@ -173,6 +209,13 @@ impl Attempt {
         Ok(keys.iter().map(value).collect())
     }
 
+    /// Records that the attempt depends on these keys.
+    async fn note_reads(&mut self, keys: &[Bytes]) -> Result<(), Error> {
+        self.keep(keys.iter().map(|key| KEY_BYTES + key.len()).sum()).await?;
+        self.reads.extend(keys.iter().map(KeyRange::key));
+        Ok(())
+    }
+
     pub(crate) async fn value(&mut self, key: &Bytes) -> Result<Option<Bytes>, Error> {
         Ok(self.values(slice::from_ref(key)).await?.pop().flatten())
     }
@@ -182,7 +225,7 @@ impl Attempt {
         if self.has_writes() {
             return Ok(self.values(keys).await?.iter().flatten().count());
         }
-        self.reads.extend(keys.iter().map(KeyRange::key));
+        self.note_reads(keys).await?;
         let read = self.node.db.kv().contains_many(self.next_read()?, keys.to_vec()).await?;
         self.saw(read.revision);
         Ok(read.value.into_iter().filter(|exists| *exists).count())
@@ -227,8 +270,43 @@ impl Attempt {
     /// Returns the elements of a collection by name, in the order of the names. An absent collection has none.
     pub(crate) async fn elements(&mut self, kind: Kind, key: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Failure> {
         let range = kind.elements(key);
-        let scan =
-            ScanSpec { from: range.from.clone(), to: range.to.clone(), reverse: false, limit: PAGE_LEN, values: true };
+        let Some(page) = self.first_page(kind, key, PAGE_LEN, true).await? else { return Ok(Vec::new()) };
+        let entries = if page.more {
+            self.scan(&range).await?
+        } else {
+            self.keep(entries_bytes(&page.entries)).await?;
+            page.entries
+        };
+        let prefix = kind.elements_prefix(key).len();
+        self.before_merge(entries.len()).await;
+        let entries = self.with_writes(&range, entries).into_iter();
+        Ok(entries.map(|(row, value)| (row.slice(prefix..), value)).collect())
+    }
+
+    /// Returns the number of elements of a collection.
+    pub(crate) async fn len(&mut self, kind: Kind, key: &Bytes) -> Result<usize, Failure> {
+        if self.has_writes() {
+            return Ok(self.elements(kind, key).await?.len());
+        }
+        let Some(page) = self.first_page(kind, key, COUNT_LEN, false).await? else { return Ok(0) };
+        self.counted += page.entries.len();
+        let rest = match page.entries.last() {
+            Some((last, _)) if page.more => KeyRange { from: Bound::Excluded(last.clone()), ..kind.elements(key) },
+            _ => return Ok(page.entries.len()),
+        };
+        Ok(page.entries.len() + self.range_len(rest).await?)
+    }
+
+    /// Returns the first stored elements of a collection, or `None` if it is absent. Pins the revision if there are more.
+    async fn first_page(
+        &mut self,
+        kind: Kind,
+        key: &Bytes,
+        limit: u32,
+        values: bool,
+    ) -> Result<Option<ScanPage>, Failure> {
+        let range = kind.elements(key);
+        let scan = ScanSpec { from: range.from.clone(), to: range.to.clone(), reverse: false, limit, values };
         let (value, page) = loop {
             let (at, kv) = (self.next_read()?, self.node.db.kv());
             let (value, page) = future::join(kv.get_many(at, vec![key.clone()]), kv.page(at, scan.clone())).await;
@@ -239,45 +317,9 @@ impl Attempt {
             }
             self.pin().await?;
         };
-        self.reads.extend([KeyRange::key(key), range.clone()]);
-        let value = self.written(key).unwrap_or_else(|| value.into_iter().next().flatten().map(|value| value.value));
-        if !has_kind(value.as_ref(), kind)? {
-            return Ok(Vec::new());
-        }
-        let entries = if page.more {
-            self.scan(&range).await?
-        } else {
-            self.keep(entries_bytes(&page.entries)).await?;
-            page.entries
-        };
-        let prefix = kind.elements_prefix(key).len();
-        let entries = self.with_writes(&range, entries).into_iter();
-        Ok(entries.map(|(row, value)| (row.slice(prefix..), value)).collect())
-    }
-
-    /// Returns the number of elements of a collection.
-    pub(crate) async fn len(&mut self, kind: Kind, key: &Bytes) -> Result<usize, Failure> {
-        if self.has_writes() {
-            return Ok(self.elements(kind, key).await?.len());
-        }
-        let range = kind.elements(key);
-        let (value, found) = loop {
-            let (at, kv) = (self.next_read()?, self.node.db.kv());
-            let count = Lookup::Count(range.clone());
-            let (value, found) = future::join(kv.get_many(at, vec![key.clone()]), kv.lookup(at, count)).await;
-            let (value, found) = (value?, found?);
-            if value.revision == found.revision {
-                self.saw(found.revision);
-                break (value.value, found.value);
-            }
-            self.pin().await?;
-        };
         self.reads.extend([KeyRange::key(key), range]);
-        let value = value.into_iter().next().flatten().map(|value| value.value);
-        match found {
-            Found::Count(count) if has_kind(value.as_ref(), kind)? => Ok(usize::try_from(count).unwrap_or(usize::MAX)),
-            _ => Ok(0),
-        }
+        let value = self.written(key).unwrap_or_else(|| value.into_iter().next().flatten().map(|value| value.value));
+        Ok(has_kind(value.as_ref(), kind)?.then_some(page))
     }
 
     async fn scan(&mut self, range: &KeyRange) -> Result<Vec<(Bytes, Bytes)>, Failure> {
@@ -312,16 +354,23 @@ impl Attempt {
         let scan = ScanSpec { from: range.from, to: range.to, reverse: false, limit, values };
         let read = self.node.db.kv().page(self.next_read()?, scan).await?;
         self.saw(read.revision);
+        cpu::spend(2 * entries_bytes(&read.value.entries)).await;
         Ok(read.value)
     }
 
     /// Returns the number of keys in a range of the store. Other writes to the range are no conflict.
-    pub(crate) async fn range_len(&mut self, range: KeyRange) -> Result<u64, Error> {
-        let read = self.node.db.kv().lookup(self.next_read()?, Lookup::Count(range)).await?;
-        self.saw(read.revision);
-        match read.value {
-            Found::Count(count) => Ok(count),
-            _ => Err(work::mismatched()),
+    ///
+    /// This reads pages, because the store would count a large range in a single step of the node's event loop.
+    pub(crate) async fn range_len(&mut self, mut range: KeyRange) -> Result<usize, Error> {
+        let mut count = 0;
+        loop {
+            let page = self.page(range.clone(), COUNT_LEN, false).await?;
+            count += page.entries.len();
+            self.counted += page.entries.len();
+            match page.entries.last() {
+                Some((last, _)) if page.more => range.from = Bound::Excluded(last.clone()),
+                _ => return Ok(count),
+            }
         }
     }
 
@@ -362,7 +411,9 @@ impl Attempt {
 
     pub(crate) fn put(&mut self, key: &Bytes, value: impl Into<Bytes>, expiry: Expiry) {
         if key.starts_with(MESSAGES) {
-            return self.messages.push((key.clone(), value.into()));
+            let value = value.into();
+            self.written_bytes += value.len();
+            return self.messages.push((key.clone(), value));
         }
         // The store sees only the last write to a key.
         let expiry = match (expiry, self.writes.get(key)) {
@@ -370,26 +421,34 @@ impl Attempt {
             (Expiry::Keep, Some(Effect::Delete)) => Expiry::Never,
             (expiry, _) => expiry,
         };
-        self.writes.insert(key.clone(), Effect::Put(value.into(), expiry));
+        self.record(key, Effect::Put(value.into(), expiry));
     }
 
     pub(crate) fn delete(&mut self, key: &Bytes) {
-        self.writes.insert(key.clone(), Effect::Delete);
+        self.record(key, Effect::Delete);
+    }
+
+    fn record(&mut self, key: &Bytes, effect: Effect) {
+        self.written_bytes += effect.bytes(key);
+        self.written_bytes -= self.writes.insert(key.clone(), effect).map_or(0, |replaced| replaced.bytes(key));
     }
 
     /// Changes the expiry of a key that exists.
     pub(crate) fn expire(&mut self, key: &Bytes, expiry: Expiry) {
-        let effect = match self.writes.remove(key) {
-            Some(Effect::Put(value, _)) => Effect::Put(value, expiry),
+        let effect = match self.writes.get(key) {
+            Some(Effect::Put(value, _)) => Effect::Put(value.clone(), expiry),
             _ => Effect::Expire(expiry),
         };
-        self.writes.insert(key.clone(), effect);
+        self.record(key, effect);
     }
 
     /// Removes all keys in a range.
     pub(crate) fn clear(&mut self, range: KeyRange) {
         if !range.is_empty() {
-            self.writes.retain(|key, _| !range.contains(key));
+            let removed = self.writes.range((range.from.clone(), range.to.clone())).map(|(key, _)| key.clone());
+            for key in removed.collect::<Vec<Bytes>>() {
+                self.written_bytes -= self.writes.remove(&key).map_or(0, |effect| effect.bytes(&key));
+            }
             self.cleared.push(range);
         }
     }
@@ -404,15 +463,25 @@ impl Attempt {
     }
 
     /// Replaces a key by a collection. Without elements, the key is only removed.
-    pub(crate) fn replace(&mut self, kind: Kind, key: &Bytes, elements: Vec<(Bytes, Bytes)>, expiry: Expiry) {
+    pub(crate) async fn replace(
+        &mut self,
+        kind: Kind,
+        key: &Bytes,
+        elements: Vec<(Bytes, Bytes)>,
+        expiry: Expiry,
+    ) -> Result<(), Error> {
+        // The store key of each element repeats the collection's key.
+        self.keep(elements.len().saturating_mul(key.len())).await?;
         self.clear(kind.elements(key));
         if elements.is_empty() {
-            return self.delete(key);
+            self.delete(key);
+            return Ok(());
         }
         self.put(key, kind.marker(), expiry);
         for (name, value) in elements {
             self.put(&kind.element(key, &name), value, Expiry::Never);
         }
+        Ok(())
     }
 
     /// Ends a collection if it has no elements.
@@ -450,7 +519,12 @@ impl Attempt {
     }
 
     /// Commits the writes, if the conditions hold and no other write has changed what the attempt has read. Returns whether this was the case.
-    pub(crate) async fn commit(self, mut conditions: Vec<Condition>) -> Result<bool, Error> {
+    pub(crate) async fn commit(mut self, mut conditions: Vec<Condition>) -> Result<bool, Error> {
+        let writes = self.has_writes() || !self.messages.is_empty() || !conditions.is_empty();
+        if writes && self.counted + self.kept_bytes / KEY_BYTES > COUNT_LEN as usize {
+            // Every replica checks these keys again in its event loop, so few such entries may arrive together.
+            self.take_permit().await?;
+        }
         let revision = self.revision().unwrap_or_default();
         let Attempt { node, reads, cleared, writes, messages, .. } = self;
         if conditions.is_empty() && cleared.is_empty() && writes.is_empty() && messages.is_empty() {

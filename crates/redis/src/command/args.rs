@@ -147,9 +147,9 @@ pub(crate) fn wrong_number(command: &str) -> Reply {
 }
 
 pub(crate) fn checked_key(key: Bytes) -> Result<Bytes, Reply> {
-    if layout::is_reserved(&key) { Err(Reply::error(error::RESERVED_KEY)) } else { Ok(key) }
+    if layout::is_reserved(&key) { Err(Reply::refusal(error::RESERVED_KEY)) } else { Ok(key) }
 }
 
 pub(crate) fn checked_value(value: Bytes) -> Result<Bytes, Reply> {
-    if Kind::of(&value).is_some() { Err(Reply::error(error::RESERVED_VALUE)) } else { Ok(value) }
+    if Kind::of(&value).is_some() { Err(Reply::refusal(error::RESERVED_VALUE)) } else { Ok(value) }
 }

@@ -232,7 +232,7 @@ impl Procedure for CopyKey {
             None => attempt.put(to, value, expiry),
             Some(kind) => {
                 let elements = attempt.elements(kind, from).await?;
-                attempt.replace(kind, to, elements, expiry);
+                attempt.replace(kind, to, elements, expiry).await?;
             }
         }
         if self.is_move {
@@ -255,7 +255,7 @@ pub(super) fn copy(_: &Node, mut args: Arguments) -> Parsed {
         match &*option {
             "REPLACE" => replaces = true,
             "DB" if args.integer()? == 0 => {}
-            "DB" => return Err(Reply::error("ERR DB index is out of range")),
+            "DB" => return Err(Reply::refusal("ERR DB index is out of range")),
             _ => return Err(error::syntax()),
         }
     }

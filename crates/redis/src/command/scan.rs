@@ -14,6 +14,7 @@ use super::args::Arguments;
 use crate::{
     attempt::{Attempt, KEY_BYTES},
     command::Parsed,
+    cpu,
     cursors::{self, Cursors},
     error,
     glob::Pattern,
@@ -48,7 +49,7 @@ fn scan_with(node: &Node, collection: Option<(Kind, Bytes)>, mut args: Arguments
     let mut scan = Scan { cursors, collection, cursor, pattern: None, type_name: None, count: COUNT };
     while let Some(option) = args.option() {
         match &*option {
-            "MATCH" => scan.pattern = Some(Pattern::new(&args.word()?)),
+            "MATCH" => scan.pattern = Some(Pattern::new(&args.word()?)?),
             "COUNT" => {
                 let count = args.integer()?;
                 if count < 1 {
@@ -115,8 +116,13 @@ impl Procedure for Scan {
             Some((last, _)) if more => self.cursors.add(last),
             _ => 0,
         };
-        let matching = entries.into_iter().filter(|(row, value)| self.matches(row, value));
-        let items = matching.flat_map(|(row, value)| match &self.collection {
+        let mut matching = Vec::new();
+        for (row, value) in entries {
+            if self.matches(&row, &value).await {
+                matching.push((row, value));
+            }
+        }
+        let items = matching.into_iter().flat_map(|(row, value)| match &self.collection {
             None => vec![Reply::Bulk(row)],
             Some((kind, key)) => {
                 let name = Reply::Bulk(row.slice(kind.names_prefix(key).len()..));
@@ -143,11 +149,14 @@ impl Scan {
         }
     }
 
-    fn matches(&self, row: &[u8], value: &[u8]) -> bool {
+    async fn matches(&self, row: &[u8], value: &[u8]) -> bool {
         let name = match &self.collection {
             Some((kind, key)) => &row[kind.names_prefix(key).len()..],
             None => row,
         };
+        if let Some(pattern) = &self.pattern {
+            cpu::spend(pattern.cost().of(name)).await;
+        }
         let type_name = self.type_name.as_ref();
         type_name.is_none_or(|wanted| wanted == type_name_of(value))
             && self.pattern.as_ref().is_none_or(|pattern| pattern.matches(name))
@@ -210,9 +219,9 @@ impl Procedure for Size {
 
     async fn run(&self, attempt: &mut Attempt) -> Result<Reply, Failure> {
         attempt.pin().await?;
-        let all = attempt.range_len(KeyRange::all()).await?;
-        let reserved = attempt.range_len(KeyRange::prefix(RESERVED)).await?;
-        Ok(Reply::Integer(i64::try_from(all.saturating_sub(reserved)).unwrap_or(i64::MAX)))
+        let before = attempt.range_len(KeyRange::new(..RESERVED)).await?;
+        let after = attempt.range_len(KeyRange { from: after_reserved(), to: Bound::Unbounded }).await?;
+        Ok(Reply::count(before + after))
     }
 }
 
@@ -232,7 +241,14 @@ impl Procedure for Keys {
             let ScanPage { entries, more } = visible_page(attempt, rest.clone(), PAGE_LEN, false).await?;
             let last = entries.last().map(|(last, _)| last.clone());
             let before = keys.len();
-            keys.extend(entries.into_iter().map(|(key, _)| key).filter(|key| self.0.matches(key)));
+            let cost = self.0.cost();
+            for (key, _) in entries {
+                cpu::spend(cost.of(&key)).await;
+                if self.0.matches(&key) {
+                    // A slice would keep the whole page in memory.
+                    keys.push(Bytes::copy_from_slice(&key));
+                }
+            }
             attempt.keep(keys[before..].iter().map(|key| KEY_BYTES + key.len()).sum()).await?;
             match last {
                 Some(last) if more => rest.from = Bound::Excluded(last),
@@ -265,7 +281,7 @@ pub(super) fn random_below(limit: usize) -> usize {
 }
 
 pub(super) fn keys(_: &Node, mut args: Arguments) -> Parsed {
-    Ok(Work::procedure(Keys(Pattern::new(&args.word()?))))
+    Ok(Work::procedure(Keys(Pattern::new(&args.word()?)?)))
 }
 
 pub(super) fn dbsize(_: &Node, _: Arguments) -> Parsed {

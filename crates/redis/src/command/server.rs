@@ -1,9 +1,8 @@
-//! Commands on the server and its channels.
+//! Commands on the server.
 
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use coracle_level::Op;
 
 use super::{
     args::{Arguments, unix_millis},
@@ -11,12 +10,11 @@ use super::{
 };
 use crate::{
     command::Parsed,
-    error,
-    glob::Pattern,
-    layout::with_len,
+    cpu, error,
+    glob::{PATTERN_BYTES_MAX, Pattern},
     node::Node,
     resp::Reply,
-    work::{Work, Write, Written},
+    work::Work,
 };
 
 /// Version of Redis whose commands the server follows. Some clients check it.
@@ -37,7 +35,7 @@ pub(super) fn echo(_: &Node, mut args: Arguments) -> Parsed {
 pub(super) fn select(_: &Node, mut args: Arguments) -> Parsed {
     match args.integer()? {
         0 => Ok(Work::Reply(Reply::OK)),
-        _ => Err(Reply::error("ERR DB index is out of range")),
+        _ => Err(Reply::refusal("ERR DB index is out of range")),
     }
 }
 
@@ -47,42 +45,10 @@ pub(super) fn time(_: &Node, _: Arguments) -> Parsed {
     Ok(Work::Reply(Reply::Array(parts.map(|part| Reply::copy(part.to_string())).into())))
 }
 
-pub(super) fn publish(node: &Node, mut args: Arguments) -> Parsed {
-    let (channel, message) = (args.word()?, args.word()?);
-    let mut value = with_len(Vec::with_capacity(channel.len() + message.len() + 8), &channel);
-    value.extend_from_slice(&message);
-    let (hub, receivers) = (node.hub.clone(), node.hub.receivers(&channel));
-    let put = Op::Put { key: node.message_key(), value: value.into() };
-    let reply = move |written: Written| {
-        hub.record(written.revision);
-        Reply::count(receivers)
-    };
-    Ok(Write::plain(vec![put], reply).into())
-}
-
-pub(super) fn pubsub(node: &Node, mut args: Arguments) -> Parsed {
-    let name = args.word()?;
-    Ok(Work::Reply(match &*name.to_ascii_uppercase() {
-        b"CHANNELS" => {
-            let pattern = args.next().map(|pattern| Pattern::new(&pattern));
-            let matches = |name: &Bytes| pattern.as_ref().is_none_or(|pattern| pattern.matches(name));
-            Reply::values(node.hub.channels().into_iter().filter(matches))
-        }
-        b"NUMSUB" => {
-            let count = |channel: Bytes| {
-                let subscribers = node.hub.subscribers(&channel);
-                [Reply::Bulk(channel), Reply::count(subscribers)]
-            };
-            Reply::Array(args.rest().into_iter().flat_map(count).collect())
-        }
-        b"NUMPAT" => Reply::count(node.hub.patterns()),
-        _ => return Err(unknown_subcommand(&name, "PUBSUB")),
-    }))
-}
-
 /// Returns the error for an unknown second word of a command.
 pub(crate) fn unknown_subcommand(name: &[u8], command: &str) -> Reply {
-    Reply::error(format!("ERR unknown subcommand '{}'. Try {command} HELP.", name.escape_ascii()))
+    let name = name[..name.len().min(super::SHOWN_BYTES)].escape_ascii();
+    Reply::refusal(format!("ERR unknown subcommand '{name}'. Try {command} HELP."))
 }
 
 /// Returns the settings that clients ask for.
@@ -106,9 +72,14 @@ pub(super) fn config(node: &Node, mut args: Arguments) -> Parsed {
     match &*name.to_ascii_uppercase() {
         b"GET" if args.len() == 0 => Err(super::args::wrong_number("config|get")),
         b"GET" => {
-            let patterns: Vec<Pattern> =
-                args.rest().iter().map(|name| Pattern::new(&name.to_ascii_lowercase())).collect();
-            let matches = |name: &str| patterns.iter().any(|pattern| pattern.matches(name.as_bytes()));
+            let patterns = args.rest();
+            error::check_size("patterns", patterns.iter().map(Bytes::len).sum(), PATTERN_BYTES_MAX)?;
+            let patterns = patterns.iter().map(|name| Pattern::new(&name.to_ascii_lowercase()));
+            let patterns = patterns.collect::<Result<Vec<Pattern>, Reply>>()?;
+            let matches = |name: &str| {
+                cpu::charge(patterns.iter().map(|pattern| pattern.cost().of(name.as_bytes())).sum());
+                patterns.iter().any(|pattern| pattern.matches(name.as_bytes()))
+            };
             let settings = settings(node).into_iter().filter(|(name, _)| matches(name));
             let entry = |(name, value): (&str, String)| (Reply::copy(name), Reply::copy(value));
             Ok(Work::Reply(Reply::Map(settings.map(entry).collect())))
@@ -159,6 +130,7 @@ pub(super) fn command(_: &Node, mut args: Arguments) -> Parsed {
 
 /// Returns the description of a command, in the form that clusters and their clients use.
 fn description(spec: &Spec) -> Reply {
+    cpu::charge(2 * cpu::ITEM);
     let (first, last, step) = spec.keys;
     let none = || Reply::Array(Vec::new());
     let mut parts = vec![
@@ -212,8 +184,8 @@ fn sections(node: &Node) -> [(&'static str, Fields); 6] {
     let stats = vec![
         ("total_connections_received", node.connections_total.load(Ordering::Relaxed).to_string()),
         ("total_commands_processed", node.requests_total.load(Ordering::Relaxed).to_string()),
-        ("pubsub_channels", node.hub.channels().len().to_string()),
-        ("pubsub_patterns", node.hub.patterns().to_string()),
+        ("pubsub_channels", node.hub.channel_count().to_string()),
+        ("pubsub_patterns", node.hub.pattern_count().to_string()),
     ];
     // Every node accepts writes.
     let replication = vec![("role", "master".to_owned()), ("connected_slaves", "0".to_owned())];

@@ -219,11 +219,12 @@ enum Operation {
 }
 
 impl Operation {
-    fn apply(self, one: &BTreeSet<Bytes>, other: &BTreeSet<Bytes>) -> BTreeSet<Bytes> {
+    /// Combines a result with another set, in time proportional to the other set's size.
+    fn apply(self, result: &mut BTreeSet<Bytes>, other: impl Iterator<Item = Bytes>) {
         match self {
-            Operation::Intersection => one.intersection(other).cloned().collect(),
-            Operation::Union => one.union(other).cloned().collect(),
-            Operation::Difference => one.difference(other).cloned().collect(),
+            Operation::Intersection => *result = other.filter(|member| result.contains(member)).collect(),
+            Operation::Union => result.extend(other),
+            Operation::Difference => other.for_each(|member| drop(result.take(&member))),
         }
     }
 }
@@ -254,19 +255,18 @@ impl Procedure for Combine {
         if self.keys.len() > 1 {
             attempt.pin().await?;
         }
-        let mut sets = Vec::with_capacity(self.keys.len());
-        for key in &self.keys {
-            let members = attempt.elements(SET, key).await?.into_iter();
-            sets.push(members.map(|(member, _)| member).collect::<BTreeSet<Bytes>>());
+        let mut members = BTreeSet::new();
+        for (at, key) in self.keys.iter().enumerate() {
+            let other = attempt.elements(SET, key).await?.into_iter().map(|(member, _)| member);
+            if at == 0 { members = other.collect() } else { self.operation.apply(&mut members, other) }
         }
-        let members = sets.into_iter().reduce(|one, other| self.operation.apply(&one, &other)).unwrap_or_default();
         let count = members.len();
         Ok(match &self.output {
             Output::Members => Reply::Set(members.into_iter().map(Reply::Bulk).collect()),
             Output::Count(limit) => Reply::count(count.min(*limit)),
             Output::Key(key) => {
                 let elements = members.into_iter().map(|member| (member, Bytes::new())).collect();
-                attempt.replace(SET, key, elements, Expiry::Never);
+                attempt.replace(SET, key, elements, Expiry::Never).await?;
                 Reply::count(count)
             }
         })

@@ -2,7 +2,9 @@
 
 use std::{collections::HashSet, sync::LazyLock};
 
-use super::{Arguments, Parsed, hashes, keys, lists, scan, server, sets, sorted_ranges, sorted_sets, strings};
+use super::{
+    Arguments, Parsed, channels, hashes, keys, lists, scan, server, sets, sorted_ranges, sorted_sets, strings,
+};
 use crate::{node::Node, script};
 
 /// Command with its name in lower case.
@@ -87,7 +89,7 @@ impl SessionCommand {
 type Function = fn(&Node, Arguments) -> Parsed;
 
 /// One key, in the first argument.
-const ONE: (i8, i8, i8) = (1, 1, 1);
+pub(super) const ONE: (i8, i8, i8) = (1, 1, 1);
 /// Every argument is a key.
 const ALL: (i8, i8, i8) = (1, -1, 1);
 const TWO: (i8, i8, i8) = (1, 2, 1);
@@ -185,8 +187,8 @@ pub(crate) static COMMANDS: &[Spec] = &[
     write("psetex", 4, ONE, strings::setex),
     session("psubscribe", -2, SessionCommand::PatternSubscribe),
     read("pttl", 2, ONE, keys::ttl),
-    write("publish", 3, NONE, server::publish),
-    read("pubsub", -2, NONE, server::pubsub),
+    write("publish", 3, NONE, channels::publish),
+    read("pubsub", -2, NONE, channels::pubsub),
     session("punsubscribe", -1, SessionCommand::PatternUnsubscribe),
     session("quit", -1, SessionCommand::Quit),
     read("randomkey", 1, NONE, scan::randomkey),

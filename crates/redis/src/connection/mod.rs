@@ -28,8 +28,8 @@ pub(crate) use self::slots::Slots;
 use self::{flow::Flow, session::Session, slots::Slot};
 use crate::{
     access::Login,
-    command::{Arguments, SessionCommand},
-    error, execute,
+    command::{self, Arguments, SessionCommand},
+    cpu, error, execute,
     node::Node,
     pubsub::Mailbox,
     resp::{DecodeError, Decoder, Reply, RequestLimits},
@@ -156,6 +156,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             self.slot.record_progress(self.flow.is_idle() && !self.is_subscribed());
             self.count_buffers()?;
+            if self.flow.is_empty() {
+                cpu::settle();
+            }
             if self.denied.is_some() {
                 self.wait_for_login().await?;
             } else {
@@ -179,10 +182,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         while !self.is_closing && self.waiting.is_none() && self.has_room() {
             // A long pipeline must not delay the other connections of the thread.
             consume_budget().await;
+            cpu::spend(0).await;
             if self.denied.is_some() && !self.input.is_empty() {
                 self.log_in_without_credentials().await;
             }
             let Some(request) = self.decoder.decode(&mut self.input)? else { return Ok(()) };
+            cpu::spend(command::cost(&request)).await;
             let next = self.prepare(request);
             self.waiting = self.start(next).await;
         }
@@ -305,13 +310,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         if let Some(mailbox) = &mut self.mailbox {
             while self.output.len() < WRITE_BYTES
-                && let Poll::Ready(message) = mailbox.poll(cx)
+                && let Poll::Ready(message) = mailbox.poll(&self.node, cx)
             {
-                let slow = || io::Error::other("the client does not read its messages");
-                let message = message.ok_or_else(slow)?;
-                // The connection ends if the user may no longer read the messages.
-                self.node.check_range(mailbox.range()).map_err(io::Error::other)?;
-                message.encode(self.session.protocol, &mut self.output);
+                message?.encode(self.session.protocol, &mut self.output);
                 is_ready = true;
             }
         }
@@ -322,7 +323,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.wants_input()
             && let Poll::Ready(read) = self.poll_read(cx)
         {
-            self.is_input_closed = read? == 0;
+            let bytes = read?;
+            // Decoding also takes time if the input contains only empty requests.
+            cpu::charge(4 * bytes);
+            self.is_input_closed = bytes == 0;
             is_ready = true;
         }
         if is_ready { Poll::Ready(Ok(())) } else { Poll::Pending }

@@ -3,13 +3,13 @@
 use std::{mem, sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{Condition, Error, KeyRange, Level, ReadAt, Step, StepResult, Transaction, Update};
+use coracle_level::{Condition, Error, KeyRange, Level, ReadAt, ScanSpec, Step, StepResult, Transaction, Update};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Connection, Next};
 use crate::{
     command::{self, Arguments, REDIS_VERSION, Run, SessionCommand, unknown_subcommand, wrong_number},
-    error, execute,
+    cpu, error, execute,
     pubsub::{Mailbox, Topic},
     resp::{Protocol, Reply, Request},
     work::{self, Work},
@@ -19,14 +19,22 @@ use crate::{
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// Approximate size of a request in memory, besides its words.
 const REQUEST_BYTES: usize = 200;
+/// Maximum length of a client's name, and of its library's name and version.
+const NAME_BYTES_MAX: usize = 1 << 10;
 /// Maximum number of keys that one request of FLUSHDB removes.
 const FLUSH_KEYS: u32 = 100_000;
+/// [Cost](cpu) of adding or removing a subscription.
+const TOPIC_COST: usize = 5 * cpu::ITEM;
+/// Number of watched elements at which a transaction counts as large.
+const CHECKED_ELEMENTS: u32 = 2000;
 /// Maximum number of watched keys. A transaction cannot have more conditions.
 const WATCHED_MAX: usize = 10_000;
 
 const WITHOUT_MULTI: &str = "ERR EXEC without MULTI";
 /// Error for EXEC with arguments, which ends the transaction like any other EXEC.
 const WRONG_EXEC: &str = "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command";
+/// Error for EXEC after a failed WATCH. A nil reply would claim that a watched key has changed.
+const FAILED_WATCH: &str = "EXECABORT Transaction discarded because WATCH failed.";
 
 /// State of a connection.
 pub(super) struct Session {
@@ -41,6 +49,15 @@ pub(super) struct Session {
     watched: Vec<Condition>,
     /// Size of the names of the watched keys.
     watched_bytes: usize,
+    failed_watch: Option<FailedWatch>,
+}
+
+/// WATCH that has failed, which aborts the next EXEC.
+#[derive(PartialEq)]
+enum FailedWatch {
+    /// A successful retry with these keys guards the transaction after all.
+    Retryable(Vec<Bytes>),
+    Final,
 }
 
 #[derive(Default)]
@@ -69,18 +86,21 @@ impl Session {
             queue: None,
             watched: Vec::new(),
             watched_bytes: 0,
+            failed_watch: None,
         }
     }
 
     /// Returns the approximate size of the queued requests and the watched keys in memory.
     pub(super) fn bytes(&self) -> usize {
         let queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
-        queued + self.watched_bytes + self.watched.len() * mem::size_of::<Condition>()
+        let failed = if let Some(FailedWatch::Retryable(keys)) = &self.failed_watch { command::size(keys) } else { 0 };
+        queued + failed + self.watched_bytes + self.watched.len() * mem::size_of::<Condition>()
     }
 
     /// Ends the watches. Returns their conditions.
     fn take_watched(&mut self) -> Vec<Condition> {
         self.watched_bytes = 0;
+        self.failed_watch = None;
         mem::take(&mut self.watched)
     }
 }
@@ -95,8 +115,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         let is_limited = self.session.protocol == Protocol::Two && self.is_subscribed();
         let queued = self.session.queue.is_some().then(|| request.clone());
-        let is_exec = request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"exec"));
+        let is_named = |wanted: &[u8]| request.first().is_some_and(|name| name.eq_ignore_ascii_case(wanted));
+        let (is_exec, is_watch) = (is_named(b"exec"), is_named(b"watch") && request.len() > 1);
         let found = command::find(request);
+        if is_watch && (found.is_err() || self.denied.is_some() || is_limited) {
+            self.session.failed_watch = Some(FailedWatch::Final);
+        }
         if let (Ok((spec, _)), Some(denied)) = (&found, &self.denied)
             && !spec.needs_no_login()
         {
@@ -136,7 +160,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     fn enqueue(&mut self, request: Request, run: Run, args: Arguments) -> Reply {
         let Some(queue) = &mut self.session.queue else { return error::syntax() };
-        queue.bytes += REQUEST_BYTES + request.iter().map(Bytes::len).sum::<usize>();
+        // The largest reply to a connection command is that of CLIENT INFO, with three names.
+        let reply_bytes = if matches!(run, Run::Session(_)) { 3 * NAME_BYTES_MAX } else { 0 };
+        queue.bytes += REQUEST_BYTES + command::size(&request) + reply_bytes;
         if queue.bytes > QUEUE_BYTES_MAX {
             return self.reject_queued(Reply::error("ERR the transaction is too large"));
         }
@@ -218,14 +244,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     async fn exec(&mut self) -> Reply {
-        let Some(Queue { requests, changes, has_error, .. }) = self.session.queue.take() else {
+        let Some(Queue { requests, changes, has_error, bytes }) = self.session.queue.take() else {
             return Reply::error(WITHOUT_MULTI);
         };
+        let is_unguarded = self.session.failed_watch.is_some();
         let watched = self.session.take_watched();
+        cpu::spend(2 * bytes + cpu::ITEM * watched.len()).await;
         if has_error {
             return Reply::error("EXECABORT Transaction discarded because of previous errors.");
         }
-        let mut stored = match execute::execute(&self.node, self.flow.at, &requests, &watched).await {
+        if is_unguarded {
+            return Reply::error(FAILED_WATCH);
+        }
+        let permit =
+            if is_large(&self.node.db, &watched).await { self.node.large_watches.acquire().await.ok() } else { None };
+        let executed = execute::execute(&self.node, self.flow.at, &requests, &watched).await;
+        drop(permit);
+        let mut stored = match executed {
             Reply::Array(replies) => replies.into_iter(),
             other => return other,
         };
@@ -245,6 +280,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.session.queue.is_some() {
             return Reply::error("ERR WATCH inside MULTI is not allowed");
         }
+        let earlier = self.session.failed_watch.replace(FailedWatch::Final);
         let keys = match args.keys() {
             Ok(keys) => keys,
             Err(error) => return error,
@@ -253,13 +289,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return Reply::error(format!("ERR a connection watches at most {WATCHED_MAX} keys"));
         }
         let bytes = keys.iter().map(Bytes::len).sum::<usize>();
+        // A slice would keep the whole input buffer in memory.
+        let this = FailedWatch::Retryable(keys.iter().map(|key| Bytes::copy_from_slice(key)).collect());
+        let other = earlier.filter(|earlier| *earlier != this);
         match execute::watch(&self.node.db, keys).await {
             Ok(conditions) => {
+                self.session.failed_watch = other;
                 self.session.watched.extend(conditions);
                 self.session.watched_bytes += bytes;
                 Reply::OK
             }
-            Err(error) => error::from_store(&error),
+            Err(error) => {
+                if other.is_none() {
+                    self.session.failed_watch = Some(this);
+                }
+                error::from_store(&error)
+            }
         }
     }
 
@@ -369,15 +414,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let (id, mut replies) = (self.session.id, Vec::new());
         let mailbox = self.mailbox.get_or_insert_with(|| Mailbox::new(self.node.hub.clone(), id));
         for name in args.rest() {
+            cpu::spend(TOPIC_COST).await;
             // A slice would keep the whole request in memory.
             let topic = topic(Bytes::copy_from_slice(&name));
-            let subscribed = match self.node.check_range(&topic.range()) {
-                Ok(()) => mailbox.subscribe(topic.clone()).await,
-                Err(error) => Err(error),
-            };
-            replies.push(match subscribed {
+            replies.push(match mailbox.subscribe(&self.node, topic.clone()).await {
                 Ok(()) => subscription(&topic, true, mailbox.topics().len()),
-                Err(error) => error::from_store(&error),
+                Err(error) => error,
             });
         }
         replies
@@ -387,16 +429,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn take_messages(&mut self) {
         let Some(mailbox) = &mut self.mailbox else { return };
         self.node.hub.flush().await;
-        if self.node.check_range(mailbox.range()).is_ok() {
-            while let Some(message) = mailbox.next() {
-                message.encode(self.session.protocol, &mut self.output);
-            }
+        cpu::spend(mailbox.queued_bytes()).await;
+        while let Some(message) = mailbox.next(&self.node) {
+            message.encode(self.session.protocol, &mut self.output);
         }
     }
 
     /// Ends subscriptions to the given names, or to all channels or patterns.
     async fn unsubscribe(&mut self, mut args: Arguments, has_patterns: bool) -> Vec<Reply> {
         self.take_messages().await;
+        cpu::spend(TOPIC_COST * self.mailbox.as_ref().map_or(0, |mailbox| mailbox.topics().len())).await;
         let topic = if has_patterns { Topic::Pattern } else { Topic::Channel };
         let mut topics: Vec<Topic> = args.rest().into_iter().map(topic).collect();
         if topics.is_empty() {
@@ -419,6 +461,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 }
 
+/// Returns whether the watched collections have many elements.
+///
+/// Every replica checks all of them in its event loop, so such transactions take turns instead of arriving in one batch.
+async fn is_large(db: &Level, watched: &[Condition]) -> bool {
+    let mut limit = CHECKED_ELEMENTS;
+    for condition in watched {
+        if let Condition::Unchanged(KeyRange { from, to }, _) = condition
+            && from != to
+        {
+            let scan = ScanSpec { from: from.clone(), to: to.clone(), reverse: false, limit, values: false };
+            match db.kv().page(ReadAt::Stale, scan).await {
+                Ok(page) if !page.value.more && page.value.entries.len() < limit as usize => {
+                    limit -= page.value.entries.len() as u32;
+                }
+                _ => return true,
+            }
+        }
+    }
+    false
+}
+
 /// Returns the confirmation of a subscription or of its end, with the number of all subscriptions.
 fn subscription(topic: &Topic, begins: bool, count: usize) -> Reply {
     let (event, name) = match (topic, begins) {
@@ -436,6 +499,7 @@ fn pong(mut args: Arguments) -> Reply {
 }
 
 fn checked_name(name: Bytes) -> Result<Bytes, Reply> {
+    error::check_size("name", name.len(), NAME_BYTES_MAX)?;
     if name.iter().all(u8::is_ascii_graphic) {
         // A slice would keep the whole input buffer in memory.
         return Ok(Bytes::copy_from_slice(&name));

@@ -1,5 +1,7 @@
 //! Effects of a connection on the others.
 
+use std::{sync::atomic::AtomicBool, thread};
+
 use coracle_level::MemoryKv;
 use futures_util::FutureExt;
 use tokio::{
@@ -8,7 +10,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::Options;
+use crate::{Options, pubsub::Topic};
 
 /// Returns a client, and its connection with a new node. Each direction has room for `buffer` bytes.
 fn connect(slots: &Arc<Slots>, buffer: usize) -> (DuplexStream, Connection<DuplexStream>) {
@@ -46,4 +48,72 @@ async fn client_that_does_not_read_its_replies_gives_way() {
     }
     let error = running.await.unwrap().unwrap_err();
     assert!(error.to_string().contains("does not read its replies"), "{error}");
+}
+
+/// Sends requests on a new connection, and reads all replies. Returns whether the connection was offloaded.
+async fn is_offloaded(node: &Arc<Node>, requests: &[u8]) -> bool {
+    let (mut client, stream) = duplex(16 << 20);
+    client.write_all(requests).await.unwrap();
+    client.shutdown().await.unwrap();
+    let (runtime, offloaded) = (thread::current().id(), Arc::new(AtomicBool::new(false)));
+    let mut running = Box::pin(Connection::new(stream, None, node.clone(), &Arc::default()).run());
+    let seen = offloaded.clone();
+    let task = poll_fn(move |cx| {
+        seen.fetch_or(thread::current().id() != runtime, Ordering::Relaxed);
+        running.as_mut().poll(cx).map(Result::unwrap)
+    });
+    node.scheduler.clone().run(Box::pin(task)).await;
+    offloaded.load(Ordering::Relaxed)
+}
+
+#[tokio::test(start_paused = true)]
+async fn transactions_that_check_large_collections_take_turns() {
+    let node = Arc::new(Node::new(Arc::new(MemoryKv::new()), Options::default()));
+    let members: String = (0..6000).map(|number| format!(" {number}")).collect();
+    is_offloaded(&node, format!("SADD large {members}\r\nSADD small a\r\n").as_bytes()).await;
+    let _watches = node.large_watches.acquire().await.unwrap();
+    let _reads = node.large_reads.acquire_many(node.large_reads.available_permits() as u32).await.unwrap();
+    for key in ["small", "large"] {
+        let watching = format!("WATCH {key}\r\nMULTI\r\nEXEC\r\n");
+        let counting = format!("MULTI\r\nSCARD {key}\r\nSCARD {key}\r\nSET a 1\r\nEXEC\r\n");
+        for requests in [watching, counting] {
+            // The paused clock advances only when nothing else can continue.
+            let waits = timeout(Duration::from_secs(1), is_offloaded(&node, requests.as_bytes())).await.is_err();
+            assert_eq!(waits, key == "large", "{requests}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn only_expensive_requests_leave_the_runtime_thread() {
+    let node = Arc::new(Node::new(Arc::new(MemoryKv::new()), Options::default()));
+    let members: String = (0..8000).map(|number| format!(" {number}")).collect();
+    let (long, slow) = ("a".repeat(1000), format!("*[{}]", "b".repeat(1000)));
+    is_offloaded(&node, format!("SADD s {members}\r\nSADD one {long}\r\nSET {long} 1\r\n").as_bytes()).await;
+    let mut mailbox = Mailbox::new(node.hub.clone(), 0);
+    for topic in [Topic::Pattern(slow.clone().into()), Topic::Channel(long.clone().into())] {
+        mailbox.subscribe(&node, topic).await.unwrap();
+    }
+    for cheap in [
+        "GET a\r\nSET a 1\r\n".repeat(50),
+        "MULTI\r\nGETSET a 1\r\nINCR n\r\nEXEC".to_owned(),
+        "EVAL \"if redis.call('get', KEYS[1]) == ARGV[1] then redis.call('del', KEYS[1]) end\" 1 a 1".to_owned(),
+        "KEYS a*\r\nPUBLISH news x".to_owned(),
+    ] {
+        assert!(!is_offloaded(&node, format!("{cheap}\r\n").as_bytes()).await, "{cheap}");
+    }
+    for expensive in [
+        format!("KEYS {slow}"),
+        format!("SCAN 0 MATCH {slow}"),
+        format!("SSCAN one 0 MATCH {slow}"),
+        format!("PUBSUB CHANNELS {slow}"),
+        format!("PUBLISH {long} x"),
+        format!("HMGET {long} {members}"),
+        format!("MULTI\r\n{}EXEC", "SETRANGE big 900000 x\r\n".repeat(3)),
+        "SUNION s s".to_owned(),
+        "SRANDMEMBER one -2000".to_owned(),
+        "EVAL \"for i = 1, 10000 do end\" 0".to_owned(),
+    ] {
+        assert!(is_offloaded(&node, format!("{expensive}\r\n").as_bytes()).await, "{expensive:.40}");
+    }
 }

@@ -10,10 +10,10 @@ impl Reply {
         let is_three = protocol == Protocol::Three;
         match self {
             Reply::Status(text) => put_line(b'+', text, out),
-            Reply::Error(text) if text.contains(['\r', '\n']) => {
+            Reply::Error(text) | Reply::Refusal(text) if text.contains(['\r', '\n']) => {
                 put_line(b'-', &text.replace(['\r', '\n'], " "), out);
             }
-            Reply::Error(text) => put_line(b'-', text, out),
+            Reply::Error(text) | Reply::Refusal(text) => put_line(b'-', text, out),
             Reply::Integer(number) => put_number(b':', *number, out),
             Reply::Bulk(bytes) => put_bytes(bytes, out),
             Reply::Text(text) if is_three => {

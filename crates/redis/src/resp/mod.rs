@@ -30,6 +30,8 @@ pub(crate) enum Reply {
     Status(&'static str),
     /// Error, which begins with a code such as ERR.
     Error(Cow<'static, str>),
+    /// Error that Redis would not return, for a feature that Coracle lacks or for one of its limits. It undoes a script.
+    Refusal(Cow<'static, str>),
     Integer(i64),
     Bulk(Bytes),
     /// Text for people.
@@ -56,6 +58,10 @@ impl Reply {
 
     pub(crate) fn error(text: impl Into<Cow<'static, str>>) -> Reply {
         Reply::Error(text.into())
+    }
+
+    pub(crate) fn refusal(text: impl Into<Cow<'static, str>>) -> Reply {
+        Reply::Refusal(text.into())
     }
 
     /// Returns a copy of some bytes as a reply.
@@ -87,7 +93,8 @@ impl Reply {
             Reply::Map(entries) | Reply::Pairs(entries) => {
                 entries.iter().map(|(key, value)| key.bytes() + value.bytes()).sum()
             }
-            Reply::Status(_) | Reply::Error(_) | Reply::Integer(_) | Reply::Null | Reply::NullArray => 0,
+            Reply::Error(text) | Reply::Refusal(text) => text.len(),
+            Reply::Status(_) | Reply::Integer(_) | Reply::Null | Reply::NullArray => 0,
         };
         mem::size_of::<Reply>() + content
     }

@@ -15,10 +15,15 @@ use crate::resp::Request;
 pub(super) enum Stop {
     /// The script needs the reply to this request.
     Call(Request),
+    /// The script has failed, as it would in Redis.
     Error(String),
+    /// The script has hit a limit, or needs a part of Lua that is missing.
+    Refusal(String),
+    /// The script needs more work than it was given.
+    OutOfWork,
 }
 
-/// Maximum work of a script, in the time for a byte of text. It takes less than a tenth of a second, because nothing else runs on the thread meanwhile.
+/// Maximum work of a script, in the time for a byte of text.
 pub(super) const WORK_MAX: usize = 30_000_000;
 /// Work for an expression or for a round of a loop.
 const STEP_WORK: usize = 100;
@@ -27,6 +32,10 @@ const VARIABLES_MAX: usize = 200;
 /// Maximum number of items in an array that a script makes, and maximum length of a string.
 const ITEMS_MAX: usize = 100_000;
 const TEXT_BYTES_MAX: usize = 1 << 20;
+/// Global variables that scripts have in Redis, but not here.
+const MISSING_GLOBALS: &str = "_G _VERSION assert bit cjson cmsgpack collectgarbage coroutine error gcinfo \
+    getmetatable ipairs load loadstring math next os pairs pcall rawequal rawget rawset redis select setmetatable \
+    string struct table tonumber tostring type unpack xpcall";
 
 type Evaluated<T> = Result<T, Stop>;
 
@@ -58,7 +67,7 @@ struct Run<'a> {
 
 impl<'a> Run<'a> {
     fn spend(&mut self, work: usize) -> Evaluated<()> {
-        *self.work = self.work.checked_sub(work).ok_or_else(|| error("it takes too long".to_owned()))?;
+        *self.work = self.work.checked_sub(work).ok_or(Stop::OutOfWork)?;
         Ok(())
     }
 
@@ -71,7 +80,7 @@ impl<'a> Run<'a> {
                     let values = self.values(names, expressions)?;
                     self.variables.extend(names.iter().map(String::as_str).zip(values));
                     if self.variables.len() > VARIABLES_MAX {
-                        return Err(error(format!("it has more than {VARIABLES_MAX} variables")));
+                        return Err(refusal(format!("it has more than {VARIABLES_MAX} variables")));
                     }
                 }
                 Statement::Assign(names, expressions) => {
@@ -97,7 +106,7 @@ impl<'a> Run<'a> {
                     let (mut at, last, step) = match limits[..] {
                         [first, last] => (first, last, 1.0),
                         [first, last, step] if step != 0.0 => (first, last, step),
-                        _ => return Err(error("a loop needs two numbers, or three with a step".to_owned())),
+                        _ => return Err(refusal("a loop needs two numbers, or three with a step".to_owned())),
                     };
                     let is_inside = |at: f64| if step > 0.0 { at <= last } else { at >= last };
                     while is_inside(at) {
@@ -108,8 +117,9 @@ impl<'a> Run<'a> {
                     }
                 }
                 Statement::ForEach(names, array, block) => {
-                    let Value::Array(items) = self.value(array)? else {
-                        return Err(error("ipairs needs an array".to_owned()));
+                    let items = match self.value(array)? {
+                        Value::Array(items) => items,
+                        other => return Err(not_an_array(&other, "ipairs needs an array".to_owned())),
                     };
                     for (at, item) in items.iter().take_while(|item| !matches!(item, Value::Nil)).enumerate() {
                         let values = vec![Value::Number(at as f64 + 1.0), item.clone()];
@@ -155,7 +165,10 @@ impl<'a> Run<'a> {
 
     fn variable(&mut self, name: &str) -> Evaluated<&mut Value> {
         let found = self.variables.iter_mut().rev().find(|(known, _)| *known == name);
-        found.map(|(_, value)| value).ok_or_else(|| error(format!("the variable {name} does not exist")))
+        found.map(|(_, value)| value).ok_or_else(|| {
+            let stop = if MISSING_GLOBALS.split_whitespace().any(|global| global == name) { refusal } else { error };
+            stop(format!("the variable {name} does not exist"))
+        })
     }
 
     fn value(&mut self, expression: &'a Expression) -> Evaluated<Value> {
@@ -173,7 +186,8 @@ impl<'a> Run<'a> {
                     items.get(index as usize - 1).cloned().unwrap_or(Value::Nil)
                 }
                 (Value::Array(_), _) => Value::Nil,
-                (other, _) => return Err(error(format!("a {} has no items", other.type_name()))),
+                (Value::Text(_), _) => return Err(refusal("a string has no items".to_owned())),
+                (other, _) => return Err(not_an_array(&other, format!("a {} has no items", other.type_name()))),
             },
             Expression::Call(name, arguments) => {
                 let arguments = self.list(arguments)?;
@@ -185,7 +199,7 @@ impl<'a> Run<'a> {
             Expression::Unary(_, operand) => match self.value(operand)? {
                 Value::Array(items) => Value::Number(len(&items) as f64),
                 Value::Text(text) => Value::Number(text.len() as f64),
-                other => return Err(error(format!("a {} has no length", other.type_name()))),
+                other => return Err(not_an_array(&other, format!("a {} has no length", other.type_name()))),
             },
             Expression::Binary("and", left, right) => match self.value(left)? {
                 left if left.is_true() => self.value(right)?,
@@ -210,13 +224,13 @@ impl<'a> Run<'a> {
             "redis.call" | "redis.pcall" => {
                 let Some(reply) = self.replies.next() else { return Err(Stop::Call(request(arguments)?)) };
                 match reply.clone() {
-                    Value::Error(reason) if name == "redis.call" => return Err(Stop::Error(reason)),
+                    Value::Error(reason) if name == "redis.call" => return Err(Stop::Error(reason.to_string())),
                     value => value,
                 }
             }
             "redis.error_reply" => Value::Error(match arguments {
-                [Value::Text(text)] => with_code(&String::from_utf8_lossy(text)),
-                _ => "ERR wrong number or type of arguments".to_owned(),
+                [Value::Text(text)] => with_code(&String::from_utf8_lossy(text)).into(),
+                _ => "ERR wrong number or type of arguments".into(),
             }),
             "tonumber" => {
                 let base = match arguments.get(1) {
@@ -243,7 +257,7 @@ impl<'a> Run<'a> {
             "math.ceil" => Value::Number(number(first)?.ceil()),
             "math.min" => Value::Number(numbers()?.into_iter().fold(f64::INFINITY, f64::min)),
             "math.max" => Value::Number(numbers()?.into_iter().fold(f64::NEG_INFINITY, f64::max)),
-            _ => return Err(error(format!("the function {name} is not supported"))),
+            _ => return Err(refusal(format!("the function {name} is not supported"))),
         })
     }
 }
@@ -275,6 +289,7 @@ fn len(items: &[Value]) -> usize {
 fn size(value: &Value) -> usize {
     match value {
         Value::Text(text) => text.len(),
+        Value::Error(error) => error.len(),
         Value::Array(items) => items.len(),
         _ => 0,
     }
@@ -287,12 +302,12 @@ fn array(items: Vec<Value>) -> Evaluated<Value> {
         if let Value::Array(inner) = item {
             len += inner.len();
             if inner.iter().any(|item| matches!(item, Value::Array(_))) {
-                return Err(error("arrays have at most two levels".to_owned()));
+                return Err(refusal("arrays have at most two levels".to_owned()));
             }
         }
     }
     if len > ITEMS_MAX {
-        return Err(error(format!("an array has more than {ITEMS_MAX} items")));
+        return Err(refusal(format!("an array has more than {ITEMS_MAX} items")));
     }
     Ok(Value::Array(items.into()))
 }
@@ -321,7 +336,7 @@ fn binary(operator: &str, left: &Value, right: &Value) -> Evaluated<Value> {
         let texts = left.text().zip(right.text());
         let (left, right) = texts.ok_or_else(|| error("only strings and numbers can be joined".to_owned()))?;
         if left.len() + right.len() > TEXT_BYTES_MAX {
-            return Err(error(format!("a string has more than {TEXT_BYTES_MAX} bytes")));
+            return Err(refusal(format!("a string has more than {TEXT_BYTES_MAX} bytes")));
         }
         return Ok(Value::Text([left, right].concat().into()));
     }
@@ -358,6 +373,16 @@ fn number(value: &Value) -> Evaluated<f64> {
 /// Returns an error in the script itself.
 fn error(reason: String) -> Stop {
     Stop::Error(format!("ERR the script has failed: {reason}"))
+}
+
+/// Returns an error that Redis would not raise.
+fn refusal(reason: String) -> Stop {
+    Stop::Refusal(format!("ERR the script has failed: {reason}"))
+}
+
+/// Returns the error for a value that is used as an array. In Redis, status and error replies are tables too.
+fn not_an_array(value: &Value, reason: String) -> Stop {
+    if matches!(value, Value::Status(_) | Value::Error(_)) { refusal(reason) } else { error(reason) }
 }
 
 #[cfg(test)]
@@ -425,22 +450,23 @@ mod tests {
             let found = parse(code.as_bytes()).unwrap_err();
             assert!(found.contains(reason), "{code}: {found}");
         }
+        for code in [
+            "for i = 1, 1e9 do end",
+            "local a = ARGV[1] for i = 1, 18 do a = a .. a end for i = 1, 1000 do local b = a == a end",
+        ] {
+            assert_eq!(result(code, &[]), Err(Stop::OutOfWork), "{code}");
+        }
         assert!(parse("(".repeat(1000).as_bytes()).unwrap_err().contains("too long"));
         assert!(parse(format!("return 1{}", " + 1".repeat(1000)).as_bytes()).unwrap_err().contains("too long"));
         for (code, reason) in [
             ("x = 1", "the variable x does not exist"),
             ("return 1 < 'a'", "comparison of number and string"),
             ("return {} + 1", "a table is no number"),
-            ("for i = 1, 1e9 do end", "takes too long"),
-            (
-                "local a = ARGV[1] for i = 1, 18 do a = a .. a end for i = 1, 1000 do local b = a == a end",
-                "takes too long",
-            ),
             ("local a = {1} for i = 1, 9 do a = {a, a} end", "two levels"),
             ("local a = 'x' for i = 1, 99 do a = a .. a end", "more than 1048576 bytes"),
             ("return string.len('a')", "string.len is not supported"),
         ] {
-            let Err(Stop::Error(found)) = result(code, &[]) else { panic!("{code}") };
+            let Err(Stop::Error(found) | Stop::Refusal(found)) = result(code, &[]) else { panic!("{code}") };
             assert!(found.contains(reason), "{code}: {found}");
         }
     }

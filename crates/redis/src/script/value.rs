@@ -16,7 +16,7 @@ pub(super) enum Value {
     Array(Arc<[Value]>),
     Status(&'static str),
     /// Error that `redis.pcall` or `redis.error_reply` has returned.
-    Error(String),
+    Error(Arc<str>),
 }
 
 impl Value {
@@ -65,6 +65,17 @@ impl Value {
         }
     }
 
+    /// Returns the size of the value as a reply, which repeats the strings and arrays that the value shares.
+    pub(super) fn reply_bytes(&self) -> usize {
+        size_of::<Reply>()
+            + match self {
+                Value::Text(text) => text.len(),
+                Value::Error(error) => error.len(),
+                Value::Array(items) => items.iter().map(Value::reply_bytes).sum(),
+                _ => 0,
+            }
+    }
+
     /// Converts the result of a script, as Redis does: numbers lose their decimals, and an array ends at the first nil.
     pub(super) fn into_reply(self) -> Reply {
         match self {
@@ -77,7 +88,7 @@ impl Value {
                 Reply::Array(items.cloned().map(Value::into_reply).collect())
             }
             Value::Status(status) => Reply::Status(status),
-            Value::Error(error) => Reply::error(error),
+            Value::Error(error) => Reply::error(error.to_string()),
         }
     }
 }
@@ -94,7 +105,7 @@ impl From<&Reply> for Value {
         let array = |items: &[Reply]| Value::Array(items.iter().map(Value::from).collect());
         match reply {
             Reply::Status(status) => Value::Status(status),
-            Reply::Error(error) => Value::Error(error.to_string()),
+            Reply::Error(error) | Reply::Refusal(error) => Value::Error(Arc::from(&**error)),
             Reply::Integer(number) => Value::Number(*number as f64),
             Reply::Bulk(bytes) => Value::Text(bytes.clone()),
             Reply::Text(text) | Reply::Double(text) => Value::Text(text.clone().into()),

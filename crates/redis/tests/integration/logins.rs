@@ -156,3 +156,71 @@ async fn subscriptions_end_with_the_role() {
     assert_eq!(admin.ask("PUBLISH news second").await, ":1");
     assert_eq!(subscriber.reply().await, "closed");
 }
+
+/// Logs a client in as a new user with these roles.
+async fn log_in(users: &Arc<dyn Users>, client: &mut Client, name: &str, roles: &[UserRole]) {
+    let change = UserChange { roles: Some(roles.to_vec()), has_certificate: Some(true), ..UserChange::default() };
+    users.administer(UserCommand::Set { name: name.to_owned(), change }).await.unwrap();
+    assert_eq!(client.ask(&format!("AUTH {name} {name}")).await, "+OK");
+}
+
+fn read(prefix: &'static str) -> UserRole {
+    UserRole::Read(Bytes::from(prefix))
+}
+
+#[tokio::test]
+async fn keyspace_events_reach_only_users_who_may_read_the_key() {
+    let (users, [mut subscriber, mut admin]) = start().await;
+    log_in(&users, &mut subscriber, "chat", &[read("!redis!m"), read("a:")]).await;
+    subscriber.ask("PSUBSCRIBE *").await;
+    admin.ask("HELLO 3 AUTH admin admin").await;
+    admin.ask("SUBSCRIBE __keyevent@0__:expired").await;
+    for request in ["SET b:secret 1", "HSET b:hash f 1", "SET a:1 1"] {
+        admin.ask(request).await;
+    }
+    assert_eq!(subscriber.reply().await, r#"["pmessage", "*", "__keyspace@0__:a:1", "set"]"#);
+    assert_eq!(subscriber.reply().await, r#"["pmessage", "*", "__keyevent@0__:set", "a:1"]"#);
+
+    let change = UserChange { roles: Some(vec![read("!redis!m"), read("c:")]), ..UserChange::default() };
+    users.administer(UserCommand::Set { name: "chat".to_owned(), change }).await.unwrap();
+    admin.ask("SET a:2 1").await;
+    admin.ask("SET c:1 1").await;
+    assert_eq!(subscriber.reply().await, r#"["pmessage", "*", "__keyspace@0__:c:1", "set"]"#);
+}
+
+#[tokio::test]
+async fn channel_lists_hide_keys_that_the_user_may_not_read() {
+    let (users, [mut client, mut admin]) = start().await;
+    admin.ask("AUTH admin admin").await;
+    for channel in ["__keyspace@0__:a:1", "__keyspace@0__:b:secret", "news"] {
+        admin.ask(&format!("SUBSCRIBE {channel}")).await;
+    }
+    client.ask("AUTH app app").await;
+    assert_eq!(client.ask("PUBSUB CHANNELS").await, r#"["__keyspace@0__:a:1"]"#);
+    log_in(&users, &mut client, "chat", &[read("!redis!m")]).await;
+    assert_eq!(client.ask("PUBSUB CHANNELS").await, r#"["news"]"#);
+    let counts = client.ask("PUBSUB NUMSUB news __keyspace@0__:b:secret").await;
+    assert_eq!(counts, r#"["news", :1, "__keyspace@0__:b:secret", :0]"#);
+}
+
+#[tokio::test]
+async fn users_cannot_remove_the_scripts_of_others() {
+    let (users, [mut client, mut admin]) = start().await;
+    admin.ask("AUTH admin admin").await;
+    let exists = format!("SCRIPT EXISTS {}", admin.ask("SCRIPT LOAD \"return 'admin'\"").await);
+    log_in(&users, &mut client, "reader", &[read("")]).await;
+    assert!(client.ask("SCRIPT FLUSH").await.starts_with("-NOPERM "));
+    assert!(client.ask("EVAL \"return redis.call('script', 'flush')\" 0").await.contains("not allowed from script"));
+    for number in 0..600 {
+        client.ask(&format!("SCRIPT LOAD \"return {number}\"")).await;
+    }
+    assert_eq!(admin.ask(&exists).await, "[:1]");
+
+    client.ask("AUTH app app").await;
+    let own = client.ask("SCRIPT LOAD \"return 'app'\"").await;
+    assert_eq!(client.ask("SCRIPT FLUSH").await, "+OK");
+    assert_eq!(admin.ask(&format!("{exists} {own}")).await, "[:1, :0]");
+    client.ask("SCRIPT LOAD \"return 'app'\"").await;
+    assert_eq!(admin.ask("SCRIPT FLUSH").await, "+OK");
+    assert_eq!(admin.ask(&format!("{exists} {own}")).await, "[:0, :0]");
+}

@@ -122,3 +122,28 @@ async fn changes_of_keys_are_events() {
     client.ask("SET a 2").await;
     assert_eq!(subscriber.reply().await, "[\"message\", \"__keyspace@0__:a\", \"set\"]");
 }
+
+#[tokio::test]
+async fn channel_that_looks_like_an_event_receives_published_messages() {
+    let (mut subscriber, mut publisher) = two_clients().await;
+    subscriber.ask("SUBSCRIBE __keys").await;
+    publisher.ask("PUBLISH __keys x").await;
+    assert_eq!(subscriber.reply().await, "[\"message\", \"__keys\", \"x\"]");
+}
+
+#[tokio::test]
+async fn many_slow_patterns_receive_their_messages() {
+    let address = start(Arc::new(MemoryKv::new())).await;
+    let (mut subscriber, mut publisher) = (Client::connect(address).await, Client::connect(address).await);
+    let channel = "a".repeat(500);
+    for number in 0..600 {
+        subscriber.ask(&format!("PSUBSCRIBE *[{number}]")).await;
+    }
+    // Only the sets of 7, 77 and so on contain a 7.
+    let count = (0..600).filter(|number| number.to_string().contains('7')).count();
+    assert_eq!(publisher.ask(&format!("PUBLISH {channel}7 x")).await, format!(":{count}"));
+    for _ in 0..count {
+        assert!(subscriber.reply().await.ends_with("a7\", \"x\"]"));
+    }
+    assert_eq!(subscriber.ask("PING").await, "[\"pong\", \"\"]");
+}

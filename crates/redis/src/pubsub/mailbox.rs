@@ -1,0 +1,203 @@
+//! Subscriptions of one connection, and its queue of messages.
+
+use std::{
+    collections::BTreeSet,
+    io, slice,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use coracle_level::KeyRange;
+use futures_util::task::AtomicWaker;
+use tokio::sync::mpsc;
+
+use super::{Hub, Topic, feed::Source};
+use crate::{error, node::Node, resp::Reply};
+
+/// Maximum size of the messages that wait for a subscriber. A slower one is disconnected.
+const QUEUED_BYTES_MAX: usize = 8 << 20;
+/// Maximum size of the subscriptions of a connection.
+const TOPIC_BYTES_MAX: usize = 24 << 20;
+/// Approximate size of a subscription in memory, besides its name. Most of it is a tree node for the topic's subscribers.
+const TOPIC_BYTES: usize = 500;
+
+/// Message with the key that it reveals, if it is a keyspace event.
+type Message = (Reply, Option<Bytes>);
+
+/// Sends messages to a connection.
+#[derive(Clone)]
+pub(super) struct Sender(Arc<Queue>);
+
+struct Queue {
+    messages: mpsc::UnboundedSender<Message>,
+    bytes: AtomicUsize,
+    /// Whether the connection has missed messages, and must close.
+    is_closed: AtomicBool,
+    closed: AtomicWaker,
+}
+
+impl Sender {
+    pub(super) fn send(&self, message: Reply, key: Option<Bytes>) {
+        if self.is_closed() {
+            return;
+        }
+        let bytes = message.bytes();
+        if self.0.bytes.fetch_add(bytes, Ordering::AcqRel) + bytes > QUEUED_BYTES_MAX {
+            return self.close();
+        }
+        // The receiver may have been dropped.
+        let _ = self.0.messages.send((message, key));
+    }
+
+    pub(super) fn close(&self) {
+        self.0.is_closed.store(true, Ordering::Release);
+        self.0.closed.wake();
+    }
+
+    fn is_closed(&self) -> bool {
+        self.0.is_closed.load(Ordering::Acquire)
+    }
+}
+
+/// Messages for a connection, and its subscriptions. They end when this is dropped.
+pub(crate) struct Mailbox {
+    connection: u64,
+    hub: Arc<Hub>,
+    topics: BTreeSet<Topic>,
+    topic_bytes: usize,
+    /// Number of topics for keyspace events.
+    event_topics: usize,
+    /// Keys that the user must be able to read to keep its subscriptions.
+    range: KeyRange,
+    sender: Sender,
+    messages: mpsc::UnboundedReceiver<Message>,
+}
+
+/// Returns the approximate size of a subscription in memory.
+fn bytes(topic: &Topic) -> usize {
+    // The hub has its own copy of a pattern.
+    let copies = if matches!(topic, Topic::Pattern(_)) { 2 } else { 1 };
+    TOPIC_BYTES + copies * topic.name().len()
+}
+
+impl Mailbox {
+    pub(crate) fn new(hub: Arc<Hub>, connection: u64) -> Mailbox {
+        let (sender, messages) = mpsc::unbounded_channel();
+        let queue = Queue { messages: sender, bytes: 0.into(), is_closed: false.into(), closed: AtomicWaker::new() };
+        let (sender, range) = (Sender(Arc::new(queue)), Source::Messages.range());
+        Mailbox { connection, hub, topics: BTreeSet::new(), topic_bytes: 0, event_topics: 0, range, sender, messages }
+    }
+
+    /// Returns the topics of the connection.
+    pub(crate) fn topics(&self) -> &BTreeSet<Topic> {
+        &self.topics
+    }
+
+    /// Returns the approximate size of the subscriptions in memory.
+    pub(crate) fn topic_bytes(&self) -> usize {
+        self.topic_bytes
+    }
+
+    /// Returns the approximate size of the waiting messages.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.sender.0.bytes.load(Ordering::Acquire)
+    }
+
+    /// Subscribes the client of `node` to a topic. The connection receives all messages that are published later.
+    pub(crate) async fn subscribe(&mut self, node: &Node, topic: Topic) -> Result<(), Reply> {
+        let source = if topic.has_events() { Source::Events } else { Source::Messages };
+        node.check_range(&source.range()).map_err(|error| error::from_store(&error))?;
+        if self.topics.contains(&topic) {
+            return Ok(());
+        }
+        if let Err(error) = self.register(&topic, source).await {
+            self.leave_unused_feeds();
+            return Err(error);
+        }
+        if source == Source::Events {
+            self.event_topics += 1;
+            self.range = source.range();
+        }
+        self.topic_bytes += bytes(&topic);
+        self.topics.insert(topic);
+        Ok(())
+    }
+
+    async fn register(&self, topic: &Topic, source: Source) -> Result<(), Reply> {
+        error::check_size("subscriptions", self.topic_bytes + bytes(topic), TOPIC_BYTES_MAX)?;
+        // Clients can also publish to channels whose names look like events.
+        for source in [Source::Messages].into_iter().chain((source == Source::Events).then_some(source)) {
+            self.hub.join(source, self.connection, &self.sender).await.map_err(|error| error::from_store(&error))?;
+        }
+        self.hub.state().add(topic, self.connection, self.sender.clone())
+    }
+
+    pub(crate) fn unsubscribe(&mut self, topic: &Topic) {
+        if self.topics.remove(topic) {
+            self.topic_bytes -= bytes(topic);
+            self.event_topics -= usize::from(topic.has_events());
+            self.hub.state().remove(topic, self.connection);
+            self.leave_unused_feeds();
+        }
+    }
+
+    fn leave_unused_feeds(&mut self) {
+        if self.event_topics == 0 {
+            self.range = Source::Messages.range();
+            self.hub.leave(Source::Events, self.connection);
+        }
+        if self.topics.is_empty() {
+            self.hub.leave(Source::Messages, self.connection);
+        }
+    }
+
+    /// Returns the next message for the client of `node` that has already arrived.
+    pub(crate) fn next(&mut self, node: &Node) -> Option<Reply> {
+        loop {
+            let message = self.messages.try_recv().ok()?;
+            match self.open(node, message) {
+                Ok(None) => {}
+                Ok(message) => return message,
+                Err(_) => {
+                    self.sender.close();
+                    return None;
+                }
+            }
+        }
+    }
+
+    /// Returns the next message for the client of `node`.
+    ///
+    /// # Errors
+    /// If the connection has missed messages, or its user may no longer read them.
+    pub(crate) fn poll(&mut self, node: &Node, cx: &mut Context<'_>) -> Poll<io::Result<Reply>> {
+        self.sender.0.closed.register(cx.waker());
+        while !self.sender.is_closed()
+            && let Some(message) = ready!(self.messages.poll_recv(cx))
+        {
+            if let Some(message) = self.open(node, message)? {
+                return Poll::Ready(Ok(message));
+            }
+        }
+        Poll::Ready(Err(io::Error::other("the subscriber has missed messages")))
+    }
+
+    /// Checks a message against the user's current roles. Returns `None` for an event of a key that it may not read.
+    fn open(&self, node: &Node, (message, key): Message) -> io::Result<Option<Reply>> {
+        self.sender.0.bytes.fetch_sub(message.bytes(), Ordering::AcqRel);
+        node.check_range(&self.range).map_err(io::Error::other)?;
+        Ok(key.is_none_or(|key| node.check_keys(slice::from_ref(&key)).is_ok()).then_some(message))
+    }
+}
+
+impl Drop for Mailbox {
+    fn drop(&mut self) {
+        self.topics.iter().for_each(|topic| self.hub.state().remove(topic, self.connection));
+        self.hub.leave(Source::Events, self.connection);
+        self.hub.leave(Source::Messages, self.connection);
+    }
+}
