@@ -17,8 +17,8 @@ use coracle_level::{
     Answer, BackupFeed, Call, ChangeFeed, ChangeStream, Command, CommandReply, Committed, Error, Found, Kv, KvPipeline,
     Limits, Lookup, Once, Pipeline, Query, QueryReply, Read, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId,
     SessionLimits, Txn, Update, Updated, UserFeed, UserId, Users, Value, WatchSpec, decode_answer, decode_found,
-    decode_reply, decode_updated, encode_after, encode_command_of, encode_lookup, encode_query, encode_update_of,
-    ended_watch,
+    decode_reply, decode_updated, encode_after, encode_command_of, encode_lookup_of, encode_query, encode_query_of,
+    encode_update_of, ended_watch,
 };
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
@@ -56,7 +56,7 @@ pub struct LocalKv {
     /// Whether this node has applied the switch to a cluster format with updates and watches.
     has_updates: Arc<AtomicBool>,
     pub(crate) users: Option<UserFeed>,
-    /// User on whose behalf commands are proposed.
+    /// User on whose behalf commands are proposed and snapshots are held.
     pub(crate) user: UserId,
 }
 
@@ -125,7 +125,9 @@ impl LocalKv {
             Call::Page { at, scan } => {
                 (at, encode_query(&Query::Page { at: at.revision(), scan }), LocalKv::decode_read)
             }
-            Call::Lookup { at, lookup } => (at, encode_lookup(at.revision(), &lookup), LocalKv::decode_found),
+            Call::Lookup { at, lookup } => {
+                (at, encode_lookup_of(self.user, at.revision(), &lookup), LocalKv::decode_found)
+            }
             other => return Err(Error::Protocol(format!("this node does not support the call {other:?}"))),
         };
         let consistency = match at {
@@ -133,8 +135,11 @@ impl LocalKv {
             ReadAt::Lease => Consistency::Lease,
             ReadAt::Bounded(max_age) => Consistency::Bounded { max_age },
             ReadAt::Revision(revision) => {
-                self.pinned.extend(revision);
-                Consistency::Stale
+                let is_applied =
+                    self.pinned.extend(self.user, revision) || self.node.status().applied_index.0 >= revision.0;
+                // A pin is committed before its revision is known, so a linearizable read waits for it.
+                // Unlike a wait for the revision itself, that also ends promptly if the revision does not exist.
+                if is_applied { Consistency::Stale } else { Consistency::Linearizable }
             }
             ReadAt::Stale => Consistency::Stale,
             other => return Err(Error::Protocol(format!("this node does not support reads at {other:?}"))),
@@ -265,10 +270,6 @@ impl LocalKv {
         self.command_reply(self.node.propose(encode_command_of(self.author(), command)).await)
     }
 
-    async fn query(&self, query: &Query, consistency: Consistency) -> Result<QueryReply> {
-        self.query_reply(self.node.query(encode_query(query), consistency).await)
-    }
-
     fn command_reply(&self, outcome: Outcome) -> Result<CommandReply> {
         decode_reply(&self.written(outcome)?)
     }
@@ -356,9 +357,10 @@ impl Kv for LocalKv {
     async fn snapshot(&self, hold: Duration) -> Result<Revision> {
         let kv = self.clone();
         let pin = async move {
-            match kv.query(&Query::Hold, Consistency::Linearizable).await? {
+            let held = kv.node.query(encode_query_of(kv.user, &Query::Hold), Consistency::Linearizable).await;
+            match kv.query_reply(held)? {
                 QueryReply::Held(revision) => {
-                    kv.pinned.add(revision, hold);
+                    kv.pinned.add(kv.user, revision, hold);
                     Ok(revision)
                 }
                 other => Err(unexpected(&other)),
@@ -368,11 +370,9 @@ impl Kv for LocalKv {
     }
 
     async fn release(&self, revision: Revision) -> Result<()> {
-        if !self.pinned.remove(revision) {
-            return Ok(());
-        }
+        let Some(holder) = self.pinned.remove(self.user, revision, &self.table())? else { return Ok(()) };
         let node = self.node.clone();
-        let released = tokio::spawn(async move { pinned_revisions::release(&node, revision).await });
+        let released = tokio::spawn(async move { pinned_revisions::release(&node, holder, revision).await });
         released.await.map_or(Err(Error::Closed), |released| self.answered(released).map(drop))
     }
 
@@ -410,7 +410,7 @@ impl Kv for LocalKv {
         let open = async move {
             let read = kv.find(at, lookup).await;
             if let Some(revision) = read.as_ref().ok().and_then(opened) {
-                kv.pinned.add(revision, hold);
+                kv.pinned.add(kv.user, revision, hold);
             }
             read
         };

@@ -6,7 +6,7 @@ use std::{
 };
 
 use coracle_core::RejectReason;
-use coracle_level::{HoldDeadlines, Query, Revision, encode_query};
+use coracle_level::{HoldDeadlines, Query, Revision, UserId, UserTable, encode_query_of};
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
 use tokio::{sync::Notify, task::JoinHandle};
@@ -41,20 +41,25 @@ impl PinnedRevisions {
         PinnedRevisions { shared, expiry }
     }
 
-    /// Adds a revision that the state machine has pinned. It expires if it is not read for `duration`.
-    pub(crate) fn add(&self, revision: Revision, duration: Duration) {
-        self.shared.lock().hold(revision, duration, Instant::now());
+    /// Adds a revision that the state machine has pinned for a user. It expires if it is not read for `duration`.
+    pub(crate) fn add(&self, user: UserId, revision: Revision, duration: Duration) {
+        self.shared.lock().hold_of(user, revision, duration, Instant::now());
         self.shared.added.notify_one();
     }
 
-    /// Restarts the time until the revision expires.
-    pub(crate) fn extend(&self, revision: Revision) {
-        self.shared.lock().touch(revision, Instant::now());
+    /// Restarts the time until a user's pins of the revision expire. Returns whether anyone has pinned the revision.
+    pub(crate) fn extend(&self, user: UserId, revision: Revision) -> bool {
+        self.shared.lock().touch_of(user, revision, Instant::now())
     }
 
-    /// Removes a pin. Returns whether there was one, which the caller has to release in the state machine.
-    pub(crate) fn remove(&self, revision: Revision) -> bool {
-        self.shared.lock().release(revision)
+    /// Removes a pin on behalf of a user. If there was one, returns its holder, for whom the caller has to release it in the state machine.
+    pub(crate) fn remove(
+        &self,
+        user: UserId,
+        revision: Revision,
+        users: &UserTable,
+    ) -> coracle_level::Result<Option<UserId>> {
+        self.shared.lock().release_of(user, revision, users)
     }
 }
 
@@ -78,18 +83,18 @@ async fn release_expired(shared: Arc<Shared>, node: Node) {
             () = shared.added.notified() => continue,
             _ = node.stopped() => return,
         }
-        let expired = shared.lock().expired(Instant::now());
-        for revision in expired {
+        let expired = shared.lock().expired_with_holders(Instant::now());
+        for (revision, holder) in expired {
             // This fails only if the node has stopped, which has released all revisions.
-            let _ = release(&node, revision).await;
+            let _ = release(&node, holder, revision).await;
         }
     }
 }
 
 /// Releases a revision in the state machine. A busy node gets the request again, because the revision would otherwise stay pinned.
-pub(crate) async fn release(node: &Node, revision: Revision) -> Result<Reply, RequestError> {
+pub(crate) async fn release(node: &Node, holder: UserId, revision: Revision) -> Result<Reply, RequestError> {
     loop {
-        let released = node.query(encode_query(&Query::Release(revision)), Consistency::Stale).await;
+        let released = node.query(encode_query_of(holder, &Query::Release(revision)), Consistency::Stale).await;
         if !matches!(released, Err(RequestError::Rejected(RejectReason::Busy))) {
             return released;
         }

@@ -41,9 +41,11 @@ pub(crate) fn messages(data: &[u8]) {
             assert_eq!(decode_found(&encode_found(&answer)), answer);
         }
         _ => {
-            // Commands about users, and commands of users.
-            let mut machine = machine(usize::MAX);
-            apply_all(&mut machine, &[switch(3), Entry::command(source.rest().to_vec())]);
+            // Commands about users, and commands and queries of users.
+            let (mut machine, message) = (machine(usize::MAX), source.rest());
+            let command = || Entry::command(message.to_vec());
+            apply_all(&mut machine, &[switch(3), command(), switch(4), command()]);
+            assert!(machine.query(message).is_ok(), "an invalid query gets a response");
         }
     }
 }

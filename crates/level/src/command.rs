@@ -24,7 +24,7 @@ pub use update::{
     encode_update_of, encode_updated,
 };
 pub(crate) use update::{expiries, fields, is_update, unsupported};
-pub use user::{decode_administered, encode_user_command};
+pub use user::{decode_administered, encode_lookup_of, encode_query_of, encode_user_command};
 pub(crate) use user::{
     decode_stored_user, decode_user_command, encode_administered, encode_failure, encode_user, is_user_command,
     split_user,

@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
+    ops::RangeInclusive,
     time::{Duration, Instant},
 };
 
-use crate::Revision;
+use crate::{Error, Result, Revision, UserId, UserTable};
 
 /// Longest time that a revision stays pinned without a read.
 pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3600);
@@ -15,12 +16,14 @@ pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3600);
 /// Implementations of [`Kv`](crate::Kv) on a [`LevelMachine`](crate::LevelMachine) need this table, because the state machine has no clock.
 /// Each pin ends exactly once, in [`release`](HoldDeadlines::release) or in [`expired`](HoldDeadlines::expired).
 /// The caller then sends a [`Query::Release`](crate::Query::Release) to the state machine.
+///
+/// A pin belongs to the user that took it. Methods without a user act for [`UserId::PROGRAM`].
 #[derive(Debug, Default)]
 pub struct HoldDeadlines {
-    pins: BTreeMap<Revision, Pins>,
+    pins: BTreeMap<(Revision, UserId), Pins>,
 }
 
-/// All pins of one revision, which expire together.
+/// All pins that one user has of one revision, which expire together.
 #[derive(Debug)]
 struct Pins {
     count: u32,
@@ -36,8 +39,13 @@ impl HoldDeadlines {
 
     /// Adds a pin of a revision for `duration`, at most an hour. All pins of a revision last as long as the longest.
     pub fn hold(&mut self, revision: Revision, duration: Duration, now: Instant) {
+        self.hold_of(UserId::PROGRAM, revision, duration, now);
+    }
+
+    /// Adds a user's pin of a revision for `duration`, at most an hour. All its pins of the revision last as long as the longest.
+    pub fn hold_of(&mut self, user: UserId, revision: Revision, duration: Duration, now: Instant) {
         let duration = duration.min(HOLD_MAX);
-        let pins = self.pins.entry(revision).or_insert(Pins { count: 0, duration, expires: now });
+        let pins = self.pins.entry((revision, user)).or_insert(Pins { count: 0, duration, expires: now });
         pins.count = pins.count.saturating_add(1);
         pins.duration = pins.duration.max(duration);
         pins.expires = now + pins.duration;
@@ -45,28 +53,69 @@ impl HoldDeadlines {
 
     /// Restarts the time of a revision's pins. Call it for each read at the revision.
     pub fn touch(&mut self, revision: Revision, now: Instant) {
-        if let Some(pins) = self.pins.get_mut(&revision) {
-            pins.expires = now + pins.duration;
+        self.touch_of(UserId::PROGRAM, revision, now);
+    }
+
+    /// Restarts the time of a user's pins of a revision. Returns whether anyone has pinned the revision.
+    ///
+    /// The pins of other users are not extended, because they count against those users' quotas.
+    pub fn touch_of(&mut self, user: UserId, revision: Revision, now: Instant) -> bool {
+        let extends_all = user == UserId::PROGRAM || user == UserId::ANYONE;
+        let mut is_pinned = false;
+        for ((_, holder), pins) in self.pins.range_mut(holders(revision)) {
+            is_pinned = true;
+            if extends_all || *holder == user || *holder == UserId::ANYONE {
+                pins.expires = now + pins.duration;
+            }
         }
+        is_pinned
     }
 
     /// Removes one pin of a revision. Returns whether there was one, which the state machine then has to release.
     pub fn release(&mut self, revision: Revision) -> bool {
-        let Some(pins) = self.pins.get_mut(&revision) else { return false };
+        self.remove(UserId::PROGRAM, revision)
+    }
+
+    /// Removes one pin of a revision on behalf of a user. Returns the pin's holder, for whom the state machine then has to release it, or `None` if the revision has no pins.
+    ///
+    /// A user without a pin of its own releases one that was taken before there were `users`. Only an admin releases another user's.
+    ///
+    /// # Errors
+    /// [`Error::PermissionDenied`] if all pins of the revision belong to other users.
+    pub fn release_of(&mut self, user: UserId, revision: Revision, users: &UserTable) -> Result<Option<UserId>> {
+        if let Some(holder) = [user, UserId::ANYONE].into_iter().find(|holder| self.remove(*holder, revision)) {
+            return Ok(Some(holder));
+        }
+        let Some((&(_, holder), _)) = self.pins.range(holders(revision)).next() else { return Ok(None) };
+        let is_admin = users.values().any(|other| other.id == user && other.is_admin());
+        if !is_admin && !users.is_empty() && user != UserId::PROGRAM {
+            return Err(Error::PermissionDenied(format!("snapshot {revision} belongs to another user")));
+        }
+        self.remove(holder, revision);
+        Ok(Some(holder))
+    }
+
+    fn remove(&mut self, holder: UserId, revision: Revision) -> bool {
+        let Some(pins) = self.pins.get_mut(&(revision, holder)) else { return false };
         pins.count -= 1;
         if pins.count == 0 {
-            self.pins.remove(&revision);
+            self.pins.remove(&(revision, holder));
         }
         true
     }
 
     /// Removes all expired pins. Returns the revision of each, which the state machine then has to release.
     pub fn expired(&mut self, now: Instant) -> Vec<Revision> {
+        self.expired_with_holders(now).into_iter().map(|(revision, _)| revision).collect()
+    }
+
+    /// Removes all expired pins. Returns the revision and the holder of each, which the state machine then has to release.
+    pub fn expired_with_holders(&mut self, now: Instant) -> Vec<(Revision, UserId)> {
         let mut expired = Vec::new();
-        self.pins.retain(|&revision, pins| {
+        self.pins.retain(|&pin, pins| {
             let is_expired = pins.expires <= now;
             if is_expired {
-                expired.extend(std::iter::repeat_n(revision, pins.count as usize));
+                expired.extend(std::iter::repeat_n(pin, pins.count as usize));
             }
             !is_expired
         });
@@ -77,6 +126,11 @@ impl HoldDeadlines {
     pub fn next(&self) -> Option<Instant> {
         self.pins.values().map(|pins| pins.expires).min()
     }
+}
+
+/// Returns the keys of all pins of a revision.
+fn holders(revision: Revision) -> RangeInclusive<(Revision, UserId)> {
+    (revision, UserId(0))..=(revision, UserId(u64::MAX))
 }
 
 #[cfg(test)]
@@ -108,6 +162,17 @@ mod tests {
         assert!(deadlines.release(Revision(1)) && !deadlines.release(Revision(2)));
         assert_eq!(deadlines.expired(start + SECOND), [Revision(1), Revision(1)]);
         assert!(!deadlines.release(Revision(1)));
+    }
+
+    #[test]
+    fn user_cannot_extend_the_pin_of_another() {
+        let (start, [ada, eve]) = (Instant::now(), [UserId(1), UserId(2)]);
+        let mut deadlines = HoldDeadlines::new();
+        deadlines.hold_of(ada, Revision(7), SECOND, start);
+        deadlines.hold_of(eve, Revision(7), 9 * SECOND, start);
+        assert!(deadlines.touch_of(eve, Revision(7), start + SECOND / 2));
+        assert!(!deadlines.touch_of(eve, Revision(8), start));
+        assert_eq!(deadlines.expired_with_holders(start + SECOND), [(Revision(7), ada)]);
     }
 
     #[test]

@@ -50,7 +50,7 @@ pub enum ReadAt {
     Bounded(Duration),
     /// Sees the state of the node that answers, which may be old.
     Stale,
-    /// Sees the state at a revision that [`Kv::snapshot`] returned.
+    /// Sees the state at a revision that [`Kv::snapshot`] or [`Update::Pin`] returned. A node that has not applied the revision yet catches up first.
     Revision(Revision),
 }
 
@@ -174,6 +174,7 @@ pub trait Kv: Send + Sync {
     async fn snapshot(&self, hold: Duration) -> Result<Revision>;
 
     /// Releases a revision that [`Kv::snapshot`] returned. Each snapshot is released once.
+    /// Only an admin can release the snapshot of another user.
     async fn release(&self, revision: Revision) -> Result<()>;
 
     /// Opens a session, for transactions with a [`Once`] key.

@@ -150,7 +150,7 @@ impl Limits {
 /// The command that opens a session carries these limits, so that replicas with different configurations agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionLimits {
-    /// Maximum number of sessions. When it is reached, opening one closes the least recently used one, in the order of the log. Default 10,000.
+    /// Maximum number of sessions, per user if there are users. At the limit, opening one closes the user's least recently used one, in the order of the log. Default 10,000.
     pub sessions_max: u32,
     /// Maximum number of results that a session keeps for repeated writes: those above the client's [`floor`](crate::Once::floor). Default 1,024.
     pub session_pending_max: u32,

@@ -19,12 +19,12 @@ use crate::{
     ChangeStream, Command, CommandReply, Committed, Error, Expiry, Found, HoldDeadlines, Kv, LevelMachine,
     LevelOptions, Limits, Lookup, Once, Query, QueryReply, Read, ReadAt, Result, Revision, ScanPage, ScanSpec,
     SessionId, SessionLimits, Txn, Update, Updated, UserCommand, UserFeed, UserId, UserTable, Users, Value, WatchSpec,
-    command::{self, decode_answer, decode_reply, encode_command_of, encode_query},
+    command::{self, decode_answer, decode_reply, encode_command_of, encode_query, encode_query_of},
     map_store::MapStore,
 };
 
 /// Cluster format of the store, which is the one that supports all operations.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = coracle_core::FORMAT_MAX;
 
 /// [`Kv`] on a map in memory, for tests and programs without a cluster. The state machine is the replicated one, without replication.
 ///
@@ -97,8 +97,8 @@ impl MemoryKv {
 
     fn read(&self, at: ReadAt, query: &Query) -> Result<QueryReply> {
         let mut inner = self.lock();
-        inner.begin_read(at)?;
-        inner.query(query)
+        inner.begin_read(self.user, at)?;
+        inner.query(&encode_query(query))
     }
 }
 
@@ -111,15 +111,15 @@ impl Inner {
         Ok(replies.pop().unwrap_or_default())
     }
 
-    fn query(&mut self, query: &Query) -> Result<QueryReply> {
-        let answer = self.machine.query(&encode_query(query)).map_err(storage_error)?;
+    fn query(&mut self, query: &[u8]) -> Result<QueryReply> {
+        let answer = self.machine.query(query).map_err(storage_error)?;
         decode_answer(&answer)
     }
 
     /// Ends the keys, leases and pins that have expired.
     fn expire(&mut self) -> Result<()> {
-        for revision in self.deadlines.expired(Instant::now().into_std()) {
-            self.query(&Query::Release(revision))?;
+        for (revision, holder) in self.deadlines.expired_with_holders(Instant::now().into_std()) {
+            self.query(&encode_query_of(holder, &Query::Release(revision)))?;
         }
         let now = self.now();
         // Each time entry deletes a limited number of keys.
@@ -129,10 +129,10 @@ impl Inner {
         Ok(())
     }
 
-    fn begin_read(&mut self, at: ReadAt) -> Result<()> {
+    fn begin_read(&mut self, user: UserId, at: ReadAt) -> Result<()> {
         self.expire()?;
         if let Some(revision) = at.revision() {
-            self.deadlines.touch(revision, Instant::now().into_std());
+            self.deadlines.touch_of(user, revision, Instant::now().into_std());
         }
         Ok(())
     }
@@ -187,9 +187,9 @@ impl Kv for MemoryKv {
     async fn snapshot(&self, hold: Duration) -> Result<Revision> {
         let mut inner = self.lock();
         inner.expire()?;
-        match inner.query(&Query::Hold)? {
+        match inner.query(&encode_query_of(self.user, &Query::Hold))? {
             QueryReply::Held(revision) => {
-                inner.deadlines.hold(revision, hold, Instant::now().into_std());
+                inner.deadlines.hold_of(self.user, revision, hold, Instant::now().into_std());
                 Ok(revision)
             }
             _ => Err(mismatched_reply()),
@@ -199,8 +199,8 @@ impl Kv for MemoryKv {
     async fn release(&self, revision: Revision) -> Result<()> {
         let mut inner = self.lock();
         inner.expire()?;
-        if inner.deadlines.release(revision) {
-            inner.query(&Query::Release(revision))?;
+        if let Some(holder) = inner.deadlines.release_of(self.user, revision, &self.users.table())? {
+            inner.query(&encode_query_of(holder, &Query::Release(revision)))?;
         }
         Ok(())
     }
@@ -229,15 +229,15 @@ impl Kv for MemoryKv {
 
     async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
         let mut inner = self.lock();
-        inner.begin_read(at)?;
+        inner.begin_read(self.user, at)?;
         let needs_time = matches!(lookup, Lookup::TimesToLive(_) | Lookup::Lease(_) | Lookup::Deadlines(_));
         if needs_time && inner.machine.next_deadline().is_some() {
             inner.update_time()?;
         }
-        let query = command::encode_lookup(at.revision(), &lookup);
+        let query = command::encode_lookup_of(self.user, at.revision(), &lookup);
         let read = command::decode_found(&inner.machine.query(&query).map_err(storage_error)?)?;
         if let (Lookup::Open { hold, .. }, Found::Opened(ScanPage { more: true, .. })) = (lookup, &read.value) {
-            inner.deadlines.hold(read.revision, hold, Instant::now().into_std());
+            inner.deadlines.hold_of(self.user, read.revision, hold, Instant::now().into_std());
         }
         Ok(read)
     }

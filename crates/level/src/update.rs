@@ -218,7 +218,7 @@ pub enum Updated {
     Transaction(Outcome),
     /// The new lease.
     Granted(LeaseId),
-    /// For each lease, whether it was renewed. `false`: the lease has expired, or never existed.
+    /// For each lease, whether it was renewed. `false`: the lease has expired or never existed, its owner was removed, or the user can no longer write all of its keys.
     KeptAlive(Vec<bool>),
     /// Number of keys that were deleted with the lease.
     Revoked(u64),

@@ -79,7 +79,8 @@ pub enum UserCommand {
         /// The change.
         change: UserChange,
     },
-    /// Removes a user. The last admin cannot be removed. Removing an unknown user is not an error.
+    /// Removes a user, and releases its snapshots, pins and sessions. Its leases expire at their deadlines.
+    /// The last admin cannot be removed. Removing an unknown user is not an error.
     Remove {
         /// Name of the user.
         name: String,
@@ -106,6 +107,7 @@ pub trait Users: Send + Sync {
 
     /// Returns the store for writes of a user: every replica checks the roles that the user has at that point of the log.
     /// Reads are not checked; [`User`] has methods for that.
+    /// Snapshots, pins, sessions and leases created through this store belong to the user, and count against its quotas.
     fn store_of(&self, user: UserId) -> Arc<dyn Kv>;
 }
 
@@ -139,7 +141,7 @@ impl User {
         })
     }
 
-    fn check_key(&self, key: &[u8], is_write: bool) -> Result<()> {
+    pub(crate) fn check_key(&self, key: &[u8], is_write: bool) -> Result<()> {
         let is_of_collection = |prefix: &[u8]| collection(key).is_some_and(|(_, owner)| owner.starts_with(prefix));
         let covers = |prefix: &[u8]| key.starts_with(prefix) || is_of_collection(prefix);
         if self.may(is_write, covers) { Ok(()) } else { Err(denied(is_write)) }

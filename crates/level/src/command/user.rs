@@ -5,11 +5,12 @@
 //! | Command about users | 3, [`UserCommand`] |
 //! | Reply to it | 3, `Result<()>` |
 //! | Command of a user | 4, the user's ID (u64), a command of version 1 or 2 |
+//! | Query of a user, in any format | 4, the user's ID (u64), a query of version 1 or 2 |
 
 use bytes::Bytes;
 
-use super::{BUFFER_BYTES, decode, encode, encode_reply, encode_updated, is_update};
-use crate::{Error, Result, User, UserCommand, UserId};
+use super::{BUFFER_BYTES, decode, encode, encode_lookup, encode_query, encode_reply, encode_updated, is_update};
+use crate::{Error, Lookup, Query, Result, Revision, User, UserCommand, UserId};
 
 /// First byte of a command about users, and of its reply.
 const VERSION: u8 = 3;
@@ -62,7 +63,23 @@ pub(super) fn begin(user: Option<UserId>, bytes: usize) -> Vec<u8> {
     out
 }
 
-/// Splits a command into the user and the command itself. Other commands have no user.
+/// Encodes a query on behalf of a user, who then holds the revision that the query pins or releases. A query without a user acts for [`UserId::PROGRAM`].
+pub fn encode_query_of(user: UserId, query: &Query) -> Bytes {
+    with_user(user, &encode_query(query))
+}
+
+/// Encodes a lookup on behalf of a user, who then holds the revision that the lookup pins.
+pub fn encode_lookup_of(user: UserId, at: Option<Revision>, lookup: &Lookup) -> Bytes {
+    with_user(user, &encode_lookup(at, lookup))
+}
+
+fn with_user(user: UserId, query: &[u8]) -> Bytes {
+    let mut out = begin(Some(user), query.len());
+    out.extend_from_slice(query);
+    out.into()
+}
+
+/// Splits a command or a query into the user and the message itself. Other messages have no user.
 pub(crate) fn split_user(bytes: &[u8]) -> (Option<UserId>, &[u8]) {
     if let Some((&OF_USER, rest)) = bytes.split_first()
         && let Some((user, command)) = rest.split_first_chunk()

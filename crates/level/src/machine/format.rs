@@ -18,6 +18,8 @@ pub(crate) const USERS: u32 = 3;
 pub(super) const COLLECTIONS: u32 = 3;
 /// First format with writes that name their predecessor, and with replies that share a row.
 pub(super) const ORDER: u32 = 4;
+/// First format in which all users own their sessions, leases and pins, and have quotas.
+pub(super) const OWNERS: u32 = 4;
 /// Key of the row, and its kind.
 pub(super) const ROW: u8 = b'f';
 
@@ -74,6 +76,9 @@ impl LevelMachine {
         if format >= UPDATES {
             self.changes.start(revision);
         }
+        if format >= OWNERS {
+            self.adopt_owners();
+        }
     }
 
     /// Applies the cluster format of the membership entry at `index`.
@@ -88,6 +93,9 @@ impl LevelMachine {
         }
         self.sessions.set_format(format);
         self.users.feed().set_format(format);
+        if self.format < OWNERS && format >= OWNERS {
+            self.adopt_owners();
+        }
         self.format = format;
         if let Some((row, value)) = row(format) {
             self.batch.set(row, Some(value));

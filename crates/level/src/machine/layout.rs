@@ -8,7 +8,7 @@
 //! | reply | `r`, ID, sequence number | version byte, index, reply |
 //! | cluster format | `f` | version byte, format |
 //!
-//! The modules `expiry`, `leases`, `pins` and `deletions` have the rows that format 2 adds, and `users` those of format 3.
+//! The modules `expiry`, `leases`, `pins` and `deletions` have the rows that format 2 adds, and `users` and `owners` those of format 3.
 //!
 //! Integers are big-endian, so that rows sort by number. The header of a value has variable-length integers, see `head`.
 //! In an escaped key, each 0 byte is followed by 255, and two 0 bytes mark the end.

@@ -6,7 +6,8 @@
 //! | key of a lease | `k`, ID, key | version byte |
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    iter,
     time::Duration,
 };
 
@@ -17,14 +18,15 @@ use coracle_storage::{KvStore, Result, ScanRange};
 use super::{
     batch::Batch,
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
+    owners::{self, Actor},
 };
-use crate::limits::within;
+use crate::UserId;
 
 /// Kind of the rows of leases.
 pub(super) const LEASE: u8 = b'l';
 /// Kind of the rows of the keys that leases own.
 pub(super) const LEASED_KEY: u8 = b'k';
-/// Maximum number of leases.
+/// Maximum number of leases, without the reserve for admins.
 const LEASES_MAX: usize = 1_000_000;
 
 /// The leases in memory, including changes that are not written to the store yet.
@@ -34,6 +36,8 @@ pub(super) struct Leases {
     table: BTreeMap<u64, Lease>,
     /// Deadlines and IDs of all leases.
     by_deadline: BTreeSet<(LogTime, u64)>,
+    /// Number of leases of each user that has any.
+    counts: BTreeMap<UserId, usize>,
 }
 
 /// Lease in the table.
@@ -44,6 +48,11 @@ pub(super) struct Lease {
     pub(super) deadline: LogTime,
     /// Number of keys that the lease owns.
     pub(super) keys: usize,
+    pub(super) owner: Option<UserId>,
+    /// Whether the owner may write all of the keys, or `None` if unknown.
+    ///
+    /// This cache saves reading the keys for each renewal. It is not replicated, so it must be cleared whenever the answer can change.
+    pub(super) is_writable: Option<bool>,
 }
 
 impl Leases {
@@ -58,14 +67,49 @@ impl Leases {
         Ok(leases)
     }
 
-    /// Adds a lease. At the limit, returns the error for the client.
-    pub(super) fn add(&mut self, id: u64, ttl: Duration, deadline: LogTime, batch: &mut Batch) -> crate::Result<()> {
-        within("leases_max", LEASES_MAX, self.table.len() + 1)?;
-        let lease = Lease { ttl, deadline, keys: 0 };
+    /// Adds a lease. At a limit, returns the error for the client.
+    pub(super) fn add(
+        &mut self,
+        id: u64,
+        ttl: Duration,
+        deadline: LogTime,
+        actor: Actor,
+        batch: &mut Batch,
+    ) -> crate::Result<()> {
+        let held = |user| self.counts.get(&user).copied().unwrap_or(0);
+        actor.check_quota("leases_max", LEASES_MAX, self.table.len(), held)?;
+        let lease = Lease { owner: actor.owner(), is_writable: Some(true), ..Lease::new(ttl, deadline) };
         self.table.insert(id, lease);
         self.by_deadline.insert((deadline, id));
+        if let Some(owner) = lease.owner {
+            *self.counts.entry(owner).or_default() += 1;
+        }
         batch.set_table(|| (row_key(id), Some(lease.encode())));
+        owners::write_row(id, lease.owner, batch);
         Ok(())
+    }
+
+    /// Sets the first owner of a lease, whose row already exists. Returns `false` if there is no such lease.
+    pub(super) fn set_owner(&mut self, id: u64, owner: UserId) -> bool {
+        let Some(lease) = self.table.get_mut(&id) else { return false };
+        (lease.owner, lease.is_writable) = (Some(owner), None);
+        *self.counts.entry(owner).or_default() += 1;
+        true
+    }
+
+    /// Sets or clears [`Lease::is_writable`].
+    pub(super) fn set_writable(&mut self, id: u64, is_writable: Option<bool>) {
+        if let Some(lease) = self.table.get_mut(&id) {
+            lease.is_writable = is_writable;
+        }
+    }
+
+    /// Clears [`Lease::is_writable`] for all leases of a user whose roles may have changed.
+    pub(super) fn forget_writable(&mut self, user: UserId) {
+        if self.counts.contains_key(&user) {
+            let owned = self.table.values_mut().filter(|lease| lease.owner == Some(user));
+            owned.for_each(|lease| lease.is_writable = None);
+        }
     }
 
     /// Returns a lease that has not expired at `now`.
@@ -99,6 +143,13 @@ impl Leases {
         if let Some(lease) = self.table.remove(&id) {
             self.by_deadline.remove(&(lease.deadline, id));
             batch.set_table(|| (row_key(id), None));
+            owners::delete_row(id, lease.owner, batch);
+            if let Some(Entry::Occupied(mut count)) = lease.owner.map(|owner| self.counts.entry(owner)) {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
+            }
         }
     }
 
@@ -106,6 +157,9 @@ impl Leases {
     pub(super) fn count_key(&mut self, id: u64, is_added: bool) {
         if let Some(lease) = self.table.get_mut(&id) {
             lease.keys = if is_added { lease.keys + 1 } else { lease.keys.saturating_sub(1) };
+            if !is_added && lease.is_writable == Some(false) {
+                lease.is_writable = None;
+            }
         }
     }
 
@@ -119,14 +173,21 @@ impl Leases {
         due.map(|(_, id)| (*id, self.table.get(id).map_or(0, |lease| lease.keys)))
     }
 
-    /// Returns the leases as rows of the store. The rows are made one by one, because there may be a million.
+    /// Returns the leases and their owners as rows of the store. The rows are made one by one, because there may be a million.
     pub(super) fn rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
         let leases: Vec<(u64, Lease)> = self.table.iter().map(|(id, lease)| (*id, *lease)).collect();
-        leases.into_iter().map(|(id, lease)| (row_key(id), lease.encode()))
+        leases.into_iter().flat_map(|(id, lease)| {
+            iter::once((row_key(id), lease.encode())).chain(lease.owner.map(|owner| owners::row(id, owner)))
+        })
     }
 }
 
 impl Lease {
+    /// Returns a lease without keys or an owner.
+    fn new(ttl: Duration, deadline: LogTime) -> Lease {
+        Lease { ttl, deadline, keys: 0, owner: None, is_writable: None }
+    }
+
     pub(super) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(17);
         out.put_u8(VERSION);
@@ -148,7 +209,7 @@ pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, Lease)> {
     if !rest.is_empty() || !bytes.is_empty() {
         return Err(damaged(row, "bytes follow the lease"));
     }
-    Ok((id, Lease { ttl, deadline, keys: 0 }))
+    Ok((id, Lease::new(ttl, deadline)))
 }
 
 /// Returns the row key of a key that a lease owns.
@@ -169,7 +230,7 @@ mod tests {
 
     #[test]
     fn rows_keep_their_encoding() {
-        let lease = Lease { ttl: Duration::from_secs(1), deadline: LogTime::from_millis(2), keys: 0 };
+        let lease = Lease::new(Duration::from_secs(1), LogTime::from_millis(2));
         let bytes = b"\x02\0\0\0\0\0\0\x03\xe8\0\0\0\0\0\0\0\x02";
         assert_eq!((&row_key(1)[..], &lease.encode()[..]), (&b"l\0\0\0\0\0\0\0\x01"[..], &bytes[..]));
         assert_eq!(parse(b"l\0\0\0\0\0\0\0\x01", bytes).unwrap(), (1, lease));
@@ -178,11 +239,27 @@ mod tests {
     }
 
     #[test]
+    fn leases_count_against_their_owner_until_they_end() {
+        let (mut leases, mut batch) = (Leases::default(), Batch::new(false));
+        let (bob, eve) = (Actor::Limited(UserId(1)), Actor::Writer(UserId(2)));
+        let mut add = |leases: &mut Leases, id, actor| leases.add(id, Duration::ZERO, LogTime::ZERO, actor, &mut batch);
+        add(&mut leases, 1, bob).unwrap();
+        assert_eq!(leases.counts, [(UserId(1), 1)].into());
+        // The quota depends on the count alone, so half a million real leases would only make the test slow.
+        leases.counts.insert(UserId(1), LEASES_MAX - 1);
+        let refused = add(&mut leases, 2, bob);
+        assert!(matches!(&refused, Err(crate::Error::LimitExceeded { limit, .. }) if limit == "user_leases_max"));
+        add(&mut leases, 3, eve).unwrap();
+        leases.remove(3, &mut Batch::new(false));
+        assert_eq!(leases.counts, [(UserId(1), LEASES_MAX - 1)].into());
+    }
+
+    #[test]
     fn leases_expire_in_the_order_of_their_deadlines() {
         let (mut leases, mut batch) = (Leases::default(), Batch::new(true));
         let at = LogTime::from_millis;
         for (id, deadline) in [(1, 30), (2, 10), (3, 20)] {
-            leases.add(id, Duration::from_millis(5), at(deadline), &mut batch).unwrap();
+            leases.add(id, Duration::from_millis(5), at(deadline), Actor::Anyone, &mut batch).unwrap();
         }
         leases.count_key(3, true);
         leases.renew(2, at(40), &mut batch);

@@ -13,6 +13,7 @@ mod hash;
 mod head;
 mod layout;
 mod leases;
+mod owners;
 mod pins;
 mod put;
 mod queries;
@@ -43,6 +44,7 @@ use self::{
     commit::Cause,
     deletions::Deletions,
     expiry::Expiry,
+    owners::Actor,
     pins::Pins,
     sessions::{Admission, Sessions},
     sweep::Sweep,
@@ -62,7 +64,7 @@ const TABLES: [u8; 8] = [
     pins::PIN,
     deletions::DELETION,
     users::USER,
-    users::OWNER,
+    owners::OWNER,
     expiry::TIME,
     leases::LEASE,
 ];
@@ -75,6 +77,8 @@ pub struct LevelOptions {
     /// Limits of reads. Transactions are checked against [`Limits::CEILING`].
     pub limits: Limits,
     /// Maximum number of revisions that clients keep pinned at a time. Default 1,024.
+    ///
+    /// Once there are users, each gets at most half of what the others leave, and admins get an eighth on top.
     pub holds_max: usize,
     /// Approximate maximum size of a batch written to the store. Entries that are applied together are split into several batches above it. Default 4 MiB.
     pub write_bytes_max: usize,
@@ -102,6 +106,8 @@ pub struct LevelMachine {
     expiry: Expiry,
     deletions: Deletions,
     users: Users,
+    /// Sender of the command that is being executed.
+    actor: Actor,
     changes: ChangeRecorder,
     backups: BackupFeed,
     batch: Batch,
@@ -134,6 +140,7 @@ impl LevelMachine {
             expiry: Expiry::load(&*kv)?,
             deletions: Deletions::load(&*kv)?,
             users: Users::load(&*kv, UserFeed::default())?,
+            actor: Actor::Anyone,
             changes: ChangeRecorder::new(flushed.0),
             backups: BackupFeed::default(),
             format: 1,
@@ -197,12 +204,11 @@ impl LevelMachine {
         let reply = match read_command(data) {
             Ok(CommandRef::Txn { ops, once }) => return self.execute_ops(index, &ops, once),
             Ok(CommandRef::OpenSession { limits }) => {
-                self.sessions.open(index, limits, &mut self.batch);
+                self.sessions.open(index, limits, self.actor.owner(), &mut self.batch);
                 Ok(CommandReply::SessionOpened(SessionId(index)))
             }
             Ok(CommandRef::CloseSession { session }) => {
-                self.sessions.close(session.0, &mut self.batch);
-                Ok(CommandReply::SessionClosed)
+                self.close_session(session.0).map(|()| CommandReply::SessionClosed)
             }
             Err(error) => Err(error),
         };
@@ -227,6 +233,10 @@ impl LevelMachine {
         execute: impl FnOnce(&mut LevelMachine) -> Result<Bytes>,
         encode_error: impl FnOnce(Error) -> Bytes,
     ) -> Result<Bytes> {
+        // Another user's session would reveal that user's replies, and could suppress its writes.
+        if !self.actor.may_use(|| self.sessions.owner(once.session.0)) {
+            return Ok(encode_error(Error::SessionExpired(once.session)));
+        }
         match self.sessions.admit(index, once, reply_bytes, &mut self.batch) {
             Admission::Repeated(reply) => Ok(reply),
             Admission::Rejected(error) => Ok(encode_error(error)),

@@ -15,12 +15,13 @@ use coracle_storage::{KvStore, Page, Result};
 use super::{
     batch::Batch,
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
+    owners::{self, Actor},
 };
-use crate::limits::within;
+use crate::UserId;
 
 /// Kind of the rows of replicated pins.
 pub(super) const PIN: u8 = b'p';
-/// Maximum number of replicated pins.
+/// Maximum number of replicated pins, without the reserve for admins.
 const PINS_MAX: usize = 1024;
 
 /// Pinned revisions of a machine, shared with the readers of its snapshots on other threads.
@@ -34,12 +35,16 @@ pub(super) struct Pins {
 /// Number of pins of each revision.
 #[derive(Debug, Default)]
 struct PinTable {
-    /// Pins of clients, which may send more releases than they have pins.
+    /// Revisions that clients have pinned, with the number of users that hold each.
     clients: BTreeMap<u64, u32>,
+    /// Pins of each user's clients, which may send more releases than they have pins.
+    by_user: BTreeMap<UserId, BTreeMap<u64, u32>>,
     /// Pins of snapshot readers, separate from `clients` so that no client can release them.
     snapshots: BTreeMap<u64, u32>,
     /// Deadlines of replicated pins.
     replicated: BTreeMap<u64, LogTime>,
+    /// Owners of the replicated pins that have one.
+    owners: BTreeMap<u64, UserId>,
     /// Incremented when an installed snapshot replaces the state, which ends all pins.
     generation: u64,
     /// Whether a revision lost its last pin since the last [`Pins::take_released`].
@@ -52,20 +57,37 @@ impl Pins {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a client's pin, unless `max` other revisions are pinned already.
-    pub(super) fn pin_for_client(&self, revision: u64, max: usize) -> crate::Result<()> {
-        let mut table = self.table();
-        let is_new = !table.clients.contains_key(&revision);
-        within("holds_max", max, table.clients.len() + usize::from(is_new))?;
-        let count = table.clients.entry(revision).or_default();
+    /// Adds a pin for a client of `user`, within the actor's share of `max` revisions.
+    pub(super) fn pin_for_client(&self, revision: u64, user: UserId, actor: Actor, max: usize) -> crate::Result<()> {
+        let table = &mut *self.table();
+        let held = table.by_user.get(&user);
+        if !held.is_some_and(|held| held.contains_key(&revision)) {
+            let others = table.clients.len() - usize::from(table.clients.contains_key(&revision));
+            actor.check_quota("holds_max", max, others, |_| held.map_or(0, BTreeMap::len))?;
+            *table.clients.entry(revision).or_default() += 1;
+        }
+        let count = table.by_user.entry(user).or_default().entry(revision).or_default();
         *count = count.saturating_add(1);
         Ok(())
     }
 
-    /// Removes one pin of a client, if there is one.
-    pub(super) fn unpin_for_client(&self, revision: u64) {
+    /// Removes one pin of a client of `user`, if there is one.
+    pub(super) fn unpin_for_client(&self, revision: u64, user: UserId) {
+        let table = &mut *self.table();
+        if table.by_user.get_mut(&user).is_some_and(|held| decrement(held, revision)) {
+            table.released |= decrement(&mut table.clients, revision);
+        }
+    }
+
+    /// Ends the replicated pins of a user, and the pins of its clients on this replica.
+    pub(super) fn release_all_of(&self, user: UserId, batch: &mut Batch) {
         let mut table = self.table();
-        table.released |= decrement(&mut table.clients, revision);
+        for revision in table.by_user.remove(&user).unwrap_or_default().into_keys() {
+            table.released |= decrement(&mut table.clients, revision);
+        }
+        let owned: Vec<u64> = table.owners.iter().filter(|(_, owner)| **owner == user).map(|(id, _)| *id).collect();
+        drop(table);
+        owned.into_iter().for_each(|revision| self.unpin(revision, batch));
     }
 
     /// Returns whether clients can read the revision.
@@ -105,11 +127,21 @@ impl Pins {
         Ok(())
     }
 
-    /// Adds a replicated pin, or sets the deadline of an existing one. At the limit, returns the error for the client.
-    pub(super) fn pin_until(&self, revision: u64, deadline: LogTime, batch: &mut Batch) -> crate::Result<()> {
+    /// Adds a replicated pin, or sets the deadline of an existing one, which keeps its owner. At a limit, returns the error for the client.
+    pub(super) fn pin_until(
+        &self,
+        revision: u64,
+        deadline: LogTime,
+        actor: Actor,
+        batch: &mut Batch,
+    ) -> crate::Result<()> {
         let mut table = self.table();
-        let is_new = !table.replicated.contains_key(&revision);
-        within("pins_max", PINS_MAX, table.replicated.len() + usize::from(is_new))?;
+        if !table.replicated.contains_key(&revision) {
+            let held = |user| table.owners.values().filter(|owner| **owner == user).count();
+            actor.check_quota("pins_max", PINS_MAX, table.replicated.len(), held)?;
+            table.owners.extend(actor.owner().map(|owner| (revision, owner)));
+            owners::write_row(revision, actor.owner(), batch);
+        }
         table.replicated.insert(revision, deadline);
         batch.set_table(|| {
             let (row, value) = encode(revision, deadline);
@@ -123,12 +155,28 @@ impl Pins {
         self.table().replicated.contains_key(&revision)
     }
 
+    /// Returns the owner of a replicated pin.
+    pub(super) fn owner(&self, revision: u64) -> Option<UserId> {
+        self.table().owners.get(&revision).copied()
+    }
+
+    /// Sets an owner whose row already exists. Returns `false` if there is no such replicated pin.
+    pub(super) fn set_owner(&self, revision: u64, owner: UserId) -> bool {
+        let mut table = self.table();
+        let exists = table.replicated.contains_key(&revision);
+        if exists {
+            table.owners.insert(revision, owner);
+        }
+        exists
+    }
+
     /// Ends a replicated pin, if it exists.
     pub(super) fn unpin(&self, revision: u64, batch: &mut Batch) {
         let mut table = self.table();
         if table.replicated.remove(&revision).is_some() {
             table.released = true;
             batch.set_table(|| (row_key(revision), None));
+            owners::delete_row(revision, table.owners.remove(&revision), batch);
         }
     }
 
@@ -149,9 +197,11 @@ impl Pins {
         shows(&self.table().replicated, modified, replaced)
     }
 
-    /// Returns the replicated pins as rows of the store.
+    /// Returns the replicated pins and their owners as rows of the store.
     pub(super) fn rows(&self) -> Page {
-        self.table().replicated.iter().map(|(revision, deadline)| encode(*revision, *deadline)).collect()
+        let table = self.table();
+        let pins = table.replicated.iter().map(|(revision, deadline)| encode(*revision, *deadline));
+        pins.chain(table.owners.iter().map(|(revision, owner)| owners::row(*revision, *owner))).collect()
     }
 
     /// Returns whether a revision lost its last pin since the last call.
@@ -253,7 +303,7 @@ mod tests {
     fn value_is_needed_while_a_pinned_revision_shows_it() {
         let pins = Pins::default();
         assert!(!pins.is_needed(1, 9));
-        pins.pin_for_client(5, 8).unwrap();
+        pins.pin_for_client(5, UserId::PROGRAM, Actor::Anyone, 8).unwrap();
         assert!(pins.is_needed(5, 6) && pins.is_needed(1, 9));
         assert!(!pins.is_needed(1, 5) && !pins.is_needed(6, 9) && !pins.is_needed(5, 5));
     }
@@ -261,13 +311,13 @@ mod tests {
     #[test]
     fn client_pins_are_counted_and_limited() {
         let pins = Pins::default();
-        pins.pin_for_client(1, 2).unwrap();
-        pins.pin_for_client(1, 2).unwrap();
-        pins.pin_for_client(2, 2).unwrap();
-        assert!(pins.pin_for_client(3, 2).is_err());
-        pins.unpin_for_client(1);
+        pins.pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
+        pins.pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
+        pins.pin_for_client(2, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
+        assert!(pins.pin_for_client(3, UserId::PROGRAM, Actor::Anyone, 2).is_err());
+        pins.unpin_for_client(1, UserId::PROGRAM);
         assert!(pins.is_readable(1) && !pins.take_released());
-        pins.unpin_for_client(1);
+        pins.unpin_for_client(1, UserId::PROGRAM);
         assert!(!pins.is_readable(1) && pins.take_released() && !pins.take_released());
     }
 
@@ -275,9 +325,9 @@ mod tests {
     fn replicated_pins_end_by_the_time_of_the_log() {
         let (pins, mut batch) = (Arc::new(Pins::default()), Batch::new(true));
         let at = LogTime::from_millis;
-        pins.pin_until(5, at(100), &mut batch).unwrap();
-        pins.pin_until(7, at(50), &mut batch).unwrap();
-        pins.pin_until(5, at(200), &mut batch).unwrap();
+        pins.pin_until(5, at(100), Actor::Anyone, &mut batch).unwrap();
+        pins.pin_until(7, at(50), Actor::Anyone, &mut batch).unwrap();
+        pins.pin_until(5, at(200), Actor::Anyone, &mut batch).unwrap();
         assert_eq!(pins.next_deadline(), Some(at(50)));
         let snapshot = pins.pin_for_snapshot(9);
         assert!(snapshot.contains(6, 8) && !snapshot.contains(8, 9) && !snapshot.contains(6, 10));
@@ -295,7 +345,7 @@ mod tests {
     fn client_cannot_release_the_pin_of_a_snapshot() {
         let pins = Arc::new(Pins::default());
         let snapshot = pins.pin_for_snapshot(4);
-        pins.unpin_for_client(4);
+        pins.unpin_for_client(4, UserId::PROGRAM);
         assert!(pins.is_needed(4, 5) && !pins.is_readable(4));
         drop(snapshot);
         assert!(!pins.is_needed(4, 5) && pins.take_released());

@@ -14,7 +14,8 @@ use super::{
     transaction::{Failure, separate},
 };
 use crate::{
-    Error, Found, KeyRange, LeaseId, LeaseStatus, Lookup, Query, QueryReply, Read, Revision, ScanPage, ScanSpec, Value,
+    Error, Found, KeyRange, LeaseId, LeaseStatus, Lookup, Query, QueryReply, Read, Revision, ScanPage, ScanSpec,
+    UserId, Value,
     command::{self, decode_query, encode_answer},
     limits::within,
 };
@@ -50,16 +51,18 @@ impl LevelMachine {
             let _ = receiver.send(Box::new(self.source()));
             return Ok(Bytes::new());
         }
+        let (user, query) = command::split_user(query);
+        let user = user.unwrap_or(UserId::PROGRAM);
         if command::is_update(query) {
             let found = command::decode_lookup(query).map_err(Failure::from);
-            let found = found.and_then(|(at, lookup)| self.look_up(at, lookup));
+            let found = found.and_then(|(at, lookup)| self.look_up(user, at, lookup));
             return Ok(command::encode_found(&separate(found)?));
         }
-        let answer = decode_query(query).map_err(Failure::from).and_then(|query| self.answer_query(query));
+        let answer = decode_query(query).map_err(Failure::from).and_then(|query| self.answer_query(user, query));
         Ok(encode_answer(&separate(answer)?))
     }
 
-    fn answer_query(&self, query: Query) -> Answer<QueryReply> {
+    fn answer_query(&self, user: UserId, query: Query) -> Answer<QueryReply> {
         Ok(match query {
             Query::GetMany { at, keys } => QueryReply::Values(self.values(at, &keys)?),
             Query::ContainsMany { at, keys } => {
@@ -71,14 +74,19 @@ impl LevelMachine {
             }
             Query::Page { at, scan } => QueryReply::Page(self.page(at, scan)?),
             Query::Hold => {
-                self.pins.pin_for_client(self.applied.0, self.options.holds_max)?;
+                self.hold(user, self.applied.0)?;
                 QueryReply::Held(Revision(self.applied.0))
             }
             Query::Release(revision) => {
-                self.pins.unpin_for_client(revision.0);
+                self.pins.unpin_for_client(revision.0, user);
                 QueryReply::Released
             }
         })
+    }
+
+    /// Pins a revision on this replica for a user. Such pins are not replicated, so their quotas apply in every cluster format.
+    fn hold(&self, user: UserId, revision: u64) -> crate::Result<()> {
+        self.pins.pin_for_client(revision, user, self.users.actor(user)?, self.options.holds_max)
     }
 
     /// Returns the revision that a read at `at` shows, or `SnapshotGone` if that revision is not pinned.
@@ -125,7 +133,7 @@ impl LevelMachine {
         at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins })
     }
 
-    fn look_up(&self, at: Option<Revision>, lookup: Lookup) -> Answer<Read<Found>> {
+    fn look_up(&self, user: UserId, at: Option<Revision>, lookup: Lookup) -> Answer<Read<Found>> {
         if self.format < format::UPDATES {
             return Err(command::unsupported().into());
         }
@@ -143,7 +151,7 @@ impl LevelMachine {
             Lookup::Open { scan, hold: _ } => {
                 let page = self.page(at, scan)?;
                 if page.value.more {
-                    self.pins.pin_for_client(revision.0, self.options.holds_max)?;
+                    self.hold(user, revision.0)?;
                 }
                 Found::Opened(page.value)
             }

@@ -9,9 +9,10 @@ use super::{
     batch::Batch,
     format,
     layout::{self, ReplyRow, RowScan, SessionRow},
+    owners,
     replies::Replies,
 };
-use crate::{Error, Once, SessionId, SessionLimits};
+use crate::{Error, Once, SessionId, SessionLimits, UserId};
 
 /// Maximum size of the replies that a session keeps in a cluster of format 1.
 const PENDING_BYTES_MAX: usize = 1 << 20;
@@ -23,8 +24,8 @@ const PENDING_VALUES_MAX: usize = 16 << 20;
 pub(super) struct Sessions {
     /// Sessions by ID.
     table: BTreeMap<u64, Session>,
-    /// Session IDs by the index of the entry that last used them, so that the least recently used one is first.
-    by_use: BTreeMap<u64, u64>,
+    /// Eviction queue of each owner: [`Session::queued`] and the ID of its sessions.
+    queues: BTreeMap<Option<UserId>, BTreeSet<(u64, u64)>>,
     /// IDs of the sessions whose rows the next batch has to write.
     dirty: BTreeSet<u64>,
     /// Cluster format in force.
@@ -37,6 +38,10 @@ struct Session {
     floor: u64,
     /// Index of the entry that last used the session.
     last_used: u64,
+    /// Value of `last_used` when the session took its place in the eviction queue. Writes leave the queue alone, and eviction catches up.
+    queued: u64,
+    /// Always `None` before format 4, so that all sessions share one queue.
+    owner: Option<UserId>,
     /// Maximum number of replies kept.
     pending_max: u32,
     replies: Replies,
@@ -55,16 +60,15 @@ pub(super) enum Admission {
 impl Sessions {
     /// Loads the table from the store.
     pub(super) fn load(kv: &dyn KvStore) -> Result<Sessions> {
-        let mut sessions = Sessions::default();
+        let (mut sessions, mut uses) = (Sessions::default(), BTreeSet::new());
         for row in RowScan::new(kv, layout::all(layout::SESSION)) {
             let (row, bytes) = row?;
             let id = layout::parse_session(&row)?;
-            let SessionRow { floor, last_used, pending_max } = SessionRow::decode(&row, &bytes)?;
-            let session = Session { floor, last_used, pending_max, replies: Replies::default() };
-            if sessions.by_use.insert(last_used, id).is_some() {
+            let stored = SessionRow::decode(&row, &bytes)?;
+            if !uses.insert(stored.last_used) {
                 return Err(layout::damaged(&row, "another session was last used by the same entry"));
             }
-            sessions.table.insert(id, session);
+            sessions.insert(id, Session::new(stored, None));
         }
         for row in RowScan::new(kv, layout::all(layout::REPLY)) {
             let (row, bytes) = row?;
@@ -79,26 +83,70 @@ impl Sessions {
         self.format = format;
     }
 
-    /// Opens the session that the entry at `index` requests. At the limit, the least recently used session is closed.
-    pub(super) fn open(&mut self, index: u64, limits: SessionLimits, batch: &mut Batch) {
+    /// Opens the session that the entry at `index` requests. Each owner has the limit to itself, and at the limit loses its least recently used session.
+    pub(super) fn open(&mut self, index: u64, limits: SessionLimits, owner: Option<UserId>, batch: &mut Batch) {
         let limits = limits.clamped();
-        while self.table.len() >= limits.sessions_max as usize {
-            let Some((_, &oldest)) = self.by_use.first_key_value() else { break };
+        while let Some(oldest) = self.next_to_evict(owner, limits.sessions_max as usize) {
             self.close(oldest, batch);
         }
-        let pending_max = limits.session_pending_max;
-        let session = Session { floor: 0, last_used: index, pending_max, replies: Replies::default() };
-        self.table.insert(index, session);
-        self.by_use.insert(index, index);
+        let row = SessionRow { floor: 0, last_used: index, pending_max: limits.session_pending_max };
+        self.insert(index, Session::new(row, owner));
+        owners::write_row(index, owner, batch);
         if batch.keeps_tables() {
             self.dirty.insert(index);
         }
     }
 
+    /// Returns the least recently used session of an owner that has at least `max`.
+    fn next_to_evict(&mut self, owner: Option<UserId>, max: usize) -> Option<u64> {
+        let queue = self.queues.get_mut(&owner).filter(|queue| queue.len() >= max)?;
+        loop {
+            let &(queued, id) = queue.first()?;
+            let session = self.table.get_mut(&id)?;
+            if session.last_used == queued {
+                return Some(id);
+            }
+            session.queued = session.last_used;
+            queue.pop_first();
+            queue.insert((session.queued, id));
+        }
+    }
+
+    fn insert(&mut self, id: u64, session: Session) {
+        self.queues.entry(session.owner).or_default().insert((session.queued, id));
+        self.table.insert(id, session);
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Session> {
+        let session = self.table.remove(&id)?;
+        if let Some(queue) = self.queues.get_mut(&session.owner) {
+            queue.remove(&(session.queued, id));
+        }
+        Some(session)
+    }
+
+    pub(super) fn owner(&self, id: u64) -> Option<UserId> {
+        self.table.get(&id)?.owner
+    }
+
+    /// Sets an owner whose row already exists. Returns `false` if there is no such session.
+    pub(super) fn set_owner(&mut self, id: u64, owner: UserId) -> bool {
+        let Some(session) = self.remove(id) else { return false };
+        self.insert(id, Session { owner: Some(owner), ..session });
+        true
+    }
+
+    /// Closes all sessions of a user.
+    pub(super) fn close_all_of(&mut self, user: UserId, batch: &mut Batch) {
+        for (_, id) in self.queues.remove(&Some(user)).unwrap_or_default() {
+            self.close(id, batch);
+        }
+    }
+
     /// Closes a session if it exists.
     pub(super) fn close(&mut self, id: u64, batch: &mut Batch) {
-        let Some(mut session) = self.table.remove(&id) else { return };
-        self.by_use.remove(&session.last_used);
+        let Some(mut session) = self.remove(id) else { return };
+        owners::delete_row(id, session.owner, batch);
         self.dirty.remove(&id);
         batch.set_table(|| (layout::session_key(id), None));
         session.replies.release(id, u64::MAX, batch);
@@ -130,8 +178,6 @@ impl Sessions {
         if once.sequence <= session.floor {
             return expired;
         }
-        self.by_use.remove(&session.last_used);
-        self.by_use.insert(index, id);
         if batch.keeps_tables() {
             self.dirty.insert(id);
         }
@@ -179,6 +225,7 @@ impl Sessions {
         for (&id, session) in &self.table {
             rows.push((layout::session_key(id), session.row().encode()));
             rows.extend(session.replies.rows(id));
+            rows.extend(session.owner.map(|owner| owners::row(id, owner)));
         }
         rows
     }
@@ -193,6 +240,11 @@ impl Sessions {
 }
 
 impl Session {
+    fn new(row: SessionRow, owner: Option<UserId>) -> Session {
+        let SessionRow { floor, last_used, pending_max } = row;
+        Session { floor, last_used, queued: last_used, owner, pending_max, replies: Replies::default() }
+    }
+
     fn row(&self) -> SessionRow {
         SessionRow { floor: self.floor, last_used: self.last_used, pending_max: self.pending_max }
     }
@@ -238,7 +290,7 @@ mod tests {
 
         fn open(&mut self, limits: SessionLimits) -> u64 {
             self.index += 1;
-            self.sessions.open(self.index, limits, &mut self.batch);
+            self.sessions.open(self.index, limits, None, &mut self.batch);
             self.index
         }
 

@@ -4,6 +4,7 @@ mod backup;
 mod limits;
 mod model;
 mod order;
+mod owners;
 mod support;
 mod updates;
 mod users;

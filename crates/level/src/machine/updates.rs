@@ -37,7 +37,7 @@ impl LevelMachine {
             Ok(decoded) => decoded,
             Err(error) => return Ok(command::encode_updated(&Err(error))),
         };
-        if reads_ranges(&update) {
+        if reads_ranges(&update) || self.renewal_reads_keys(&update) {
             self.write_pending()?;
         }
         let execute = |machine: &mut LevelMachine| {
@@ -53,15 +53,16 @@ impl LevelMachine {
 
     fn update(&mut self, index: u64, update: &Update) -> std::result::Result<Updated, Failure> {
         Limits::CEILING.check_update(update)?;
+        self.check_owners(update)?;
         Ok(match update {
             Update::Transaction(transaction) => Updated::Transaction(self.transact_conditionally(index, transaction)?),
             Update::Grant(ttl) => {
                 let deadline = self.expiry.deadline(*ttl);
-                self.expiry.leases.add(index, *ttl, deadline, &mut self.batch)?;
+                self.expiry.leases.add(index, *ttl, deadline, self.actor, &mut self.batch)?;
                 Updated::Granted(LeaseId(index))
             }
             Update::KeepAlive(leases) => {
-                Updated::KeptAlive(leases.iter().map(|lease| self.expiry.keep_alive(*lease, &mut self.batch)).collect())
+                Updated::KeptAlive(leases.iter().map(|lease| self.keep_alive(*lease)).collect::<Result<_>>()?)
             }
             Update::Revoke(lease) => Updated::Revoked(self.revoke(index, *lease)? as u64),
             Update::Pin { hold, revision } => Updated::Pinned(self.pin_replicated(index, *hold, *revision)?),
@@ -78,7 +79,7 @@ impl LevelMachine {
             Some(revision) if self.pins.is_replicated(revision.0) => revision,
             Some(revision) => return Err(Error::SnapshotGone(revision)),
         };
-        self.pins.pin_until(revision.0, self.expiry.deadline(hold), &mut self.batch)?;
+        self.pins.pin_until(revision.0, self.expiry.deadline(hold), self.actor, &mut self.batch)?;
         self.is_any_pinned = true;
         Ok(revision)
     }

@@ -1,12 +1,11 @@
-//! Users, and the owners of sessions, leases and pins.
+//! Users, and the role checks of their commands.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
 //! | user | `u`, name | version byte, encoded [`User`] |
-//! | owner | `o`, ID of a session, a lease or a pin | version byte, ID of the user |
 //!
-//! The ID of a session, a lease or a pin is the index of the entry that created it, so one table has the owners of all.
-//! Only users whose roles are limited to some keys are owners, and they can use nothing that others have created.
+//! This module also keeps the ownership rules of format 3, which [`owners`] replaces from format 4 on.
+//! In format 3, only users whose roles are limited to some keys are owners, and they can use nothing that others have created.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,7 +19,8 @@ use super::{
     LevelMachine,
     batch::Batch,
     format,
-    layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
+    layout::{self, RowScan, VERSION, damaged},
+    owners::{self, Actor, OWNER},
 };
 use crate::{
     Command, Error, Expiry, Limits, Once, Update, User, UserChange, UserCommand, UserFeed, UserId, UserRole, UserTable,
@@ -30,15 +30,13 @@ use crate::{
 
 /// Kind of the rows of users.
 pub(super) const USER: u8 = b'u';
-/// Kind of the rows of owners.
-pub(super) const OWNER: u8 = b'o';
 
 const USERS_MAX: usize = 10_000;
 const ROLES_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 256;
 /// Maximum length of the hash of a password or a token.
 const HASH_BYTES_MAX: usize = 1024;
-/// Number of owners of ended sessions, leases and pins that are always kept. Above it, they are removed when they are more than the others.
+/// Number of owners of ended sessions, leases and pins that format 3 always keeps. Above it, they are removed when they are more than the others.
 const ENDED_KEPT: usize = 1000;
 
 /// The tables in memory, including changes that are not written to the store yet.
@@ -46,7 +44,7 @@ const ENDED_KEPT: usize = 1000;
 pub(super) struct Users {
     table: Arc<UserTable>,
     by_id: HashMap<UserId, Arc<User>>,
-    /// Users by the ID of what they have created.
+    /// Users by the ID of what they have created. From format 4 on, this is empty except while the state is being loaded.
     owners: BTreeMap<u64, UserId>,
     feed: UserFeed,
     /// Whether the table differs from the published one.
@@ -63,7 +61,7 @@ impl Users {
             table.insert(name, Arc::new(user));
         }
         let owners = RowScan::new(kv, layout::all(OWNER));
-        let owners = owners.map(|row| row.and_then(|(row, bytes)| parse_owner(&row, &bytes)));
+        let owners = owners.map(|row| row.and_then(|(row, bytes)| owners::parse(&row, &bytes)));
         let mut users = Users { owners: owners.collect::<Result<_>>()?, feed, ..Users::default() };
         users.set_table(table);
         users.publish();
@@ -76,6 +74,36 @@ impl Users {
 
     pub(super) fn is_empty(&self) -> bool {
         self.table.is_empty()
+    }
+
+    pub(super) fn get(&self, id: UserId) -> Option<&User> {
+        self.by_id.get(&id).map(Arc::as_ref)
+    }
+
+    /// Returns whether the owner of an object no longer exists. IDs are never reused.
+    pub(super) fn is_removed(&self, owner: UserId) -> bool {
+        owner != UserId::PROGRAM && !self.by_id.contains_key(&owner)
+    }
+
+    /// Classifies the sender of a request by its current roles.
+    pub(super) fn actor(&self, id: UserId) -> crate::Result<Actor> {
+        if self.is_empty() && (id == UserId::PROGRAM || id == UserId::ANYONE) {
+            return Ok(Actor::Anyone);
+        }
+        if id == UserId::PROGRAM {
+            return Ok(Actor::Admin(id));
+        }
+        match self.get(id) {
+            Some(user) if user.is_admin() => Ok(Actor::Admin(id)),
+            Some(user) if user.writes_everything() => Ok(Actor::Writer(id)),
+            Some(_) => Ok(Actor::Limited(id)),
+            None => Err(Error::Unauthenticated("the client is none of the users".to_owned())),
+        }
+    }
+
+    /// Removes and returns the owner table, without deleting its rows.
+    pub(super) fn take_owners(&mut self) -> BTreeMap<u64, UserId> {
+        std::mem::take(&mut self.owners)
     }
 
     fn set_table(&mut self, table: UserTable) {
@@ -91,18 +119,18 @@ impl Users {
         }
     }
 
-    /// Executes a command about users.
-    fn administer(&mut self, index: u64, command: UserCommand, batch: &mut Batch) -> crate::Result<()> {
+    /// Executes a command about users. Returns the ID of the user that it has changed or removed.
+    fn administer(&mut self, index: u64, command: UserCommand, batch: &mut Batch) -> crate::Result<Option<UserId>> {
         let (name, user) = match command {
             UserCommand::Set { name, change } => {
                 let user = self.changed(index, &name, change)?;
                 (name, Some(user))
             }
-            UserCommand::Remove { name } if !self.table.contains_key(&name) => return Ok(()),
+            UserCommand::Remove { name } if !self.table.contains_key(&name) => return Ok(None),
             UserCommand::Remove { name } => (name, None),
         };
         let mut table = UserTable::clone(&self.table);
-        table.remove(&name);
+        let before = table.remove(&name);
         if let Some(user) = &user {
             table.insert(name.clone(), Arc::new(user.clone()));
         }
@@ -117,7 +145,7 @@ impl Users {
         }
         batch.set_table(|| (user_key(&name), user.map(|user| encode_user(&user))));
         self.set_table(table);
-        Ok(())
+        Ok(before.map(|user| user.id))
     }
 
     /// Returns a user after a change.
@@ -154,7 +182,7 @@ impl Users {
     /// Returns the tables as rows of the store.
     pub(super) fn rows(&self) -> Page {
         let users = self.table.iter().map(|(name, user)| (user_key(name), encode_user(user)));
-        let owners = self.owners.iter().map(|(id, owner)| (owner_key(*id), encode_owner(*owner)));
+        let owners = self.owners.iter().map(|(id, owner)| owners::row(*id, *owner));
         users.chain(owners).collect()
     }
 }
@@ -168,11 +196,17 @@ impl LevelMachine {
             let command = command::decode_user_command(data);
             command.and_then(|command| self.users.administer(index, command, &mut self.batch))
         };
-        encode_administered(&reply)
+        match reply {
+            Ok(Some(user)) if self.users.is_removed(user) => self.release_all_of(user),
+            Ok(Some(user)) => self.expiry.leases.forget_writable(user),
+            Ok(None) | Err(_) => {}
+        }
+        encode_administered(&reply.map(drop))
     }
 
-    /// Checks that a user may execute the command in the entry at `index`. Records the owner of what the command creates.
+    /// Checks that a user may execute the command in the entry at `index`, and sets the actor for its execution.
     pub(super) fn admit(&mut self, index: u64, user: Option<UserId>, command: &[u8]) -> crate::Result<()> {
+        self.actor = Actor::Anyone;
         let Some(id) = user else {
             if self.users.is_empty() {
                 return Ok(());
@@ -183,18 +217,15 @@ impl LevelMachine {
         if self.format < format::USERS {
             return Err(format::unsupported("users"));
         }
-        if id == UserId::PROGRAM || id == UserId::ANYONE && self.users.is_empty() {
-            return Ok(());
+        let actor = self.users.actor(id)?;
+        if self.format >= format::OWNERS {
+            self.actor = actor;
         }
-        let Some(user) = self.users.by_id.get(&id) else {
-            return Err(Error::Unauthenticated("the client is none of the users".to_owned()));
-        };
-        if user.writes_everything() {
-            return Ok(());
-        }
+        let Actor::Limited(_) = actor else { return Ok(()) };
+        let user = &self.users.by_id[&id];
         let creates =
             if command::is_update(command) { self.check_update(user, command)? } else { self.check(user, command)? };
-        if creates {
+        if creates && self.format < format::OWNERS {
             self.add_owner(index, id);
         }
         Ok(())
@@ -244,8 +275,11 @@ impl LevelMachine {
         }
     }
 
-    /// Checks that a session, a lease or a pin belongs to the user, or does not exist.
+    /// Checks that a session, a lease or a pin belongs to the user, or does not exist. Later formats check this during execution.
     fn check_owner(&self, user: &User, id: u64) -> crate::Result<()> {
+        if self.format >= format::OWNERS {
+            return Ok(());
+        }
         let exists = self.sessions.contains(id)
             || self.expiry.leases.live(id, self.expiry.time()).is_some()
             || self.pins.is_replicated(id);
@@ -255,22 +289,22 @@ impl LevelMachine {
         Ok(())
     }
 
-    /// Records the owner of what the entry at `index` creates.
+    /// Records the owner of what the entry at `index` creates, in format 3.
     fn add_owner(&mut self, index: u64, owner: UserId) {
         let LevelMachine { users, sessions, expiry, pins, batch, .. } = self;
-        let owners = &mut users.owners;
+        let table = &mut users.owners;
         // Replicas must remove the same rows at the same entry, so this depends on the replicated state alone.
-        if owners.len() > ENDED_KEPT + 2 * (sessions.len() + expiry.leases.len()) {
-            owners.retain(|id, _| {
+        if table.len() > ENDED_KEPT + 2 * (sessions.len() + expiry.leases.len()) {
+            table.retain(|id, owner| {
                 let is_live = sessions.contains(*id) || expiry.leases.contains(*id) || pins.is_replicated(*id);
                 if !is_live {
-                    batch.set_table(|| (owner_key(*id), None));
+                    owners::delete_row(*id, Some(*owner), batch);
                 }
                 is_live
             });
         }
-        owners.insert(index, owner);
-        batch.set_table(|| (owner_key(index), Some(encode_owner(owner))));
+        table.insert(index, owner);
+        owners::write_row(index, Some(owner), batch);
     }
 }
 
@@ -288,21 +322,4 @@ pub(super) fn parse_user(row: &[u8], bytes: &[u8]) -> Result<(String, User)> {
     let name = name.ok_or_else(|| damaged(row, "its key is not a name"))?;
     let user = command::decode_stored_user(VERSION, bytes).map_err(|error| damaged(row, &error.to_string()))?;
     Ok((name.to_owned(), user))
-}
-
-fn owner_key(id: u64) -> Bytes {
-    numbered_key(OWNER, id, &[])
-}
-
-fn encode_owner(owner: UserId) -> Bytes {
-    numbered_key(VERSION, owner.0, &[])
-}
-
-/// Decodes the row of an owner: the ID of what it has created, and its own.
-pub(super) fn parse_owner(row: &[u8], bytes: &[u8]) -> Result<(u64, UserId)> {
-    let (id, rest) = parse_numbered(row)?;
-    match after_version(row, bytes, 8)?.try_into().map(u64::from_be_bytes) {
-        Ok(owner) if rest.is_empty() => Ok((id, UserId(owner))),
-        _ => Err(damaged(row, "bytes follow the owner")),
-    }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use coracle::level::{Error, Kv, Result, Revision, User, UserId, UserTable};
+use coracle::level::{Error, Kv, Result, User, UserId, UserTable};
 
 use super::{AccessControl, NEW_STATE_TIME_MAX, REFRESH_TIME_MAX, denied, store::CheckedKv};
 
@@ -147,16 +147,6 @@ impl Caller {
     /// As for [`Caller::check_admin`].
     pub(crate) async fn check_admin_of_users(&self) -> Result<()> {
         if matches!(self.0.login, Login::Operator) { Ok(()) } else { self.check_admin().await }
-    }
-
-    /// Records that the user has taken a snapshot.
-    pub(super) fn add_snapshot(&self, revision: Revision) {
-        self.0.access.snapshots.add(self.id(), revision);
-    }
-
-    /// Removes a snapshot of the user. Returns whether there was one.
-    pub(super) fn remove_snapshot(&self, revision: Revision) -> bool {
-        self.0.access.snapshots.remove(self.id(), revision)
     }
 
     /// Returns the version of the users in the state of this node.

@@ -7,7 +7,6 @@ mod caller;
 mod passwords;
 pub(crate) mod recovery;
 pub(crate) mod secret;
-mod snapshots;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -27,7 +26,6 @@ use self::{
     caller::{Login, Proof},
     passwords::PasswordChecks,
     secret::hash_token,
-    snapshots::Snapshots,
 };
 use crate::{exit::Outcome, port::Peer};
 
@@ -45,7 +43,6 @@ pub(crate) struct AccessControl {
     /// `None` if the store does not support users.
     users: Option<Arc<dyn Users>>,
     passwords: Arc<PasswordChecks>,
-    snapshots: Arc<Snapshots>,
     /// Directory of the node's data.
     directory: Option<Arc<Path>>,
 }
@@ -58,7 +55,6 @@ impl AccessControl {
             kv,
             users,
             passwords: Arc::new(PasswordChecks::new()?),
-            snapshots: Arc::default(),
             directory: directory.map(Arc::from),
         })
     }

@@ -1,6 +1,7 @@
 //! The store of a caller, which checks the roles of the user.
 //!
 //! The state machine checks writes once more, with the roles at their place in the log.
+//! The store itself tracks who owns snapshots, pins, sessions and leases.
 
 use std::{
     future,
@@ -52,16 +53,9 @@ fn changed() -> Error {
     Error::Unavailable("the user has changed during the call".to_owned())
 }
 
-/// Checks the keys of a lease, which are a result of the lookup, and records the snapshot of an opened scan.
-fn check_found(caller: &Caller, user: &User, read: &Read<Found>) -> Result<()> {
-    match &read.value {
-        Found::Lease(Some(lease)) => user.check_keys(&lease.keys),
-        Found::Opened(page) if page.more => {
-            caller.add_snapshot(read.revision);
-            Ok(())
-        }
-        _ => Ok(()),
-    }
+/// Checks the keys of a lease, which are a result of the lookup.
+fn check_found(user: &User, read: &Read<Found>) -> Result<()> {
+    if let Found::Lease(Some(lease)) = &read.value { user.check_keys(&lease.keys) } else { Ok(()) }
 }
 
 #[tonic::async_trait]
@@ -99,18 +93,11 @@ impl Kv for CheckedKv {
 
     async fn snapshot(&self, hold: Duration) -> Result<Revision> {
         self.check(User::check_reader)?;
-        let revision = self.kv.snapshot(hold).await?;
-        self.caller.add_snapshot(revision);
-        Ok(revision)
+        self.kv.snapshot(hold).await
     }
 
     async fn release(&self, revision: Revision) -> Result<()> {
-        let user = self.check(User::check_reader)?;
-        // The revisions of other users' snapshots are easy to guess. A snapshot that is not released expires.
-        let is_own = self.caller.remove_snapshot(revision);
-        if !is_own && user.check_range(&KeyRange::all()).is_err() {
-            return Ok(());
-        }
+        self.check(User::check_reader)?;
         self.kv.release(revision).await
     }
 
@@ -138,7 +125,7 @@ impl Kv for CheckedKv {
     async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
         let user = self.check(|user| user.check_lookup(&lookup))?;
         let read = self.kv.lookup(at, lookup).await?;
-        check_found(&self.caller, &user, &read)?;
+        check_found(&user, &read)?;
         self.confirm(&user, read)
     }
 
@@ -217,7 +204,7 @@ impl Pipeline for CheckedPipeline {
             let checked = match answer {
                 Ok(Answer::Committed(_) | Answer::Updated(_)) | Err(_) => continue,
                 Ok(_) if !is_same => Err(changed()),
-                Ok(Answer::Found(read)) => check_found(&self.caller, user, read),
+                Ok(Answer::Found(read)) => check_found(user, read),
                 Ok(_) => continue,
             };
             if let Err(error) = checked {

@@ -123,17 +123,23 @@ async fn roles_limit_a_user_and_changes_take_effect_at_once() {
 }
 
 #[tokio::test]
-async fn user_with_a_prefix_can_only_end_own_snapshots() {
+async fn only_the_holder_or_an_admin_releases_a_snapshot() {
+    for role in [UserRole::Read(Bytes::from("a/")), UserRole::Read(Bytes::new()), UserRole::Write(Bytes::new())] {
+        release_snapshots_as(role).await;
+    }
+}
+
+async fn release_snapshots_as(role: UserRole) {
     let (access, peer) = (access(), Peer::with(true, Some("app")));
     set(&access, "ada", &[UserRole::Admin], with_token(TOKEN)).await;
     let has_certificate = UserChange { has_certificate: Some(true), ..UserChange::default() };
-    set(&access, "app", &[UserRole::Read(Bytes::from("a/"))], has_certificate).await;
+    set(&access, "app", &[role], has_certificate).await;
     let ada = access.log_in(&peer, Some(&token(TOKEN))).await.unwrap();
     // The client has connected again, or uses several connections.
     let [app, again] = [access.log_in(&peer, None).await.unwrap(), access.log_in(&peer, None).await.unwrap()];
     put(&ada, "k").await.unwrap();
     let read = async |revision| ada.kv().get_many(ReadAt::Revision(revision), vec![Bytes::from("k")]).await;
-    for releasing in [&app, &again] {
+    for releasing in [&app, &again, &ada] {
         let revision = app.kv().snapshot(Duration::from_secs(60)).await.unwrap();
         put(&ada, "k").await.unwrap();
         read(revision).await.unwrap();
@@ -142,7 +148,10 @@ async fn user_with_a_prefix_can_only_end_own_snapshots() {
     }
 
     let revision = ada.kv().snapshot(Duration::from_secs(60)).await.unwrap();
+    assert_eq!(app.kv().snapshot(Duration::from_secs(60)).await, Ok(revision));
     app.kv().release(revision).await.unwrap();
+    let denied = app.kv().release(revision).await;
+    assert!(matches!(denied, Err(Error::PermissionDenied(_))), "{denied:?}");
     put(&ada, "k").await.unwrap();
     read(revision).await.unwrap();
 }

@@ -228,8 +228,7 @@ async fn writes_wait_while_a_session_has_no_room_for_their_replies() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(!others.is_finished());
     kv.gate.notify_one();
-    // There is no room for its own reply, either. Waiting would not help.
-    let error = oldest.await.unwrap().unwrap_err();
-    assert!(matches!(error, Error::LimitExceeded { .. }), "{error:?}");
+    // Only the oldest write can raise the floor, so the full session accepts it.
+    oldest.await.unwrap().unwrap();
     others.await.unwrap();
 }

@@ -1,0 +1,230 @@
+//! Owners of sessions, leases and pins from cluster format 4 on: access checks, quotas, and cleanup when a user is removed.
+//!
+//! | Row | Key | Value |
+//! |---|---|---|
+//! | owner | `o`, ID of a session, a lease or a pin | version byte, ID of the user |
+//!
+//! The ID of a session, a lease or a pin is the index of the entry that created it, so one kind of row serves all three.
+//! In memory, each of the three tables stores its own owners, and deletes an owner's row together with the object.
+//! Objects created without users have no owner. Neither do those that admins and users with write access to all keys created in format 3.
+
+use bytes::Bytes;
+use coracle_storage::Result;
+
+use super::{
+    LevelMachine,
+    batch::Batch,
+    layout::{VERSION, after_version, damaged, numbered_key, parse_numbered},
+    leases,
+    transaction::Failure,
+};
+use crate::{Error, Expiry, LeaseId, Update, UserId, command, limits::within};
+
+/// Kind of the rows of owners.
+pub(super) const OWNER: u8 = b'o';
+/// Admins may exceed a shared limit by this fraction of it: one eighth.
+const RESERVE_DIVISOR: usize = 8;
+
+/// Sender of a request, as far as ownership and quotas are concerned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Actor {
+    /// Ownership does not apply, because the store has no users, or the entry precedes format 4.
+    Anyone,
+    /// An admin, or the application that embeds the node.
+    Admin(UserId),
+    /// A user who may write all keys.
+    Writer(UserId),
+    /// Any other user.
+    Limited(UserId),
+}
+
+impl Actor {
+    /// Returns the owner of the objects that the actor creates.
+    pub(super) fn owner(self) -> Option<UserId> {
+        match self {
+            Actor::Anyone => None,
+            Actor::Admin(id) | Actor::Writer(id) | Actor::Limited(id) => Some(id),
+        }
+    }
+
+    /// Returns whether the actor may use an object. `owner` is called only if the answer depends on it.
+    pub(super) fn may_use(self, owner: impl FnOnce() -> Option<UserId>) -> bool {
+        match self {
+            Actor::Anyone | Actor::Admin(_) => true,
+            // An object without an owner may be this user's, from before the switch to format 4.
+            Actor::Writer(id) => owner().is_none_or(|owner| owner == id),
+            Actor::Limited(id) => owner() == Some(id),
+        }
+    }
+
+    /// Checks that the actor may add to `total` objects that share the limit `max`. `held` counts the objects of one user.
+    ///
+    /// A user gets at most half of what the others leave, so it takes many users to exhaust the limit.
+    /// The admins' reserve is on top of the limit, because a cluster may have reached the limit before it had quotas.
+    pub(super) fn check_quota(
+        self,
+        limit: &str,
+        max: usize,
+        total: usize,
+        held: impl FnOnce(UserId) -> usize,
+    ) -> crate::Result<()> {
+        match self {
+            Actor::Anyone => within(limit, max, total + 1),
+            Actor::Admin(_) => within(limit, max.saturating_add(max.div_ceil(RESERVE_DIVISOR)), total + 1),
+            Actor::Writer(id) | Actor::Limited(id) => {
+                within(limit, max, total + 1)?;
+                let held = held(id);
+                within(&format!("user_{limit}"), (max - total).saturating_add(held).div_ceil(2), held + 1)
+            }
+        }
+    }
+}
+
+impl LevelMachine {
+    /// Moves the loaded or format 3 owner table into the tables of sessions, leases and pins.
+    ///
+    /// Format 3 keeps the rows of ended objects, and the sessions and pins of removed users. Both are dropped here.
+    pub(super) fn adopt_owners(&mut self) {
+        for (id, owner) in self.users.take_owners() {
+            let exists = self.sessions.set_owner(id, owner)
+                || self.expiry.leases.set_owner(id, owner)
+                || self.pins.set_owner(id, owner);
+            if !exists {
+                delete_row(id, Some(owner), &mut self.batch);
+            } else if self.users.is_removed(owner) {
+                self.sessions.close(id, &mut self.batch);
+                self.pins.unpin(id, &mut self.batch);
+            }
+        }
+    }
+
+    /// Releases the sessions, pins and snapshots of a removed user. Its leases stay until their deadlines, because other clients may rely on a lock lasting that long.
+    ///
+    /// Before format 4, these tables have no owners, so only this replica's snapshots are affected.
+    pub(super) fn release_all_of(&mut self, user: UserId) {
+        self.sessions.close_all_of(user, &mut self.batch);
+        self.pins.release_all_of(user, &mut self.batch);
+    }
+
+    /// Closes a session, unless it belongs to another user.
+    pub(super) fn close_session(&mut self, id: u64) -> crate::Result<()> {
+        if self.sessions.contains(id) && !self.actor.may_use(|| self.sessions.owner(id)) {
+            return Err(foreign("session", id));
+        }
+        self.sessions.close(id, &mut self.batch);
+        Ok(())
+    }
+
+    /// Checks that the actor may use the leases and the pin that an update names.
+    pub(super) fn check_owners(&mut self, update: &Update) -> std::result::Result<(), Failure> {
+        if self.actor == Actor::Anyone {
+            return Ok(());
+        }
+        match update {
+            Update::Transaction(transaction) => {
+                for expiry in command::expiries(transaction) {
+                    let Expiry::Lease(lease) = expiry else { continue };
+                    self.check_lease_owner(lease)?;
+                    // An admin can attach keys that the owner cannot write.
+                    if !matches!(self.actor, Actor::Limited(_)) {
+                        self.expiry.leases.set_writable(lease.0, None);
+                    }
+                }
+            }
+            Update::KeepAlive(leases) => leases.iter().try_for_each(|lease| self.check_lease_owner(*lease))?,
+            Update::Revoke(lease) => {
+                self.check_lease_owner(*lease)?;
+                if !self.may_write_keys_of(*lease)? {
+                    let why = format!("revoking lease {lease} would delete a key that the user cannot write");
+                    return Err(Error::PermissionDenied(why).into());
+                }
+            }
+            Update::Pin { revision: Some(revision), .. } | Update::Unpin(revision) => {
+                if self.pins.is_replicated(revision.0) && !self.actor.may_use(|| self.pins.owner(revision.0)) {
+                    return Err(foreign("pin", revision.0).into());
+                }
+            }
+            Update::Grant(_) | Update::Pin { revision: None, .. } => {}
+        }
+        Ok(())
+    }
+
+    fn check_lease_owner(&self, id: LeaseId) -> crate::Result<()> {
+        match self.expiry.leases.live(id.0, self.expiry.time()) {
+            Some(lease) if !self.actor.may_use(|| lease.owner) => Err(foreign("lease", id.0)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Renews a lease. Returns `false` if it has ended, its owner was removed, or the actor can no longer write all of its keys.
+    ///
+    /// None of these is an error, because a client renews many leases in one request, and the others must survive.
+    pub(super) fn keep_alive(&mut self, id: LeaseId) -> Result<bool> {
+        let owner = self.expiry.leases.live(id.0, self.expiry.time()).and_then(|lease| lease.owner);
+        if owner.is_some_and(|owner| self.users.is_removed(owner)) || !self.may_write_keys_of(id)? {
+            return Ok(false);
+        }
+        Ok(self.expiry.keep_alive(id, &mut self.batch))
+    }
+
+    /// Returns whether renewing the leases in an update has to read their keys from the store.
+    pub(super) fn renewal_reads_keys(&self, update: &Update) -> bool {
+        let (Actor::Limited(_), Update::KeepAlive(leases)) = (self.actor, update) else { return false };
+        let live = |id: &LeaseId| self.expiry.leases.live(id.0, self.expiry.time());
+        leases.iter().filter_map(live).any(|lease| lease.is_writable.is_none())
+    }
+
+    /// Returns whether the actor may write all keys of a lease that it may use. Unless the answer is cached, the store must have all changes of earlier entries.
+    fn may_write_keys_of(&mut self, id: LeaseId) -> Result<bool> {
+        let Actor::Limited(user) = self.actor else { return Ok(true) };
+        let Some(lease) = self.expiry.leases.live(id.0, self.expiry.time()) else { return Ok(true) };
+        if let Some(is_writable) = lease.is_writable {
+            return Ok(is_writable);
+        }
+        let Some(user) = self.users.get(user) else { return Ok(false) };
+        let mut is_writable = true;
+        for key in leases::keys(&*self.kv, id.0) {
+            if user.check_key(&key?, true).is_err() {
+                is_writable = false;
+                break;
+            }
+        }
+        self.expiry.leases.set_writable(id.0, Some(is_writable));
+        Ok(is_writable)
+    }
+}
+
+fn foreign(kind: &str, id: u64) -> Error {
+    Error::PermissionDenied(format!("{kind} {id} belongs to another user"))
+}
+
+/// Encodes the row of an object's owner.
+pub(super) fn row(id: u64, owner: UserId) -> (Bytes, Bytes) {
+    (numbered_key(OWNER, id, &[]), numbered_key(VERSION, owner.0, &[]))
+}
+
+/// Writes the row of a new object's owner, if it has one.
+pub(super) fn write_row(id: u64, owner: Option<UserId>, batch: &mut Batch) {
+    if let Some(owner) = owner {
+        batch.set_table(|| {
+            let (row, value) = row(id, owner);
+            (row, Some(value))
+        });
+    }
+}
+
+/// Deletes the row of an ended object's owner, if it had one.
+pub(super) fn delete_row(id: u64, owner: Option<UserId>, batch: &mut Batch) {
+    if owner.is_some() {
+        batch.set_table(|| (numbered_key(OWNER, id, &[]), None));
+    }
+}
+
+/// Decodes the row of an owner: the ID of the object, and the ID of the user.
+pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, UserId)> {
+    let (id, rest) = parse_numbered(row)?;
+    match after_version(row, bytes, 8)?.try_into().map(u64::from_be_bytes) {
+        Ok(owner) if rest.is_empty() => Ok((id, UserId(owner))),
+        _ => Err(damaged(row, "bytes follow the owner")),
+    }
+}
