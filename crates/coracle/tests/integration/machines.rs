@@ -7,9 +7,13 @@ use bytes::Bytes;
 use coracle::{
     BackupReader, BuildError, Builder, Configuration, Consistency, FoundingRefusal, Groups, JoinError, JoinRefusal,
     JoinRole, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode, StorageUrl, StoreOptions,
-    core::{Base, GroupId, Index, NodeId},
+    core::{Base, GroupId, Index, NodeId, Run},
+    level::{LevelMachine, LevelOptions},
     open_store, restore,
-    storage::{InMemory, LogBatch, Machine, MachineId, MachineKind, Store},
+    storage::{
+        self, Applied, InMemory, LogBatch, Machine, MachineId, MachineKind, SnapshotReader, SnapshotSource,
+        StateMachine, Store,
+    },
     transport::{Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Refusal, Transport},
 };
 use coracle_node::recorded_machine;
@@ -163,6 +167,46 @@ async fn c28_stray_command_and_damaged_snapshot_do_not_lock_old_key_value_data_o
     let node = start(alone(&url)).await;
     assert_eq!(get(&node.db(), "a").await.as_deref(), Some("b"));
     node.shutdown().await;
+}
+
+/// Wraps the key-value store without forwarding `kind`, as programs for older versions do.
+struct Wrapper(LevelMachine);
+
+impl StateMachine for Wrapper {
+    fn applied(&self) -> Applied {
+        self.0.applied()
+    }
+    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> storage::Result<()> {
+        self.0.apply(entries, replies)
+    }
+    fn query(&mut self, query: &[u8]) -> storage::Result<Bytes> {
+        self.0.query(query)
+    }
+    fn flush(&mut self) -> storage::Result<Index> {
+        self.0.flush()
+    }
+    fn is_durable(&self) -> bool {
+        self.0.is_durable()
+    }
+    fn snapshot(&mut self) -> storage::Result<Box<dyn SnapshotSource>> {
+        self.0.snapshot()
+    }
+    fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> storage::Result<()> {
+        self.0.install(index, snapshot)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c28_wrapper_of_the_key_value_store_opens_its_old_data_and_records_nothing() {
+    let folder = tempfile::tempdir().unwrap();
+    let url = url("file:DIR", folder.path());
+    let node = start(alone(&url)).await;
+    node.db().put("a", "b").await.unwrap();
+    node.shutdown().await;
+    let store = remove_record(&url);
+    let wrapper = Wrapper(LevelMachine::open(store.kv(GROUP).unwrap(), LevelOptions::default()).unwrap());
+    start(alone(&url).store(store).state_machine(wrapper)).await.shutdown().await;
+    assert_eq!(recorded(&url), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
