@@ -115,7 +115,7 @@ fn run(command: &mut Command, description: &str, input: &[u8]) -> CommandOutput 
     let code = wait(&mut child, start + TIMEOUT);
     let duration = start.elapsed();
     let output = CommandOutput { code: code.flatten(), stdout: text(&mut stdout), stderr: text(&mut stderr), duration };
-    assert!(code.is_some(), "`{description}` did not end in time: {output:#?}");
+    assert!(code.is_some(), "deadline missed: `{description}` did not end in time: {output:#?}");
     output
 }
 

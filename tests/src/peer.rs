@@ -59,7 +59,7 @@ pub fn read_until_closed(stream: &mut TcpStream) -> Vec<u8> {
             Ok(0) => return response,
             Ok(read) => response.extend_from_slice(&buffer[..read]),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                assert!(Instant::now() < deadline, "the node did not close the connection in time");
+                assert!(Instant::now() < deadline, "deadline missed: the node did not close the connection in time");
             }
             Err(_) => return response,
         }

@@ -407,7 +407,7 @@ mod tests {
         let pending = state.pending.clone();
         let wait_until_done = || {
             while pending.load(Ordering::Acquire) > 0 {
-                assert!(Instant::now() < deadline, "the thread does not complete its effects");
+                assert!(Instant::now() < deadline, "deadline missed: the thread does not complete its effects");
                 thread::yield_now();
             }
         };
@@ -418,7 +418,7 @@ mod tests {
         let mut completions = std::iter::from_fn(|| {
             let mut items = Vec::new();
             while items.is_empty() {
-                assert!(Instant::now() < deadline, "no completion arrives");
+                assert!(Instant::now() < deadline, "deadline missed: no completion arrives");
                 thread::yield_now();
                 inbox.take(&mut items);
             }

@@ -75,7 +75,7 @@ async fn a_hundred_groups_share_at_most_seven_threads() {
     // The system removes a thread a moment after its end.
     let end = Instant::now() + DEADLINE;
     while threads() > 0 {
-        assert!(Instant::now() < end, "{} threads still run", threads());
+        assert!(Instant::now() < end, "deadline missed: {} threads still run", threads());
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }

@@ -84,7 +84,7 @@ fn frames(frames: &[Frame]) -> pb::Envelope {
 async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
+        assert!(Instant::now() < deadline, "deadline missed: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -340,7 +340,7 @@ async fn silent_connections_are_closed() {
     let mut asking = silent.dialed.client.clone();
     let deadline = Instant::now() + Duration::from_secs(10);
     while asking.ask(pb::AskRequest::default()).await.is_ok() {
-        assert!(Instant::now() < deadline, "a connection without a stream is closed");
+        assert!(Instant::now() < deadline, "deadline missed: a connection without a stream is closed");
     }
 }
 

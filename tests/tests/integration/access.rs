@@ -11,7 +11,7 @@ use coracle_tests::{
     cli::{CommandOutput, coracle},
     cluster::Cluster,
     ports,
-    wait::{TIMEOUT, eventually},
+    wait::{TIMEOUT, eventually, eventually_correct},
 };
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, date_time_ymd};
 use redis::{Connection, TlsCertificates};
@@ -88,7 +88,7 @@ async fn users_have_only_the_rights_of_their_roles() {
     // The users are a part of the state.
     cluster.kill_all();
     cluster.restart_all();
-    eventually("the restarted cluster has its users", || succeeds(run_as(&cluster, &ada, &["get", "b/1"])));
+    eventually_correct("the restarted cluster has its users", || succeeds(run_as(&cluster, &ada, &["get", "b/1"])));
     expect_refused(cluster.cli(&["get", "b/1"]), "no credentials");
 
     // The new token may replace the one with which the command logs in.

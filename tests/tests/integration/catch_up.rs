@@ -11,7 +11,12 @@ use std::{
 };
 
 use coracle::level::Level;
-use coracle_tests::{cluster::Cluster, cutter::Cutter, ports, wait::eventually};
+use coracle_tests::{
+    cluster::Cluster,
+    cutter::Cutter,
+    ports,
+    wait::{eventually, eventually_correct},
+};
 
 const WRITERS: usize = 8;
 /// Number of values of each writer.
@@ -104,7 +109,7 @@ async fn lagging_node_catches_up_under_load_despite_ten_cut_connections() {
     eprintln!("{sent} bytes sent for a snapshot of {snapshot}, {cuts} cuts, {count} increments in the same time");
     assert_eq!(cuts, CUTS);
     assert!(sent < snapshot / 10 * 16, "{sent} bytes were sent for a snapshot of {snapshot}");
-    eventually("the node has applied all increments", || {
+    eventually_correct("the node has applied all increments", || {
         let read = cluster.cli_at(LAGGING, &["get", "count", "--stale"]);
         if read.stdout == count.to_string() { Ok(()) } else { Err(format!("{read:?}")) }
     });

@@ -33,7 +33,7 @@ async fn create_switched(data: &Path) {
     node.db().put("key", "value").await.unwrap();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     while node.format() <= FORMAT_MAX {
-        assert!(tokio::time::Instant::now() < deadline, "the cluster did not switch in time");
+        assert!(tokio::time::Instant::now() < deadline, "deadline missed: the cluster did not switch in time");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     node.shutdown().await;

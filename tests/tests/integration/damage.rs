@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use coracle_tests::{cli::coracle, cluster::Cluster, files, node::Node, wait::eventually};
+use coracle_tests::{cli::coracle, cluster::Cluster, files, node::Node, wait::eventually_correct};
 
 type Damage = fn(&Path);
 
@@ -63,7 +63,7 @@ fn c01_unreadable_database_stops_the_node_with_steps_to_replace_it() {
     node.expect_ready();
     assert_ne!(cluster.id(damaged), old);
     cluster.wait_for_voters(&[0, 1, 2]);
-    eventually("the new node has the earlier writes", || {
+    eventually_correct("the new node has the earlier writes", || {
         let found = cluster.cli_at(damaged, &["get", "--stale", "key-19"]);
         if found.stdout == "boat" { Ok(()) } else { Err(format!("{found:?}")) }
     });

@@ -3,7 +3,12 @@
 use std::time::{Duration, Instant};
 
 use coracle::level::Level;
-use coracle_tests::{cluster::Cluster, load::Load, state, wait::eventually};
+use coracle_tests::{
+    cluster::Cluster,
+    load::Load,
+    state,
+    wait::{eventually, eventually_correct},
+};
 
 /// Maximum duration of a shutdown.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(5);
@@ -20,7 +25,7 @@ async fn node_shuts_down_on_sigterm_and_the_others_continue() {
         cluster.nodes[node].signal("TERM");
         let status = cluster.nodes[node].wait();
         assert!(status.success(), "node {node} ended with {status}");
-        assert!(start.elapsed() < SHUTDOWN_MAX, "the shutdown took {:?}", start.elapsed());
+        assert!(start.elapsed() < SHUTDOWN_MAX, "deadline missed: the shutdown took {:?}", start.elapsed());
         cluster.nodes[node].wait_for_log("shut down");
         let log = cluster.nodes[node].log_since_start();
         assert!(!log.contains("left behind"), "the storage was not closed properly: {log}");
@@ -48,7 +53,7 @@ async fn frozen_leader_is_replaced_and_becomes_a_follower() {
     assert_ne!(cluster.leader(), old, "the frozen node must not lead again at once");
     load.wait_for_progress();
     let count = load.stop().await;
-    eventually("the frozen node has caught up", || {
+    eventually_correct("the frozen node has caught up", || {
         let found = cluster.cli_at(old, &["get", "--stale", "sum"]);
         if found.stdout == count.to_string() { Ok(()) } else { Err(format!("{count}: {found:?}")) }
     });

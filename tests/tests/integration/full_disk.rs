@@ -11,7 +11,7 @@ use coracle_tests::{
     cli::{CommandOutput, coracle_with},
     cluster::Cluster,
     small_disk::SmallDisk,
-    wait::{eventually, wait_until},
+    wait::{eventually, eventually_correct, wait_until},
 };
 
 /// Size of each disk, which has room for two segments, a part of a third one, and the other files.
@@ -90,7 +90,7 @@ fn cluster_accepts_writes_without_a_leader_whose_disk_is_full(query: &str) {
     let read = cluster.cli_at(full, &["get", "--stale", "large"]).expect(0);
     assert_eq!(read.stdout.len(), VALUE_BYTES, "the node still serves reads");
     disks[full].free();
-    eventually("the node continues without a restart", || {
+    eventually_correct("the node continues without a restart", || {
         let read = cluster.cli_at(full, &["get", "--stale", "written"]);
         if read.stdout == "without the node" { Ok(()) } else { Err(format!("{read:?}")) }
     });

@@ -23,7 +23,7 @@ use coracle_tests::{
     http,
     node::Node,
     peer::{handshake, preamble, read_until_closed, send_until_closed},
-    wait::{TIMEOUT, eventually},
+    wait::{TIMEOUT, eventually_correct},
 };
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ const ROUNDS: usize = 50;
 async fn write_and_settle(cluster: &Cluster, node: usize) -> [Value; 3] {
     let op = Op::Put { key: Bytes::from("key"), value: Bytes::from("value") };
     let revision = cluster.client(TIMEOUT).commit(Txn { ops: vec![op] }, None).await.unwrap().revision.0;
-    eventually("the node shows the write", || {
+    eventually_correct("the node shows the write", || {
         let status = cluster.status(node);
         // The status may be slightly out of date.
         let is_applied = ["last", "commit", "applied"].iter().all(|field| status[field] == revision);

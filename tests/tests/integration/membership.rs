@@ -1,6 +1,12 @@
 //! Nodes join and leave while clients write.
 
-use coracle_tests::{cluster::Cluster, load::Load, proxy::Proxy, state, wait::eventually};
+use coracle_tests::{
+    cluster::Cluster,
+    load::Load,
+    proxy::Proxy,
+    state,
+    wait::{eventually, eventually_correct},
+};
 
 const WRITERS: usize = 3;
 
@@ -77,7 +83,7 @@ fn c01_node_without_its_directory_returns_as_a_new_one() {
     cluster.nodes[wiped].expect_ready();
     assert_ne!(cluster.id(wiped), old);
     cluster.wait_for_voters(&[0, 1, 2]);
-    eventually("the new node has the earlier writes", || {
+    eventually_correct("the new node has the earlier writes", || {
         let found = cluster.cli_at(wiped, &["get", "--stale", "boat"]);
         if found.stdout == "coracle" { Ok(()) } else { Err(format!("{found:?}")) }
     });

@@ -35,7 +35,7 @@ async fn wait_until(condition: &str, mut holds: impl FnMut() -> bool) {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    assert!(timeout(TIMEOUT, wait).await.is_ok(), "not in time: {condition}");
+    assert!(timeout(TIMEOUT, wait).await.is_ok(), "deadline missed: {condition}");
 }
 
 /// Processes of `coracle presence beat`, which are killed when this is dropped.

@@ -6,7 +6,7 @@ use coracle_tests::{
     cli::{coracle, printed_commands, shell},
     cluster::Cluster,
     files,
-    wait::{eventually, wait_until},
+    wait::{eventually_correct, wait_until},
 };
 
 use crate::next_steps;
@@ -43,7 +43,7 @@ fn restored_node_stops_and_returns_after_the_printed_steps() {
     next_steps::follow(&mut cluster.nodes[restored], &log, &endpoints);
     assert_ne!(cluster.id(restored), old);
     cluster.wait_for_voters(&[0, 1, 2]);
-    eventually("the new node has the earlier writes", || {
+    eventually_correct("the new node has the earlier writes", || {
         let found = cluster.cli_at(restored, &["get", "--stale", "after-19"]);
         if found.stdout == "2" { Ok(()) } else { Err(format!("{found:?}")) }
     });
@@ -96,7 +96,7 @@ fn wait_until_caught_up(cluster: &Cluster, node: usize) {
 
 /// Waits until the node has stopped because of its data, or has caught up without noticing the loss. Returns whether it has stopped.
 fn stops_because_of_data(cluster: &mut Cluster, node: usize) -> bool {
-    eventually("the node stops or catches up", || {
+    eventually_correct("the node stops or catches up", || {
         if let Some(status) = cluster.nodes[node].exit_status() {
             assert_eq!(status.code(), Some(65), "{}", cluster.nodes[node].log_tail());
             return Ok(true);

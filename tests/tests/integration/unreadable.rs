@@ -3,7 +3,7 @@
 
 use std::io::{self, Write};
 
-use coracle_tests::{cluster::Cluster, node::NotReady, small_disk::SmallDisk, wait::eventually};
+use coracle_tests::{cluster::Cluster, node::NotReady, small_disk::SmallDisk, wait::eventually_correct};
 
 /// Starts three nodes, the first one on btrfs. Returns `None` if this machine does not support that.
 fn on_btrfs(extra: &[&str]) -> Option<(SmallDisk, Cluster)> {
@@ -27,7 +27,7 @@ fn put(cluster: &Cluster, key: &str, value: &str) {
 
 /// Waits until the first node has a value.
 fn wait_for_value(cluster: &Cluster, key: &str, value: &str) {
-    eventually("the node has the value", || {
+    eventually_correct("the node has the value", || {
         let found = cluster.cli_at(0, &["get", "--stale", key]);
         if found.stdout == value { Ok(()) } else { Err(format!("{:?}: {} bytes", found.code, found.stdout.len())) }
     });

@@ -79,7 +79,7 @@ impl Side {
 async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while !condition() {
-        assert!(Instant::now() < deadline, "not in time: {description}");
+        assert!(Instant::now() < deadline, "deadline missed: {description}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

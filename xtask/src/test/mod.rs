@@ -1,5 +1,6 @@
 //! `cargo xtask test`: builds all tests at once, and runs several test binaries at the same time.
 
+mod deadline;
 mod output;
 mod runner;
 mod suite;

@@ -12,6 +12,7 @@ use std::{
 use anyhow::{Result, bail};
 
 use super::{
+    deadline::late_tests,
     output::{Counts, failed},
     suite::Suite,
 };
@@ -28,8 +29,13 @@ struct Outcome {
 
 /// Runs all suites, up to `jobs` at the same time, and prints the output of those that fail.
 ///
-/// Failed tests run once more at the end, one suite at a time. If they pass then, they are reported as unstable and do not fail the run: the machine was too busy, or they have a rare fault.
+/// Tests that only missed a deadline run once more at the end, one suite at a time, because the machine may have been too busy.
+/// If they pass then, they are reported as unstable. Any other failure fails the run.
 pub(crate) fn run_all(suites: Vec<Suite>, variables: &Variables, jobs: usize) -> Result<()> {
+    run_with(suites, jobs, |suite, only| run(suite, only, variables))
+}
+
+fn run_with(suites: Vec<Suite>, jobs: usize, run: impl Fn(&Suite, &[String]) -> Outcome + Sync) -> Result<()> {
     println!("== {} test binaries, {jobs} at the same time", suites.len());
     let waiting = Mutex::new(VecDeque::from(suites));
     let finished = Mutex::new((Counts::default(), Vec::new()));
@@ -37,11 +43,11 @@ pub(crate) fn run_all(suites: Vec<Suite>, variables: &Variables, jobs: usize) ->
         for _ in 0..jobs {
             scope.spawn(|| {
                 while let Some(suite) = next(&waiting) {
-                    let outcome = run(&suite, &[], variables);
+                    let outcome = run(&suite, &[]);
                     let mut finished = finished.lock().unwrap_or_else(PoisonError::into_inner);
                     finished.0.add(report(&suite, &outcome));
                     if !outcome.succeeded {
-                        finished.1.push((suite, failed(&outcome.output)));
+                        finished.1.push((suite, outcome));
                     }
                 }
             });
@@ -50,12 +56,15 @@ pub(crate) fn run_all(suites: Vec<Suite>, variables: &Variables, jobs: usize) ->
     let (mut counts, failures) = finished.into_inner().unwrap_or_else(PoisonError::into_inner);
     let mut broken = Vec::new();
     let mut unstable = Vec::new();
-    for (suite, tests) in failures {
-        println!("\n== repeating alone: {} {}", suite.name, tests.join(" "));
-        let outcome = run(&suite, &tests, variables);
-        report(&suite, &outcome);
+    for (suite, outcome) in failures {
+        let tests = failed(&outcome.output);
         let name = format!("{}: {}", suite.name, if tests.is_empty() { outcome.status } else { tests.join(", ") });
-        if outcome.succeeded {
+        let passes_alone = late_tests(&outcome.output).is_some_and(|late| {
+            println!("\n== rerunning alone after a missed deadline: {name}");
+            let again = run(&suite, &late);
+            report(&suite, &again).passed >= late.len() as u64 && again.succeeded
+        });
+        if passes_alone {
             counts.passed += tests.len() as u64;
             counts.failed -= counts.failed.min(tests.len() as u64);
             unstable.push(name);
@@ -64,7 +73,7 @@ pub(crate) fn run_all(suites: Vec<Suite>, variables: &Variables, jobs: usize) ->
         }
     }
     for name in &unstable {
-        println!("UNSTABLE  {name}: failed in parallel with other tests, passed alone");
+        println!("UNSTABLE  {name}: missed a deadline beside other tests, passed alone");
     }
     println!("\n{} passed, {} failed, {} skipped", counts.passed, counts.failed, counts.ignored);
     if !broken.is_empty() {
@@ -106,4 +115,44 @@ fn report(suite: &Suite, outcome: &Outcome) -> Counts {
         println!("\n{seconds:7.1} s  FAILED  {name}: {}\n{}", outcome.status, outcome.output);
     }
     counts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test::deadline::tests::{LATE, WRONG, output, panic};
+
+    const PASSED: &str = "test result: ok. 1 passed; 0 failed;";
+
+    fn failure(message: &str) -> String {
+        output(&[("a", panic("a", message))])
+    }
+
+    /// Runs a suite with these outputs. Returns whether the run passed, and the tests that each attempt selected.
+    fn attempts(outputs: [&str; 2]) -> (bool, Vec<Vec<String>>) {
+        let selected = Mutex::new(Vec::new());
+        let result = run_with(vec![Suite::command("suite", &[])], 1, |_, only| {
+            let mut selected = selected.lock().unwrap();
+            let output = outputs[selected.len()].to_owned();
+            selected.push(only.to_vec());
+            let succeeded = output.starts_with("test result: ok");
+            Outcome { succeeded, status: String::new(), output, duration: Duration::ZERO }
+        });
+        (result.is_ok(), selected.into_inner().unwrap())
+    }
+
+    #[test]
+    fn wrong_result_or_crash_fails_the_run_without_a_rerun() {
+        assert_eq!(attempts([&failure(WRONG), PASSED]), (false, vec![vec![]]));
+        assert_eq!(attempts(["running 3 tests", PASSED]), (false, vec![vec![]]));
+    }
+
+    #[test]
+    fn test_that_missed_a_deadline_has_to_pass_its_one_rerun() {
+        let twice = vec![vec![], vec!["a".to_owned()]];
+        assert_eq!(attempts([&failure(LATE), PASSED]), (true, twice.clone()));
+        for again in [&failure(LATE), &failure(WRONG), "test result: ok. 0 passed; 0 failed;"] {
+            assert_eq!(attempts([&failure(LATE), again]), (false, twice.clone()), "{again}");
+        }
+    }
 }

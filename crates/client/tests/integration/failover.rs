@@ -385,7 +385,7 @@ async fn unreachable_cluster_gives_an_error_at_the_deadline() {
     let began = Instant::now();
     let error = client.commit(txn(), None).await.unwrap_err();
     assert!(matches!(&error, Error::Unavailable(why) if why.contains("gave up after 600 ms")), "{error:?}");
-    assert!(began.elapsed() < Duration::from_secs(5));
+    assert!(began.elapsed() < Duration::from_secs(5), "deadline missed: {:?}", began.elapsed());
     let error = Client::connect([unused_address()], short_deadline()).await.unwrap_err();
     assert!(matches!(error, ConnectError::Unreachable { .. }), "{error:?}");
 }

@@ -61,7 +61,7 @@ impl WebExample {
         let (sender, printed) = mpsc::channel();
         thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
         while example.servers.len() < servers {
-            let line = printed.recv_timeout(DEADLINE).expect("the example prints its addresses");
+            let line = printed.recv_timeout(DEADLINE).expect("deadline missed: the example prints its addresses");
             let address = line.split("http://").nth(1).and_then(|rest| rest.split('/').next());
             example.servers.push(address.expect("each line has an address").to_owned());
         }
@@ -129,7 +129,7 @@ fn shortener_shows_visits_and_expired_links_live() {
     let mut events = BufReader::new(shortener.send(1, "GET /visits/live", "")).lines();
     let mut wait_for = |event: &str| {
         let found = events.by_ref().map(Result::unwrap).find(|line| {
-            assert!(begun.elapsed() < DEADLINE, "there is no event {event:?}");
+            assert!(begun.elapsed() < DEADLINE, "deadline missed: there is no event {event:?}");
             line == event
         });
         assert!(found.is_some(), "the events end without {event:?}");

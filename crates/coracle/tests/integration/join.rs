@@ -29,7 +29,7 @@ async fn on_leader<T, F: Future<Output = Option<T>>>(nodes: &[Node], what: &str,
         if let Some(done) = act(nodes[leader(nodes).await].clone()).await {
             return done;
         }
-        assert!(start.elapsed() < DEADLINE, "timed out: {what}");
+        assert!(start.elapsed() < DEADLINE, "deadline missed: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -63,7 +63,10 @@ async fn c12_a_bounded_read_on_an_isolated_follower_fails_instead_of_returning_o
     loop {
         match read(&nodes[isolated], ReadAt::Bounded(MAX_AGE)).await {
             Ok(found) => break assert_eq!(Ok(found), text("new")),
-            Err(error) => assert!(healed.elapsed() < DEADLINE, "the follower still cannot satisfy the bound: {error}"),
+            Err(error) => assert!(
+                healed.elapsed() < DEADLINE,
+                "deadline missed: the follower still cannot satisfy the bound: {error}"
+            ),
         }
     }
 }

@@ -39,7 +39,8 @@ fn processes_over_udp_form_a_cluster() {
         thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
         addresses.rotate_left(1);
     }
-    let mut lines = [(); 3].map(|()| printed.recv_timeout(DEADLINE).expect("each process joins in time"));
+    let mut lines =
+        [(); 3].map(|()| printed.recv_timeout(DEADLINE).expect("deadline missed: each process joins in time"));
     lines.sort();
     assert_eq!(lines, [1, 2, 3].map(|number| format!("this is process {number} of the cluster")));
 }

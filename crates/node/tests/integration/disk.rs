@@ -31,7 +31,7 @@ async fn a_node_releases_its_store_at_its_end() {
     assert_eq!(node.query("", Consistency::Linearizable).await.unwrap().data, "1");
     let start = Instant::now();
     assert_eq!(node.shutdown().await, StopReason::Shutdown);
-    assert!(start.elapsed() < Duration::from_secs(4), "all threads ended in time");
+    assert!(start.elapsed() < Duration::from_secs(4), "deadline missed: all threads ended in time");
     assert_eq!((Arc::strong_count(&store), Arc::strong_count(&store.disk)), (1, 1));
 }
 
@@ -131,7 +131,7 @@ async fn nodes_whose_stores_may_be_taken_over_do_not_confirm_reads() {
     set_others(false);
     let until = Instant::now() + DEADLINE;
     while let Err(error) = nodes[leader].query("", Consistency::Linearizable).await {
-        assert!(Instant::now() < until, "{error}");
+        assert!(Instant::now() < until, "deadline missed: {error}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -152,7 +152,8 @@ async fn entries_are_committed_while_external_states_fail_and_are_applied_in_ord
     let (second, third, ()) = tokio::join!(nodes[0].propose("b"), nodes[0].propose("c"), repair);
     assert_eq!(second.unwrap().data, "b");
     assert_eq!(third.unwrap().data, "c");
-    wait_until("all states have each command once", || servers.iter().all(|server| server.text() == "abc")).await;
+    wait_until("all states have three commands", || servers.iter().all(|server| server.text().len() >= 3)).await;
+    servers.iter().for_each(|server| assert_eq!(server.text(), "abc"));
     wait_until("no state fails any more", || nodes.iter().all(|node| node.state_failure().is_none())).await;
     let failure = warning(&mut observer, |event| match event {
         NodeEvent::StateFailing(failure) => Some(failure),
@@ -250,7 +251,8 @@ async fn return_with_backup(cluster: Option<ClusterId>) -> (StatePosition, Vec<S
     servers[behind].data().backup = Some(LoadedState { position, state });
     nodes[leading].propose("b").await.unwrap();
     let (_restarted, observer) = start(behind).await.unwrap();
-    wait_until("the state is complete", || servers[behind].text() == servers[leading].text()).await;
+    wait_until("the state is complete", || servers[behind].text().len() >= servers[leading].text().len()).await;
+    assert_eq!(servers[behind].text(), servers[leading].text());
     let loaded = servers[behind].data().loaded.clone();
     (position, loaded, observer)
 }

@@ -57,7 +57,7 @@ async fn leader(nodes: &[Node]) -> usize {
 async fn propose(node: &Node) {
     let begun = Instant::now();
     while let Err(error) = node.propose("x").await {
-        assert!(begun.elapsed() < DEADLINE, "{error}");
+        assert!(begun.elapsed() < DEADLINE, "deadline missed: {error}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -189,7 +189,8 @@ async fn a_snapshot_without_space_is_abandoned_reported_once_and_taken_later() {
         match node.snapshot().await {
             Ok(index) => break index,
             Err(error) => {
-                assert!(begun.elapsed() < DEADLINE && error == NO_SPACE, "{error}");
+                assert_eq!(error, NO_SPACE);
+                assert!(begun.elapsed() < DEADLINE, "deadline missed: {error}");
                 refused += 1;
                 node.propose("x").await.unwrap();
                 tokio::time::sleep(Duration::from_millis(20)).await;

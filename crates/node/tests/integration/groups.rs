@@ -64,7 +64,7 @@ async fn propose(node: &Node) -> String {
     loop {
         match node.propose("x").await {
             Ok(reply) => return String::from_utf8(reply.data.to_vec()).unwrap(),
-            Err(error) => assert!(tokio::time::Instant::now() < deadline, "{error}"),
+            Err(error) => assert!(tokio::time::Instant::now() < deadline, "deadline missed: {error}"),
         }
     }
 }

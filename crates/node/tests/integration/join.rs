@@ -62,7 +62,7 @@ pub(crate) async fn join(nodes: &[Node], at: u64, role: JoinRole) -> Result<Node
         if !is_temporary {
             return result;
         }
-        assert!(start.elapsed() < DEADLINE, "{result:?}");
+        assert!(start.elapsed() < DEADLINE, "deadline missed: {result:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -82,7 +82,7 @@ async fn remove(nodes: &[Node], select: impl Fn(&Node) -> NodeId) -> NodeId {
             Err(RequestError::Rejected(RejectReason::NotLeader { .. } | RejectReason::ChangeInProgress)) => {}
             Err(error) => panic!("{error}"),
         }
-        assert!(start.elapsed() < DEADLINE);
+        assert!(start.elapsed() < DEADLINE, "deadline missed: the request is still rejected");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -194,7 +194,7 @@ impl Seen {
     async fn wait(&mut self, what: &str, is_it: impl Fn(&Observation) -> bool) {
         while !self.seen.iter().any(&is_it) {
             let next = timeout(DEADLINE, self.observer.next()).await;
-            let next = next.unwrap_or_else(|_| panic!("no observation of {what}: {:?}", self.seen));
+            let next = next.unwrap_or_else(|_| panic!("deadline missed: no observation of {what}: {:?}", self.seen));
             self.seen.push(next.unwrap_or_else(|| panic!("the stream ended before {what}: {:?}", self.seen)));
         }
     }

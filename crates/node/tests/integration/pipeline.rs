@@ -390,7 +390,7 @@ async fn command_that_arrives_during_a_write_waits_for_no_timer() {
 async fn spin_until(what: &str, mut is_true: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_true() {
-        assert!(start.elapsed() < DEADLINE, "timed out: {what}");
+        assert!(start.elapsed() < DEADLINE, "deadline missed: {what}");
         tokio::task::yield_now().await;
     }
 }

@@ -69,7 +69,7 @@ async fn wait_for(address: SocketAddr, path: &str, status: u16) {
         if has_status(&response, status) {
             return;
         }
-        assert!(begun.elapsed() < DEADLINE, "{path} does not become {status}: {response}");
+        assert!(begun.elapsed() < DEADLINE, "deadline missed: {path} does not become {status}: {response}");
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -135,7 +135,7 @@ async fn next(lines: &mut Lines<BufReader<TcpStream>>, name: &str) -> String {
         }
         panic!("the stream has ended without the event {name}");
     };
-    timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("there is no event {name}"))
+    timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("deadline missed: there is no event {name}"))
 }
 
 #[tokio::test]

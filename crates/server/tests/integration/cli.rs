@@ -66,7 +66,7 @@ impl Served {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status.code().unwrap();
             }
-            assert!(Instant::now() < deadline, "the node did not shut down in time");
+            assert!(Instant::now() < deadline, "deadline missed: the node did not shut down in time");
             std::thread::sleep(Duration::from_millis(10));
         }
     }

@@ -92,7 +92,7 @@ impl Drop for Node {
 fn wait_until(condition: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {condition}");
+        assert!(Instant::now() < deadline, "deadline missed: {condition}");
         thread::sleep(Duration::from_millis(20));
     }
 }

@@ -191,7 +191,7 @@ fn idle_group_does_not_keep_old_pages_of_other_groups() {
         kv.write((0..200).map(|key| put(format!("{key}"), vec![index as u8; 4000])).collect(), Index(index)).unwrap();
         kv.flush().unwrap();
         sizes.push(std::fs::metadata(&path).unwrap().len());
-        assert!(Instant::now() < end, "the test takes too long");
+        assert!(Instant::now() < end, "deadline missed: the test takes too long");
     }
     assert!(sizes[59] <= sizes[19], "the file grows although the data does not: {sizes:?}");
 }

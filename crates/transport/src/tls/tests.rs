@@ -355,7 +355,7 @@ async fn new_connections_use_the_changed_files_once_they_belong_together() {
     }
     fs::write(&files.key, key).unwrap();
     while !is_renewed().await {
-        assert!(start.elapsed() < Duration::from_secs(30), "the new certificate is not used");
+        assert!(start.elapsed() < Duration::from_secs(30), "deadline missed: the new certificate is not used");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

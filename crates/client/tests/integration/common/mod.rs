@@ -190,7 +190,7 @@ pub(crate) fn follower(term: u64, cluster: u64, leader: &str) -> pb::StatusRespo
 pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while !condition().await {
-        assert!(Instant::now() < deadline, "the condition did not become true in time: {description}");
+        assert!(Instant::now() < deadline, "deadline missed: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

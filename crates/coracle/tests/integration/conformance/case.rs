@@ -146,7 +146,7 @@ pub(super) async fn run_all(cases: &[Arc<Case>], are_nodes_killed: bool, open: i
         });
     };
     cases.iter().for_each(|case| start(&mut running, case.clone(), 1));
-    let mut failures = Vec::new();
+    let (mut failures, mut late) = (Vec::new(), Vec::new());
     while let Some(ended) = running.join_next().await {
         let (case, attempt, ended) = ended.unwrap();
         let failure = match ended {
@@ -157,11 +157,15 @@ pub(super) async fn run_all(cases: &[Arc<Case>], are_nodes_killed: bool, open: i
             }
             Ok(Ok(Err(error))) => format!("{error:?} in attempt {attempt}"),
             Ok(Err(panic)) => message(&*panic.into_panic()),
-            Err(_) => "it did not end in time".to_owned(),
+            Err(_) => {
+                late.push(case.name.to_string());
+                continue;
+            }
         };
         failures.push(format!("{}: {failure}", case.name));
     }
     assert!(failures.is_empty(), "{} of {} cases failed:\n{}", failures.len(), cases.len(), failures.join("\n"));
+    assert!(late.is_empty(), "deadline missed: these cases did not end: {late:?}");
 }
 
 /// Returns whether an operation may return this error because its node or the leader was killed.

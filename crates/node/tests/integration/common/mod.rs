@@ -236,7 +236,7 @@ pub(crate) fn stores(count: usize) -> Vec<Arc<DiskStore>> {
 pub(crate) async fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_true() {
-        assert!(start.elapsed() < DEADLINE, "timed out: {what}");
+        assert!(start.elapsed() < DEADLINE, "deadline missed: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

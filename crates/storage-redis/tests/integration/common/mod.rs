@@ -27,7 +27,7 @@ pub(crate) const TAKEOVER: Duration = Duration::from_secs(2);
 pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let until = Instant::now() + DEADLINE;
     while !condition() {
-        assert!(Instant::now() < until, "timeout after {DEADLINE:?} while waiting for {what}");
+        assert!(Instant::now() < until, "deadline missed: waited {DEADLINE:?} for {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }

@@ -17,7 +17,7 @@ pub const GROUP: GroupId = GroupId(1);
 pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out: {what}");
+        assert!(Instant::now() < deadline, "deadline missed: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
