@@ -76,8 +76,9 @@ fn answered(message: &Message) -> Option<RangeInclusive<u64>> {
         Body::InstallSnapshotResponse { done: true, .. } => 0..=u64::MAX,
         Body::InstallSnapshotResponse { offset, .. } => 0..=*offset,
         Body::FetchEntriesResponse { first, .. } => only(first.0),
+        // Without outcomes, the message is a clock reading.
         Body::ProposeResponse { sequence, outcomes, .. } => {
-            *sequence..=sequence.saturating_add(outcomes.len().saturating_sub(1) as u64)
+            *sequence..=sequence.saturating_add(outcomes.len().checked_sub(1)? as u64)
         }
         _ => return None,
     })

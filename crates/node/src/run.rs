@@ -98,10 +98,11 @@ impl EventLoop {
                     end_at = Some(now.plus(self.shutdown_grace));
                     // A leader transfers its leadership first, so that writes continue elsewhere at once (C14).
                     self.replica.handle(now, Input::Transfer { to: None });
+                    self.replica.save_time(now);
                     continue;
                 }
-                let is_idle =
-                    self.pending.is_empty() && !self.reads.has_waiters() && !self.replica.raft().is_transferring();
+                let is_busy = self.replica.raft().is_transferring() || self.replica.is_saving_time();
+                let is_idle = self.pending.is_empty() && !self.reads.has_waiters() && !is_busy;
                 if is_idle || end_at.is_some_and(|at| now >= at) {
                     return self.end(StopReason::Shutdown).await;
                 }

@@ -5,6 +5,7 @@
 //!
 //! Read [`Input`] and [`Effect`] first, then [`Replica`].
 
+mod clock_reading;
 mod compaction_policy;
 mod effects;
 mod envelope;

@@ -1,24 +1,29 @@
-//! Clock of a leader, which continues the time of the log (C27).
+//! A leader's clock, which continues the log time (C27).
+
+use std::time::Duration;
 
 use coracle_core::{LogTime, TIME_RESOLUTION, Time};
 
-/// Clock that continues the last time in the log. It runs with the leader's monotonic clock, so clock settings do not matter.
+/// Maximum interval between time entries while a deadline is pending. A crash of all nodes loses the time since the last entry.
+pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Clock that continues the log time. It runs on the leader's monotonic clock, so clock settings do not matter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogClock {
-    /// Time of the log at `started_at`.
+    /// Log time at `started_at`.
     start: LogTime,
     started_at: Time,
-    /// Moment from which on the last time in the log is too old for a command.
-    outdated_at: Time,
+    /// Last time in the log.
+    written: LogTime,
 }
 
 impl LogClock {
-    /// Creates a clock that continues `last`, the last time in the log, from `now` on.
-    pub(crate) fn new(last: LogTime, now: Time) -> LogClock {
-        LogClock { start: last, started_at: now, outdated_at: now.plus(TIME_RESOLUTION) }
+    /// Creates a clock that reads `start` at `now`, or `written`, the last time in the log, if that is later.
+    pub(crate) fn new(written: LogTime, start: LogTime, now: Time) -> LogClock {
+        LogClock { start: start.max(written), started_at: now, written }
     }
 
-    /// Returns the time of the log at `now`.
+    /// Returns the log time at `now`.
     pub(crate) fn read(&self, now: Time) -> LogTime {
         // Rounded down: the time in the log is never ahead of the clock.
         let passed = u64::try_from(now.since(self.started_at).as_millis()).unwrap_or(u64::MAX);
@@ -27,23 +32,23 @@ impl LogClock {
 
     /// Records that `time` is now the last time in the log.
     pub(crate) fn wrote(&mut self, time: LogTime) {
-        self.outdated_at = self.reaches(time).plus(TIME_RESOLUTION);
+        self.written = time;
     }
 
     /// Returns whether the last time in the log is too old for a command.
     pub(crate) fn is_outdated(&self, now: Time) -> bool {
-        now >= self.outdated_at
+        now >= self.reaches(self.written.after(TIME_RESOLUTION))
     }
 
-    /// Returns the moment to write a time for a deadline of the state machine.
+    /// Returns when to write the next time entry, given the state machine's next deadline.
     ///
-    /// It is at least [`TIME_RESOLUTION`] after the last one, so that many deadlines share an entry.
+    /// That is at least [`TIME_RESOLUTION`] after the last entry, so that many deadlines share one.
     /// A state machine with more to do than fits into one entry therefore leaves room for commands.
     pub(crate) fn due_at(&self, deadline: LogTime) -> Time {
-        self.reaches(deadline).max(self.outdated_at)
+        self.reaches(deadline.clamp(self.written.after(TIME_RESOLUTION), self.written.after(CHECKPOINT_INTERVAL)))
     }
 
-    /// Returns the first moment at which the clock reads `time`, which is not before its start.
+    /// Returns the first moment at which the clock reads `time` or later.
     fn reaches(&self, time: LogTime) -> Time {
         self.started_at.plus(time.since(self.start))
     }
@@ -51,8 +56,6 @@ impl LogClock {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     const MS: u64 = 1_000_000;
@@ -65,7 +68,7 @@ mod tests {
     fn clock_continues_the_last_time_in_the_log() {
         // The monotonic clocks of two leaders have nothing in common.
         for started_at in [Time::ZERO, Time(7 * MS + 5), Time(u64::MAX / 2)] {
-            let clock = LogClock::new(log(5000), started_at);
+            let clock = LogClock::new(log(5000), log(4000), started_at);
             assert_eq!(clock.read(started_at), log(5000));
             assert_eq!(clock.read(Time(started_at.0 + 3 * MS - 1)), log(5002));
             assert_eq!(clock.read(Time(started_at.0 + 3 * MS)), log(5003));
@@ -76,9 +79,9 @@ mod tests {
     /// The real time at a command is the exact reading of the clock, which may be almost a millisecond ahead of the time that was written.
     #[test]
     fn time_is_outdated_before_it_is_older_than_the_resolution() {
-        let mut clock = LogClock::new(log(10), Time(0));
+        let mut clock = LogClock::new(log(10), log(10), Time(0));
         let resolution = TIME_RESOLUTION.as_nanos() as u64;
-        assert_eq!(clock.outdated_at, Time(resolution));
+        assert!(!clock.is_outdated(Time(resolution - 1)) && clock.is_outdated(Time(resolution)));
         let now = Time(resolution + MS - 1);
         clock.wrote(clock.read(now));
         assert!(!clock.is_outdated(Time(2 * resolution - 1)));
@@ -86,8 +89,15 @@ mod tests {
     }
 
     #[test]
+    fn clock_that_starts_ahead_of_the_log_counts_the_gap() {
+        let clock = LogClock::new(log(0), log(20_000), Time(MS));
+        assert!(clock.is_outdated(Time(MS)));
+        assert_eq!(clock.due_at(log(u64::MAX)), Time(10_001 * MS), "the checkpoint is not postponed");
+    }
+
+    #[test]
     fn deadlines_share_time_entries() {
-        let mut clock = LogClock::new(log(0), Time(0));
+        let mut clock = LogClock::new(log(0), log(0), Time(0));
         let after = |millis| Time::ZERO.plus(Duration::from_millis(millis));
         assert_eq!(clock.due_at(log(5000)), after(5000));
         clock.wrote(log(5000));

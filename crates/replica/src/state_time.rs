@@ -11,7 +11,7 @@ use coracle_storage::StateMachine;
 /// Value for no time. No group reaches it.
 const NONE: u64 = u64::MAX;
 
-/// Time that a state machine has reached, and its next deadline. Clones share both.
+/// Time that a state machine has reached, its next deadline, and the group's current time. Clones share them.
 ///
 /// [`StateWorker::time`](crate::StateWorker::time) returns it, and [`Replica::set_state_time`](crate::Replica::set_state_time) takes it.
 /// The worker updates it before it returns the completion of an effect.
@@ -22,12 +22,15 @@ pub struct StateTime(Arc<Shared>);
 struct Shared {
     time: AtomicU64,
     deadline: AtomicU64,
+    /// Set by the replica, for queries.
+    current: AtomicU64,
 }
 
 impl Default for StateTime {
     /// Returns the times of a state machine that does not use the time.
     fn default() -> StateTime {
-        StateTime(Arc::new(Shared { time: AtomicU64::new(NONE), deadline: AtomicU64::new(NONE) }))
+        let [time, deadline, current] = [NONE; 3].map(AtomicU64::new);
+        StateTime(Arc::new(Shared { time, deadline, current }))
     }
 }
 
@@ -53,6 +56,15 @@ impl StateTime {
     /// Returns the time at which the state changes by itself.
     pub(crate) fn deadline(&self) -> Option<LogTime> {
         read(&self.0.deadline)
+    }
+
+    pub(crate) fn set_current(&self, time: Option<LogTime>) {
+        self.0.current.store(time.map_or(NONE, LogTime::as_millis), Ordering::Relaxed);
+    }
+
+    /// Returns the value for [`StateMachine::set_current_time`].
+    pub(crate) fn current(&self) -> Option<LogTime> {
+        read(&self.0.current)
     }
 }
 

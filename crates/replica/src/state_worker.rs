@@ -59,6 +59,7 @@ impl StateWorker {
         let done = match effect {
             StateEffect::Apply { entries } => self.apply(&entries),
             StateEffect::Query { request, query } => {
+                self.machine.set_current_time(self.time.current());
                 self.machine.query(&query).map(|answer| Completion::Answered { request, answer })
             }
             StateEffect::Flush => match self.machine.begin_flush() {

@@ -6,7 +6,7 @@ use std::{fmt, str::FromStr};
 
 use coracle_core::Bug as CoreBug;
 
-pub(crate) use self::tamper::{tamper, wrap_level, wrap_machine, wrap_store, wrap_watch};
+pub(crate) use self::tamper::{tamper, wrap_level, wrap_machine, wrap_message, wrap_store, wrap_watch};
 use crate::Nodes;
 
 /// Deliberate bug that the checkers have to find.
@@ -45,6 +45,10 @@ pub enum Bug {
     PinsNotInSnapshot,
     /// A watch loses its first changes after each connection.
     WatchLosesChanges,
+    /// No node receives the readings of a leader's clock, so a new leader continues from the last time entry.
+    ClockReadingsLost,
+    /// The readings of a leader's clock are a second ahead.
+    ClockReadingsAhead,
     /// No bug, but an invariant that does not hold.
     Canary,
 }
@@ -130,6 +134,8 @@ const ALL: &[KnownBug] = &[
     own("expiry-by-own-clock", Bug::ExpiryByOwnClock),
     own("pins-not-in-snapshot", Bug::PinsNotInSnapshot),
     own("watch-loses-changes", Bug::WatchLosesChanges),
+    own("clock-readings-lost", Bug::ClockReadingsLost),
+    own("clock-readings-ahead", Bug::ClockReadingsAhead),
     own("canary", Bug::Canary),
 ];
 

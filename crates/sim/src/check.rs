@@ -87,6 +87,11 @@ impl Ghost {
         found.map_or(1, |(_, membership)| membership.format())
     }
 
+    /// Returns the committed entry at `index`, with its term.
+    pub(crate) fn committed_entry(&self, index: Index) -> Option<&(Term, Entry)> {
+        self.committed.get(index.0.checked_sub(1)? as usize)
+    }
+
     /// Returns the time of the log at `index`.
     fn time_at(&self, index: Index) -> LogTime {
         let later = self.times.partition_point(|(at, _)| *at <= index);

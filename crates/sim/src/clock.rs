@@ -8,7 +8,7 @@ use coracle_core::{Rng, Time};
 const EVEN: u32 = 1024;
 
 /// Rate of a clock, relative to `EVEN`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rate(u32);
 
 impl Rate {

@@ -9,6 +9,9 @@ use crate::{FaultMix, schedule::FaultKind};
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
+/// Length of a link's queue that normal traffic does not fill.
+pub(crate) const QUEUE_LONG: usize = 4096;
+
 /// Faults of one seed. Each kind is on with probability one half, with a random rate. Several mixes find more than one mix of everything.
 #[derive(Clone, Debug)]
 pub(crate) struct Faults {
@@ -126,7 +129,7 @@ impl NetworkFaults {
             duplicate: rate(rng, 0.3),
             duplicate_delay_max: rng.duration(MS, 60 * SECOND),
             in_order: rng.chance(0.5),
-            queue_max: if rng.chance(0.25) { 2 + rng.below(63) as usize } else { 4096 },
+            queue_max: if rng.chance(0.25) { 2 + rng.below(63) as usize } else { QUEUE_LONG },
         };
         if mix == FaultMix::Crashes { NetworkFaults { delay, ..NetworkFaults::none() } } else { drawn }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_core::{Rng, Time};
 
-use crate::faults::{NetworkFaults, exponential};
+use crate::faults::{NetworkFaults, QUEUE_LONG, exponential};
 
 /// Factor on the delay of a very slow message.
 const TAIL: u32 = 50;
@@ -101,6 +101,11 @@ impl Network {
     /// Returns whether a message may arrive after a later one.
     pub(crate) fn may_reorder(&self) -> bool {
         !self.faults.in_order || self.faults.duplicate > 0.0
+    }
+
+    /// Returns whether an uncut link delivers every message, in order.
+    pub(crate) fn is_reliable(&self) -> bool {
+        self.faults.in_order && self.faults.drop == 0.0 && self.faults.queue_max >= QUEUE_LONG
     }
 
     /// Sends a message, and returns its arrival times: none, one or two.

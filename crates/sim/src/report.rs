@@ -180,7 +180,7 @@ pub enum Invariant {
     NoPanic,
     /// I16: indexes are in order.
     Ordering,
-    /// I17: the time in the log never falls, and a state machine has the time of its last applied entry.
+    /// I17: the time in the log never falls and keeps pace with real time, and a state machine has the time of its last applied entry.
     LogTime,
     /// A term begins only with the approval of a majority, or by a leadership transfer (thesis §9.6).
     PreVote,

@@ -1,9 +1,9 @@
 //! Workload that is built from a state machine, generators of requests, and a check of the answers.
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{Index, Rng};
+use coracle_core::{Index, Rng, Time};
 use coracle_replica::{Consistency, Reply};
 use coracle_storage::{KvStore, StateMachine};
 
@@ -27,6 +27,10 @@ pub struct SimpleWorkload {
     queries: Make,
     check: Check,
     clients: usize,
+    pause: Duration,
+    now: Time,
+    /// Time before which no client begins a request.
+    paused_until: Time,
     asked: Vec<Asked>,
     busy: BTreeSet<usize>,
     answers: Vec<Answer>,
@@ -63,12 +67,22 @@ pub struct Answer {
 impl SimpleWorkload {
     /// Creates a workload with one client of the state machine that `open` returns. Its requests are empty, and it accepts all answers.
     pub fn new<M: StateMachine + 'static>(open: impl Fn(Arc<dyn KvStore>) -> M + 'static) -> SimpleWorkload {
+        SimpleWorkload::try_new(move |kv| Ok(open(kv)))
+    }
+
+    /// Like [`SimpleWorkload::new`], for a state machine that reads its disk when it opens, which may fail.
+    pub fn try_new<M: StateMachine + 'static>(
+        open: impl Fn(Arc<dyn KvStore>) -> coracle_storage::Result<M> + 'static,
+    ) -> SimpleWorkload {
         SimpleWorkload {
-            open: Box::new(move |kv| Ok(Box::new(open(kv)))),
+            open: Box::new(move |kv| Ok(Box::new(open(kv)?))),
             commands: Box::new(|_| Bytes::new()),
             queries: Box::new(|_| Bytes::new()),
             check: Box::new(|_| Ok(())),
             clients: 1,
+            pause: Duration::ZERO,
+            now: Time::ZERO,
+            paused_until: Time::ZERO,
             asked: Vec::new(),
             busy: BTreeSet::new(),
             answers: Vec::new(),
@@ -80,6 +94,12 @@ impl SimpleWorkload {
     /// Sets the number of clients.
     pub fn clients(mut self, count: usize) -> SimpleWorkload {
         self.clients = count;
+        self
+    }
+
+    /// Sets the minimum time between two requests, to test deadlines in a group that is mostly idle.
+    pub fn pause(mut self, pause: Duration) -> SimpleWorkload {
+        self.pause = pause;
         self
     }
 
@@ -134,12 +154,18 @@ impl Workload for SimpleWorkload {
         self.clients
     }
 
+    fn time(&mut self, now: Time) {
+        self.now = now;
+    }
+
     fn begin(&mut self, client: usize, phase: Phase, rng: &mut Rng) -> Option<Operation> {
         if self.busy.contains(&client) {
             return None;
         }
         match phase {
+            Phase::Faults if self.now < self.paused_until => None,
             Phase::Faults => {
+                self.paused_until = self.now.plus(self.pause);
                 let is_command = rng.chance(0.5);
                 Some(self.ask(client, is_command, rng))
             }

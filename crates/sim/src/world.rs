@@ -9,6 +9,7 @@ mod limits;
 mod nemesis;
 mod node;
 mod operator;
+mod pace;
 mod refresh;
 
 use std::time::Duration;
@@ -39,6 +40,7 @@ pub(crate) struct World {
     builds: Builds,
     ghost: Ghost,
     rounds: lease::Rounds,
+    pace: pace::Pace,
     faults: Faults,
     /// Random numbers for nodes and disks. The network and the clients have their own, so that a change to one part does not affect the others.
     rng: Rng,
@@ -101,7 +103,7 @@ enum Event {
     /// A node handles its inputs.
     Run { node: usize },
     /// A message arrives.
-    Deliver { from: usize, to: usize, sent: Time, message: Box<Message> },
+    Deliver { from: usize, to: usize, sent: Time, message: Box<Message>, witness: Option<pace::Witness> },
     /// A worker of a node has finished. Ignored if the node has restarted.
     Done { node: usize, restarts: u32, what: Done },
     /// A client may begin an operation.
@@ -168,6 +170,7 @@ impl World {
             builds: Builds::new(all, format, plan.stream("builds")),
             ghost: Ghost::new(founders),
             rounds: lease::Rounds::default(),
+            pace: pace::Pace::new(),
             faults: plan.faults.clone(),
             rng: plan.stream("world"),
             phase: Phase::Faults,
@@ -225,7 +228,7 @@ impl World {
     fn handle(&mut self, event: Event) -> Checked {
         match event {
             Event::Run { node } => self.run_node(node),
-            Event::Deliver { from, to, sent, message } => self.deliver((from, to), sent, *message),
+            Event::Deliver { from, to, sent, message, witness } => self.deliver((from, to), sent, *message, witness),
             Event::Done { node, restarts, what } => self.done(node, restarts, what),
             Event::Tick { client } => self.tick(client),
             Event::Arrive { request, what } => self.arrive(request, what),

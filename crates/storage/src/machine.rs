@@ -47,6 +47,14 @@ pub trait StateMachine: Send {
         None
     }
 
+    /// Passes the group's current time before a query, or `None` if the replica does not know it.
+    ///
+    /// [`log_time`](StateMachine::log_time) lags in an idle group, so a query needs the later of the two to report the time until a deadline.
+    /// The value differs between replicas, and must not affect [`apply`](StateMachine::apply).
+    fn set_current_time(&mut self, time: Option<LogTime>) {
+        let _ = time;
+    }
+
     /// Answers a query from the present state without changing it.
     ///
     /// # Errors

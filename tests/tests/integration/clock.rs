@@ -1,13 +1,19 @@
-//! Expiry on a node whose clock is an hour ahead of the others (C27).
+//! Expiry across leader changes and restarts, and on a node whose clock is an hour ahead of the others (C27).
 
 use std::{
     fs,
     io::{self, Write},
     path::Path,
     process::{Command, Stdio},
+    time::Duration,
 };
 
-use coracle_tests::{binary::binary, cluster::Cluster, wait::eventually};
+use coracle_tests::{
+    binary::binary,
+    cluster::Cluster,
+    wait::{eventually, wait_until},
+};
+use serde_json::Value;
 
 /// Node with the other clock.
 const AHEAD: usize = 2;
@@ -97,4 +103,64 @@ fn c27_leader_whose_clock_is_an_hour_ahead_expires_nothing_early() {
     make_leader(&cluster, 0);
     let_key_expire(&cluster, "behind");
     assert_eq!(cluster.cli(&["scan", "--keys"]).expect(0).stdout, "kept\nleased\n");
+}
+
+/// Returns how much of the hour of the key `lock` has passed, according to `node`.
+fn elapsed(cluster: &Cluster, node: usize) -> Duration {
+    eventually("the node reports the time to live", || {
+        let output = cluster.cli_at(node, &["ttl", "lock", "--json"]);
+        let reply: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+        let millis = reply["ttl_ms"].as_u64().ok_or_else(|| format!("{output:?}"))?;
+        Ok(Duration::from_secs(3600).saturating_sub(Duration::from_millis(millis)))
+    })
+}
+
+/// Lets time pass without writes, and checks that `interrupt` does not give that time back to a key.
+fn check_time_is_kept(cluster: &mut Cluster, interrupt: impl FnOnce(&mut Cluster)) {
+    let (leader, goal) = (cluster.leader(), elapsed(cluster, cluster.leader()) + Duration::from_secs(3));
+    wait_until("three seconds pass", || elapsed(cluster, leader) >= goal);
+    interrupt(cluster);
+    // The write puts the new leader's time into the log.
+    eventually("a write succeeds", || match cluster.cli(&["put", "other", "x"]) {
+        output if output.code == Some(0) => Ok(()),
+        output => Err(format!("{output:?}")),
+    });
+    for node in 0..cluster.nodes.len() {
+        let kept = elapsed(cluster, node);
+        assert!(kept + Duration::from_secs(1) >= goal, "node {node} has {kept:?} of {goal:?}");
+    }
+}
+
+fn cluster_with_lock(nodes: usize) -> Cluster {
+    let cluster = Cluster::with_nodes(nodes, &[]);
+    eventually("the cluster supports expiry", || match cluster.cli(&["put", "lock", "x", "--ttl", "1h"]) {
+        output if output.code == Some(0) => Ok(()),
+        output => Err(format!("{output:?}")),
+    });
+    cluster
+}
+
+fn restart_cleanly(cluster: &mut Cluster) {
+    cluster.nodes.iter().for_each(|node| node.signal("TERM"));
+    cluster.nodes.iter_mut().for_each(|node| assert!(node.wait().success()));
+    cluster.restart_all();
+}
+
+#[test]
+fn c27_time_to_live_continues_after_a_leader_crash_and_a_clean_restart() {
+    let mut cluster = cluster_with_lock(3);
+    check_time_is_kept(&mut cluster, |cluster| {
+        let leader = cluster.leader();
+        let node = &mut cluster.nodes[leader];
+        node.kill();
+        node.wait();
+        node.start();
+        node.expect_ready();
+    });
+    check_time_is_kept(&mut cluster, restart_cleanly);
+}
+
+#[test]
+fn c27_time_to_live_continues_after_a_clean_restart_of_a_single_node() {
+    check_time_is_kept(&mut cluster_with_lock(1), restart_cleanly);
 }

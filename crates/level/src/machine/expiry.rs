@@ -46,6 +46,8 @@ pub(super) struct Expiry {
     time: LogTime,
     /// Moment at which this replica applied the last time entry.
     applied_at: Instant,
+    /// Current time according to the replica, for reads only.
+    pub(super) current: Option<LogTime>,
     /// Number of keys that expire.
     keys: usize,
     /// Deadline of the first key that has one, or an earlier time.
@@ -71,7 +73,7 @@ impl Expiry {
             leases.count_key(id, true);
             keys += 1;
         }
-        Ok(Expiry { time, applied_at: Instant::now(), keys, next_key, leases })
+        Ok(Expiry { time, applied_at: Instant::now(), current: None, keys, next_key, leases })
     }
 
     /// Returns the time of the last time entry.
@@ -84,9 +86,10 @@ impl Expiry {
         self.time.after(ttl.saturating_add(TIME_RESOLUTION))
     }
 
-    /// Returns the time that has probably been reached, for reads. The log's time stands still while no command is committed.
+    /// Returns the time that has probably been reached, for reads. An idle group rarely writes time entries.
     pub(super) fn probable_time(&self) -> LogTime {
-        let intervals = self.applied_at.elapsed().as_millis() / TIME_RESOLUTION.as_millis();
+        let passed = self.current.map_or_else(|| self.applied_at.elapsed(), |current| current.since(self.time));
+        let intervals = passed.as_millis() / TIME_RESOLUTION.as_millis();
         self.time.after(TIME_RESOLUTION.saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX)))
     }
 
@@ -163,6 +166,10 @@ impl Expiry {
                 }
                 _ => {}
             }
+        }
+        if self.keys == 0 {
+            // The deadline of a deleted key would keep the leader writing time entries.
+            self.next_key = None;
         }
     }
 

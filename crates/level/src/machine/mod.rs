@@ -338,6 +338,10 @@ impl StateMachine for LevelMachine {
         self.expiry.next_deadline().into_iter().chain(self.pins.next_deadline()).min()
     }
 
+    fn set_current_time(&mut self, time: Option<LogTime>) {
+        self.expiry.current = time;
+    }
+
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
         match command::read_get(query) {
             Some(key) => self.get(key),

@@ -30,6 +30,7 @@ impl Replica {
     pub(super) fn on_apply(&mut self, entries: Runs) {
         let Some(last) = entries.last().map(Run::last) else { return };
         self.applying.submitted = last;
+        self.times.note_entries(&entries);
         self.applying.entries.push_back(entries.clone());
         self.effects.late.push_back(Effect::State(StateEffect::Apply { entries }));
         self.run_ready_queries();

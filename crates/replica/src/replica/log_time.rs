@@ -1,20 +1,83 @@
-//! Time entries, with which a leader continues the time of the log (C27).
+//! The log time (C27): a leader's time entries, and the clock readings that carry the time between entries to the next leader.
 
-use coracle_core::{Bug, Index, LogTime, TIME_RESOLUTION, Time};
+use coracle_core::{Body, Bug, EntryKind, Index, LogTime, Message, Run, TIME_RESOLUTION, Term, Time};
 
 use super::Replica;
-use crate::{StateTime, log_clock::LogClock};
+use crate::{
+    Effect, StateTime,
+    clock_reading::{ClockReading, is_time_request, time_request},
+    log_clock::LogClock,
+};
 
-/// Time of the log, as this replica continues it while it leads.
+/// This replica's knowledge of the log time.
 #[derive(Debug, Default)]
 pub(super) struct LogTimes {
     state: StateTime,
-    /// Runs only on a leader whose state has all entries of earlier terms, because only then the last time in the log is known.
+    leading: Leading,
+    /// Latest reading of any leader's clock, and when it arrived.
+    reading: Option<(ClockReading, Time)>,
+    /// No command in the state, or proposed by this node, has a later term.
+    command_term: Term,
+    /// When the term or the leader last changed.
+    leader_changed_at: Time,
+    /// Time entry that a node waits for before it shuts down.
+    saving: Option<Saving>,
+}
+
+/// State that ends with this node's leadership.
+#[derive(Debug, Default)]
+struct Leading {
+    /// Starts once the state has all entries of earlier terms, because only then is the last time in the log known.
     clock: Option<LogClock>,
-    /// Index of the last time entry of this leader. Until it is applied, the next deadline of the state is outdated.
+    /// Index of this leader's last time entry. Until it is applied, the state's next deadline is outdated.
     last_entry: Index,
     /// Earliest time for another attempt after the core could not append an entry.
     retry_at: Time,
+    /// When to send the next reading.
+    share_at: Time,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Saving {
+    time: LogTime,
+    give_up_at: Time,
+}
+
+impl LogTimes {
+    /// Creates the times of a replica whose state may contain commands up to `term`.
+    pub(super) fn new(term: Term) -> LogTimes {
+        LogTimes { command_term: term, ..LogTimes::default() }
+    }
+
+    /// Records entries that are submitted to the state machine.
+    pub(super) fn note_entries(&mut self, entries: &[Run]) {
+        for run in entries {
+            if run.term() > self.command_term && run.entries().iter().any(|entry| entry.kind == EntryKind::Command) {
+                self.command_term = run.term();
+            }
+        }
+    }
+
+    /// Records that the state may contain commands of `term`.
+    pub(super) fn note_commands(&mut self, term: Term) {
+        self.command_term = self.command_term.max(term);
+    }
+
+    /// Stops the clock when the term or the leader changes.
+    pub(super) fn note_leader_change(&mut self, now: Time) {
+        self.leading = Leading::default();
+        self.leader_changed_at = now;
+    }
+
+    /// Returns the time from which a new leader may continue, or zero.
+    ///
+    /// A later leader may have missed the reading and derived deadlines from an earlier time. Jumping ahead would expire those early.
+    fn inherited(&self) -> LogTime {
+        match self.reading {
+            Some((reading, _)) if reading.term >= self.command_term => reading.time,
+            _ => LogTime::ZERO,
+        }
+    }
 }
 
 impl Replica {
@@ -24,51 +87,166 @@ impl Replica {
         self.times.state = time;
     }
 
-    /// Stops the clock at the end of this node's leadership.
-    pub(super) fn stop_log_clock(&mut self) {
-        self.times = LogTimes { state: self.times.state.clone(), ..LogTimes::default() };
+    /// Gets the current time into the log if a deadline is pending, so that it survives a restart of all nodes.
+    ///
+    /// Call this before a clean shutdown, and keep the replica running while [`is_saving_time`](Replica::is_saving_time) returns true.
+    pub fn save_time(&mut self, now: Time) {
+        self.now = self.now.max(now);
+        self.is_drained = false;
+        let give_up_at = self.now.plus(self.options.raft.election_timeout_max);
+        if let Some(clock) = self.running_clock().filter(|_| self.times.state.deadline().is_some()) {
+            self.times.saving = Some(Saving { time: clock.read(self.now), give_up_at });
+            self.refresh_time();
+        } else if let (Some(time), Some(leader)) = (self.followed_time(), self.raft.leader())
+            && self.durable_term.term == self.raft.term()
+        {
+            self.times.saving = Some(Saving { time, give_up_at });
+            self.effects.send_early(leader, self.raft.term(), time_request());
+        }
     }
 
-    /// Starts the clock of a new leader as soon as the last time in the log is known.
-    /// The time stands still until then, so deadlines may come later than without the change of the leader, but not earlier.
+    /// Returns whether [`save_time`](Replica::save_time) still waits for its entry. It gives up after the maximum election timeout.
+    pub fn is_saving_time(&self) -> bool {
+        self.saving_deadline().is_some()
+    }
+
+    fn saving_deadline(&self) -> Option<Time> {
+        let Saving { time, give_up_at } = self.times.saving?;
+        // The leader writes no entry if its last one is recent, and this node only estimates the leader's clock.
+        let is_saved = time.since(self.times.state.time()?) < 2 * TIME_RESOLUTION;
+        (!is_saved && self.now < give_up_at).then_some(give_up_at)
+    }
+
+    /// Starts a new leader's clock as soon as the last time in the log is known. The log time stands still until then.
     pub(super) fn start_log_clock(&mut self) {
         let is_ready = self.raft.is_leader() && self.applying.applied.applied >= self.term_start;
-        if self.times.clock.is_some() || !is_ready {
+        if self.times.leading.clock.is_some() || !is_ready {
             return;
         }
-        let Some(mut last) = self.times.state.time() else { return };
+        let Some(last) = self.times.state.time() else { return };
+        let mut clock = LogClock::new(last, self.times.inherited(), self.now);
         if self.options.raft.has_bug(Bug::TimeOfOwnClock) {
-            last = LogTime::from_millis(self.now.0 / 1_000_000);
+            let own = LogTime::from_millis(self.now.0 / 1_000_000);
+            clock = LogClock::new(own, own, self.now);
         }
-        self.times.clock = Some(LogClock::new(last, self.now));
+        self.times.leading.clock = Some(clock);
+    }
+
+    /// Returns whether a new leader's commands have to wait for its clock. They would otherwise void the time that it has inherited.
+    pub(super) fn awaits_log_clock(&self) -> bool {
+        self.times.leading.clock.is_none() && self.times.state.time().is_some_and(|time| time < self.times.inherited())
     }
 
     /// Writes the time in front of commands if the last one in the log is too old for them.
     pub(super) fn write_time_for_commands(&mut self) {
-        if self.times.clock.is_some_and(|clock| clock.is_outdated(self.now)) {
+        self.times.note_commands(self.raft.term());
+        self.refresh_time();
+    }
+
+    /// Writes the time before a leadership transfer, so that even a very short term counts, and any version can take over.
+    pub(super) fn write_time_for_transfer(&mut self) {
+        if self.times.state.deadline().is_some() {
             self.write_time();
         }
     }
 
-    /// Writes the time if the state machine waits for it.
-    pub(super) fn write_due_time(&mut self) {
-        if self.next_time_entry().is_some_and(|at| at <= self.now) && self.write_time().is_none() {
-            self.times.retry_at = self.now.plus(TIME_RESOLUTION);
+    /// Handles a clock reading or a request for a time entry.
+    pub(super) fn on_time_message(&mut self, term: Term, body: &Body) {
+        if let Some(reading) = ClockReading::from_body(body) {
+            if reading.term <= term && self.times.reading.is_none_or(|(known, _)| known < reading) {
+                self.times.reading = Some((reading, self.now));
+            }
+        } else if is_time_request(body) {
+            self.refresh_time();
         }
     }
 
-    /// Returns the moment of the next time entry if there are no commands. There is none without a deadline, so an idle group can sleep.
-    pub(super) fn next_time_entry(&self) -> Option<Time> {
-        let clock = self.times.clock.filter(|_| self.applying.applied.applied >= self.times.last_entry)?;
-        self.times.state.deadline().map(|deadline| clock.due_at(deadline).max(self.times.retry_at))
+    /// Returns the effect for one of the core's messages. This node's reading goes ahead of its vote, in case the candidate missed it.
+    pub(super) fn send_with_reading(&mut self, message: Message) -> Effect {
+        let (Body::RequestVoteResponse { granted: true }, Some((reading, _))) = (&message.body, self.times.reading)
+        else {
+            return Effect::Send(message);
+        };
+        let Message { from, to, term, .. } = message;
+        self.effects.early.push_front(Effect::Send(message));
+        Effect::Send(Message { from, to, term, body: reading.to_body() })
+    }
+
+    /// Writes a time entry and sends a reading if they are due, and updates the time that queries see.
+    pub(super) fn on_log_timers(&mut self) {
+        if self.next_time_entry().is_some_and(|at| at <= self.now) && self.write_time().is_none() {
+            self.times.leading.retry_at = self.now.plus(TIME_RESOLUTION);
+        }
+        if self.next_reading().is_some_and(|at| at <= self.now) {
+            self.share_clock();
+        }
+        self.times.state.set_current(self.current_time());
+    }
+
+    /// Returns when [`on_log_timers`](Replica::on_log_timers) has work. There is none without a deadline, so an idle group can sleep.
+    pub(super) fn next_log_timer(&self) -> Option<Time> {
+        [self.next_time_entry(), self.next_reading(), self.saving_deadline()].into_iter().flatten().min()
+    }
+
+    fn next_time_entry(&self) -> Option<Time> {
+        let Leading { last_entry, retry_at, .. } = self.times.leading;
+        let clock = self.running_clock().filter(|_| self.applying.applied.applied >= last_entry)?;
+        self.times.state.deadline().map(|deadline| clock.due_at(deadline).max(retry_at))
+    }
+
+    fn next_reading(&self) -> Option<Time> {
+        self.running_clock().and(self.times.state.deadline())?;
+        let has_peers = self.raft.membership_at(Index::MAX).1.nodes.iter().any(|node| node.id != self.options.raft.id);
+        has_peers.then_some(self.times.leading.share_at)
+    }
+
+    /// Returns the clock, unless this node has stepped down since the last poll.
+    fn running_clock(&self) -> Option<LogClock> {
+        self.times.leading.clock.filter(|_| self.raft.is_leader())
+    }
+
+    fn share_clock(&mut self) {
+        let Some(clock) = self.running_clock() else { return };
+        let reading = ClockReading { term: self.raft.term(), time: clock.read(self.now) };
+        self.times.reading = Some((reading, self.now));
+        // Heartbeats are aligned in the same way, so at their default interval both share a network write.
+        self.times.leading.share_at = self.now.next_multiple_of(TIME_RESOLUTION);
+        for node in self.raft.membership_at(Index::MAX).1.nodes.iter().filter(|node| node.id != self.options.raft.id) {
+            self.effects.send_early(node.id, reading.term, reading.to_body());
+        }
+    }
+
+    /// Estimates the current leader's clock from a recent reading. The estimate never enters the log, so drift cannot expire anything.
+    fn followed_time(&self) -> Option<LogTime> {
+        let (reading, arrived_at) = self.times.reading?;
+        let age = self.now.since(arrived_at);
+        let is_followed = self.raft.leader().is_some() && !self.raft.is_leader() && reading.term == self.raft.term();
+        (is_followed && age < self.options.raft.election_timeout_max).then(|| reading.time.after(age))
+    }
+
+    /// Returns the time for queries, or `None` under a leader that sends no readings.
+    fn current_time(&self) -> Option<LogTime> {
+        let running = self.running_clock().map(|clock| clock.read(self.now)).or_else(|| self.followed_time());
+        let is_settled = self.raft.leader().is_some()
+            && self.raft.term() == self.leadership.term
+            && self.leadership.leader.is_some()
+            && self.now.since(self.times.leader_changed_at) >= self.options.raft.election_timeout_max;
+        running.or_else(|| (!is_settled).then(|| self.times.inherited()))
+    }
+
+    /// Writes the time unless the last one in the log is recent.
+    fn refresh_time(&mut self) {
+        if self.times.leading.clock.is_some_and(|clock| clock.is_outdated(self.now)) {
+            self.write_time();
+        }
     }
 
     fn write_time(&mut self) -> Option<Index> {
-        let clock = self.times.clock.as_mut()?;
+        let clock = self.times.leading.clock.as_mut()?;
         let time = clock.read(self.now);
         let index = self.raft.append_time(self.now, time)?;
         clock.wrote(time);
-        self.times.last_entry = index;
+        self.times.leading.last_entry = index;
         self.core_idle = None;
         Some(index)
     }

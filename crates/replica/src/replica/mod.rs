@@ -15,7 +15,7 @@
 //! | `receive.rs` | Snapshots that are received from the leader |
 //! | `change.rs` | Requests of operators: membership changes, and snapshots |
 //! | `format.rs` | Upgrade of the group to a later cluster format |
-//! | `log_time.rs` | Time entries of a leader |
+//! | `log_time.rs` | Time entries and clock readings |
 //! | `time.rs` | Timers |
 //!
 //! One folder up are `pending_requests.rs` (limits on requests), `forwarded.rs` (commands that peers forward to this replica) and `recover.rs` (the state after a start).
@@ -124,6 +124,7 @@ impl Replica {
         let applying = Applying::new(start.applied);
         let mut raft = Raft::new(options.raft.clone(), start.recovered, now)?;
         raft.set_format_max(options.format_max);
+        let times = LogTimes::new(raft.term_at(start.applied.applied).unwrap_or(term));
         let (format, supported) = (raft.format_at(Index::MAX), options.format_max);
         if format > supported {
             return Err(ConfigError::Format { format, supported });
@@ -149,7 +150,7 @@ impl Replica {
             sending: Sending::default(),
             receiving: Receiving::default(),
             formats: Formats::new(options.format_max),
-            times: LogTimes::default(),
+            times,
             options,
         })
     }
@@ -164,6 +165,7 @@ impl Replica {
         }
         if matches!(input, Input::Transfer { .. } | Input::Weaken { .. }) {
             self.propose_delayed();
+            self.write_time_for_transfer();
         }
         match input {
             Input::Message(message) => self.on_message(message),
@@ -258,6 +260,7 @@ impl Replica {
             return self.step_core(RaftInput::Message(message));
         }
         self.forwarding.on_message_from(from, term);
+        self.on_time_message(term, &message.body);
         // The core gets these messages without their payload, since it has to learn their terms.
         let with_body = |body| RaftInput::Message(Message { from, to, term, body });
         match message.body {
@@ -338,7 +341,7 @@ impl Replica {
         }
         self.leadership = leadership;
         self.term_start = self.raft.last_index();
-        self.stop_log_clock();
+        self.times.note_leader_change(self.now);
         self.abort_outdated_forwards();
         self.reads.retry_now();
         if !self.raft.is_leader() {
@@ -349,7 +352,7 @@ impl Replica {
     /// Takes one output from the core. Returns sends and writes at once, and queues everything else behind them (C10).
     fn poll_core(&mut self) -> Option<Effect> {
         match self.raft.poll() {
-            Output::Send(message) => return Some(Effect::Send(message)),
+            Output::Send(message) => return Some(self.send_with_reading(message)),
             Output::Persist(write) => {
                 self.durable_term.issued(&write);
                 self.compaction.log.record(&write);

@@ -137,7 +137,7 @@ impl Replica {
     }
 
     fn propose_waiting(&mut self) {
-        if self.proposals.count() == 0 || self.has_delayed_commands() {
+        if self.proposals.count() == 0 || self.has_delayed_commands() || self.awaits_log_clock() {
             return;
         }
         // End the delay: the write of this batch begins as soon as the log is free, and later commands should not miss it.

@@ -56,6 +56,7 @@ impl Replica {
 
     pub(super) fn on_install_snapshot(&mut self, meta: Box<SnapshotMeta>) {
         self.receiving.installing = Some(meta.last_included_index);
+        self.times.note_commands(meta.last_included_term);
         self.compaction.stored((*meta).clone());
         self.effects.late.push_back(Effect::State(StateEffect::InstallSnapshot { meta }));
     }

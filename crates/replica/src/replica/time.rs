@@ -12,7 +12,7 @@ impl Replica {
         self.expire_reads();
         self.check_transfers();
         self.retry_snapshot();
-        self.write_due_time();
+        self.on_log_timers();
     }
 
     /// Returns the next time at which the core or the replica has something to do.
@@ -30,7 +30,7 @@ impl Replica {
             self.reads.retry_at.filter(|_| !self.reads.waiting.is_empty()),
             self.sending.next_deadline(),
             self.compaction.next_retry(),
-            self.next_time_entry(),
+            self.next_log_timer(),
         ]
         .into_iter()
         .flatten()

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Entry, EntryKind, Index, LogTime, Run};
+use coracle_core::{Body, Entry, EntryKind, Index, LogTime, Message, Run};
 use coracle_level::{
     ChangeStream, Changes, Condition, Expiry, Query, QueryReply, Step, Update, Value, decode_answer, decode_update,
     encode_query, encode_update,
@@ -256,4 +256,18 @@ impl KvStore for Faulty {
     fn never_blocks(&self) -> bool {
         self.kv.never_blocks()
     }
+}
+
+/// Changes or drops a message, if the bug affects it.
+pub(crate) fn wrap_message(mut message: Message, bug: Option<Bug>) -> Option<Message> {
+    if let Body::ProposeResponse { sequence: millis, outcomes, .. } = &mut message.body
+        && outcomes.is_empty()
+    {
+        match bug {
+            Some(Bug::ClockReadingsLost) => return None,
+            Some(Bug::ClockReadingsAhead) => *millis += 1000,
+            _ => {}
+        }
+    }
+    Some(message)
 }

@@ -7,8 +7,8 @@ use coracle_core::{
 };
 use coracle_replica::{Completion, Effect, GroupWrites, Input, StateEffect, Work};
 
-use super::{Checked, Done, Event, World};
-use crate::{Bug, Invariant, Violation, check, coverage::Milestone, disk::GROUP, faults::exponential};
+use super::{Checked, Done, Event, World, pace::Witness};
+use crate::{Bug, Invariant, Violation, bugs, check, coverage::Milestone, disk::GROUP, faults::exponential};
 
 /// Time after which a write that found no space is retried.
 const FULL_PAUSE: Duration = Duration::from_millis(100);
@@ -55,6 +55,7 @@ impl World {
     }
 
     fn send(&mut self, node: usize, message: Message) -> Checked {
+        let Some(message) = bugs::wrap_message(message, self.bug) else { return Ok(()) };
         self.trace.line(self.now, || format!("n{node} > {:?}: {} {:?}", message.to, message.term, message.body));
         self.report.messages += 1;
         self.nodes[node].disk.log.durable(|durable| check::check_message(node, &message, durable))?;
@@ -72,13 +73,13 @@ impl World {
         }
         self.check_acknowledgement(node, to, &message)?;
         self.check_vote_hold(node, &message)?;
-        let sent = self.now;
+        let (sent, witness) = (self.now, self.witness_of(node, &message));
         let arrivals = self.network.send(sent, node, to);
         if let Some(at) = arrivals.again {
-            self.queue.push(at, Event::Deliver { from: node, to, sent, message: Box::new(message.clone()) });
+            self.queue.push(at, Event::Deliver { from: node, to, sent, message: Box::new(message.clone()), witness });
         }
         if let Some(at) = arrivals.first {
-            self.queue.push(at, Event::Deliver { from: node, to, sent, message: Box::new(message) });
+            self.queue.push(at, Event::Deliver { from: node, to, sent, message: Box::new(message), witness });
         }
         Ok(())
     }
@@ -101,9 +102,15 @@ impl World {
         Err(Violation::new(Invariant::AckDurability, what))
     }
 
-    pub(super) fn deliver(&mut self, (from, to): (usize, usize), sent: Time, message: Message) -> Checked {
+    pub(super) fn deliver(
+        &mut self,
+        (from, to): (usize, usize),
+        sent: Time,
+        message: Message,
+        witness: Option<Witness>,
+    ) -> Checked {
         if let Some(later) = self.network.release_time(self.now, from, to) {
-            self.queue.push(later, Event::Deliver { from, to, sent, message: Box::new(message) });
+            self.queue.push(later, Event::Deliver { from, to, sent, message: Box::new(message), witness });
             return Ok(());
         }
         if !self.network.arrive(from, to) || self.is_fault_of_the_past(sent) {
@@ -113,6 +120,9 @@ impl World {
         if !are_meant || !self.accept_each_other(from, to) || !self.handshake(from, to) {
             self.network.dropped += 1;
         } else if self.nodes[to].running.is_some() {
+            if let Some(witness) = witness {
+                self.note_witness(to, &message, sent, witness);
+            }
             self.input(to, Input::Message(message));
         } else {
             self.network.dropped += 1;

@@ -194,6 +194,7 @@ impl World {
     pub(super) fn set_rate(&mut self, node: usize, rate: Rate) {
         let now = self.now;
         self.nodes[node].rate = rate;
+        self.note_rates();
         if let Some(running) = &mut self.nodes[node].running {
             running.clock.set_rate(now, rate);
         }
@@ -212,6 +213,7 @@ impl World {
         let Some(running) = &mut self.nodes[node].running else { return false };
         self.trace.line(now, || format!("the clock of n{node} jumps by {by:?}"));
         running.clock.step(now, by);
+        self.pace.step(now, by);
         self.wake(node, now);
         true
     }

@@ -14,7 +14,7 @@ use coracle_replica::{
 };
 use coracle_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
 
-use super::{Checked, Event, World, lease::VoteHold};
+use super::{Checked, Event, World, lease::VoteHold, pace::NodePace};
 use crate::{
     Bug, Invariant, Phase, Violation, bugs,
     clock::{Clock, Rate},
@@ -83,6 +83,7 @@ pub(super) struct Running {
     pub(super) commit: Index,
     /// Whether the node leads, according to its last event.
     pub(super) leads: bool,
+    pub(super) pace: NodePace,
 }
 
 impl Node {
@@ -308,6 +309,7 @@ impl World {
             self.reach(Milestone::ReadAcrossStepDown);
         }
         self.drain(node)?;
+        self.note_appends(node);
         if let Some(running) = &mut self.nodes[node].running {
             running.cancelled.clear();
             let now = running.handing_over();
@@ -322,7 +324,8 @@ impl World {
             }
         }
         self.observe_usage(node)?;
-        self.observe(node)
+        self.observe(node)?;
+        self.observe_pace(node)
     }
 
     fn drain(&mut self, node: usize) -> Checked {
@@ -340,7 +343,10 @@ impl World {
                     }
                     return Ok(());
                 }
-                effect => self.act(node, effect)?,
+                effect => {
+                    self.note_appends(node);
+                    self.act(node, effect)?;
+                }
             }
             if self.nodes[node].restarts != restarts {
                 return Ok(());
@@ -387,6 +393,7 @@ impl World {
             return Ok(());
         }
         self.check_quorum(node)?;
+        self.check_pace()?;
         if self.ghost.membership_at(commit) { self.check_overlap() } else { Ok(()) }
     }
 
@@ -483,6 +490,7 @@ impl Running {
             term,
             commit: Index::ZERO,
             leads: false,
+            pace: NodePace::default(),
         }
     }
 }

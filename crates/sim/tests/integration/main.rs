@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 mod brute_force;
+mod deadlines;
 mod histories;
 mod own_machine;
 mod seeds;

@@ -114,6 +114,29 @@ fn steps_write_no_elements_of_a_key_with_another_value() {
     assert_eq!(keys, ["set", "set/1", "text"]);
 }
 
+/// A deadline keeps an idle leader writing time entries.
+#[test]
+fn c27_last_expiring_key_takes_its_deadline_with_it() {
+    let mut machine = open(Arc::new(MapStore::new()), 1 << 20);
+    transact(&mut machine, puts("ttl", 1, Expiry::After(SECOND))).unwrap();
+    assert!(machine.next_deadline().is_some());
+    transact(&mut machine, puts("ttl", 1, Expiry::Never)).unwrap();
+    assert_eq!(machine.next_deadline(), None);
+}
+
+#[test]
+fn c27_time_to_live_counts_from_the_current_time_of_the_replica() {
+    let mut machine = open(Arc::new(MapStore::new()), 1 << 20);
+    let Ok(Updated::Granted(lease)) = update(&mut machine, Update::Grant(20 * SECOND)) else { panic!("no lease") };
+    pass(&mut machine, 5100);
+    for (current, remaining) in [(15_100, 5), (0, 15)] {
+        machine.set_current_time(Some(LogTime::from_millis(current)));
+        let found = decode_found(&machine.query(&encode_lookup(None, &Lookup::Lease(lease))).unwrap()).unwrap();
+        let crate::Found::Lease(Some(status)) = found.value else { panic!("no lease") };
+        assert_eq!(status.remaining, remaining * SECOND);
+    }
+}
+
 #[test]
 fn time_entry_deletes_a_limited_number_of_keys_and_the_next_one_continues() {
     let mut machine = open(Arc::new(MapStore::new()), 1 << 20);

@@ -1,5 +1,7 @@
 //! Time entries (C27).
 
+mod handover;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
@@ -16,6 +18,7 @@ use crate::{
 #[derive(Default)]
 struct Timers {
     time: LogTime,
+    current: Option<LogTime>,
     running: Vec<(LogTime, u64)>,
     ended: Vec<u64>,
     applied: Index,
@@ -24,7 +27,11 @@ struct Timers {
 
 /// Returns the duration of the timer with this number.
 fn duration(number: u64) -> Duration {
-    Duration::from_millis(1 + number * 379 % 2000)
+    // `handover` gives the duration in seconds, in the upper half.
+    match number >> 32 {
+        0 => Duration::from_millis(1 + number * 379 % 2000),
+        seconds => Duration::from_secs(seconds),
+    }
 }
 
 impl StateMachine for Timers {
@@ -56,7 +63,16 @@ impl StateMachine for Timers {
         self.running.iter().map(|(at, _)| *at).min()
     }
 
-    fn query(&mut self, _: &[u8]) -> Result<Bytes> {
+    fn set_current_time(&mut self, time: Option<LogTime>) {
+        self.current = time;
+    }
+
+    fn query(&mut self, query: &[u8]) -> Result<Bytes> {
+        if query == b"remaining" {
+            let now = self.current.unwrap_or_default().max(self.time);
+            let remaining = self.next_deadline().unwrap_or_default().since(now);
+            return Ok(Bytes::copy_from_slice(&(remaining.as_millis() as u64).to_be_bytes()));
+        }
         Ok(self.ended.iter().flat_map(|number| number.to_be_bytes()).collect())
     }
 
@@ -102,10 +118,14 @@ impl SnapshotSource for Saved {
 }
 
 fn timers(configure: fn(&mut ReplicaOptions), format: u32, seed: u64) -> Cluster {
+    timers_on(3, configure, format, seed)
+}
+
+fn timers_on(count: u64, configure: fn(&mut ReplicaOptions), format: u32, seed: u64) -> Cluster {
     // Clocks differ by days, and a restart changes them.
     let clock_offset = |id: NodeId, starts| Duration::from_secs(Rng::new(id.0 << 32 | starts).below(1_000_000));
     Cluster::with_build(
-        3,
+        count,
         false,
         seed,
         Build { configure, open: |_| Box::new(Timers::default()), clock_offset, format },
