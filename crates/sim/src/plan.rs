@@ -77,6 +77,7 @@ impl Plan {
         }
         shape.is_state_rebuilt = stream(seed, "state").chance(0.4);
         shape.is_upgraded = stream(seed, "upgrade").chance(0.3);
+        shape.has_lulls = stream(seed, "lulls").chance(0.15);
         // Further nodes are useful only if the membership changes.
         let has_spares = faults.every(FaultKind::Membership).is_some();
         let spares = if has_spares { (1 + rng.below(4) as usize).min(NODES_MAX.saturating_sub(members)) } else { 0 };
@@ -154,6 +155,7 @@ impl Shape {
             has_moves,
             has_refreshes,
             has_delays,
+            has_lulls,
             state_latency,
         } = self;
         settings.add("shape.election_timeout_max", election_timeout_max);
@@ -171,7 +173,7 @@ impl Shape {
         settings.add("shape.lease_drift_percent", lease_drift_percent);
         settings.add("shape.is_state_rebuilt", is_state_rebuilt).add("shape.is_upgraded", is_upgraded);
         settings.add("shape.has_moves", has_moves).add("shape.has_refreshes", has_refreshes);
-        settings.add("shape.has_delays", has_delays);
+        settings.add("shape.has_delays", has_delays).add("shape.has_lulls", has_lulls);
         settings.add("shape.promotion_timeout", promotion_timeout).add("shape.state_latency", state_latency);
     }
 }
@@ -222,6 +224,8 @@ impl FromStr for Plan {
         let seed = seed.parse().map_err(|_| PlanError::NoSeed)?;
         let mut plan = Plan::draw(seed, &Options::default());
         plan.schedule.clear();
+        // Older files lack this setting, and were recorded without lulls.
+        plan.shape.has_lulls = false;
         let mut last = 0;
         for (line, text) in lines {
             plan.read(text).map_err(|what| PlanError::Line { line, what })?;

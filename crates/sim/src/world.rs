@@ -93,6 +93,8 @@ pub(crate) struct Shape {
     pub(crate) has_refreshes: bool,
     /// Whether leaders delay commands during a write, as real nodes do. No seed draws it, for the same reason.
     pub(crate) has_delays: bool,
+    /// Whether clients regularly go quiet, so that deadlines pass in an idle group.
+    pub(crate) has_lulls: bool,
     /// Mean duration of a step of a state machine.
     pub(crate) state_latency: Duration,
 }
@@ -336,6 +338,7 @@ impl Shape {
             has_moves: false,
             has_refreshes: false,
             has_delays: false,
+            has_lulls: false,
             state_latency: if rng.chance(0.5) {
                 Duration::ZERO
             } else {

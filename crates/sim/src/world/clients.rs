@@ -2,11 +2,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use coracle_core::{Index, Rng};
+use coracle_core::{Index, Rng, Time};
 use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId};
 
 use super::{Checked, Event, World, operator::Operator};
 use crate::{Bug, Invariant, Operation, Phase, Progress, Request, Violation, Workload, faults::exponential};
+
+/// Length of a lull, and of the activity between two lulls.
+const LULL: Duration = Duration::from_secs(4);
 
 pub(super) struct Clients {
     pub(super) workload: Box<dyn Workload>,
@@ -81,6 +84,10 @@ impl World {
 
     pub(super) fn tick(&mut self, client: usize) -> Checked {
         self.tick_later(client);
+        let is_lull = self.now.since(Time::ZERO).as_secs() / LULL.as_secs() % 2 == 1;
+        if self.shape.has_lulls && is_lull && self.phase == Phase::Faults {
+            return Ok(());
+        }
         let clients = &mut self.clients;
         clients.workload.time(self.now);
         match clients.workload.begin(client, self.phase, &mut clients.rng) {
