@@ -1,17 +1,9 @@
 //! The runtime on which nodes run by default.
 
-use std::time::Instant;
-
 use coracle_node::{NodeRuntime, StartError};
 use tokio::runtime::Handle;
 
 /// Starts a runtime with threads of its own. In a test with a paused clock, returns the current runtime instead: that clock jumps to the next timeout as soon as its runtime waits for another thread.
 pub(crate) fn start(threads: usize) -> Result<NodeRuntime, StartError> {
-    if is_clock_paused() { Ok(Handle::current().into()) } else { NodeRuntime::start(threads) }
-}
-
-fn is_clock_paused() -> bool {
-    let (tokio_start, start) = (tokio::time::Instant::now(), Instant::now());
-    while start.elapsed().is_zero() {}
-    tokio_start.elapsed().is_zero()
+    if NodeRuntime::is_clock_paused() { Ok(Handle::current().into()) } else { NodeRuntime::start(threads) }
 }

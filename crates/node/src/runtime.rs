@@ -53,6 +53,14 @@ impl NodeRuntime {
         Ok(NodeRuntime { handle: runtime.handle().clone(), threads: Some(Arc::new(Threads(Some(runtime)))) })
     }
 
+    /// Returns whether the current runtime belongs to a test with a paused clock.
+    #[doc(hidden)]
+    pub fn is_clock_paused() -> bool {
+        let (tokio_start, start) = (tokio::time::Instant::now(), std::time::Instant::now());
+        while start.elapsed().is_zero() {}
+        tokio_start.elapsed().is_zero()
+    }
+
     /// Returns the handle of the runtime.
     pub fn handle(&self) -> &Handle {
         &self.handle

@@ -17,6 +17,7 @@ use coracle_storage::{LogStore, SnapshotStore, StateMachine};
 use tokio::time::Instant;
 
 use crate::{
+    NodeRuntime,
     external::ExternalLink,
     inbox::Inbox,
     log_thread::{self, GroupWrite},
@@ -93,12 +94,22 @@ struct InlineState {
     /// Queue to the thread, from the first offloaded effect on.
     queue: Option<SerialQueue<StateEffect>>,
     states: Arc<Pool>,
+    /// A test's paused clock jumps to the next timeout while its runtime waits for another thread, so expensive effects stay inline there.
+    is_clock_paused: bool,
 }
 
 impl InlineState {
     fn new(runner: StateRunner, states: Arc<Pool>) -> InlineState {
         let runner = Arc::new(Mutex::new(runner));
-        InlineState { runner, pending: Arc::default(), is_offloaded: false, first_effect_at: None, queue: None, states }
+        InlineState {
+            runner,
+            pending: Arc::default(),
+            is_offloaded: false,
+            first_effect_at: None,
+            queue: None,
+            states,
+            is_clock_paused: NodeRuntime::is_clock_paused(),
+        }
     }
 
     fn run(&mut self, effect: StateEffect) -> Option<Completion> {
@@ -107,7 +118,8 @@ impl InlineState {
         // The thread holds the lock while it works, so these conditions come before the lock.
         if has_time && !self.is_offloaded && !matches!(effect, StateEffect::InstallSnapshot { .. }) {
             let mut runner = lock(&self.runner);
-            if runner.worker.machine().is_quick(entry_bytes(&effect)) {
+            let machine = runner.worker.machine();
+            if machine.is_quick(entry_bytes(&effect)) && (self.is_clock_paused || is_cheap(machine, &effect)) {
                 return runner.run(effect);
             }
         }
@@ -152,6 +164,14 @@ fn entry_bytes(effect: &StateEffect) -> usize {
     match effect {
         StateEffect::Apply { entries } => entries.iter().map(Run::size).sum(),
         _ => 0,
+    }
+}
+
+fn is_cheap(machine: &dyn StateMachine, effect: &StateEffect) -> bool {
+    match effect {
+        StateEffect::Apply { entries } => machine.is_quick_apply(entries),
+        StateEffect::Query { query, .. } => machine.is_quick_query(query),
+        _ => true,
     }
 }
 
@@ -326,6 +346,12 @@ mod tests {
         fn apply(&mut self, _: &[Run], _: &mut Vec<Bytes>) -> coracle_storage::Result<()> {
             Ok(())
         }
+        fn is_quick_query(&self, query: &[u8]) -> bool {
+            query.is_empty()
+        }
+        fn is_quick_apply(&self, _: &[Run]) -> bool {
+            false
+        }
         fn query(&mut self, _: &[u8]) -> coracle_storage::Result<Bytes> {
             Ok(self.applied.0.to_string().into())
         }
@@ -360,13 +386,26 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn long_turn_offloads_its_remaining_queries() {
+    fn inline_storage() -> Storage {
         let store = MemoryStore::new();
         let (threads, _tracker) = StorageThreads::new(store.log()).unwrap();
         let machine = Box::new(Slow { may_install: mpsc::channel().1, applied: Index(0) });
         let (snapshots, inbox) = (store.snapshots(GroupId(1)).unwrap(), Arc::new(open_inbox()));
-        let mut storage = Storage::new(&threads, GroupId(1), snapshots, machine, inbox).unwrap();
+        Storage::new(&threads, GroupId(1), snapshots, machine, inbox).unwrap()
+    }
+
+    #[tokio::test]
+    async fn expensive_effects_leave_the_event_loop() {
+        assert!(inline_storage().run_state(query(1)).is_some());
+        let expensive = StateEffect::Query { request: RequestId(1), query: "expensive".into() };
+        for effect in [expensive, StateEffect::Apply { entries: Default::default() }] {
+            assert!(inline_storage().run_state(effect).is_none());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_turn_offloads_its_remaining_queries() {
+        let mut storage = inline_storage();
         for request in [1, 2] {
             storage.reclaim();
             assert!(storage.run_state(query(request)).is_some(), "each turn starts inline");

@@ -115,6 +115,19 @@ pub trait StateMachine: Send {
         MachineKind::Custom
     }
 
+    /// Returns whether this query is fast enough for the thread that sends heartbeats. Asked only if [`is_quick`](StateMachine::is_quick) holds.
+    /// Override it if some queries cost much more than others: they then run on another thread.
+    fn is_quick_query(&self, query: &[u8]) -> bool {
+        let _ = query;
+        true
+    }
+
+    /// Returns whether applying these entries is fast enough for that thread, like [`is_quick_query`](StateMachine::is_quick_query).
+    fn is_quick_apply(&self, entries: &[Run]) -> bool {
+        let _ = entries;
+        true
+    }
+
     /// Returns the further methods of a state machine whose state is outside of the node's store.
     #[doc(hidden)]
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {

@@ -12,10 +12,18 @@ use std::{
 
 use bytes::Bytes;
 
+use super::history::Block;
 use crate::KeyRange;
 
 /// Maximum number of revisions that a group remembers.
 const HITS_MAX: usize = 1024;
+
+/// Number of comparisons above which a batch of changes is sorted and searched once per group.
+const COMPARISONS_MAX: usize = 500_000;
+/// Number of key bytes that cost as much as one comparison.
+const COMPARED_BYTES: usize = 64;
+/// Maximum number of matching keys for which a search determines the exact revisions.
+const EXACT_KEYS_MAX: usize = 32;
 
 /// All watchers, in groups with the same range.
 ///
@@ -119,8 +127,56 @@ impl WatcherIndex {
         }
     }
 
+    /// Notes the changes in `blocks`, and moves the wakers of the affected watchers to `woken`.
+    ///
+    /// Clients control both the number of keys and the number of ranges, and the caller holds the feed's lock, so the work must not grow with their product.
+    pub(super) fn blocks_changed(&mut self, blocks: &[Block], woken: &mut Vec<Waker>) {
+        let lookups = self.ranges.len() + self.prefix_lengths.len();
+        let mut budget = Some(COMPARISONS_MAX);
+        let mut rest = Vec::new();
+        for block in blocks {
+            block.for_each_key(|revision, key| {
+                budget = budget.and_then(|budget| budget.checked_sub(lookups * (1 + key.len() / COMPARED_BYTES)));
+                match budget {
+                    Some(_) => self.key_changed(revision, key, woken),
+                    None => rest.push((key.to_vec(), revision)),
+                }
+            });
+        }
+        if !rest.is_empty() {
+            self.keys_changed(rest, woken);
+        }
+    }
+
+    /// Notes many changes, given in revision order. A group may get revisions that do not affect it, which its watchers skip.
+    fn keys_changed(&mut self, mut changes: Vec<(Vec<u8>, u64)>, woken: &mut Vec<Waker>) {
+        for (key, revision) in &changes {
+            if let Some(group) = self.keys.get_mut(&key[..]) {
+                group.hit(*revision, woken);
+            }
+        }
+        let mut revisions: Vec<u64> = changes.iter().map(|(_, revision)| *revision).collect();
+        revisions.dedup();
+        // A group forgets older ones anyway.
+        let revisions = &revisions[revisions.len().saturating_sub(HITS_MAX + 1)..];
+        changes.sort_unstable();
+        let prefixes = self.prefixes.iter_mut().map(|(prefix, group)| (KeyRange::prefix(prefix), group));
+        for (range, group) in self.ranges.iter_mut().map(|(range, group)| (range.clone(), group)).chain(prefixes) {
+            let onward = KeyRange { from: range.from.clone(), to: Bound::Unbounded };
+            let matches = &changes[changes.partition_point(|(key, _)| !onward.contains(key))..];
+            let matches = &matches[..matches.partition_point(|(key, _)| range.contains(key))];
+            if matches.len() > EXACT_KEYS_MAX {
+                revisions.iter().for_each(|revision| group.hit(*revision, woken));
+            } else {
+                let mut exact: Vec<u64> = matches.iter().map(|(_, revision)| *revision).collect();
+                exact.sort_unstable();
+                exact.into_iter().for_each(|revision| group.hit(revision, woken));
+            }
+        }
+    }
+
     /// Notes that `revision` changed `key`, and moves the wakers of the affected watchers to `woken`.
-    pub(super) fn key_changed(&mut self, revision: u64, key: &[u8], woken: &mut Vec<Waker>) {
+    fn key_changed(&mut self, revision: u64, key: &[u8], woken: &mut Vec<Waker>) {
         if !self.keys.is_empty()
             && let Some(group) = self.keys.get_mut(key)
         {

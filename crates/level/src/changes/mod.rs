@@ -189,10 +189,10 @@ impl ChangeRecorder {
         }
         let mut state = self.feed.lock();
         let State { history, watchers, newest, .. } = &mut *state;
+        if !watchers.is_empty() {
+            watchers.blocks_changed(&self.blocks, &mut self.woken);
+        }
         for block in self.blocks.drain(..) {
-            if !watchers.is_empty() {
-                block.for_each_key(|revision, key| watchers.key_changed(revision, key, &mut self.woken));
-            }
             history.push(block, &mut self.removed);
         }
         *newest = revision;

@@ -56,6 +56,24 @@ fn next(watch: &mut ChangeStream) -> Option<Result<Changes>> {
 }
 
 #[test]
+fn large_batch_reaches_exactly_the_affected_of_many_range_watchers() {
+    let mut source = Source::new();
+    let mut ranges: Vec<_> = (0..1000).map(|at| KeyRange::new(key(3 * at)..key(3 * at + 2))).collect();
+    ranges.extend([KeyRange::prefix("key/0001"), KeyRange::prefix("none"), KeyRange::key(key(7)), KeyRange::all()]);
+    let mut watches: Vec<_> = ranges.iter().map(|range| source.watch(range.clone(), None)).collect();
+    for watch in &mut watches {
+        assert!(next(watch).is_some() && next(watch).is_none());
+    }
+    let keys: Vec<_> = (0..2000).rev().map(key).collect();
+    source.put(&keys, 1);
+    for (range, watch) in ranges.iter().zip(&mut watches) {
+        let changes = std::iter::from_fn(|| next(watch)).flat_map(|changes| changes.unwrap().changes);
+        let seen: Vec<_> = changes.map(|change| change.key().clone()).collect();
+        assert!(seen.iter().eq(keys.iter().filter(|key| range.contains(key))), "{range:?}: {seen:?}");
+    }
+}
+
+#[test]
 fn watcher_that_is_too_slow_ends_and_others_continue() {
     let mut source = Source::new();
     let (mut slow, mut quiet) = (source.watch(KeyRange::all(), None), source.watch(KeyRange::key("quiet"), None));

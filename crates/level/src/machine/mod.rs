@@ -4,6 +4,7 @@ mod backup;
 mod batch;
 mod collections;
 mod commit;
+mod cost;
 mod deletions;
 mod expiry;
 pub(crate) mod format;
@@ -415,6 +416,14 @@ impl StateMachine for LevelMachine {
 
     fn is_quick(&self, bytes: usize) -> bool {
         self.kv.is_quick(bytes)
+    }
+
+    fn is_quick_query(&self, query: &[u8]) -> bool {
+        cost::Estimate::new(self).query(query).is_some()
+    }
+
+    fn is_quick_apply(&self, entries: &[Run]) -> bool {
+        cost::Estimate::new(self).entries(entries).is_some()
     }
 }
 

@@ -1,0 +1,172 @@
+//! Estimates the work of entries and queries, so that a node keeps expensive ones off the thread that sends heartbeats.
+//!
+//! The size of a request says little about its cost: a few bytes can count or delete a large range. An estimate only
+//! selects the thread, and never changes a result.
+
+use coracle_core::{EntryKind, LogTime, Run};
+use coracle_storage::ScanRange;
+
+use super::{
+    LevelMachine,
+    expiry::EXPIRING_KEY,
+    layout::{self, RowScan},
+};
+use crate::{
+    Condition, KeyRange, LeaseId, Lookup, Query, Ranked, RankingKeys, Step, Update,
+    command::{self, decode_lookup, decode_query, decode_update},
+};
+
+/// Work that counts as quick. One unit is roughly one row access.
+const BUDGET: usize = 4096;
+/// Cost of a read that copies a value of unknown size, or starts a scan.
+const READ: usize = 16;
+/// Number of request bytes per unit. The smallest operations take about this much.
+const REQUEST_BYTES: usize = 32;
+/// Number of copied bytes per unit.
+const COPIED_BYTES: usize = 4096;
+/// Maximum number of rows in a quick range. Checking a longer range would cost more than switching threads.
+const RANGE_ROWS_MAX: usize = 64;
+
+/// Running estimate. Its methods return `None` once the work is no longer quick.
+pub(super) struct Estimate<'a> {
+    machine: &'a LevelMachine,
+    remaining: usize,
+    /// Whether earlier work in the batch may have deleted a key that the store still contains.
+    may_have_deleted: bool,
+}
+
+impl Estimate<'_> {
+    pub(super) fn new(machine: &LevelMachine) -> Estimate<'_> {
+        Estimate { machine, remaining: BUDGET, may_have_deleted: false }
+    }
+
+    pub(super) fn entries(&mut self, entries: &[Run]) -> Option<()> {
+        entries.iter().flat_map(Run::entries).try_for_each(|entry| match entry.kind {
+            EntryKind::Command => self.command(command::split_user(&entry.data).1),
+            _ => entry.log_time().map_or(Some(()), |time| self.expiry(time)),
+        })
+    }
+
+    pub(super) fn query(&mut self, query: &[u8]) -> Option<()> {
+        if command::read_get(query).is_some() {
+            return Some(());
+        }
+        self.charge(query.len() / REQUEST_BYTES)?;
+        // A page has a size limit, but at a pinned revision it also skips any number of newer keys.
+        if command::is_update(query) {
+            return match decode_lookup(query) {
+                Ok((Some(_), Lookup::Count(_) | Lookup::Open { .. })) => None,
+                Ok((None, Lookup::Count(range))) => self.range(&range),
+                Ok((_, Lookup::TimesToLive(keys) | Lookup::Deadlines(keys))) => self.charge(READ * keys.len()),
+                Ok((_, Lookup::Lease(lease))) => self.lease(lease),
+                Ok((None, Lookup::Open { .. })) | Err(_) => Some(()),
+            };
+        }
+        match decode_query(query) {
+            Ok(Query::GetMany { keys, .. } | Query::ContainsMany { keys, .. }) => self.charge(READ * keys.len()),
+            Ok(Query::Page { at: Some(_), .. }) => None,
+            _ => Some(()),
+        }
+    }
+
+    fn charge(&mut self, units: usize) -> Option<()> {
+        self.remaining = self.remaining.checked_sub(units)?;
+        Some(())
+    }
+
+    fn command(&mut self, data: &[u8]) -> Option<()> {
+        if command::read_put(data).is_some() {
+            return self.charge(1 + data.len() / COPIED_BYTES);
+        }
+        // Removing a user releases everything that it holds.
+        if command::is_user_command(data) {
+            return None;
+        }
+        self.charge(1 + data.len() / REQUEST_BYTES)?;
+        if !command::is_update(data) {
+            self.may_have_deleted = true;
+            return Some(());
+        }
+        match decode_update(data) {
+            Ok((Update::Transaction(transaction), _)) => {
+                transaction.conditions.iter().try_for_each(|condition| match condition {
+                    Condition::Unchanged(range, _) if range.single_key().is_none() => self.range(range),
+                    _ => Some(()),
+                })?;
+                transaction.then.iter().chain(&transaction.otherwise).try_for_each(|step| self.step(step))
+            }
+            Ok((Update::Revoke(lease), _)) => {
+                self.may_have_deleted = true;
+                self.lease(lease)
+            }
+            _ => Some(()),
+        }
+    }
+
+    fn step(&mut self, step: &Step) -> Option<()> {
+        let only_adds = matches!(step, Step::Get(_) | Step::Put { .. } | Step::Increment(..) | Step::Push { .. });
+        self.may_have_deleted |= !only_adds && !matches!(step, Step::Create { .. });
+        match step {
+            Step::Put { .. } | Step::Delete(_) | Step::Increment(..) => Some(()),
+            Step::Get(_) | Step::Expire { .. } | Step::Push { .. } | Step::Rank { .. } | Step::DeleteEmpty { .. } => {
+                self.charge(READ)
+            }
+            Step::Clear { limit: Some(limit), .. } if *limit as usize <= RANGE_ROWS_MAX => self.reads(*limit),
+            Step::Clear { range, .. } => self.range(range),
+            // The step clears leftover elements only if the collection is absent.
+            Step::Create { key, .. } if !self.may_have_deleted && self.exists(key) => self.charge(READ),
+            Step::Create { elements, .. } => self.range(elements),
+            // Pops count from the ends. Other trims can remove a whole list.
+            Step::Trim { first: first @ 0.., last: last @ ..0, .. } => self.reads(first.saturating_sub(*last)),
+            Step::Trim { .. } => None,
+            Step::Unrank { ranking, members, .. } => match *members {
+                Ranked::Ranks(0.., last @ 0..) => self.reads(last.saturating_add(1)),
+                Ranked::Ranks(first @ ..0, ..0) => self.reads(first.saturating_neg()),
+                Ranked::Ranks(..) => self.range(&KeyRange::prefix(ranking)),
+                Ranked::Scores(from, to) => self.range(&RankingKeys(ranking).entries(from, to)),
+            },
+        }
+    }
+
+    fn reads(&mut self, count: impl TryInto<usize>) -> Option<()> {
+        self.charge(count.try_into().ok()?.max(1).checked_mul(READ)?)
+    }
+
+    fn exists(&self, key: &[u8]) -> bool {
+        let mut exists = false;
+        self.machine.kv.inspect(&layout::data_key(key), &mut |value| exists = value.is_some()).is_ok() && exists
+    }
+
+    fn lease(&mut self, lease: LeaseId) -> Option<()> {
+        self.charge(self.machine.expiry.leases.live(lease.0, LogTime::ZERO).map_or(0, |lease| lease.keys))
+    }
+
+    /// Charges for the keys and leases that expire at `time`.
+    fn expiry(&mut self, time: LogTime) -> Option<()> {
+        let expiry = &self.machine.expiry;
+        let time = time.max(expiry.time());
+        if expiry.next_deadline().is_none_or(|next| next > time) {
+            return Some(());
+        }
+        self.may_have_deleted = true;
+        expiry.leases.expired(time).try_for_each(|(_, keys)| self.charge(1 + keys))?;
+        let end = layout::numbered_key(EXPIRING_KEY, time.as_millis().saturating_add(1), &[]);
+        self.rows(ScanRange { to: std::ops::Bound::Excluded(end), ..layout::all(EXPIRING_KEY) })
+    }
+
+    fn range(&mut self, range: &KeyRange) -> Option<()> {
+        self.rows(range.data(false))
+    }
+
+    fn rows(&mut self, range: ScanRange) -> Option<()> {
+        self.charge(READ)?;
+        RowScan::new(&*self.machine.kv, range).enumerate().try_for_each(|(seen, row)| {
+            // The real access reports a storage error.
+            let (key, value) = row.ok().filter(|_| seen < RANGE_ROWS_MAX)?;
+            self.charge(1 + (key.len() + value.len()) / COPIED_BYTES)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;
