@@ -82,7 +82,7 @@ pub use range::KeyRange;
 pub use ranking::{Ranked, RankedScan, RankingKeys, Score};
 pub use shell::{
     Clear, HandleOptions, Keys, Lease, Level, PendingWrite, Pinned, Projection, Scan, Sessions, Snapshot,
-    TransactionAttempt, Values, Watch, WriteBatch, Written,
+    TransactionAttempt, Values, Watch, WatchEvent, WriteBatch, Written,
 };
 pub use sublevel::{Sublevel, SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, Typed};
 pub use update::*;

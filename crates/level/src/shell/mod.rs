@@ -16,6 +16,7 @@ mod snapshot;
 mod steps;
 mod store;
 mod watch;
+mod watch_events;
 mod write;
 
 use std::{fmt, ops::RangeBounds, sync::Arc};
@@ -35,6 +36,7 @@ pub use self::{
     session::Sessions,
     snapshot::Snapshot,
     watch::Watch,
+    watch_events::WatchEvent,
 };
 pub(crate) use self::{hooks::Hooks, steps::copy, store::Reader};
 

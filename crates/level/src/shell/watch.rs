@@ -11,15 +11,17 @@ use std::{
 use futures_core::Stream;
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
-use super::{Level, retry::Attempts, store::Store};
+use super::{Level, retry::Attempts, store::Store, watch_events::Health};
 use crate::{Backoff, ChangeStream, Changes, Error, KeyRange, ReadAt, Result, Revision, WatchSpec};
 
 /// Stream of all changes to a range of keys, in the order of the log. Each item has the changes of one log entry.
 ///
 /// The stream continues after the last revision when the connection is lost, a node stops, or the cluster restarts. No change is missing, and none comes twice.
 /// It ends after its first error: [`Error::Compacted`] if the nodes no longer have the history to continue, or a permanent error such as [`Error::Unsupported`].
+///
+/// During an outage the stream yields nothing. Use [`Watch::next_event`] to be notified of outages.
 pub struct Watch {
-    store: Arc<Store>,
+    pub(super) store: Arc<Store>,
     /// The request to continue with.
     spec: WatchSpec,
     /// Revision up to which all changes were returned.
@@ -31,6 +33,7 @@ pub struct Watch {
     /// Error that ended the last stream.
     last_error: Option<Error>,
     reports_progress: bool,
+    pub(super) health: Health,
 }
 
 /// Source of the next changes.
@@ -105,8 +108,17 @@ impl Watch {
         spec.after = Some(revision);
         let backoff = Backoff::new(store.options.backoff_min, store.options.backoff_max);
         let source = Source::Open(store.kv().watch(spec.clone()), false);
-        let mut watch =
-            Watch { store, spec, revision, source, first: None, backoff, last_error: None, reports_progress: false };
+        let mut watch = Watch {
+            store,
+            spec,
+            revision,
+            source,
+            first: None,
+            backoff,
+            last_error: None,
+            reports_progress: false,
+            health: Health::default(),
+        };
         let first = timeout_at(attempts.deadline, poll_fn(|context| watch.poll_changes(context))).await;
         match first {
             Ok(Some(first)) => watch.first = Some(first?),
@@ -115,7 +127,18 @@ impl Watch {
                 return Err(watch.last_error.unwrap_or_else(silent));
             }
         }
+        // Failures before the start are not an outage of this watch.
+        watch.health = Health::default();
         Ok(watch)
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        matches!(self.source, Source::Ended)
+    }
+
+    /// Returns whether a node has accepted the current stream.
+    pub(super) fn is_receiving(&self) -> bool {
+        matches!(self.source, Source::Open(_, true))
     }
 
     /// Also returns the progress reports of the nodes, which have a revision and no changes.
@@ -150,6 +173,7 @@ impl Watch {
                 Source::Open(stream, has_started) => match ready!(stream.as_mut().poll_next(context)) {
                     Some(Ok(changes)) => {
                         *has_started = true;
+                        self.health.refusal = None;
                         self.backoff = Backoff::new(self.store.options.backoff_min, self.store.options.backoff_max);
                         return Poll::Ready(Some(Ok(changes)));
                     }
@@ -163,6 +187,8 @@ impl Watch {
                 self.source = Source::Ended;
                 return Poll::Ready(Some(Err(error)));
             }
+            self.health.is_suspect = true;
+            self.health.refusal = (!has_started).then(|| error.clone());
             self.last_error = Some(error);
             self.source = Source::Pause(Box::pin(sleep(self.backoff.next_pause())));
         }

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use futures_core::Stream;
 
-use crate::{Change, Changes, Codec, KeyCodec, Result, Revision, Watch, codec::strip_prefix};
+use crate::{Change, Changes, Codec, KeyCodec, Result, Revision, Watch, WatchEvent, codec::strip_prefix};
 
 /// Change of a key in a sublevel, with the decoded key and value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,6 +67,16 @@ impl<K: KeyCodec, V: Codec> SublevelWatch<K, V> {
     /// Returns the changes of the next log entry, or `None` after an error of the watch.
     pub async fn next(&mut self) -> Option<Result<SublevelChanges<K::Item, V::Item>>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// Returns the next changes, and also reports outages, like [`Watch::next_event`].
+    pub async fn next_event(&mut self) -> Option<Result<WatchEvent<SublevelChanges<K::Item, V::Item>>>> {
+        let event = self.watch.next_event().await?;
+        Some(event.and_then(|event| match event {
+            WatchEvent::Changes(changes) => self.decode(changes).map(WatchEvent::Changes),
+            WatchEvent::Disconnected(error) => Ok(WatchEvent::Disconnected(error)),
+            WatchEvent::Reconnected => Ok(WatchEvent::Reconnected),
+        }))
     }
 
     fn decode(&self, changes: Changes) -> Result<SublevelChanges<K::Item, V::Item>> {

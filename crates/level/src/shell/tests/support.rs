@@ -47,6 +47,8 @@ pub(super) struct Faulty {
     /// Number of items after which each watch fails.
     pub(super) watch_items: AtomicUsize,
     pub(super) watches: AtomicUsize,
+    /// Whether checks for keys fail, as on a node without a leader.
+    pub(super) is_leaderless: AtomicBool,
     pub(super) gate: Notify,
     pub(super) at_gate: Notify,
 }
@@ -71,6 +73,7 @@ impl Faulty {
             sessions: AtomicUsize::new(0),
             watch_items: AtomicUsize::new(usize::MAX),
             watches: AtomicUsize::new(0),
+            is_leaderless: AtomicBool::new(false),
             gate: Notify::new(),
             at_gate: Notify::new(),
         })
@@ -141,6 +144,9 @@ impl Kv for Faulty {
     }
 
     async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+        if self.is_leaderless.load(Ordering::SeqCst) {
+            return Err(unavailable());
+        }
         self.kv.contains_many(at, keys).await
     }
 

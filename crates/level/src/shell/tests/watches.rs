@@ -1,6 +1,7 @@
 //! Watches that continue after failures.
 
 use super::support::*;
+use crate::WatchEvent;
 
 #[tokio::test]
 async fn broken_watch_continues_without_gaps_or_duplicates() {
@@ -54,4 +55,29 @@ async fn watch_ends_if_it_cannot_continue() {
 
     kv.is_old.store(true, Ordering::SeqCst);
     assert!(matches!(db.watch(..).await, Err(Error::Unsupported(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_is_reported_once_and_loses_no_change() {
+    // Either no node accepts the watch, or a node without a leader accepts it and then ends it.
+    for (items, is_leaderless) in [(0, false), (1, true)] {
+        let kv = Faulty::new([]);
+        kv.watch_items.store(1, Ordering::SeqCst);
+        let db = level(&kv, SHORT);
+        let mut watch = db.watch(..).await.unwrap();
+        let mut next_event = async || tokio::time::timeout(Duration::from_secs(2), watch.next_event()).await.ok();
+        assert_eq!(next_event().await, None, "reopening a stream is not an outage");
+
+        kv.watch_items.store(items, Ordering::SeqCst);
+        kv.is_leaderless.store(is_leaderless, Ordering::SeqCst);
+        assert!(matches!(next_event().await, Some(Some(Ok(WatchEvent::Disconnected(Error::Unavailable(_)))))));
+        let revision = db.put("missed", "").await.unwrap();
+        assert_eq!(next_event().await, None);
+
+        kv.watch_items.store(usize::MAX, Ordering::SeqCst);
+        kv.is_leaderless.store(false, Ordering::SeqCst);
+        let events = [next_event().await, next_event().await].map(|event| event.unwrap().unwrap().unwrap());
+        assert!(events.contains(&WatchEvent::Reconnected), "{events:?}");
+        assert!(events.iter().any(|event| matches!(event, WatchEvent::Changes(got) if got.revision == revision)));
+    }
 }
