@@ -284,7 +284,9 @@ impl Cluster {
     /// # Panics
     /// Never panics, since the address is valid.
     pub fn client_at(&self, node: usize) -> Client {
-        Client::connect_lazy([self.nodes[node].endpoint()], ClientOptions::default()).unwrap()
+        let mut options = ClientOptions::default();
+        options.member_refresh = None;
+        Client::connect_lazy([self.nodes[node].endpoint()], options).unwrap()
     }
 
     /// Returns a handle with a session of its own, which retries for as long as tests wait.

@@ -24,6 +24,9 @@ use crate::{
 /// With [`ClientOptions::rejects_wrong_endpoints`], a call ends at once if no endpoint can be a node of the cluster.
 /// A client that has already reached its cluster continues until the deadline even then.
 ///
+/// Once connected, a client [refreshes its member list](ClientOptions::member_refresh) in the background, also while it is idle.
+/// It uses a member's advertised address only after a node of the same cluster has answered there.
+///
 /// A client belongs to one cluster: the one with most of the given nodes, or with most of the nodes that answer.
 /// Nodes of other clusters get no requests, not even if a node changes its cluster later.
 #[derive(Clone)]
@@ -163,7 +166,7 @@ impl Client {
 
     /// Returns the endpoints that were given when the client was created.
     pub fn endpoints(&self) -> Vec<String> {
-        self.inner.all()[..self.inner.given].iter().map(|endpoint| endpoint.address.clone()).collect()
+        self.inner.given.iter().map(|endpoint| endpoint.address.clone()).collect()
     }
 
     /// Requests the status of the node at `endpoint`, without retries.
@@ -182,7 +185,7 @@ impl Client {
     pub(crate) fn endpoint(&self, endpoint: &str) -> std::result::Result<Arc<Endpoint>, Failure> {
         let invalid = |error: ConnectError| Failure::Error(Error::Protocol(error.to_string()));
         let address = endpoint::normalize(endpoint).map_err(invalid)?;
-        let known = self.inner.all().into_iter().find(|known| known.address == address);
+        let known = self.inner.known().into_iter().find(|known| known.address == address);
         match known {
             Some(known) => Ok(known),
             None => Endpoint::new(&address, &self.inner.options, &self.inner.cluster).map(Arc::new).map_err(invalid),

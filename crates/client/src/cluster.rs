@@ -170,7 +170,7 @@ impl Client {
 
     /// Finds the node with the given ID at a known address, or at its client address in the membership.
     async fn member_endpoint(&self, node_id: u64) -> Result<Arc<Endpoint>> {
-        for endpoint in self.inner.all() {
+        for endpoint in self.inner.known() {
             if self.has_id(&endpoint, node_id).await {
                 return Ok(endpoint);
             }

@@ -1,6 +1,10 @@
 //! Discovery of the cluster and its leader, from the status of all nodes.
 
-use std::{cmp::Reverse, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use coracle_level::Error;
 use tokio::{
@@ -19,12 +23,12 @@ use crate::{
 };
 
 /// Maximum number of nodes that a client discovers in addition to those that the user gave.
-const DISCOVERED_MAX: usize = 64;
+pub(crate) const DISCOVERED_MAX: usize = 64;
 
 /// Status of a node.
-struct NodeStatus {
-    endpoint: Arc<Endpoint>,
-    status: StatusResponse,
+pub(crate) struct NodeStatus {
+    pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) status: StatusResponse,
 }
 
 impl NodeStatus {
@@ -60,7 +64,7 @@ impl DiscoveryError {
 
 impl Inner {
     /// Requests the status of all nodes, and sends further requests to the leader. The leader may be a node that the user did not give.
-    pub(crate) async fn discover(&self) -> Result<(), DiscoveryError> {
+    pub(crate) async fn discover(self: &Arc<Self>) -> Result<(), DiscoveryError> {
         let nodes = self.query_nodes(Instant::now() + DURATION_MAX).await?;
         if newest_leader(&nodes).is_none() {
             self.follow_leader_hint(&nodes).await;
@@ -69,8 +73,9 @@ impl Inner {
     }
 
     /// Finds out to which cluster the client belongs, if that is unknown. Takes at most half of the time until the deadline.
-    pub(crate) async fn ensure_cluster(&self, deadline: Instant) -> Result<(), DiscoveryError> {
+    pub(crate) async fn ensure_cluster(self: &Arc<Self>, deadline: Instant) -> Result<(), DiscoveryError> {
         if self.cluster.is_set() {
+            self.follow_members();
             return Ok(());
         }
         let now = Instant::now();
@@ -84,8 +89,8 @@ impl Inner {
     /// If the other nodes do not respond, the search ends after a short time, as soon as the cluster is known or the responses show it.
     ///
     /// The first call pins the client to the cluster of most nodes, or of most nodes that respond.
-    async fn query_nodes(&self, mut until: Instant) -> Result<Vec<NodeStatus>, DiscoveryError> {
-        let endpoints = self.all();
+    async fn query_nodes(self: &Arc<Self>, mut until: Instant) -> Result<Vec<NodeStatus>, DiscoveryError> {
+        let endpoints = self.known();
         let mut requests = JoinSet::new();
         for endpoint in &endpoints {
             requests.spawn(node_status(Arc::clone(endpoint), self.options.status));
@@ -128,6 +133,8 @@ impl Inner {
             }
         }
         nodes.retain(|node| !self.cluster.is_foreign(node.status.cluster_id));
+        self.members.note(&nodes);
+        self.follow_members();
         match newest_leader(&nodes) {
             Some(leader) => self.set_leader(&leader.endpoint),
             None => self.prefer_one_of(&nodes.iter().map(|node| &node.endpoint).collect::<Vec<_>>()),
@@ -142,8 +149,9 @@ impl Inner {
         let hint = nodes.iter().find(|node| node.status.term == term && !node.status.leader_client_address.is_empty());
         let Some(hint) = hint else { return };
         let address = &hint.status.leader_client_address;
-        let known = self.all();
-        if known.len() >= self.given + DISCOVERED_MAX || known.iter().any(|endpoint| endpoint.address == *address) {
+        let known = self.known();
+        if known.len() >= self.given.len() + DISCOVERED_MAX || known.iter().any(|endpoint| endpoint.address == *address)
+        {
             return;
         }
         let Ok(endpoint) = Endpoint::new(address, &self.options, &self.cluster) else { return };
@@ -243,5 +251,7 @@ pub(crate) async fn status(endpoint: &Endpoint, timeout: Duration) -> RpcResult<
     let late = |_| Err(Status::deadline_exceeded(format!("no response within {} ms", timeout.as_millis())));
     let mut cluster = endpoint.cluster();
     let response = time::timeout(timeout, cluster.status(StatusRequest {})).await.unwrap_or_else(late);
-    Ok(response?.into_inner())
+    let status = response?.into_inner();
+    endpoint.node_id.store(status.node_id, Ordering::Relaxed);
+    Ok(status)
 }

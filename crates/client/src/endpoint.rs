@@ -1,6 +1,9 @@
 //! Connection to one node.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use tonic::{service::interceptor::InterceptedService, transport::Channel};
 
@@ -29,6 +32,8 @@ pub(crate) type ClusterChannel = InterceptedService<Channel, ClusterPin>;
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: String,
+    /// ID of the node that last reported its status at this address, or 0.
+    pub(crate) node_id: AtomicU64,
     kv: KvClient<ClusterChannel>,
     pub(crate) exchange: Arc<Exchange<KvClient<ClusterChannel>>>,
     pub(crate) store: StoreClient<ClusterChannel>,
@@ -61,6 +66,7 @@ impl Endpoint {
         let store = StoreClient::new(channel.clone()).max_encoding_message_size(max);
         Ok(Endpoint {
             address,
+            node_id: AtomicU64::new(0),
             exchange: Arc::new(Exchange::new(kv.clone().max_decoding_message_size(answers_max), max)),
             kv: kv.max_decoding_message_size(max),
             store_exchange: Arc::new(Exchange::new(store.clone().max_decoding_message_size(answers_max), max)),

@@ -38,6 +38,7 @@ mod failure;
 mod kv;
 mod leases;
 mod maintenance;
+mod members;
 mod monitoring;
 mod options;
 mod refusal;

@@ -24,6 +24,9 @@ pub struct ClientOptions {
     /// It then also ends if the nodes that respond belong to different clusters, and none of these has the most nodes.
     /// By default, the client waits for other certificates, services or nodes until the deadline.
     pub rejects_wrong_endpoints: bool,
+    /// Interval at which the client refreshes its member list, so that it survives the replacement of all nodes. Default 2 s.
+    /// With `None`, the client uses only the given endpoints and the leaders that they report.
+    pub member_refresh: Option<Duration>,
     /// Credentials of the user on whose behalf the client acts. Default: none.
     pub credentials: Option<Credentials>,
     /// Certificates for connections over TLS. Default: plaintext.
@@ -40,6 +43,7 @@ impl Default for ClientOptions {
             status: Duration::from_secs(1),
             message_bytes_max: 8 << 20,
             rejects_wrong_endpoints: false,
+            member_refresh: Some(Duration::from_secs(2)),
             credentials: None,
             #[cfg(feature = "tls")]
             tls: None,

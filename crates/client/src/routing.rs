@@ -3,10 +3,7 @@
 use std::{
     future::Future,
     pin::pin,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -14,7 +11,10 @@ use coracle_level::{Backoff, Error, Result};
 use tokio::time::{self, Instant};
 use tonic::Status;
 
-use crate::{ClientOptions, cluster_pin::ClusterPin, endpoint::Endpoint, failure::Failure, leases::SnapshotLeases};
+use crate::{
+    ClientOptions, cluster_pin::ClusterPin, endpoint::Endpoint, failure::Failure, leases::SnapshotLeases,
+    members::Members,
+};
 
 /// Minimum time between two searches for the leader while another node forwards the requests.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(300);
@@ -59,20 +59,25 @@ pub(crate) enum Target {
 pub(crate) struct Inner {
     pub(crate) options: ClientOptions,
     pub(crate) cluster: ClusterPin,
-    /// Number of nodes that the user gave. Discovered ones follow them in the list.
-    pub(crate) given: usize,
+    /// Endpoints that the user gave. They are never forgotten: a name or a load balancer may lead to another node later.
+    pub(crate) given: Vec<Arc<Endpoint>>,
+    pub(crate) members: Members,
+    /// Whether an outage was logged, which happens once for all watches.
+    pub(crate) are_watches_cut_off: AtomicBool,
     nodes: Mutex<Nodes>,
     leases: Mutex<SnapshotLeases>,
-    /// Position of the node for stale reads, at first random, so that clients spread over the nodes.
-    reader: AtomicUsize,
     /// Locked while a background search for the leader runs, so that there is one at a time.
     search: tokio::sync::Mutex<()>,
 }
 
-/// Known nodes, and the one that gets requests for the leader.
+/// Nodes that receive requests.
 struct Nodes {
+    /// Never empty.
     all: Vec<Arc<Endpoint>>,
+    /// Position of the node for requests to the leader.
     preferred: usize,
+    /// Position of the node for stale reads, at first random, so that clients spread over the nodes.
+    reader: usize,
     /// Whether the preferred node is the leader, as far as is known.
     is_leader: bool,
     /// Start of the last background search.
@@ -86,10 +91,11 @@ impl Inner {
         Inner {
             options,
             cluster,
-            given: all.len(),
-            nodes: Mutex::new(Nodes { all, preferred: 0, is_leader: false, searched_at: None }),
+            given: all.clone(),
+            members: Members::default(),
+            are_watches_cut_off: AtomicBool::new(false),
+            nodes: Mutex::new(Nodes { all, preferred: 0, reader, is_leader: false, searched_at: None }),
             leases: Mutex::default(),
-            reader: AtomicUsize::new(reader),
             search: tokio::sync::Mutex::new(()),
         }
     }
@@ -102,9 +108,46 @@ impl Inner {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the number of nodes that receive requests.
+    pub(crate) fn node_count(&self) -> usize {
+        self.nodes().all.len()
+    }
+
     /// Returns all known nodes, beginning with those that the user gave.
-    pub(crate) fn all(&self) -> Vec<Arc<Endpoint>> {
-        self.nodes().all.clone()
+    pub(crate) fn known(&self) -> Vec<Arc<Endpoint>> {
+        let nodes = self.nodes();
+        self.given.iter().chain(nodes.all.iter().filter(|endpoint| !self.is_given(endpoint))).cloned().collect()
+    }
+
+    pub(crate) fn is_given(&self, endpoint: &Arc<Endpoint>) -> bool {
+        self.given.iter().any(|given| Arc::ptr_eq(given, endpoint))
+    }
+
+    /// Adds `responding` to the nodes that receive requests, and removes the former members unless no node would remain.
+    pub(crate) fn update_nodes(&self, responding: &[&Arc<Endpoint>], is_former: impl Fn(&Arc<Endpoint>) -> bool) {
+        let mut nodes = self.nodes();
+        let mut all = nodes.all.clone();
+        for endpoint in responding {
+            if all.iter().all(|known| known.address != endpoint.address) {
+                all.push(Arc::clone(endpoint));
+            }
+        }
+        all.retain(|endpoint| !is_former(endpoint));
+        if all.is_empty() {
+            return;
+        }
+        let moved = |at: usize| all.iter().position(|endpoint| Arc::ptr_eq(endpoint, &nodes.all[at]));
+        let (preferred, reader) = (moved(nodes.preferred), moved(nodes.reader));
+        let random = getrandom::u32().unwrap_or(0) as usize % all.len();
+        nodes.is_leader &= preferred.is_some();
+        (nodes.preferred, nodes.reader, nodes.all) = (preferred.unwrap_or(random), reader.unwrap_or(random), all);
+    }
+
+    /// Returns the nodes that currently receive writes and stale reads.
+    pub(crate) fn in_use(&self) -> Vec<Arc<Endpoint>> {
+        let nodes = self.nodes();
+        let reader = Some(nodes.reader).filter(|reader| *reader != nodes.preferred);
+        [nodes.preferred].into_iter().chain(reader).map(|at| Arc::clone(&nodes.all[at])).collect()
     }
 
     /// Makes a node the preferred one, and adds it if it is new.
@@ -127,8 +170,8 @@ impl Inner {
             nodes.preferred = first;
             nodes.is_leader = false;
         }
-        if !responds(&nodes.all[self.reader.load(Ordering::Relaxed) % nodes.all.len()]) {
-            self.reader.store(first, Ordering::Relaxed);
+        if !responds(&nodes.all[nodes.reader]) {
+            nodes.reader = first;
         }
     }
 
@@ -137,7 +180,7 @@ impl Inner {
             Target::Leader => self.preferred(),
             Target::Any => {
                 let nodes = self.nodes();
-                Arc::clone(&nodes.all[self.reader.load(Ordering::Relaxed) % nodes.all.len()])
+                Arc::clone(&nodes.all[nodes.reader])
             }
             Target::Node(endpoint) => Arc::clone(endpoint),
         }
@@ -180,10 +223,10 @@ impl Inner {
             nodes.preferred = (nodes.preferred + 1) % count;
             nodes.is_leader = false;
         }
-        let reader = self.reader.load(Ordering::Relaxed) % count;
-        if Arc::ptr_eq(&nodes.all[reader], failed) {
-            self.reader.store(reader + 1, Ordering::Relaxed);
+        if Arc::ptr_eq(&nodes.all[nodes.reader], failed) {
+            nodes.reader = (nodes.reader + 1) % count;
         }
+        self.members.refresh_soon();
     }
 
     /// Sends a request to one node after another until one serves it, a retry would be useless or unsafe, or the deadline is reached.

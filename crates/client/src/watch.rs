@@ -4,7 +4,7 @@ use std::{
     future::{Future, poll_fn},
     mem,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
     task::{Context, Poll, ready},
     vec,
 };
@@ -167,13 +167,23 @@ async fn open(client: Arc<Inner>, request: pb::WatchRequest) -> Result<OpenWatch
             let mut watch = OpenWatch { messages, node, entries: Vec::new().into_iter(), partial: Vec::new() };
             // The first message comes at once, or the reason why there is none.
             let first = poll_fn(|cx| watch.poll_message(cx)).await;
-            first.map_err(|status| note_compacted(status.into(), &watch.node, client.all().len(), compacted))?;
+            first.map_err(|status| note_compacted(status.into(), &watch.node, client.node_count(), compacted))?;
             Ok(watch)
         }
     });
     let opened = opened.await;
     let compacted = compacted.into_inner().unwrap_or_else(PoisonError::into_inner).pop();
-    opened.map_err(|error| compacted.map_or(error, |(_, compacted)| compacted))
+    let opened = opened.map_err(|error| compacted.map_or(error, |(_, compacted)| compacted));
+    match &opened {
+        Ok(watch) if client.are_watches_cut_off.swap(false, Ordering::Relaxed) => {
+            tracing::info!(endpoint = %watch.node.address, "watches have reconnected");
+        }
+        Err(error @ Error::Unavailable(_)) if !client.are_watches_cut_off.swap(true, Ordering::Relaxed) => {
+            tracing::warn!(%error, "a watch cannot reach any node");
+        }
+        _ => {}
+    }
+    opened
 }
 
 /// Records a node that does not have the changes any more. Returns a failure that leads to an attempt at another node, unless all known nodes were tried.

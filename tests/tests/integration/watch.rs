@@ -175,7 +175,10 @@ async fn watch_returns_each_write_once_despite_new_leaders_cut_connections_and_s
     make_leader(&cluster, 1);
     // The watch begins while its client can reach only one node, and stays there as long as that works.
     links[SERVING].open(cluster.nodes[SERVING].api_port);
-    let client = Client::connect_lazy(links.iter().map(Link::endpoint), ClientOptions::default()).unwrap();
+    // The advertised addresses would bypass the links.
+    let mut options = ClientOptions::default();
+    options.member_refresh = None;
+    let client = Client::connect_lazy(links.iter().map(Link::endpoint), options).unwrap();
     let watch = Level::new(Arc::new(client)).watch(Prefix("key/")).await.unwrap();
     for node in cluster.others(SERVING) {
         links[node].open(cluster.nodes[node].api_port);

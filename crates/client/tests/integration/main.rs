@@ -5,6 +5,7 @@ mod common;
 mod examples;
 mod exchange;
 mod failover;
+mod members;
 mod misconfigured;
 mod operations;
 mod store;

@@ -41,6 +41,7 @@ pub(crate) struct State {
     pub(crate) pinned: Mutex<Vec<u64>>,
     pub(crate) commits: AtomicUsize,
     pub(crate) reads: AtomicUsize,
+    pub(crate) statuses: AtomicUsize,
     pub(crate) members: Mutex<Vec<pb::Member>>,
     pub(crate) operation_failures: Mutex<VecDeque<Status>>,
     pub(crate) operations: AtomicUsize,
@@ -275,6 +276,7 @@ impl Fake {
 #[tonic::async_trait]
 impl cluster_server::Cluster for Fake {
     async fn status(&self, _: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
+        self.0.statuses.fetch_add(1, Ordering::SeqCst);
         Ok(Response::new(self.0.status.lock().unwrap().clone()))
     }
 
