@@ -1,19 +1,25 @@
 //! Writes the log to standard error.
 
 use std::{
-    io::{self, IsTerminal},
+    io::{self, IsTerminal, Write},
     sync::OnceLock,
 };
 
 use clap::ValueEnum;
 use tracing_subscriber::{
     Layer, Registry,
+    field::RecordFields,
     filter::{LevelFilter, ParseError, Targets},
-    fmt,
+    fmt::{
+        self, FormatFields,
+        format::{DefaultFields, Writer},
+    },
     layer::SubscriberExt,
     reload,
     util::SubscriberInitExt,
 };
+
+use crate::text;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
@@ -39,16 +45,42 @@ pub(crate) fn start(text: &str, format: LogFormat) -> Result<(), String> {
     // A process starts its log once.
     let _ = FILTER.set(handle);
     // The node must not stop when the reader of its log does. The default is to report such an error on standard error, which would panic.
-    let log = fmt::layer().with_writer(io::stderr).log_internal_errors(false);
+    let log = fmt::layer().log_internal_errors(false);
     let log = match format {
-        LogFormat::Text => log.with_ansi(io::stderr().is_terminal()).boxed(),
-        LogFormat::Json => log.json().boxed(),
+        LogFormat::Text => {
+            log.with_writer(io::stderr).with_ansi(io::stderr().is_terminal()).fmt_fields(EscapedFields).boxed()
+        }
+        LogFormat::Json => log.with_writer(|| EscapedJson(io::stderr())).json().boxed(),
     };
     tracing_subscriber::registry().with(filter).with(log).init();
     if let Some(part) = mistyped {
         tracing::warn!("\"{part}\" is not a level: the log has the level info");
     }
     Ok(())
+}
+
+/// Formats the fields of a text log, which may contain text from clients and peers.
+struct EscapedFields;
+
+impl FormatFields<'_> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'_>, fields: R) -> std::fmt::Result {
+        let mut formatted = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut formatted), fields)?;
+        writer.write_str(&text::printable_field(formatted))
+    }
+}
+
+/// Writer of a JSON log. Each write is a whole line.
+struct EscapedJson<W>(W);
+
+impl<W: Write> Write for EscapedJson<W> {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.write_all(text::printable(String::from_utf8_lossy(line)).as_bytes()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// Replaces the filter of the log until the process restarts.

@@ -1,4 +1,4 @@
-//! Writes to standard output and standard error.
+//! Writes to standard output and standard error. Lines and messages are escaped for terminals.
 
 use std::{
     fmt::Display,
@@ -10,11 +10,12 @@ use serde_json::Value as Json;
 use crate::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
+    text::printable,
 };
 
 /// Prints a line and flushes it.
 pub(crate) fn line(text: impl Display) -> Outcome {
-    bytes(format!("{text}\n").as_bytes())
+    bytes((printable(text) + "\n").as_bytes())
 }
 
 /// Prints the result of a command: as text, or as JSON if the user wants that.
@@ -24,7 +25,7 @@ pub(crate) fn result(cluster: &ClusterArgs, json: Json, text: impl Display) -> O
 
 /// Prints a message to standard error. It is lost if its reader, such as `head`, has ended: `eprintln` would panic then, and the command would not complete its work.
 pub(crate) fn message(text: impl Display) {
-    let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
+    let _ = io::stderr().write_all((printable(text) + "\n").as_bytes());
 }
 
 /// Writes exactly these bytes and flushes them.

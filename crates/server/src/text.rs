@@ -3,15 +3,61 @@
 //! Keys and values are bytes. All commands print them in one notation: text is unchanged, and `\xNN` is the byte with that hexadecimal number.
 //! A backslash that would begin such an escape by chance is printed as `\x5c`, so that different bytes never have the same notation.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
 use bytes::Bytes;
+use icu_properties::{
+    CodePointMapData, CodePointSetData,
+    props::{DefaultIgnorableCodePoint, GeneralCategory, VariationSelector},
+};
 
 const ESCAPE_LEN: usize = r"\xNN".len();
 
-/// Returns the notation of these bytes in a single line. It escapes control characters, such as line ends and tabs, and all bytes that are not UTF-8.
+/// Returns the notation of these bytes in a single line. It escapes line ends, tabs, other [hidden](is_hidden) characters, and all bytes that are not UTF-8.
 pub(crate) fn line(bytes: &[u8]) -> String {
-    escaped(bytes, char::is_control)
+    escaped(bytes, is_hidden)
+}
+
+/// Returns whether a character controls a terminal, reorders text, or is invisible. Variation selectors belong to the preceding glyph, as in many emoji.
+fn is_hidden(character: char) -> bool {
+    use GeneralCategory::{Control, Format, LineSeparator, ParagraphSeparator};
+    if character.is_ascii() {
+        return character.is_ascii_control();
+    }
+    let category = CodePointMapData::<GeneralCategory>::new().get(character);
+    matches!(category, Control | Format | LineSeparator | ParagraphSeparator)
+        || (CodePointSetData::new::<DefaultIgnorableCodePoint>().contains(character)
+            && !CodePointSetData::new::<VariationSelector>().contains(character))
+}
+
+/// Makes finished output safe for a terminal: hidden characters other than line ends and tabs become `\uXXXX`.
+///
+/// That is JSON's own escape, so serialized JSON still parses to the same value.
+pub(crate) fn printable(text: impl Display) -> String {
+    unicode_escaped(text.to_string(), |character| !matches!(character, '\n' | '\t') && is_hidden(character))
+}
+
+/// Like [`printable`], but also escapes line ends and tabs, so that a field cannot forge a row or a log line.
+pub(crate) fn printable_field(text: impl Display) -> String {
+    unicode_escaped(text.to_string(), is_hidden)
+}
+
+fn unicode_escaped(text: String, must_escape: impl Fn(char) -> bool) -> String {
+    if !text.contains(&must_escape) {
+        return text;
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        if !must_escape(character) {
+            escaped.push(character);
+            continue;
+        }
+        for unit in character.encode_utf16(&mut [0; 2]) {
+            // Writing to a string does not fail.
+            let _ = write!(escaped, "\\u{unit:04x}");
+        }
+    }
+    escaped
 }
 
 /// Returns the notation of these bytes for JSON. It escapes only bytes that are not UTF-8, since JSON has its own escapes for control characters.
@@ -103,6 +149,7 @@ pub(crate) fn count(number: u64, one: &str, several: &str) -> String {
 
 /// Formats rows as lines. Each column is as wide as its widest cell.
 pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> String {
+    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(printable_field)).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; N] = std::array::from_fn(width);
     let line = |row: &[String; N]| {
@@ -132,6 +179,23 @@ mod tests {
         assert_eq!(line("\u{85}".as_bytes()), r"\xc2\x85");
         assert_eq!(json(br"\xff \\xFF"), r"\x5cxff \\x5cxFF");
         assert_eq!(bytes(r"\xFF\x0g\"), &b"\xff\\x0g\\"[..]);
+    }
+
+    #[test]
+    fn hidden_characters_are_escaped_and_round_trip() {
+        for hidden in "\x1b\x7f\u{9b}\u{ad}\u{61c}\u{200b}\u{2028}\u{202e}\u{2066}\u{3164}\u{feff}\u{e0041}".chars() {
+            let original = format!("a\\{hidden}b");
+            let (line, json) = (line(original.as_bytes()), printable(serde_json::json!(json(original.as_bytes()))));
+            for shown in [&line, &json, &cell(original.as_bytes()), &columns(&[[original.clone()]])] {
+                assert!(!shown.contains(hidden), "{shown:?}");
+            }
+            assert_eq!(bytes(&line), original);
+            assert_eq!(serde_json::from_str::<String>(&json).unwrap(), original);
+        }
+        for visible in ["שלום", "日本語", "e\u{301}", "\u{2764}\u{fe0f}", "a\u{a0}b"] {
+            assert_eq!([line(visible.as_bytes()), printable(visible)], [visible; 2]);
+        }
+        assert_eq!([printable("a\n\tb\r"), columns(&[["a\nb".to_owned()]])], ["a\n\tb\\u000d", "a\\u000ab"]);
     }
 
     #[test]

@@ -34,6 +34,7 @@ use super::{
     client_stream::ClientStream,
     goaway, grpc,
     metered::{Activity, ByteBudget, stopped},
+    scheduling::Scheduler,
     slots::{CLOSING_MAX, ConnectionSlots},
 };
 use crate::port::{Acceptor, Peer, PortSecurity};
@@ -71,7 +72,7 @@ pub(crate) async fn serve<S, B>(
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
     let security = security.with_protocol(HTTP2);
-    let http = http(&limits);
+    let scheduler = Scheduler::default();
     let mut slots = ConnectionSlots::new(limits.connections_max);
     let surplus = SurplusConnections::new(&limits);
     // Each connection has a receiver until it ends.
@@ -97,9 +98,10 @@ pub(crate) async fn serve<S, B>(
         let activity = stream.activity();
         let (service, cancelled) = (new_service(activity.clone(), peer), CancelledRequests::default());
         let service = service_fn(move |request| cancelled.clone().run(grpc::respond(&service, request)));
+        let http = http(&limits, scheduler.for_requests(&activity));
         let connection = http.serve_connection(TokioIo::new(stream), service);
         let (served, mut stopping) = (activity.clone(), connections.subscribe());
-        let serving = tokio::spawn(async move {
+        let serving = scheduler.spawn(async move {
             let stop = stopped(&mut stopping);
             if let Err(error) = goaway::serve(connection, &served, stop, confirmation_time_max).await {
                 tracing::debug!(%error, "a client's connection failed");
@@ -113,8 +115,8 @@ pub(crate) async fn serve<S, B>(
     connections.closed().await;
 }
 
-fn http(limits: &ApiLimits) -> http2::Builder<TokioExecutor> {
-    let mut http = http2::Builder::new(TokioExecutor::new());
+fn http<E>(limits: &ApiLimits, executor: E) -> http2::Builder<E> {
+    let mut http = http2::Builder::new(executor);
     http.timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
@@ -136,7 +138,7 @@ struct SurplusConnections {
 impl SurplusConnections {
     fn new(limits: &ApiLimits) -> SurplusConnections {
         SurplusConnections {
-            http: http(limits),
+            http: http(limits, TokioExecutor::new()),
             connections_max: limits.connections_max,
             permits: Arc::new(Semaphore::new(REJECTIONS_MAX - CLOSING_MAX)),
             log: LogLimit::new(1, LOG_INTERVAL),

@@ -205,7 +205,8 @@ impl Activity {
         self.0.in_flight.load(Ordering::Acquire) > 1
     }
 
-    fn begin_request(&self) -> InFlight {
+    /// Marks the connection as busy until the result is dropped.
+    pub(crate) fn begin_request(&self) -> InFlight {
         self.0.in_flight.fetch_add(1, Ordering::AcqRel);
         InFlight { activity: self.clone(), is_answered: AtomicBool::new(false) }
     }
@@ -229,7 +230,7 @@ pub(super) async fn stopped(stopping: &mut tokio::sync::watch::Receiver<bool>) {
 }
 
 /// Request in flight, until its answer is written.
-struct InFlight {
+pub(crate) struct InFlight {
     activity: Activity,
     is_answered: AtomicBool,
 }

@@ -415,6 +415,22 @@ async fn client_reconnects_after_its_idle_connection_was_closed() {
     }
 }
 
+#[tokio::test]
+async fn connection_that_only_polls_the_status_is_idle() {
+    let idle_time_min = Duration::from_millis(500);
+    let served = start(ApiLimits { connections_max: 1, idle_time_min, ..ApiLimits::default() }).await;
+    let options = ClientOptions::default().with_deadline(Duration::from_secs(20));
+    let second = Client::connect_lazy([&served.address], options).unwrap();
+    let polling = async {
+        while served.client.status(&served.address).await.is_ok() {}
+        std::future::pending().await
+    };
+    tokio::select! {
+        read = second.get_many(ReadAt::Stale, vec![bytes("k")]) => drop(read.unwrap()),
+        () = polling => {}
+    }
+}
+
 /// Waits until the server has closed the connection, and ignores the bytes before that.
 async fn is_closed(stream: &mut TcpStream) {
     let mut scratch = Vec::new();

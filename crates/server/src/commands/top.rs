@@ -76,7 +76,7 @@ impl Screen {
 
     fn draw(&self, text: &str) -> Outcome {
         // Each line replaces the old one, so that the screen does not flicker.
-        let lines = text.replace('\n', "\x1b[K\r\n");
+        let lines = text::printable(text).replace('\n', "\x1b[K\r\n");
         out::bytes(format!("\x1b[H{lines}\x1b[K\x1b[J").as_bytes())
     }
 }

@@ -33,7 +33,9 @@ Steps:
   {"delete": "KEY"}
   {"increment": {"key": "KEY", "by": N}}
   {"clear": {"prefix": "PREFIX", "limit": N, "reverse": true}}
+  {"clear": {"all": true}}      removes all keys
 A range is a "prefix", or has a "from" and a "to". Without any of them, it has all keys.
+A "clear" without a range, or with an empty "prefix" or "from", is executed with a warning.
 
 The output is a JSON object: "held" is whether all conditions held, "revision" the revision of the transaction, and "results" has an item for each executed step.
 If a condition does not hold, the exit code is 3.
@@ -58,17 +60,26 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: TxnArgs) -> Outcome {
         None if args.transaction == "-" => input::standard_input(INPUT_BYTES_MAX)?,
         None => args.transaction.into(),
     };
-    let transaction = parse_input(&transaction)?;
+    let (transaction, warning) = parse_input(&transaction)?;
+    if let Some(warning) = warning {
+        out::message(format_args!(
+            r#"warning: {warning}; to remove all keys on purpose, use {{"clear": {{"all": true}}}}"#
+        ));
+    }
     let outcome = connect::with_level(cluster, async |level| level.transact(transaction).await).await?;
     let results: Vec<_> = outcome.results.iter().map(result).collect();
     out::line(json!({ "held": outcome.held, "revision": outcome.revision.0, "results": results }))?;
     if outcome.held { Ok(()) } else { Err(Failure::new(Code::NotHeld, "a condition does not hold")) }
 }
 
-fn parse_input(input: &[u8]) -> Outcome<Transaction> {
+/// Returns the transaction, and a warning if it may remove more keys than intended.
+fn parse_input(input: &[u8]) -> Outcome<(Transaction, Option<&'static str>)> {
     // Windows programs begin a text with a mark of its encoding.
     let input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
-    let parsed = serde_json::from_slice(input).map_err(|error| error.to_string()).and_then(Input::into_transaction);
+    let parsed = serde_json::from_slice(input).map_err(|error| error.to_string()).and_then(|input: Input| {
+        let warning = input.then.iter().chain(&input.otherwise).find_map(InputStep::warning);
+        Ok((input.into_transaction()?, warning))
+    });
     parsed.map_err(|error| {
         let hint = "`coracle txn --help` describes the input.";
         Failure::new(Code::Usage, format!("the input is not a transaction: {error}")).hint(hint)
@@ -164,10 +175,25 @@ impl InputCondition {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum InputStep {
     Get(Text),
-    Put { key: Text, value: Text, ttl: Option<Ttl>, lease: Option<u64> },
+    Put {
+        key: Text,
+        value: Text,
+        ttl: Option<Ttl>,
+        lease: Option<u64>,
+    },
     Delete(Text),
-    Increment { key: Text, by: i64 },
-    Clear { prefix: Option<Text>, from: Option<Text>, to: Option<Text>, limit: Option<u32>, reverse: Option<bool> },
+    Increment {
+        key: Text,
+        by: i64,
+    },
+    Clear {
+        prefix: Option<Text>,
+        from: Option<Text>,
+        to: Option<Text>,
+        all: Option<bool>,
+        limit: Option<u32>,
+        reverse: Option<bool>,
+    },
 }
 
 /// Time to live, in the notation of `coracle put --ttl`.
@@ -180,6 +206,21 @@ impl<'de> Deserialize<'de> for Ttl {
 }
 
 impl InputStep {
+    /// Warns of an open-ended `clear`: an empty text often comes from a shell variable that is not set.
+    fn warning(&self) -> Option<&'static str> {
+        let InputStep::Clear { prefix, from, to, all: None, .. } = self else { return None };
+        match (prefix, from, to) {
+            (Some(Text(prefix)), ..) if prefix.is_empty() => {
+                Some(r#""clear" has an empty "prefix", which matches all keys"#)
+            }
+            (_, Some(Text(from)), _) if from.is_empty() => {
+                Some(r#""clear" has an empty "from", so it starts at the first key"#)
+            }
+            (None, None, None) => Some(r#""clear" has no range, so it matches all keys"#),
+            _ => None,
+        }
+    }
+
     fn into_step(self) -> Result<Step, String> {
         Ok(match self {
             InputStep::Get(key) => Step::get(key),
@@ -194,7 +235,10 @@ impl InputStep {
             }
             InputStep::Delete(key) => Step::del(key),
             InputStep::Increment { key, by } => Step::increment(key, by),
-            InputStep::Clear { prefix, from, to, limit, reverse } => {
+            InputStep::Clear { prefix, from, to, all, limit, reverse } => {
+                if all.is_some_and(|all| all == (prefix.is_some() || from.is_some() || to.is_some())) {
+                    return Err(r#"a clear needs either "all": true or a range"#.to_owned());
+                }
                 Step::Clear { range: range(prefix, from, to)?, limit, reverse: reverse.unwrap_or_default() }
             }
         })
@@ -247,9 +291,22 @@ mod tests {
                 Step::clear(..),
             ],
         };
-        assert_eq!(parse_input(input.as_bytes()).unwrap(), expected);
+        assert_eq!(parse_input(input.as_bytes()).unwrap().0, expected);
         for empty in ["{}", "\u{feff}{}\r\n"] {
-            assert_eq!(parse_input(empty.as_bytes()).unwrap(), Transaction::default());
+            assert_eq!(parse_input(empty.as_bytes()).unwrap().0, Transaction::default());
+        }
+    }
+
+    #[test]
+    fn only_an_implicit_clear_of_all_keys_warns() {
+        for branch in ["then", "else"] {
+            let parse =
+                |clear: &str| parse_input(format!(r#"{{"{branch}": [{{"clear": {clear}}}]}}"#).as_bytes()).unwrap();
+            for implicit in [r#"{"prefix": ""}"#, r#"{"from": ""}"#, r#"{"prefix": null}"#, "{}"] {
+                assert!(parse(implicit).1.is_some(), "{implicit}");
+            }
+            assert_eq!(parse(r#"{"all": true}"#), (parse("{}").0, None));
+            assert_eq!(parse(r#"{"prefix": "a"}"#).1, None);
         }
     }
 
@@ -259,7 +316,7 @@ mod tests {
         std::fs::write(&file, b"\xff\n").unwrap();
         let put = |path: &Path| json!({ "then": [{ "put": { "key": "k", "value": { "file": path } } }] }).to_string();
         let expected = Transaction { then: vec![Step::put("k", b"\xff\n")], ..Transaction::default() };
-        assert_eq!(parse_input(put(file.path()).as_bytes()).unwrap(), expected);
+        assert_eq!(parse_input(put(file.path()).as_bytes()).unwrap().0, expected);
         let failure = parse_input(put(Path::new("/nonexistent/value")).as_bytes()).unwrap_err();
         assert!(failure.to_string().contains("/nonexistent/value"), "{failure}");
     }
@@ -275,6 +332,8 @@ mod tests {
             (r#"{"then": [{"put": {"key": "a", "value": "b", "ttl": "5"}}]}"#, "unit is missing"),
             (r#"{"then": [{"put": {"key": "a", "value": "b", "ttl": "5s", "lease": 1}}]}"#, "not both"),
             (r#"{"then": [{"clear": {"prefix": "a", "from": "b"}}]}"#, "not both"),
+            (r#"{"then": [{"clear": {"prefix": "a", "all": true}}]}"#, "either"),
+            (r#"{"then": [{"clear": {"all": false}}]}"#, "either"),
         ] {
             let failure = parse_input(input.as_bytes()).unwrap_err();
             assert!(failure.code == Code::Usage && failure.to_string().contains(part), "{failure}");

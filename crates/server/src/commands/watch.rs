@@ -1,7 +1,7 @@
 //! `coracle watch`: prints the changes of keys as they are committed.
 
 use clap::Args;
-use coracle::level::{Change, KeyRange, Revision};
+use coracle::level::{Change, KeyRange, Revision, WatchEvent};
 use serde_json::{Value as Json, json};
 
 use crate::{
@@ -47,10 +47,18 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: WatchArgs) -> Outcome {
         Some(after) => level.watch_after(range, after).await?,
         None => level.watch(range).await?,
     };
-    while let Some(changes) = watch.next().await {
-        let changes = changes?;
-        for change in &changes.changes {
-            out::result(cluster, as_json(changes.revision, change), line(changes.revision, change))?;
+    while let Some(event) = watch.next_event().await {
+        match event? {
+            WatchEvent::Changes(changes) => {
+                for change in &changes.changes {
+                    out::result(cluster, as_json(changes.revision, change), line(changes.revision, change))?;
+                }
+            }
+            WatchEvent::Disconnected(error) => {
+                out::message(format_args!("warning: the watch has lost the cluster; trying again: {error}"));
+            }
+            WatchEvent::Reconnected => out::message("the watch has reconnected"),
+            _ => {}
         }
     }
     Err(Failure::new(Code::Unavailable, "the watch has ended"))

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use coracle::level::{Error, Result};
+use coracle::level::{Error, Result, UserId};
 use tonic::codegen::http::{
     HeaderMap, HeaderValue,
     header::{AUTHORIZATION, HOST},
@@ -14,19 +14,21 @@ use super::{
 };
 use crate::{
     access::{Caller, from_authorization},
+    api::Activity,
     port::Peer,
 };
 
 pub(super) struct Connection {
     pub(super) state: Arc<PortState>,
+    pub(super) activity: Activity,
     peer: Peer,
     /// Last login, with its header. The checks of a password are expensive.
     latest: Mutex<Option<(Option<HeaderValue>, Caller)>>,
 }
 
 impl Connection {
-    pub(super) fn new(state: Arc<PortState>, peer: Peer) -> Connection {
-        Connection { state, peer, latest: Mutex::default() }
+    pub(super) fn new(state: Arc<PortState>, peer: Peer, activity: Activity) -> Connection {
+        Connection { state, activity, peer, latest: Mutex::default() }
     }
 
     /// Logs the client in as the other ports do.
@@ -36,10 +38,21 @@ impl Connection {
     pub(super) async fn log_in(&self, served: &Served, headers: &HeaderMap) -> Result<Caller> {
         let header = headers.get(AUTHORIZATION);
         let requested = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-        if header.is_none() && !host::is_own(requested, &served.names) {
-            let reason = format!("\"{requested}\" is not a name of this node; use its IP address, or log in");
-            return Err(Error::PermissionDenied(reason));
+        if host::is_own(requested, &served.names) {
+            return self.authenticate(served, header).await;
         }
+        // A cluster without users accepts any header, which proves nothing.
+        if header.is_some() && served.access.users().is_ok_and(|users| !users.table().is_empty()) {
+            let caller = self.authenticate(served, header).await?;
+            if caller.user()?.id != UserId::ANYONE {
+                return Ok(caller);
+            }
+        }
+        let reason = format!("\"{requested}\" is not a name of this node; use its IP address, or log in");
+        Err(Error::PermissionDenied(reason))
+    }
+
+    async fn authenticate(&self, served: &Served, header: Option<&HeaderValue>) -> Result<Caller> {
         if let Some(caller) = self.known(header) {
             return Ok(caller);
         }

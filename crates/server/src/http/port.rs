@@ -16,6 +16,7 @@ use tonic::codegen::http;
 use super::{feed::Feed, host, login::Connection, respond::respond};
 use crate::{
     access::AccessControl,
+    api::{Activity, ConnectionSlots, Scheduler},
     node::LocalNode,
     port::{Acceptor, PortSecurity},
 };
@@ -87,11 +88,11 @@ async fn accept(listener: TcpListener, security: PortSecurity, state: Arc<PortSt
     let mut protocol = http1::Builder::new();
     protocol.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME_MAX).max_buf_size(BUFFER_BYTES_MAX);
     // The connections end with this task.
-    let mut connections = JoinSet::new();
+    let (mut slots, scheduler) = (ConnectionSlots::new(connections_max), Scheduler::default());
     loop {
         let stream = acceptor.accept().await;
-        while connections.try_join_next().is_some() {}
-        if connections.len() >= connections_max {
+        // No minimum idle time: HTTP clients reconnect silently, whereas a failed probe restarts the node.
+        if !slots.free_slot(Duration::ZERO) {
             if let Some(suppressed) = log.permit() {
                 tracing::warn!(
                     connections_max,
@@ -102,16 +103,26 @@ async fn accept(listener: TcpListener, security: PortSecurity, state: Arc<PortSt
             continue;
         }
         let (socket, peer) = security.accept(stream);
-        let connection = Arc::new(Connection::new(Arc::clone(&state), peer));
+        let activity = Activity::new();
+        let connection = Arc::new(Connection::new(Arc::clone(&state), peer, activity.clone()));
         let service = service_fn(move |request: http::Request<Incoming>| {
             let (connection, (head, _)) = (Arc::clone(&connection), request.into_parts());
-            async move { Ok::<_, Infallible>(respond(&connection, &head).await) }
-        });
-        let serving = protocol.serve_connection(TokioIo::new(socket), service);
-        connections.spawn(async move {
-            if let Err(error) = serving.await {
-                tracing::debug!(%error, "a connection to the HTTP port failed");
+            async move {
+                let _busy = connection.activity.begin_request();
+                Ok::<_, Infallible>(respond(&connection, &head).await)
             }
         });
+        let serving = protocol.serve_connection(TokioIo::new(socket), service);
+        let evicted = activity.clone();
+        let serving = scheduler.spawn(async move {
+            tokio::select! {
+                biased;
+                served = serving => if let Err(error) = served {
+                    tracing::debug!(%error, "a connection to the HTTP port failed");
+                },
+                () = evicted.closing() => {}
+            }
+        });
+        slots.occupy(activity, &serving);
     }
 }

@@ -25,7 +25,7 @@ use super::{
     port::Served,
     viewer,
 };
-use crate::{api::NodeControl, node_state::is_ready};
+use crate::{api::NodeControl, node_state::is_ready, text::printable};
 
 pub(super) type Response = http::Response<Body>;
 
@@ -68,8 +68,8 @@ async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<
     let query = Query::new(head.uri.query().unwrap_or_default());
     Ok(match head.uri.path() {
         "/metrics" => with_type("text/plain; version=0.0.4; charset=utf-8", metrics(served).to_string()),
-        "/events" => viewer::stream(served, caller, &query)?,
-        "/key" => with_type("application/json", keys::value(&*caller.kv(), &query).await?.to_string()),
+        "/events" => viewer::stream(served, caller, &query, connection.activity.begin_request())?,
+        "/key" => with_type("application/json", printable(keys::value(&*caller.kv(), &query).await?)),
         path => match page::file(path) {
             Some((kind, content)) => with_type(kind, content.to_owned()),
             None => text(StatusCode::NOT_FOUND, "there is no such page; the dashboard is at /"),
@@ -138,7 +138,7 @@ fn from_error(error: &Error) -> Response {
 }
 
 fn text(status: StatusCode, text: &str) -> Response {
-    let mut response = with_type("text/plain; charset=utf-8", format!("{text}\n"));
+    let mut response = with_type("text/plain; charset=utf-8", printable(text) + "\n");
     *response.status_mut() = status;
     response
 }

@@ -125,6 +125,45 @@ async fn other_sites_cannot_read_the_page_by_a_name_of_their_own() {
     assert!(page.contains("content-security-policy: default-src 'none'; script-src 'self';"), "{page}");
 }
 
+#[tokio::test]
+async fn only_valid_credentials_bypass_the_host_check() {
+    let (port, _node, access) = serve("/memory/9705", &Arc::new(MemoryKv::new())).await;
+    let get_foreign = async |authorization: &str| {
+        let request = format!("GET /key?key=a HTTP/1.0\r\nHost: example.com\r\nAuthorization: {authorization}");
+        let mut response = String::new();
+        send(port.address, &request).await.read_to_string(&mut response).await.unwrap();
+        response
+    };
+    for invented in ["Bearer invented", "Basic YTpi", "nonsense"] {
+        assert_status(&get_foreign(invented).await, 403);
+    }
+    let change =
+        UserChange { roles: Some(vec![UserRole::Admin]), token: Some(hash_token(TOKEN)), ..UserChange::default() };
+    access.users().unwrap().administer(UserCommand::Set { name: "ada".to_owned(), change }).await.unwrap();
+    assert_status(&get_foreign("Bearer invented").await, 401);
+    assert_status(&get_foreign(&format!("Bearer {TOKEN}")).await, 200);
+}
+
+#[tokio::test]
+async fn idle_connections_are_evicted_for_probes_and_viewers_are_not() {
+    let (port, _node, _access) = serve("/memory/9706", &Arc::new(MemoryKv::new())).await;
+    let request = format!("GET /events HTTP/1.0\r\nHost: {}", port.address);
+    let mut viewer = BufReader::new(send(port.address, &request).await).lines();
+    next(&mut viewer, "history").await;
+    let mut idle = Vec::new();
+    // These send nothing, half a request, or a whole one.
+    for sent in ["", "GET /hea", "GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n"].repeat(15) {
+        let mut stream = TcpStream::connect(port.address).await.unwrap();
+        stream.write_all(sent.as_bytes()).await.unwrap();
+        idle.push(stream);
+    }
+    assert_status(&get(port.address, "/health/live", "").await, 200);
+    assert_eq!(timeout(DEADLINE, idle[0].read(&mut [0])).await.unwrap().unwrap(), 0);
+    for _ in 0..2 {
+        next(&mut viewer, "update").await;
+    }
+}
+
 /// Waits for the next event with this name, and returns its data.
 async fn next(lines: &mut Lines<BufReader<TcpStream>>, name: &str) -> String {
     let found = async {

@@ -28,7 +28,7 @@ use super::{
     port::Served,
     respond::{Response, with_type},
 };
-use crate::access::Caller;
+use crate::{access::Caller, api::InFlight, text};
 
 /// Shortest time between two lists of keys.
 const KEYS_INTERVAL: Duration = Duration::from_millis(500);
@@ -39,12 +39,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// [`Error::Busy`] if there are too many viewers.
-pub(super) fn stream(served: &Served, caller: Caller, query: &Query) -> Result<Response> {
+pub(super) fn stream(served: &Served, caller: Caller, query: &Query, request: InFlight) -> Result<Response> {
     let busy = |_| Error::Busy { retry_after: RETRY_INTERVAL };
     let place = Arc::clone(&served.feed.places).try_acquire_owned().map_err(busy)?;
     let keys = query.range().map(|range| WatchedKeys::new(caller.kv(), range, Arc::clone(&served.feed.reading)));
     let (history, updates) = served.feed.subscribe();
-    let viewer = Viewer { caller, history: Some(history), updates, keys, _place: place };
+    let viewer = Viewer { caller, history: Some(history), updates, keys, _place: place, _request: request };
     let events = stream::unfold(viewer, |mut viewer| async move {
         let event = viewer.next().await?;
         Some((event, viewer))
@@ -54,7 +54,7 @@ pub(super) fn stream(served: &Served, caller: Caller, query: &Query) -> Result<R
 
 /// Formats an event of the stream (server-sent events). The data is one line, because JSON escapes line ends.
 pub(super) fn event(name: &str, data: &Json) -> Bytes {
-    format!("event: {name}\ndata: {data}\n\n").into()
+    format!("event: {name}\ndata: {}\n\n", text::printable(data)).into()
 }
 
 /// Body of a response that consists of events.
@@ -79,6 +79,8 @@ struct Viewer {
     updates: broadcast::Receiver<Bytes>,
     keys: Option<WatchedKeys>,
     _place: OwnedSemaphorePermit,
+    /// Keeps the connection from being evicted as idle.
+    _request: InFlight,
 }
 
 impl Viewer {

@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 mod cli;
+mod following;
 mod open_files;
 mod privacy;
 mod scripts;
+mod terminal;

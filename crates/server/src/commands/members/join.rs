@@ -97,7 +97,7 @@ async fn request_join(client: &Client, args: &JoinArgs, deadline: Instant, progr
                     && !is_wrong_port(&refusal)
                     && Instant::now() + RETRY_INTERVAL < deadline =>
             {
-                progress.set_message(refusal.reason);
+                progress.set_message(crate::text::printable(refusal.reason));
                 progress.tick();
                 sleep(RETRY_INTERVAL).await;
             }

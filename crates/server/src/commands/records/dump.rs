@@ -228,7 +228,7 @@ impl Dump {
             let last = text::json(last);
             let records = with_ttls(snapshot, entries).await?;
             let lines: String = records.iter().map(|record| line(self.format, record)).collect();
-            self.write(lines.as_bytes())?;
+            self.write(text::printable(lines).as_bytes())?;
             self.progress.keys += records.len() as u64;
             self.progress.last_key = Some(last);
             self.state.write(&self.progress)?;
