@@ -42,12 +42,13 @@ impl Estimate<'_> {
 
     pub(super) fn entries(&mut self, entries: &[Run]) -> Option<()> {
         entries.iter().flat_map(Run::entries).try_for_each(|entry| match entry.kind {
-            EntryKind::Command => self.command(command::split_user(&entry.data).1),
+            EntryKind::Command => self.command(command::split_user(command::split_previous(&entry.data).1).1),
             _ => entry.log_time().map_or(Some(()), |time| self.expiry(time)),
         })
     }
 
     pub(super) fn query(&mut self, query: &[u8]) -> Option<()> {
+        let (_, query) = command::split_user(query);
         if command::read_get(query).is_some() {
             return Some(());
         }

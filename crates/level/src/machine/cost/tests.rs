@@ -6,8 +6,8 @@ use coracle_storage::StateMachine;
 
 use super::*;
 use crate::{
-    Command, Expiry, LevelOptions, Op, Revision, ScanSpec, Transaction, Txn, encode_command, encode_lookup,
-    encode_query, encode_update, machine::format, map_store::MapStore,
+    Command, Expiry, LevelOptions, Op, Revision, ScanSpec, SessionId, Transaction, Txn, UserId, encode_command,
+    encode_lookup, encode_query, encode_update, machine::format, map_store::MapStore,
 };
 
 const MANY: usize = BUDGET + 1;
@@ -88,6 +88,16 @@ fn small_entries_that_touch_many_keys_are_not_quick() {
         assert!(is_quick(quick) && !is_quick(slow), "{name}");
     }
     assert!(!machine.is_quick_apply(&run(&machine, vec![clear("few/"); 1000])), "the entries share one budget");
+}
+
+#[test]
+fn estimate_looks_inside_the_envelopes_for_users_and_order() {
+    let (machine, user) = (filled(), UserId(7));
+    let count = command::encode_lookup_of(user, None, &Lookup::Count(KeyRange::all()));
+    assert!(!machine.is_quick_query(&count));
+    let revoke = command::encode_update_of(Some(user), &Update::Revoke(LEASE), None);
+    let ordered = Entry::command(command::encode_after(SessionId(1), 1, &revoke));
+    assert!(!machine.is_quick_apply(&run(&machine, vec![ordered])));
 }
 
 #[test]
