@@ -81,8 +81,8 @@ pub use pipeline::{Answer, Call, KvPipeline, Pipeline};
 pub use range::KeyRange;
 pub use ranking::{Ranked, RankedScan, RankingKeys, Score};
 pub use shell::{
-    Clear, HandleOptions, Keys, Lease, Level, PendingWrite, Pinned, Projection, Scan, Sessions, Snapshot,
-    TransactionAttempt, Values, Watch, WatchEvent, WriteBatch, Written,
+    Clear, HandleOptions, Keys, Lease, Level, OrderedWriter, PendingWrite, Pinned, Projection, Scan, Sessions,
+    Snapshot, TransactionAttempt, Values, Watch, WatchEvent, WriteBatch, Written,
 };
 pub use sublevel::{Sublevel, SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, Typed};
 pub use update::*;

@@ -7,6 +7,7 @@ mod hooks;
 mod keeper;
 mod lease;
 mod optimistic;
+mod ordered;
 mod pinned;
 mod projection;
 mod retry;
@@ -29,6 +30,7 @@ pub use self::{
     hooks::{PendingWrite, Written},
     lease::Lease,
     optimistic::TransactionAttempt,
+    ordered::OrderedWriter,
     pinned::Pinned,
     projection::{Keys, Projection, Values},
     retry::HandleOptions,

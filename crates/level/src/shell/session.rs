@@ -1,7 +1,7 @@
 //! Sessions, whose sequence numbers make a write take effect once, however often it is retried (C22).
 
 use std::{
-    collections::BTreeSet,
+    collections::VecDeque,
     fmt, mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -45,7 +45,7 @@ pub(super) struct Pool {
     sessions: Mutex<Vec<Arc<Session>>>,
     /// Locked by the writer that opens or checks a session. The others wait, so that they do not open more.
     opening: AsyncMutex<()>,
-    /// Notified when a write ends, which may make room for another.
+    /// Notified when a floor rises, which may make room for another write.
     write_ended: Arc<Notify>,
     keeper: Keeper,
 }
@@ -81,7 +81,7 @@ impl Sessions {
         let sessions = mem::take(&mut *self.pool.sessions());
         for session in sessions {
             let mut attempts = Attempts::new(options);
-            self.pool.wait_for_writes(&session, attempts.deadline).await;
+            self.pool.wait_until(&session, |sequences| sequences.pending.is_empty(), attempts.deadline).await;
             attempts.retry(|| self.pool.kv.close_session(session.id)).await?;
         }
         Ok(())
@@ -122,36 +122,41 @@ impl Pool {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a write in the first session with room.
-    fn find_room(&self) -> Room {
-        let now = Instant::now();
+    /// Begins a write in the first session with room for `count` writes.
+    fn find_room(&self, count: u64, now: Instant) -> Room {
         let sessions = self.sessions();
-        let room = sessions.iter().find_map(|session| session.find_room(now));
+        let room = sessions.iter().find_map(|session| session.find_room(count, now));
         room.unwrap_or(if sessions.len() < SESSIONS_MAX { Room::Unopened } else { Room::Full })
     }
 
-    /// Begins a write, which no replica has seen in any session yet.
-    pub(super) async fn begin(&self, attempts: &mut Attempts) -> Result<SequencedWrite> {
+    /// Begins a write like [`Pool::begin`], unless that would wait.
+    pub(super) fn try_begin(&self, count: u64, now: Instant) -> Option<SequencedWrite> {
+        if let Room::Begun(write) = self.find_room(count, now) { Some(write) } else { None }
+    }
+
+    /// Begins a write, which no replica has seen in any session yet, in a session with room for `count` writes.
+    /// Sessions are opened and checked through `kv`, with the rights of the writer.
+    pub(super) async fn begin(&self, kv: &dyn Kv, count: u64, attempts: &mut Attempts) -> Result<SequencedWrite> {
         let busy = |_| Error::Busy { retry_after: Duration::from_millis(100) };
         loop {
-            if let Room::Begun(write) = self.find_room() {
+            if let Some(write) = self.try_begin(count, Instant::now()) {
                 return Ok(write);
             }
             let write_ended = self.write_ended.notified();
             tokio::pin!(write_ended);
             // Registers for notifications before the next check, so that none is missed in between.
             write_ended.as_mut().enable();
-            match self.find_room() {
+            match self.find_room(count, Instant::now()) {
                 Room::Begun(write) => return Ok(write),
                 Room::Full => timeout_at(attempts.deadline, write_ended).await.map_err(busy)?,
                 Room::Unchecked(_) | Room::Unopened => {
                     let _opening = timeout_at(attempts.deadline, self.opening.lock()).await.map_err(busy)?;
-                    match self.find_room() {
+                    match self.find_room(count, Instant::now()) {
                         Room::Begun(write) => return Ok(write),
                         Room::Full => {}
-                        Room::Unchecked(session) => self.check(&session, attempts).await?,
+                        Room::Unchecked(session) => self.check(kv, &session, attempts).await?,
                         Room::Unopened => {
-                            let id = attempts.retry(|| self.kv.open_session()).await?;
+                            let id = attempts.retry(|| kv.open_session()).await?;
                             self.sessions().push(Arc::new(Session::new(id, self.write_ended.clone())));
                         }
                     }
@@ -163,9 +168,9 @@ impl Pool {
     /// Sends an empty transaction in an idle session, and forgets the session if replicas have closed it.
     ///
     /// Without the check, the next write would find this out, and nobody could know whether it took effect.
-    async fn check(&self, session: &Arc<Session>, attempts: &mut Attempts) -> Result<()> {
+    async fn check(&self, kv: &dyn Kv, session: &Arc<Session>, attempts: &mut Attempts) -> Result<()> {
         let write = session.begin(&mut session.sequences());
-        match attempts.retry(|| self.kv.commit(Txn::default(), Some(write.once()))).await {
+        match attempts.retry(|| kv.commit(Txn::default(), Some(write.once()))).await {
             Ok(_) => session.sequences().last_used = Instant::now(),
             Err(Error::SessionExpired(_)) => self.forget(&write),
             Err(error) => return Err(error),
@@ -173,22 +178,45 @@ impl Pool {
         Ok(())
     }
 
+    /// Makes replicas reject a write that was given up, in case an attempt is still on its way.
+    ///
+    /// Replicas do so once they have seen a floor at or above its sequence number, which has to wait for all earlier writes of the session.
+    pub(super) async fn fence(&self, write: &AbandonedWrite, attempts: &mut Attempts) -> Result<()> {
+        let AbandonedWrite { session, sequence } = write;
+        if !self.wait_until(session, |sequences| sequences.floor >= *sequence, attempts.deadline).await {
+            return Err(Error::Unavailable("an earlier write may still take effect".to_owned()));
+        }
+        match self.check(&*self.kv, session, attempts).await {
+            // Other writes have used up the room for replies, but the floor has risen.
+            Err(error) if is_session_full(&error) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Removes the session of a write, which has expired. Writes that were not sent in it use another one.
     pub(super) fn forget(&self, write: &SequencedWrite) {
         self.sessions().retain(|session| !Arc::ptr_eq(session, &write.session));
     }
 
-    /// Waits until no write is pending in a session, or until the deadline.
-    async fn wait_for_writes(&self, session: &Session, deadline: Instant) {
+    /// Waits until a condition holds for the writes of a session. Returns `false` at the deadline.
+    async fn wait_until(&self, session: &Session, holds: impl Fn(&Sequences) -> bool, deadline: Instant) -> bool {
         loop {
             let write_ended = self.write_ended.notified();
             tokio::pin!(write_ended);
             write_ended.as_mut().enable();
-            if session.sequences().pending.is_empty() || timeout_at(deadline, write_ended).await.is_err() {
-                return;
+            if holds(&session.sequences()) {
+                return true;
+            }
+            if timeout_at(deadline, write_ended).await.is_err() {
+                return false;
             }
         }
     }
+}
+
+/// Returns whether a write had no effect because its session has no room for the reply.
+pub(super) fn is_session_full(error: &Error) -> bool {
+    matches!(error, Error::LimitExceeded { limit, .. } if limit.starts_with("session_pending"))
 }
 
 /// An open session.
@@ -200,22 +228,17 @@ struct Session {
 
 /// Sequence numbers of the writes in a session.
 struct Sequences {
-    next: u64,
-    pending: BTreeSet<u64>,
+    /// Highest number up to which no write is pending.
+    floor: u64,
+    /// Whether the writes above the floor are pending. The first one is.
+    pending: VecDeque<bool>,
     /// Time at which the last write began, or the last check succeeded.
     last_used: Instant,
 }
 
-impl Sequences {
-    /// Returns the highest number up to which no write is pending.
-    fn floor(&self) -> u64 {
-        self.pending.first().copied().unwrap_or(self.next) - 1
-    }
-}
-
 impl Session {
     fn new(id: SessionId, write_ended: Arc<Notify>) -> Session {
-        let sequences = Sequences { next: 1, pending: BTreeSet::new(), last_used: Instant::now() };
+        let sequences = Sequences { floor: 0, pending: VecDeque::new(), last_used: Instant::now() };
         Session { id, sequences: Mutex::new(sequences), write_ended }
     }
 
@@ -224,10 +247,10 @@ impl Session {
         self.sequences.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a write, unless replicas may have closed the session. Returns `None` if the next sequence number is too far from the lowest pending one.
-    fn find_room(self: &Arc<Session>, now: Instant) -> Option<Room> {
+    /// Begins a write, unless replicas may have closed the session. Returns `None` if the next `count` sequence numbers are too far from the floor.
+    fn find_room(self: &Arc<Session>, count: u64, now: Instant) -> Option<Room> {
         let mut sequences = self.sequences();
-        if sequences.next - sequences.floor() > WINDOW {
+        if sequences.pending.len() as u64 + count > WINDOW {
             return None;
         }
         if now.saturating_duration_since(sequences.last_used) >= IDLE {
@@ -238,10 +261,8 @@ impl Session {
     }
 
     fn begin(self: &Arc<Session>, sequences: &mut Sequences) -> SequencedWrite {
-        let sequence = sequences.next;
-        sequences.next += 1;
-        sequences.pending.insert(sequence);
-        SequencedWrite { session: self.clone(), sequence }
+        sequences.pending.push_back(true);
+        SequencedWrite { session: self.clone(), sequence: sequences.floor + sequences.pending.len() as u64 }
     }
 }
 
@@ -254,14 +275,51 @@ pub(super) struct SequencedWrite {
 impl SequencedWrite {
     /// Returns the idempotency key for the next attempt, with the current floor.
     pub(super) fn once(&self) -> Once {
-        let floor = self.session.sequences().floor();
+        let floor = self.session.sequences().floor;
         Once { session: self.session.id, sequence: self.sequence, floor }
+    }
+
+    pub(super) fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Begins another write in the same session, if it has room.
+    pub(super) fn next(&self, now: Instant) -> Option<SequencedWrite> {
+        if let Some(Room::Begun(write)) = self.session.find_room(1, now) { Some(write) } else { None }
+    }
+
+    /// Gives up a write whose outcome is unknown.
+    pub(super) fn abandon(self) -> AbandonedWrite {
+        AbandonedWrite { session: self.session.clone(), sequence: self.sequence }
+    }
+}
+
+/// Write that may still take effect, until [`Pool::fence`] has succeeded.
+#[derive(Clone)]
+pub(super) struct AbandonedWrite {
+    session: Arc<Session>,
+    sequence: u64,
+}
+
+impl PartialEq for AbandonedWrite {
+    fn eq(&self, other: &AbandonedWrite) -> bool {
+        (self.session.id, self.sequence) == (other.session.id, other.sequence)
     }
 }
 
 impl Drop for SequencedWrite {
     fn drop(&mut self) {
-        self.session.sequences().pending.remove(&self.sequence);
+        let mut sequences = self.session.sequences();
+        let place = (self.sequence - sequences.floor - 1) as usize;
+        sequences.pending[place] = false;
+        if place > 0 {
+            return;
+        }
+        while sequences.pending.front() == Some(&false) {
+            sequences.pending.pop_front();
+            sequences.floor += 1;
+        }
+        drop(sequences);
         self.session.write_ended.notify_waiters();
     }
 }
@@ -271,7 +329,7 @@ mod tests {
     use super::*;
 
     fn begin(session: &Arc<Session>) -> Option<SequencedWrite> {
-        match session.find_room(Instant::now()) {
+        match session.find_room(1, Instant::now()) {
             Some(Room::Begun(write)) => Some(write),
             _ => None,
         }

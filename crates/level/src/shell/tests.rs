@@ -3,6 +3,7 @@
 mod conditions;
 mod hooks;
 mod leases;
+mod ordered;
 mod reads;
 mod scans;
 mod support;

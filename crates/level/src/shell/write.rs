@@ -2,7 +2,7 @@
 
 use std::{future::Future, time::Duration};
 
-use super::{hooks::Hooks, retry::Attempts, steps::plain_ops, store::Store};
+use super::{hooks::Hooks, retry::Attempts, session::is_session_full, steps::plain_ops, store::Store};
 use crate::{
     Committed, Error, Once, Op, Outcome, Result, Step, StepResult, Transaction, Txn, Update, Updated, WriteBatch,
 };
@@ -71,16 +71,14 @@ impl Store {
     {
         let sessions = self.sessions.pool();
         let mut attempts = Attempts::new(&self.options);
-        let write = sessions.begin(&mut attempts).await?;
+        let write = sessions.begin(&**self.kv(), 1, &mut attempts).await?;
         let mut may_have_committed = false;
         loop {
             let once = write.once();
             let error = match attempts.call(attempt(once)).await {
                 Ok(response) => return Ok(response),
                 // The write had no effect. The replies to others are deleted when all earlier writes have ended, so the oldest one would wait in vain.
-                Err(Error::LimitExceeded { limit, .. })
-                    if limit.starts_with("session_pending") && once.floor + 1 < once.sequence =>
-                {
+                Err(error) if is_session_full(&error) && once.floor + 1 < once.sequence => {
                     Error::Busy { retry_after: FULL_SESSION_PAUSE }
                 }
                 Err(error) => error,

@@ -1,0 +1,374 @@
+//! Pipelined writes that take effect exactly once and in order (C22).
+//!
+//! Each write names the one before it, so replicas reject everything behind a write that was lost or delayed.
+//! Once all answers are in, the failed writes are sent again, in order and with the same sequence numbers.
+
+use std::{
+    collections::VecDeque,
+    fmt,
+    future::poll_fn,
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::{
+    retry::{Attempts, HandleOptions},
+    session::{AbandonedWrite, SequencedWrite, Sessions, is_session_full},
+    write::mismatched_update,
+};
+use crate::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, Update, Updated};
+
+/// Maximum number of writes that a pipeline has in flight. Several pipelines share a session, whose window is twice as large.
+const IN_FLIGHT_MAX: usize = 256;
+/// Time after which a write that has had no effect is no longer retried.
+const DEADLINE: Duration = Duration::from_secs(10);
+/// Time after which a write that may have taken effect is no longer retried. Giving it up loses its reply, such as a popped job.
+const UNKNOWN_DEADLINE: Duration = Duration::from_secs(20);
+/// First and longest pause between attempts.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
+
+/// Writes of one client, which take effect exactly once and in order, also across elections.
+///
+/// A server creates one writer per connection, and lets them share a pool of [`Sessions`].
+/// A write that times out fails together with the writes pipelined behind it, and never takes effect after a later write of the same writer.
+#[derive(Clone)]
+pub struct OrderedWriter {
+    kv: Arc<dyn Kv>,
+    sessions: Sessions,
+    /// Writes with an unknown outcome, which have to be fenced before the next write.
+    abandoned: Arc<Mutex<Vec<AbandonedWrite>>>,
+}
+
+impl fmt::Debug for OrderedWriter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OrderedWriter").field("sessions", &self.sessions).finish_non_exhaustive()
+    }
+}
+
+impl OrderedWriter {
+    /// Returns a writer for `kv`, which is the store of `sessions` or a user's view of it. Each user needs its own pool.
+    pub fn new(kv: Arc<dyn Kv>, sessions: &Sessions) -> OrderedWriter {
+        OrderedWriter { kv, sessions: sessions.clone(), abandoned: Arc::default() }
+    }
+
+    /// Returns a pipeline for [`Call::Commit`] and [`Call::Update`]. It sets their idempotency keys, and answers in order.
+    ///
+    /// If the store does not [support ordering](Pipeline::supports_order), one write is in flight at a time.
+    pub fn pipeline(&self) -> Box<dyn Pipeline> {
+        Box::new(OrderedPipeline {
+            store: self.kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(self.kv.clone()))),
+            writer: self.clone(),
+            queued: VecDeque::new(),
+            sent: VecDeque::new(),
+            first: 0,
+            in_flight: 0,
+            retry: None,
+            waiting: None,
+            progress: Instant::now(),
+            received: Vec::new(),
+        })
+    }
+
+    /// Executes a single update.
+    ///
+    /// # Errors
+    /// A permanent error at once, and others after 10 s, or after 20 s if the outcome is unknown.
+    pub async fn update(&self, update: Update) -> Result<Updated> {
+        let (mut pipeline, mut answers) = (self.pipeline(), Vec::new());
+        pipeline.push(0, Call::Update { update, once: None });
+        poll_fn(|cx| pipeline.poll_answers(cx, &mut answers)).await;
+        match answers.pop().map(|(_, answer)| answer).transpose()? {
+            Some(Answer::Updated(updated)) => Ok(updated),
+            _ => Err(mismatched_update()),
+        }
+    }
+
+    /// Waits until no write with an unknown outcome can take effect any more. Writes do this themselves; call it before a read.
+    ///
+    /// # Errors
+    /// If the cluster does not confirm that within 10 s.
+    pub async fn settle(&self) -> Result<()> {
+        loop {
+            let Some(write) = self.abandoned().first().cloned() else { return Ok(()) };
+            Box::pin(self.sessions.pool().fence(&write, &mut Attempts::new(&HandleOptions::default()))).await?;
+            self.abandoned().retain(|other| *other != write);
+        }
+    }
+
+    /// Returns whether [`OrderedWriter::settle`] has nothing to wait for.
+    pub fn is_settled(&self) -> bool {
+        self.abandoned().is_empty()
+    }
+
+    fn abandoned(&self) -> MutexGuard<'_, Vec<AbandonedWrite>> {
+        // No code under this lock panics halfway through a change.
+        self.abandoned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn begin(self, count: u64) -> Result<SequencedWrite> {
+        self.settle().await?;
+        self.sessions.pool().begin(&*self.kv, count, &mut Attempts::new(&HandleOptions::default())).await
+    }
+}
+
+struct OrderedPipeline {
+    writer: OrderedWriter,
+    store: Box<dyn Pipeline>,
+    /// Writes without a sequence number, with the caller's numbers.
+    queued: VecDeque<(u64, Call)>,
+    /// Writes with sequence numbers, all in one session. They come before `queued`.
+    sent: VecDeque<Write>,
+    /// Number under which the store answers the first write in `sent`.
+    first: u64,
+    in_flight: usize,
+    /// Pauses between the attempts, while a write in `sent` has to be retried.
+    retry: Option<Backoff>,
+    waiting: Option<Waiting>,
+    /// Time at which the first write in `sent` became the first.
+    progress: Instant,
+    /// Buffer for the store's answers, which is empty between polls.
+    received: Vec<(u64, Result<Answer>)>,
+}
+
+enum Waiting {
+    /// The first queued write needs a session.
+    Session(BoxFuture<'static, Result<SequencedWrite>>),
+    Pause(Pin<Box<Sleep>>),
+}
+
+struct Write {
+    number: u64,
+    call: Call,
+    sequence: SequencedWrite,
+    state: State,
+    /// Whether the last attempt named a predecessor, which may be the reason for its failure.
+    has_previous: bool,
+    may_have_committed: bool,
+}
+
+enum State {
+    InFlight,
+    /// The last attempt has not decided the outcome.
+    Failed(Error),
+    Done(Result<Answer>),
+}
+
+impl Write {
+    /// Returns the call for the next attempt.
+    fn attempt(&mut self, previous: Option<u64>) -> Call {
+        (self.state, self.has_previous) = (State::InFlight, previous.is_some());
+        let mut call = self.call.clone();
+        if let Call::Commit { once, .. } | Call::Update { once, .. } = &mut call {
+            *once = Some(self.sequence.once());
+        }
+        match previous {
+            Some(previous) => Call::After { previous, write: Box::new(call) },
+            None => call,
+        }
+    }
+
+    /// Records the answer to an attempt.
+    fn record(&mut self, answer: Result<Answer>) {
+        let Err(error) = answer else { return self.state = State::Done(answer) };
+        self.may_have_committed |= error.has_unknown_outcome();
+        self.state = match error {
+            error if is_session_full(&error) => State::Failed(Error::Busy { retry_after: PAUSES.0 }),
+            // Every attempt gets these errors, from the node's limits or from the session's reply.
+            Error::LimitExceeded { .. }
+            | Error::NotAnInteger { .. }
+            | Error::LeaseExpired(_)
+            | Error::SnapshotGone(_) => State::Done(Err(error)),
+            error if self.may_have_committed || error.is_retryable() || error == Error::Closed => State::Failed(error),
+            error => State::Done(Err(error)),
+        };
+    }
+}
+
+impl OrderedPipeline {
+    /// Sends queued writes, as far as they can follow those in flight.
+    fn send_queued(&mut self) {
+        if self.queued.is_empty() || self.retry.is_some() || self.waiting.is_some() {
+            return;
+        }
+        let (now, window) = (Instant::now(), if self.store.supports_order() { IN_FLIGHT_MAX } else { 1 });
+        if self.sent.is_empty() {
+            let (writer, count) = (&self.writer, self.queued.len().min(window) as u64);
+            match writer.is_settled().then(|| writer.sessions.pool().try_begin(count, now)).flatten() {
+                Some(sequence) => self.send(sequence, now),
+                None => self.waiting = Some(Waiting::Session(writer.clone().begin(count).boxed())),
+            }
+        }
+        while self.sent.len() < window
+            && !self.queued.is_empty()
+            && let Some(sequence) = self.sent.back().and_then(|last| last.sequence.next(now))
+        {
+            self.send(sequence, now);
+        }
+    }
+
+    /// Sends the first queued write.
+    fn send(&mut self, sequence: SequencedWrite, now: Instant) {
+        let Some((number, call)) = self.queued.pop_front() else { return };
+        if self.sent.is_empty() {
+            self.progress = now;
+        }
+        let previous = self.sent.iter().rfind(|write| matches!(write.state, State::InFlight));
+        let previous = previous.map(|write| write.sequence.sequence());
+        let mut write =
+            Write { number, call, sequence, state: State::InFlight, has_previous: false, may_have_committed: false };
+        self.store.push(self.first + self.sent.len() as u64, write.attempt(previous));
+        self.sent.push_back(write);
+        self.in_flight += 1;
+    }
+
+    /// Sends the failed writes again. No write is in flight.
+    fn resend(&mut self) {
+        let mut previous = None;
+        for (number, write) in (self.first..).zip(&mut self.sent) {
+            if matches!(write.state, State::Failed(_)) {
+                self.store.push(number, write.attempt(previous));
+                self.in_flight += 1;
+                previous = Some(write.sequence.sequence());
+            }
+        }
+    }
+
+    /// Takes the store's answers, and passes on those of the oldest writes.
+    fn receive(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
+        if self.in_flight == 0 || self.store.poll_answers(cx, &mut self.received).is_pending() {
+            return Poll::Pending;
+        }
+        for (number, answer) in self.received.drain(..) {
+            let write = &mut self.sent[(number - self.first) as usize];
+            write.record(answer);
+            self.in_flight -= 1;
+            if matches!(write.state, State::Failed(_)) {
+                self.retry.get_or_insert_with(|| Backoff::new(PAUSES.0, PAUSES.1));
+            }
+        }
+        let first = self.first;
+        while self.sent.front().is_some_and(|write| matches!(write.state, State::Done(_))) {
+            self.first += 1;
+            if let Some(Write { number, state: State::Done(answer), .. }) = self.sent.pop_front() {
+                answers.push((number, answer));
+            }
+        }
+        if self.sent.is_empty() {
+            self.retry = None;
+        } else if self.first > first {
+            self.progress = Instant::now();
+        }
+        if self.in_flight == 0 {
+            self.retry_or_give_up(answers);
+        }
+        Poll::Ready(())
+    }
+
+    /// Decides about the failed writes, once none is in flight.
+    fn retry_or_give_up(&mut self, answers: &mut Vec<(u64, Result<Answer>)>) {
+        let (Some(write), Some(backoff)) = (self.sent.front(), &mut self.retry) else { return };
+        let State::Failed(error) = &write.state else { return };
+        let deadline = if write.may_have_committed { UNKNOWN_DEADLINE } else { DEADLINE };
+        let is_hopeless = match error {
+            Error::Unknown(_) => false,
+            // A full disk lasts, so only the search for a lost reply is worth the wait.
+            Error::NoSpace(_) => !write.may_have_committed,
+            error => !error.is_retryable(),
+        };
+        if is_hopeless || self.progress.elapsed() >= deadline {
+            self.give_up(answers);
+        } else if write.has_previous {
+            self.resend();
+        } else {
+            self.waiting = Some(Waiting::Pause(Box::pin(sleep(backoff.next_pause()))));
+        }
+    }
+
+    /// Answers all writes. Those behind the first one fail too, because they would leave a gap.
+    fn give_up(&mut self, answers: &mut Vec<(u64, Result<Answer>)>) {
+        self.retry = None;
+        self.first += self.sent.len() as u64;
+        let mut abandoned = None;
+        for (place, Write { number, sequence, state, may_have_committed, .. }) in self.sent.drain(..).enumerate() {
+            let answer = match state {
+                State::Done(answer) => answer,
+                State::Failed(error @ Error::SessionExpired(_)) => {
+                    self.writer.sessions.pool().forget(&sequence);
+                    Err(error)
+                }
+                State::Failed(error @ Error::Unknown(_)) => Err(error),
+                State::Failed(error) if may_have_committed => {
+                    Err(Error::Unknown(format!("an earlier attempt got no response, and the last one failed: {error}")))
+                }
+                State::Failed(error) if place == 0 => Err(error),
+                State::Failed(_) | State::InFlight => Err(earlier_write_failed()),
+            };
+            if answer.as_ref().is_err_and(Error::has_unknown_outcome) {
+                // A fence for the last write also covers those before it.
+                abandoned = Some(sequence.abandon());
+            }
+            answers.push((number, answer));
+        }
+        self.writer.abandoned().extend(abandoned);
+        answers.extend(self.queued.drain(..).map(|(number, _)| (number, Err(earlier_write_failed()))));
+    }
+
+    /// Continues after a pause, or with a session.
+    fn wait(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
+        let begun = match &mut self.waiting {
+            None => return Poll::Pending,
+            Some(Waiting::Pause(pause)) => ready!(pause.poll_unpin(cx).map(|()| None)),
+            Some(Waiting::Session(begin)) => ready!(begin.poll_unpin(cx).map(Some)),
+        };
+        self.waiting = None;
+        match begun {
+            None => self.resend(),
+            Some(Ok(sequence)) => self.send(sequence, Instant::now()),
+            Some(Err(error)) => {
+                answers.extend(self.queued.drain(..).map(|(number, _)| (number, Err(error.clone()))));
+            }
+        }
+        Poll::Ready(())
+    }
+}
+
+impl Pipeline for OrderedPipeline {
+    fn push(&mut self, number: u64, call: Call) {
+        self.queued.push_back((number, call));
+    }
+
+    fn submit(&mut self) {
+        self.send_queued();
+        self.store.submit();
+    }
+
+    fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
+        let before = answers.len();
+        loop {
+            self.submit();
+            if answers.len() > before {
+                return Poll::Ready(());
+            }
+            if self.wait(cx, answers).is_pending() && self.receive(cx, answers).is_pending() {
+                return Poll::Pending;
+            }
+        }
+    }
+}
+
+impl Drop for OrderedPipeline {
+    fn drop(&mut self) {
+        if let Some(last) = self.sent.pop_back() {
+            self.writer.abandoned().push(last.sequence.abandon());
+        }
+    }
+}
+
+fn earlier_write_failed() -> Error {
+    Error::Unavailable("an earlier write in the pipeline failed".to_owned())
+}
