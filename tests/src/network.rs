@@ -1,7 +1,7 @@
 //! Network between processes that can isolate one node.
 //!
 //! Each node's peer port belongs to a proxy, and peers only have the addresses of the proxies.
-//! While a node is isolated, the proxies hold back its messages in both directions, and deliver them afterwards. Late messages are a harder test than lost ones.
+//! While a node is isolated, the proxies hold back its messages in one or both directions, and deliver them afterwards. Late messages are a harder test than lost ones.
 //! The proxies use the system's table of sockets to find the process that made a connection, so that this needs Linux.
 
 use std::{
@@ -31,6 +31,18 @@ struct Isolated {
     /// Port of the node's proxy.
     port: u16,
     process: u32,
+    direction: Direction,
+}
+
+/// Messages of an isolated node that are held back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// Messages to the node.
+    Incoming,
+    /// Messages from the node.
+    Outgoing,
+    /// All messages.
+    Both,
 }
 
 impl Default for Network {
@@ -59,7 +71,12 @@ impl Network {
 
     /// Isolates the node with this process, whose proxy is on `port`.
     pub fn isolate(&self, port: u16, process: u32) {
-        self.isolated.send_replace(Some(Isolated { port, process }));
+        self.hold(port, process, Direction::Both);
+    }
+
+    /// Isolates a node like [`Network::isolate`], in the given direction.
+    pub fn hold(&self, port: u16, process: u32, direction: Direction) {
+        self.isolated.send_replace(Some(Isolated { port, process, direction }));
     }
 
     /// Ends the isolation, and delivers the messages that were held back.
@@ -71,13 +88,13 @@ impl Network {
 async fn forward_connection(from: TcpStream, port: u16, target: u16, isolated: watch::Sender<Option<Isolated>>) {
     let Ok(source) = from.peer_addr() else { return };
     let source = Arc::new(Source { port: source.port(), proxy: port, socket: OnceLock::new() });
-    let gate = || Gate::new(&isolated, port, source.clone());
-    gate().wait_until_open().await;
+    let gate = |is_to_target| Gate::new(&isolated, port, source.clone(), is_to_target);
+    gate(true).wait_until_open().await;
     let Ok(to) = TcpStream::connect(("127.0.0.1", target)).await else { return };
     let ((from_read, from_write), (to_read, to_write)) = (from.into_split(), to.into_split());
     tokio::select! {
-        () = forward(from_read, to_write, gate()) => {}
-        () = forward(to_read, from_write, gate()) => {}
+        () = forward(from_read, to_write, gate(true)) => {}
+        () = forward(to_read, from_write, gate(false)) => {}
     }
 }
 
@@ -96,19 +113,25 @@ struct Gate {
     isolated: watch::Receiver<Option<Isolated>>,
     port: u16,
     source: Arc<Source>,
+    /// Whether the messages go to the node behind the proxy.
+    is_to_target: bool,
     is_closed: bool,
 }
 
 impl Gate {
-    fn new(isolated: &watch::Sender<Option<Isolated>>, port: u16, source: Arc<Source>) -> Gate {
-        let mut gate = Gate { isolated: isolated.subscribe(), port, source, is_closed: false };
+    fn new(isolated: &watch::Sender<Option<Isolated>>, port: u16, source: Arc<Source>, is_to_target: bool) -> Gate {
+        let mut gate = Gate { isolated: isolated.subscribe(), port, source, is_to_target, is_closed: false };
         gate.update();
         gate
     }
 
     fn update(&mut self) {
         let isolated = *self.isolated.borrow_and_update();
-        self.is_closed = isolated.is_some_and(|node| node.port == self.port || self.source.is_in(node.process));
+        self.is_closed = isolated.is_some_and(|node| {
+            let is_target = node.port == self.port;
+            let direction = if is_target == self.is_to_target { Direction::Incoming } else { Direction::Outgoing };
+            [direction, Direction::Both].contains(&node.direction) && (is_target || self.source.is_in(node.process))
+        });
     }
 
     async fn wait_until_open(&mut self) {

@@ -44,7 +44,7 @@ const REPEATED_TESTS: [&str; 9] = [
     "rolling_upgrade",
 ];
 /// Tests whose rounds `CORACLE_TEST_FACTOR` multiplies. With 31, those of storage-file try every case.
-const ROUNDS: [Rounds; 4] = [
+const ROUNDS: [Rounds; 5] = [
     Rounds {
         binary: ("storage-file coracle_storage_file", "coracle-storage-file --lib"),
         filter: "tests::",
@@ -57,6 +57,7 @@ const ROUNDS: [Rounds; 4] = [
     },
     Rounds { binary: ("fuzz corpus", "coracle-fuzz --test corpus"), filter: "every_target", factor: 30 },
     Rounds { binary: ("model integration", "coracle-model --test integration"), filter: "canonical::", factor: 4 },
+    Rounds { binary: PROCESSES, filter: "redis_queues::", factor: 50 },
 ];
 /// Tests of real processes.
 const PROCESSES: Binary = ("tests integration", "coracle-tests --test integration");

@@ -18,7 +18,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{Change, Error, Key, ReadAt, Update};
+use coracle_level::{Change, Error, Key};
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot},
@@ -30,7 +30,7 @@ use crate::{
     layout::Kind,
     node::Node,
     resp::Reply,
-    work::{self, Procedure, Write},
+    work::{Procedure, Write},
 };
 
 /// Approximate size of a wait in memory for each list, besides its name.
@@ -84,7 +84,7 @@ async fn run(node: Arc<Node>, command: Box<dyn Blocking>, mut stopped: oneshot::
     match take_first(&node, &*command).await {
         Ok(None) => {}
         Ok(Some(reply)) => return Some(reply),
-        Err(error) => return Some(error::from_store(&error)),
+        Err(error) => return Some(node.fail(&error)),
     }
     let timeout = command.timeout();
     let mut end = pin!(async move {
@@ -99,14 +99,15 @@ async fn run(node: Arc<Node>, command: Box<dyn Blocking>, mut stopped: oneshot::
     }
     loop {
         let found = tokio::select! {
-            Some(found) = lists.next() => found,
-            () = &mut end => return Some(Reply::NullArray),
+            biased;
             _ = &mut stopped => return None,
+            () = &mut end => return Some(Reply::NullArray),
+            Some(found) = lists.next() => found,
         };
         // The next client has its turn after this one has taken an element.
         let turn = match found {
             Ok(turn) => turn,
-            Err(error) => return Some(error::from_store(&error)),
+            Err(error) => return Some(node.fail(&error)),
         };
         if let Some(reply) = command.take(&node, &turn.key).await {
             return Some(reply);
@@ -122,9 +123,9 @@ async fn run(node: Arc<Node>, command: Box<dyn Blocking>, mut stopped: oneshot::
 async fn take_first(node: &Arc<Node>, command: &dyn Blocking) -> Result<Option<Reply>, Error> {
     let keys = command.keys();
     node.check_keys(keys)?;
-    let values = node.db.kv().get_many(ReadAt::Linearizable, keys.to_vec()).await?.value;
+    let values = node.db.get_many(keys).await?;
     for (key, value) in keys.iter().zip(values) {
-        match value.map(|value| Kind::of(&value.value)) {
+        match value.map(|value| Kind::of(&value)) {
             None => {}
             Some(Some(Kind::List)) => {
                 if let Some(reply) = command.take(node, key).await {
@@ -169,10 +170,9 @@ fn adds_list(change: &Change) -> bool {
 /// Executes a write that belongs to no pipeline.
 pub(crate) async fn write(node: &Node, write: Write) -> Reply {
     let Write { change, reply, .. } = write;
-    let update = Update::Transaction(change.into_transaction());
-    match node.db.kv().update(update, None).await.and_then(work::outcome) {
+    match node.write(change.into_transaction()).await {
         Ok(outcome) => reply(outcome.into()),
-        Err(error) => error::from_store(&error),
+        Err(error) => node.fail(&error),
     }
 }
 

@@ -41,7 +41,9 @@ pub(crate) fn check_size(what: &str, bytes: usize, max: usize) -> Result<(), Rep
 /// Returns the error of a read that went through the log. It had no effect, whatever has become of its entry.
 pub(crate) fn without_effect(error: Error) -> Error {
     match error {
-        Error::Unknown(_) => Error::Unavailable("the leader changed during the read".to_owned()),
+        Error::Unknown(_) | Error::SessionExpired(_) => {
+            Error::Unavailable("the leader changed during the read".to_owned())
+        }
         error => error,
     }
 }

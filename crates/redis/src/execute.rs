@@ -4,7 +4,7 @@ use std::{ops::Bound, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Backoff, Condition, Error, KeyRange, Level, ReadAt, Revision, Step, StepResult, Transaction, Update, Value,
+    Backoff, Condition, Error, KeyRange, Level, Outcome, ReadAt, Revision, Step, StepResult, Transaction, Update, Value,
 };
 use futures_util::{
     FutureExt,
@@ -72,7 +72,7 @@ pub(crate) async fn run(node: &Arc<Node>, at: ReadAt, procedure: &dyn Procedure)
             Err(error) => error,
         };
         if let Err(error) = attempts.wait(error).await {
-            return (error::from_store(&error), None);
+            return (if procedure.is_read() { error::from_store(&error) } else { node.fail(&error) }, None);
         }
     }
 }
@@ -152,9 +152,12 @@ async fn is_change_certain(db: &Level, watched: &[Condition]) -> Result<bool, Er
 
 /// Returns whether conditions hold.
 async fn hold(db: &Level, conditions: Vec<Condition>) -> Result<bool, Error> {
-    let transaction = Transaction { conditions, ..Transaction::default() };
-    let updated = db.kv().update(Update::Transaction(transaction), None).await.map_err(error::without_effect)?;
-    Ok(work::outcome(updated)?.held)
+    Ok(read_in_log(db, Transaction { conditions, ..Transaction::default() }).await?.held)
+}
+
+/// Executes a transaction that changes nothing. It needs no session, which a read-only user could not open.
+async fn read_in_log(db: &Level, transaction: Transaction) -> Result<Outcome, Error> {
+    work::outcome(db.kv().update(Update::Transaction(transaction), None).await.map_err(error::without_effect)?)
 }
 
 /// Executes the requests of a transaction. Without `watched` conditions, a transaction that only reads has the consistency `at`.
@@ -162,6 +165,9 @@ pub(crate) async fn execute(node: &Arc<Node>, at: ReadAt, requests: &[Request], 
     let is_message = |request: &&Request| request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"publish"));
     if requests.iter().filter(is_message).count() > MESSAGES_MAX {
         return Reply::error(format!("ERR a transaction publishes at most {MESSAGES_MAX} messages"));
+    }
+    if let Err(error) = node.admit(at == ReadAt::Linearizable).await {
+        return node.fail(&error);
     }
     let mut attempts = Attempts::new();
     loop {
@@ -177,7 +183,7 @@ pub(crate) async fn execute(node: &Arc<Node>, at: ReadAt, requests: &[Request], 
             works.push(work);
         }
         let executed = match combine(works) {
-            Some(combined) => match combined.execute(&node.db, at, watched).await {
+            Some(combined) => match combined.execute(node, at, watched).await {
                 // Redis executes the other commands, too.
                 Err(Error::NotAnInteger { .. }) => attempt_all(node, requests, watched).await,
                 executed => executed,
@@ -190,13 +196,13 @@ pub(crate) async fn execute(node: &Arc<Node>, at: ReadAt, requests: &[Request], 
                 return match is_change_certain(&node.db, watched).await {
                     Ok(true) => Reply::NullArray,
                     Ok(false) => Reply::error(error::FORGOTTEN_DELETIONS),
-                    Err(error) => error::from_store(&error),
+                    Err(error) => node.fail(&error),
                 };
             }
             Err(error) => error,
         };
         if let Err(error) = attempts.wait(error).await {
-            return error::from_store(&error);
+            return node.fail(&error);
         }
     }
 }
@@ -243,18 +249,17 @@ fn combine(works: Vec<Work>) -> Option<Combined> {
 
 impl Combined {
     /// Executes the commands. Returns `None` if a watched key has changed.
-    async fn execute(self, db: &Level, at: ReadAt, watched: &[Condition]) -> Result<Option<Vec<Reply>>, Error> {
+    async fn execute(self, node: &Node, at: ReadAt, watched: &[Condition]) -> Result<Option<Vec<Reply>>, Error> {
         let Combined { steps, parts, is_read } = self;
         let mut revision = Revision::default();
         let results = if is_read && watched.is_empty() {
             let keys = steps.into_iter().filter_map(|step| if let Step::Get(key) = step { Some(key) } else { None });
-            let read = db.kv().get_many(at, keys.collect()).await?;
+            let read = node.db.kv().get_many(at, keys.collect()).await?;
             read.value.into_iter().map(StepResult::Value).collect()
         } else {
             let transaction = Transaction { conditions: watched.to_vec(), then: steps, otherwise: Vec::new() };
-            let updated = db.kv().update(Update::Transaction(transaction), None).await;
-            let updated = if is_read { updated.map_err(error::without_effect) } else { updated };
-            let outcome = work::outcome(updated?)?;
+            let outcome =
+                if is_read { read_in_log(&node.db, transaction).await? } else { node.write(transaction).await? };
             if !outcome.held {
                 return Ok(None);
             }

@@ -1,25 +1,23 @@
 //! The store as one client uses it, and everything that all connections share.
 
 use std::{
+    collections::HashMap,
     fmt,
     ops::Deref,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
-use coracle_level::{Error, KeyRange, Kv, Level, Transaction, Update, User};
-use tokio::{
-    sync::{OnceCell, Semaphore},
-    time::Instant,
-};
+use coracle_level::{Error, KeyRange, Kv, Level, OrderedWriter, Outcome, Sessions, Transaction, Update, User, UserId};
+use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
-    Options, access::Rights, blocking::Waiting, command, cpu::Scheduler, cursors::Cursors, layout::MESSAGES,
-    pubsub::Hub, script::Scripts,
+    Options, access::Rights, blocking::Waiting, command, cpu::Scheduler, cursors::Cursors, error, layout::MESSAGES,
+    pubsub::Hub, resp::Reply, script::Scripts, work,
 };
 
 /// Number of keys that published messages overwrite in turn. Messages of one transaction need different keys.
@@ -31,9 +29,17 @@ const LARGE_READS_MAX: usize = 4;
 /// Difference from which on a new distance between the Unix time and the log's time replaces the earlier one, in milliseconds.
 const CLOCK_MILLIS: u64 = 500;
 
+/// Maximum number of users whose session pools are remembered: twice as many as a store can have, because removed users stay.
+const POOLS_MAX: usize = 20_000;
+
 /// The store with the rights of a client, and the state of the server.
 pub(crate) struct Node {
+    /// The store, for reads.
     pub(crate) db: Level,
+    /// Orders the writes of the client's connection.
+    pub(crate) writer: OrderedWriter,
+    /// Number of writes that the cluster has not completed, and of commands rejected behind them, since the client's input was last empty.
+    failures: AtomicUsize,
     /// Rights of the client; `None` if it may do everything.
     rights: Option<Arc<dyn Rights>>,
     shared: Arc<Shared>,
@@ -64,8 +70,10 @@ pub(crate) struct Shared {
     next_message: AtomicU64,
     /// Unix time at the beginning of the log's time, in milliseconds.
     log_start: AtomicI64,
-    /// Set once the store has accepted a conditional transaction.
-    ready: OnceCell<()>,
+    /// The store with all rights.
+    kv: Arc<dyn Kv>,
+    /// Session pool of each user, which all its connections share. Clients without a login have no user.
+    pools: Mutex<HashMap<Option<UserId>, Sessions>>,
 }
 
 impl fmt::Debug for Node {
@@ -85,10 +93,9 @@ impl Deref for Node {
 impl Node {
     /// Returns the node for clients that may do everything.
     pub(crate) fn new(kv: Arc<dyn Kv>, options: Options) -> Node {
-        let db = Level::new(kv);
         let scheduler = Arc::new(Scheduler::default());
         let shared = Shared {
-            hub: Arc::new(Hub::new(db.clone(), scheduler.clone())),
+            hub: Arc::new(Hub::new(Level::new(kv.clone()), scheduler.clone())),
             scheduler,
             options,
             cursors: Arc::default(),
@@ -103,14 +110,35 @@ impl Node {
             large_watches: Semaphore::new(1),
             next_message: AtomicU64::new(0),
             log_start: AtomicI64::new(0),
-            ready: OnceCell::new(),
+            kv,
+            pools: Mutex::default(),
         };
-        Node { db, rights: None, shared: Arc::new(shared) }
+        Node::of_client(Arc::new(shared), None, None)
     }
 
-    /// Returns the node for a client with these rights.
-    pub(crate) fn with_rights(&self, rights: Arc<dyn Rights>) -> Node {
-        Node { db: Level::new(rights.kv()), rights: Some(rights), shared: self.shared.clone() }
+    /// Returns the node for a new connection.
+    pub(crate) fn for_connection(&self) -> Node {
+        Node::of_client(self.shared.clone(), None, None)
+    }
+
+    /// Returns the node for the same connection after a login.
+    pub(crate) async fn with_rights(&self, rights: Arc<dyn Rights>) -> Result<Node, Error> {
+        // The writes of the new user must not overtake one of the previous user.
+        self.admit(true).await?;
+        let user = rights.user()?.id;
+        Ok(Node::of_client(self.shared.clone(), Some(rights), Some(user)))
+    }
+
+    fn of_client(shared: Arc<Shared>, rights: Option<Arc<dyn Rights>>, user: Option<UserId>) -> Node {
+        let kv = rights.as_ref().map_or_else(|| shared.kv.clone(), |rights| rights.kv());
+        let writer = {
+            let mut pools = shared.pools.lock().unwrap_or_else(PoisonError::into_inner);
+            if pools.len() >= POOLS_MAX {
+                pools.clear();
+            }
+            OrderedWriter::new(kv.clone(), pools.entry(user).or_insert_with(|| Sessions::new(shared.kv.clone())))
+        };
+        Node { db: Level::new(kv), writer, failures: AtomicUsize::new(0), rights, shared }
     }
 
     /// Returns the client's user with its current roles.
@@ -128,19 +156,41 @@ impl Node {
         self.rights.as_ref().map_or(Ok(()), |rights| rights.user()?.check_range(range))
     }
 
-    /// Returns whether the store keeps the order of all writes of a pipeline.
-    pub(crate) fn is_ready(&self) -> bool {
-        self.ready.initialized()
+    /// Returns whether the client may change any key, which it needs for a session.
+    pub(crate) fn is_writer(&self) -> bool {
+        self.rights.as_ref().is_none_or(|rights| rights.user().is_ok_and(|user| user.check_writer().is_ok()))
     }
 
-    /// Waits until the store has accepted a conditional transaction.
-    ///
-    /// Before the first one, a store may have to ask whether its cluster supports them. Other writes of the same pipeline could then overtake it.
-    pub(crate) async fn prepare(&self) -> Result<(), Error> {
-        let accept =
-            || async { self.db.kv().update(Update::Transaction(Transaction::default()), None).await.map(drop) };
-        self.ready.get_or_try_init(accept).await?;
-        Ok(())
+    /// Executes a transaction exactly once, after all earlier writes of the connection.
+    pub(crate) async fn write(&self, transaction: Transaction) -> Result<Outcome, Error> {
+        work::outcome(self.writer.update(Update::Transaction(transaction)).await?)
+    }
+
+    /// Checks that the next command may use the store: it must not run behind a failed write of the same pipeline.
+    /// With `is_ordered`, also waits until no earlier write can take effect any more.
+    pub(crate) async fn admit(&self, is_ordered: bool) -> Result<(), Error> {
+        if self.failures() > 0 {
+            return Err(Error::Unavailable("an earlier write in the pipeline failed".to_owned()));
+        }
+        if is_ordered { self.writer.settle().await } else { Ok(()) }
+    }
+
+    /// Returns the reply for a failed write. Unless the command itself was at fault, the commands pipelined behind it fail too.
+    pub(crate) fn fail(&self, error: &Error) -> Reply {
+        if error.is_retryable() || error.has_unknown_outcome() || *error == Error::Closed {
+            self.failures.fetch_add(1, Ordering::Relaxed);
+        }
+        error::from_store(error)
+    }
+
+    /// Returns the number of commands that have failed because of the cluster.
+    pub(crate) fn failures(&self) -> usize {
+        self.failures.load(Ordering::Relaxed)
+    }
+
+    /// Admits commands again.
+    pub(crate) fn forget_failures(&self) {
+        self.failures.store(0, Ordering::Relaxed);
     }
 
     /// Returns the Unix time for the current time of the log, in milliseconds.

@@ -29,15 +29,6 @@ impl Work {
     pub(crate) fn procedure(procedure: impl Procedure + 'static) -> Work {
         Work::Procedure(Box::new(procedure))
     }
-
-    /// Returns whether the work may change the store.
-    pub(crate) fn is_write(&self) -> bool {
-        match self {
-            Work::Reply(_) | Work::Read(_) => false,
-            Work::Procedure(procedure) => !procedure.is_read(),
-            _ => true,
-        }
-    }
 }
 
 /// Reads keys at one revision.

@@ -30,6 +30,7 @@ mod presence;
 mod recovery;
 mod redis;
 mod redis_clients;
+mod redis_queues;
 mod reopen;
 mod resilience;
 mod restored_disk;

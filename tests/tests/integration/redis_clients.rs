@@ -38,6 +38,21 @@ fn start(mut configure: impl FnMut(&mut [Node])) -> (Cluster, Vec<String>) {
     (cluster, addresses)
 }
 
+/// Starts three nodes like [`start`], whose peer ports are behind the proxies of `network`.
+pub(crate) fn start_behind(network: &Network) -> (Cluster, Vec<String>) {
+    start(|nodes| {
+        for node in nodes.iter_mut() {
+            let bound = ports::free();
+            while !network.start_proxy(bound, node.peer_port) {
+                node.peer_port = ports::free();
+            }
+            node.extra.extend(["--bind".to_owned(), format!("127.0.0.1:{bound}")]);
+        }
+        let peers: Vec<String> = nodes.iter().map(Node::address).collect();
+        nodes.iter_mut().for_each(|node| node.peers.clone_from(&peers));
+    })
+}
+
 /// Kills the leader, and starts it again once there is another one.
 fn replace_leader(cluster: &mut Cluster) {
     let leader = cluster.leader();
@@ -48,7 +63,7 @@ fn replace_leader(cluster: &mut Cluster) {
     cluster.nodes[leader].expect_ready();
 }
 
-fn connect(address: &str) -> RedisResult<Connection> {
+pub(crate) fn connect(address: &str) -> RedisResult<Connection> {
     let connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(TIMEOUT)?;
     connection.set_read_timeout(Some(TIMEOUT))?;
     Ok(connection)
@@ -188,17 +203,7 @@ async fn record_with_faults(
     start_clients: impl FnOnce(&Cluster, &[String], &mut SeededRng) -> Recorder,
 ) {
     let (mut rng, network) = (SeededRng::from_env(), Network::default());
-    let (mut cluster, addresses) = start(|nodes| {
-        for node in nodes.iter_mut() {
-            let bound = ports::free();
-            while !network.start_proxy(bound, node.peer_port) {
-                node.peer_port = ports::free();
-            }
-            node.extra.extend(["--bind".to_owned(), format!("127.0.0.1:{bound}")]);
-        }
-        let peers: Vec<String> = nodes.iter().map(Node::address).collect();
-        nodes.iter_mut().for_each(|node| node.peers.clone_from(&peers));
-    });
+    let (mut cluster, addresses) = start_behind(&network);
     let recorder = start_clients(&cluster, &addresses, &mut rng);
     for _ in 0..rounds {
         recorder.wait_for_progress();

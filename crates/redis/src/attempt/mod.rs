@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, ops::Bound, slice, sync::Arc, time::Duration};
 use bytes::Bytes;
 use coracle_level::{
     Condition, Error, Expiry, Found, KeyRange, Lookup, ReadAt, Revision, ScanPage, ScanSpec, Snapshot, Step,
-    Transaction, Update,
+    Transaction,
 };
 use futures_util::future;
 use tokio::sync::OwnedSemaphorePermit;
@@ -542,7 +542,7 @@ impl Attempt {
         let messages = messages.into_iter().map(|(key, value)| Step::Put { key, value, expiry: Expiry::Never });
         let then = cleared.into_iter().map(clear).chain(writes.into_iter().map(write)).chain(messages).collect();
         let transaction = Transaction { conditions, then, otherwise: Vec::new() };
-        let outcome = work::outcome(node.db.kv().update(Update::Transaction(transaction), None).await?)?;
+        let outcome = node.write(transaction).await?;
         if outcome.held && has_messages {
             node.hub.record(outcome.revision);
         }

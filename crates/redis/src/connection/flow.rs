@@ -3,6 +3,7 @@
 //! The commands take effect in their order, as in Redis, although many are in flight at a time:
 //!
 //! - Writes follow each other at once. They share a write to the log and its sync, and each has an entry of its own.
+//!   The [`OrderedWriter`](coracle_level::OrderedWriter) retries them across elections, exactly once and in order.
 //! - Consecutive reads of keys are one request, and consecutive procedures that only read run at the same time.
 //! - A read waits for the writes before it. If another write follows, a read of few keys goes through the log, where it has its place between the two. With more keys, the write waits for the read.
 
@@ -41,7 +42,10 @@ pub(crate) struct Flow {
     node: Arc<Node>,
     /// Consistency of reads.
     pub(crate) at: ReadAt,
+    /// Pipeline of the reads.
     pipeline: Box<dyn Pipeline>,
+    /// Pipeline of everything that goes through the log.
+    writes: Box<dyn Pipeline>,
     /// Buffer for answers of the pipeline, which is empty between polls.
     answers: Vec<(u64, Result<Answer, Error>)>,
     /// Replies in the order of the commands.
@@ -84,6 +88,7 @@ impl Flow {
     pub(crate) fn new(node: Arc<Node>) -> Flow {
         Flow {
             pipeline: pipeline(&node),
+            writes: node.writer.pipeline(),
             node,
             at: ReadAt::Linearizable,
             answers: Vec::new(),
@@ -103,6 +108,7 @@ impl Flow {
     /// Uses a node with other rights from now on. No command is in flight.
     pub(crate) fn set_node(&mut self, node: Arc<Node>) {
         self.pipeline = pipeline(&node);
+        self.writes = node.writer.pipeline();
         self.node = node;
     }
 
@@ -168,9 +174,9 @@ impl Flow {
 
     /// Returns whether a write can follow the commands so far at once.
     fn can_write(&self) -> bool {
-        // Only a store with transactions has a place for reads in the log.
         let keys: usize = self.reads.iter().map(|(_, read)| read.keys.len()).sum();
-        let can_log_reads = keys == 0 || keys <= LOGGED_KEYS_MAX && self.node.is_ready();
+        let can_log_reads =
+            keys == 0 || keys <= LOGGED_KEYS_MAX && self.pipeline.supports_order() && self.node.is_writer();
         self.reads_in_flight == 0 && self.procedures.is_empty() && can_log_reads
     }
 
@@ -184,6 +190,18 @@ impl Flow {
     pub(crate) fn stop_waiting(&mut self) -> bool {
         let Some((_, wait)) = &mut self.wait else { return false };
         wait.stop();
+        true
+    }
+
+    /// Returns whether a blocking command is in progress.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.wait.is_some()
+    }
+
+    /// Cancels a blocking command whose client has gone, including a pop that waits for a leader. Returns whether there was one.
+    pub(crate) fn cancel_wait(&mut self) -> bool {
+        let Some((number, _)) = self.wait.take() else { return false };
+        self.slots.truncate((number - self.first) as usize);
         true
     }
 
@@ -202,7 +220,7 @@ impl Flow {
         }
         let Write { change, reply, diagnosis } = write;
         let number = self.add(Slot::Write(reply, diagnosis));
-        self.pipeline.push(number, change.into_call());
+        self.writes.push(number, change.into_call());
         self.writes_in_flight += 1;
     }
 
@@ -240,7 +258,7 @@ impl Flow {
         };
         *(if is_logged { &mut self.writes_in_flight } else { &mut self.reads_in_flight }) += 1;
         *self.slot(number) = Slot::Reads { reads, is_logged };
-        self.pipeline.push(number, call);
+        (if is_logged { &mut self.writes } else { &mut self.pipeline }).push(number, call);
     }
 
     /// Sends the first waiting read alone, which needs no copies of its keys. Most clients wait for each reply.
@@ -262,13 +280,18 @@ impl Flow {
                 self.run(procedures);
             }
         }
+        if self.writes_in_flight > 0 {
+            self.writes.submit();
+        }
         self.pipeline.submit();
     }
 
     /// Takes the results that have arrived. Returns `Pending` if there are none.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut progress = Poll::Pending;
-        if self.is_in_flight() && self.pipeline.poll_answers(cx, &mut self.answers).is_ready() {
+        let has_written = self.writes_in_flight > 0 && self.writes.poll_answers(cx, &mut self.answers).is_ready();
+        let has_read = self.reads_in_flight > 0 && self.pipeline.poll_answers(cx, &mut self.answers).is_ready();
+        if has_written || has_read {
             progress = Poll::Ready(());
             let mut answers = mem::take(&mut self.answers);
             answers.drain(..).for_each(|(number, answer)| self.complete(number, answer));
@@ -304,7 +327,7 @@ impl Flow {
                 match (answer.and_then(work::written), diagnosis) {
                     (Err(Error::NotAnInteger { .. }), Some(diagnosis)) => self.run(vec![(number, diagnosis)]),
                     (Ok(written), _) => self.finish(number, reply(written)),
-                    (Err(error), _) => self.finish(number, error::from_store(&error)),
+                    (Err(error), _) => self.finish(number, self.node.fail(&error)),
                 }
             }
             Slot::Read(keys, reply) => {
@@ -320,6 +343,10 @@ impl Flow {
                     Err(Error::LimitExceeded { .. }) if !is_logged && reads.len() > 1 => {
                         self.reads_max = reads.len() / 2;
                         reads.into_iter().rev().for_each(|read| self.reads.push_front(read));
+                    }
+                    Err(error) if is_logged => {
+                        let reply = self.node.fail(&error);
+                        reads.into_iter().for_each(|(number, _)| self.finish(number, reply.clone()));
                     }
                     values => self.finish_reads(reads, values),
                 }

@@ -52,7 +52,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn log_in(&mut self, credentials: Option<&Credentials>) -> Result<(), Error> {
         let Some(login) = &self.login else { return Ok(()) };
         let rights = login.log_in(credentials).await?;
-        self.node = Arc::new(self.node.with_rights(rights));
+        self.node = Arc::new(self.node.with_rights(rights).await?);
         self.flow.set_node(self.node.clone());
         self.decoder.set_limits(REQUEST);
         self.denied = None;

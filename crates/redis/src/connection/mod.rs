@@ -20,7 +20,7 @@ use bytes::BytesMut;
 use coracle_level::{Error, ReadAt};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    task::coop::consume_budget,
+    task::coop::{consume_budget, unconstrained},
     time::{Instant, timeout},
 };
 
@@ -99,6 +99,7 @@ impl<S> Drop for Connection<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(crate) fn new(stream: S, login: Option<Box<dyn Login>>, node: Arc<Node>, slots: &Arc<Slots>) -> Connection<S> {
         let id = node.connections_total.fetch_add(1, Ordering::Relaxed) + 1;
+        let node = Arc::new(node.for_connection());
         let mut connection = Connection {
             stream,
             session: Session::new(id),
@@ -135,9 +136,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.is_closing = true;
             }
             // A client that has gone can take no element, and a server that stops has no time to wait for one.
-            if (self.is_closing || self.is_input_closed) && self.flow.stop_waiting() {
+            if self.is_input_closed && self.flow.cancel_wait() || self.is_closing && self.flow.stop_waiting() {
                 self.is_closing = true;
                 self.waiting = None;
+            }
+            if self.node.failures() > 0 && self.drain_pipeline().await? {
+                continue;
             }
             // Further requests may be in the input already.
             let was_full = !self.has_room();
@@ -167,6 +171,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             // Some commands do not use the flow.
             self.slot.record_progress(false);
         }
+    }
+
+    /// Reads the rest of a pipeline in which a write has failed, so that its commands are rejected too. Returns whether there is more input.
+    ///
+    /// This happens before the error is sent, because a command that arrives later may be the client's reaction to it.
+    /// A client that pipelines may have more commands on their way, so its connection is closed.
+    async fn drain_pipeline(&mut self) -> io::Result<bool> {
+        if self.waiting.is_some() || !self.has_room() || !self.flow.is_idle() || !self.wants_input() {
+            return Ok(false);
+        }
+        if unconstrained(poll_fn(|cx| Poll::Ready(self.poll_input(cx)))).await?.is_ready() {
+            return Ok(true);
+        }
+        self.is_closing = self.node.failures() > 1 || !self.input.is_empty();
+        self.node.forget_failures();
+        Ok(false)
     }
 
     /// Returns whether another command can start.
@@ -206,13 +226,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             next => return Some(next),
         };
-        if !self.node.is_ready()
-            && work.is_write()
-            && let Err(error) = self.node.prepare().await
-            // Such a store still has simple writes.
-            && !matches!(error, Error::Unsupported(_))
+        // A stale read is ordered after nothing, and has to work without a leader.
+        if !matches!(work, Work::Reply(_))
+            && let Err(error) = self.node.admit(self.flow.at == ReadAt::Linearizable).await
         {
-            self.flow.reply(error::from_store(&error));
+            self.flow.reply(self.node.fail(&error));
             return None;
         }
         match self.flow.start(work)? {
@@ -303,6 +321,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Waits for replies, messages, further input, or the end of the server.
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // A blocking command must not pop for a client that has disconnected.
+        if self.flow.is_waiting() && self.poll_input(cx)?.is_ready() {
+            return Poll::Ready(Ok(()));
+        }
         let mut is_ready = self.flow.poll(cx).is_ready();
         if is_ready && self.flow.is_idle() {
             // The replies come first. The client mostly waits for them before it sends more.
@@ -320,16 +342,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.is_closing = true;
             is_ready = true;
         }
-        if self.wants_input()
-            && let Poll::Ready(read) = self.poll_read(cx)
-        {
-            let bytes = read?;
+        is_ready |= self.poll_input(cx)?.is_ready();
+        if is_ready { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    /// Reads further input, if there is room for it.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if !self.wants_input() {
+            return Poll::Pending;
+        }
+        self.poll_read(cx).map_ok(|bytes| {
             // Decoding also takes time if the input contains only empty requests.
             cpu::charge(4 * bytes);
             self.is_input_closed = bytes == 0;
-            is_ready = true;
-        }
-        if is_ready { Poll::Ready(Ok(())) } else { Poll::Pending }
+        })
     }
 
     fn wants_input(&self) -> bool {

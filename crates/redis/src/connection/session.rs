@@ -3,16 +3,17 @@
 use std::{mem, sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{Condition, Error, KeyRange, Level, ReadAt, ScanSpec, Step, StepResult, Transaction, Update};
+use coracle_level::{Condition, Error, KeyRange, Level, ReadAt, ScanSpec, Step, StepResult, Transaction};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Connection, Next};
 use crate::{
     command::{self, Arguments, REDIS_VERSION, Run, SessionCommand, unknown_subcommand, wrong_number},
     cpu, error, execute,
+    node::Node,
     pubsub::{Mailbox, Topic},
     resp::{Protocol, Reply, Request},
-    work::{self, Work},
+    work::Work,
 };
 
 /// Maximum size of the requests between MULTI and EXEC.
@@ -198,7 +199,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             SessionCommand::Discard => self.discard(),
             // A transaction contains no other one.
             SessionCommand::Exec => Reply::error(WITHOUT_MULTI),
-            SessionCommand::Flush => flush(&self.node.db, args).await,
+            SessionCommand::Flush => flush(&self.node, args).await,
             SessionCommand::Hello => self.hello(args).await.unwrap_or_else(|error| error),
             SessionCommand::Multi if self.session.queue.is_some() => Reply::error("ERR MULTI calls can not be nested"),
             SessionCommand::Multi => {
@@ -522,18 +523,20 @@ fn consistency(args: &mut Arguments) -> Result<ReadAt, Reply> {
 }
 
 /// Removes all keys, as one change if they are not too many.
-async fn flush(db: &Level, mut args: Arguments) -> Reply {
+async fn flush(node: &Node, mut args: Arguments) -> Reply {
     if !matches!(args.option().as_deref(), None | Some("SYNC" | "ASYNC")) || args.len() > 0 {
         return error::syntax();
+    }
+    if let Err(error) = node.admit(true).await {
+        return node.fail(&error);
     }
     let mut limit = None;
     loop {
         let then = vec![Step::Clear { range: KeyRange::all(), limit, reverse: false }];
         let transaction = Transaction { then, ..Transaction::default() };
-        let updated = db.kv().update(Update::Transaction(transaction), None).await;
-        match updated.and_then(work::outcome) {
+        match node.write(transaction).await {
             Err(Error::LimitExceeded { .. }) if limit.is_none() => limit = Some(FLUSH_KEYS),
-            Err(error) => return error::from_store(&error),
+            Err(error) => return node.fail(&error),
             Ok(outcome) if limit.is_some() && outcome.results != [StepResult::Removed(0)] => {}
             Ok(_) => return Reply::OK,
         }

@@ -159,14 +159,14 @@ async fn deadline(kv: &dyn Kv, key: &'static str) -> Duration {
 
 #[tokio::test]
 async fn renamed_key_keeps_its_time_to_live() {
-    // The permits are for the transaction that shows whether the store has such, and for SET.
-    let kv = Arc::new(SlowStore::new(2));
+    // The permit is for SET.
+    let kv = Arc::new(SlowStore::new(1));
     let mut client = Client::connect(start(kv.clone()).await).await;
     assert_eq!(client.ask("SET a 1 PX 100000").await, "+OK");
     let before = deadline(&*kv, "a").await;
     client.send("RENAME a b\r\n").await;
     let is_in_flight = async {
-        while kv.writes.load(Ordering::Relaxed) < 3 {
+        while kv.writes.load(Ordering::Relaxed) < 2 {
             yield_now().await;
         }
     };

@@ -132,14 +132,13 @@ async fn clients_come_again_later_while_a_node_starts() {
 async fn commands_in_flight_are_completed_before_the_end() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    // The first permit is for the transaction that shows whether the store has such.
-    let (kv, (stop, stopped)) = (Arc::new(SlowStore::new(1)), oneshot::channel::<()>());
+    let (kv, (stop, stopped)) = (Arc::new(SlowStore::new(0)), oneshot::channel::<()>());
     let stopped = async { stopped.await.unwrap() };
     let server = tokio::spawn(serve(listener, kv.clone(), Options::default(), stopped));
     let mut client = Client::connect(address).await;
     client.send("SET a 1\r\n").await;
     let is_in_flight = async {
-        while kv.writes.load(Ordering::Relaxed) < 2 {
+        while kv.writes.load(Ordering::Relaxed) < 1 {
             yield_now().await;
         }
     };

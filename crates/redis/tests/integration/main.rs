@@ -6,6 +6,7 @@ mod collections;
 mod commands;
 mod common;
 mod connections;
+mod failover;
 mod failures;
 mod library;
 mod limits;

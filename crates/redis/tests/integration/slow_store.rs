@@ -1,18 +1,20 @@
 //! Store whose writes are slow.
 
 use std::{
+    ops::Deref,
     sync::{
-        OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
+    task::{Context, Poll},
     time::Duration,
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    ChangeStream, Committed, Error, Found, Kv, Lookup, MemoryKv, Once, Op, Read, ReadAt, Result, Revision, ScanPage,
-    ScanSpec, SessionId, Txn, Update, Updated, Value, WatchSpec,
+    Answer, Call, ChangeStream, Committed, Error, Found, Kv, KvPipeline, Lookup, MemoryKv, Once, Op, Pipeline, Read,
+    ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId, Txn, Update, Updated, Value, WatchSpec,
 };
 use tokio::{
     sync::{Mutex, Semaphore},
@@ -20,7 +22,10 @@ use tokio::{
 };
 
 /// Store whose writes take effect in their order, but later than reads that begin after them.
-pub(crate) struct SlowStore {
+#[derive(Clone)]
+pub(crate) struct SlowStore(Arc<State>);
+
+pub(crate) struct State {
     kv: MemoryKv,
     /// Held by the write whose turn it is.
     turn: Mutex<()>,
@@ -34,9 +39,17 @@ pub(crate) struct SlowStore {
     pub(crate) is_first_version: AtomicBool,
 }
 
+impl Deref for SlowStore {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.0
+    }
+}
+
 impl SlowStore {
     pub(crate) fn new(permits: usize) -> SlowStore {
-        SlowStore {
+        SlowStore(Arc::new(State {
             kv: MemoryKv::new(),
             turn: Mutex::new(()),
             permits: Semaphore::new(permits),
@@ -44,7 +57,7 @@ impl SlowStore {
             reads: AtomicUsize::new(0),
             counter: OnceLock::new(),
             is_first_version: AtomicBool::new(false),
-        }
+        }))
     }
 
     async fn count(&self) {
@@ -115,5 +128,29 @@ impl Kv for SlowStore {
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         self.kv.watch(spec)
+    }
+
+    fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
+        let pipeline = Box::new(InOrder(KvPipeline::new(Arc::new(self.clone()))));
+        if self.is_first_version.load(Ordering::Relaxed) { None } else { Some(pipeline) }
+    }
+}
+
+/// Pipeline of a store that neither loses nor reorders writes.
+struct InOrder(KvPipeline);
+
+impl Pipeline for InOrder {
+    fn push(&mut self, number: u64, call: Call) {
+        self.0.push(number, if let Call::After { write, .. } = call { *write } else { call });
+    }
+
+    fn supports_order(&self) -> bool {
+        true
+    }
+
+    fn submit(&mut self) {}
+
+    fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
+        self.0.poll_answers(cx, answers)
     }
 }

@@ -1,0 +1,206 @@
+//! Writes while the cluster has no leader, or loses replies.
+
+use std::{
+    collections::VecDeque,
+    net::SocketAddr,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use coracle_level::{
+    ChangeStream, Committed, Error, Found, Kv, Lookup, MemoryKv, Once, Read, ReadAt, Result, Revision, ScanPage,
+    ScanSpec, SessionId, Txn, Update, Updated, Value, WatchSpec,
+};
+use tokio::{
+    sync::{Notify, RwLock},
+    time::timeout,
+};
+
+use crate::common::{Client, DEADLINE, start};
+
+/// Fault of the next write.
+enum Fault {
+    LostReply,
+    Rejected(Error),
+}
+
+#[derive(Default)]
+struct Cluster {
+    kv: MemoryKv,
+    faults: Mutex<VecDeque<Fault>>,
+    /// Write-locked while reads wait for a leader.
+    reads: RwLock<()>,
+    /// Write-locked while writes wait for a leader.
+    writes: RwLock<()>,
+    /// Notified when a request has to wait.
+    is_waiting: Notify,
+    sessions: AtomicUsize,
+}
+
+impl Cluster {
+    async fn start() -> (Arc<Cluster>, SocketAddr) {
+        let cluster = Arc::new(Cluster::default());
+        (cluster.clone(), start(cluster).await)
+    }
+
+    fn inject(&self, faults: impl IntoIterator<Item = Fault>) {
+        self.faults.lock().unwrap().extend(faults);
+    }
+
+    async fn wait_for_leader(&self, election: &RwLock<()>) {
+        if election.try_read().is_err() {
+            self.is_waiting.notify_one();
+            drop(election.read().await);
+        }
+    }
+
+    async fn write<T>(&self, write: impl Future<Output = Result<T>>) -> Result<T> {
+        self.wait_for_leader(&self.writes).await;
+        let fault = self.faults.lock().unwrap().pop_front();
+        match fault {
+            None => write.await,
+            Some(Fault::LostReply) => write.await.and(Err(Error::Unknown("the leader changed".to_owned()))),
+            Some(Fault::Rejected(error)) => Err(error),
+        }
+    }
+}
+
+#[async_trait]
+impl Kv for Cluster {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+        self.wait_for_leader(&self.reads).await;
+        self.kv.get_many(at, keys).await
+    }
+
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+        self.kv.contains_many(at, keys).await
+    }
+
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>> {
+        self.kv.page(at, scan).await
+    }
+
+    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed> {
+        self.write(self.kv.commit(txn, once)).await
+    }
+
+    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
+        self.kv.snapshot(hold).await
+    }
+
+    async fn release(&self, revision: Revision) -> Result<()> {
+        self.kv.release(revision).await
+    }
+
+    async fn open_session(&self) -> Result<SessionId> {
+        self.sessions.fetch_add(1, Ordering::Relaxed);
+        self.kv.open_session().await
+    }
+
+    async fn close_session(&self, session: SessionId) -> Result<()> {
+        self.kv.close_session(session).await
+    }
+
+    async fn update(&self, update: Update, once: Option<Once>) -> Result<Updated> {
+        self.write(self.kv.update(update, once)).await
+    }
+
+    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
+        self.kv.lookup(at, lookup).await
+    }
+
+    fn watch(&self, spec: WatchSpec) -> ChangeStream {
+        self.kv.watch(spec)
+    }
+}
+
+fn no_space() -> Fault {
+    Fault::Rejected(Error::NoSpace("no space".to_owned()))
+}
+
+#[tokio::test]
+async fn every_kind_of_write_returns_its_original_reply_after_an_election() {
+    let (cluster, address) = Cluster::start().await;
+    let mut client = Client::connect(address).await;
+    for (requests, expected) in [
+        ("INCR n", &[":1"][..]),
+        ("RPUSH jobs a b c d e", &[":5"]),
+        ("LPOP jobs", &["\"a\""]),
+        ("BLPOP jobs 0", &["[\"jobs\", \"b\"]"]),
+        ("BLMOVE jobs running LEFT LEFT 0", &["\"c\""]),
+        ("APPEND log x", &[":1"]),
+        ("MULTI\r\nINCR n\r\nEXEC", &["+OK", "+QUEUED", "[:2]"]),
+        ("MULTI\r\nAPPEND log y\r\nEXEC", &["+OK", "+QUEUED", "[:2]"]),
+        ("EVAL \"return redis.call('INCR', 'n')\" 0", &[":3"]),
+        ("RPUSH jobs f", &[":3"]),
+        ("FLUSHALL", &["+OK"]),
+    ] {
+        cluster.inject([Fault::LostReply, Fault::Rejected(Error::NotLeader { leader: None })]);
+        client.send(format!("{requests}\r\n")).await;
+        for expected in expected {
+            assert_eq!(client.reply().await, *expected, "{requests}");
+        }
+        assert!(cluster.faults.lock().unwrap().is_empty(), "{requests}");
+    }
+}
+
+#[tokio::test]
+async fn connections_share_their_sessions() {
+    let (cluster, address) = Cluster::start().await;
+    for count in 1..=20 {
+        assert_eq!(Client::connect(address).await.ask("INCR n").await, format!(":{count}"));
+    }
+    assert_eq!(cluster.sessions.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
+async fn pipeline_ends_at_a_write_that_the_cluster_has_failed() {
+    let (cluster, address) = Cluster::start().await;
+    let mut client = Client::connect(address).await;
+    cluster.inject([no_space()]);
+    let rest = "APPEND log x\r\nBLPOP jobs 0\r\nMULTI\r\nINCR n\r\nEXEC\r\nFLUSHALL\r\n";
+    client.send(format!("{}{rest}", "INCR n\r\n".repeat(300))).await;
+    assert_eq!(client.reply().await, "-MISCONF no space");
+    let rejected = "-CLUSTERDOWN unavailable: an earlier write in the pipeline failed";
+    for expected in [rejected; 301].into_iter().chain(["+OK", "+QUEUED", rejected, rejected, "closed"]) {
+        assert_eq!(client.reply().await, expected);
+    }
+    assert_eq!(Client::connect(address).await.ask("DBSIZE").await, ":0");
+}
+
+#[tokio::test]
+async fn client_that_waits_for_each_reply_continues_after_a_failed_write() {
+    let (cluster, address) = Cluster::start().await;
+    let mut client = Client::connect(address).await;
+    cluster.inject([no_space()]);
+    assert_eq!(client.ask("INCR n").await, "-MISCONF no space");
+    assert_eq!(client.ask("INCR n").await, ":1");
+
+    cluster.kv.close_session(SessionId(1)).await.unwrap();
+    assert!(client.ask("INCR n").await.starts_with("-UNKNOWN"));
+    assert_eq!(client.ask("INCR n").await, ":2");
+}
+
+#[tokio::test]
+async fn blocking_pop_takes_nothing_for_a_client_that_left_during_an_election() {
+    for command in ["BLPOP jobs 0", "BLMOVE jobs running LEFT LEFT 0"] {
+        for waits_in_write in [false, true] {
+            let (cluster, address) = Cluster::start().await;
+            let (mut worker, mut other) = (Client::connect(address).await, Client::connect(address).await);
+            assert_eq!(other.ask("RPUSH jobs x").await, ":1");
+            let election = if waits_in_write { &cluster.writes } else { &cluster.reads }.write().await;
+            worker.send(format!("{command}\r\n")).await;
+            timeout(DEADLINE, cluster.is_waiting.notified()).await.unwrap();
+            drop(worker);
+            let alone = "\"# Clients\\r\\nconnected_clients:1\\r\\nmaxclients:10000\\r\\n\"";
+            other.ask_until("INFO clients", alone).await;
+            drop(election);
+            assert_eq!(other.ask("LPOP jobs").await, "\"x\"", "{command}");
+        }
+    }
+}
