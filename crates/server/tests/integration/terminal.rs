@@ -1,5 +1,7 @@
 //! Text from other users cannot control the terminal, and scripts still read it back exactly.
 
+use std::time::{Duration, Instant};
+
 use serde_json::{Value as Json, json};
 
 use crate::cli::{Served, feed};
@@ -11,6 +13,10 @@ const KEY: &str = "a\u{9b}b\u{202e}c\u{200b}";
 fn hidden_characters_are_escaped_in_all_output() {
     let node = Served::start(&["--storage", "memory:", "--metadata", KEY]);
     node.ok(&["put", KEY, KEY]);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !node.ok(&["members"]).contains("METADATA") {
+        assert!(Instant::now() < deadline, "the node does not publish its metadata");
+    }
     let get = json!({ "then": [{ "get": KEY }] }).to_string();
     let folder = tempfile::tempdir().unwrap();
     let token = folder.path().join("token").display().to_string();
