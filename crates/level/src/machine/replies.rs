@@ -14,6 +14,9 @@ use super::{
     layout::{self, ReplyRow},
 };
 
+/// Kind of the shared rows. Commit 62e287fd loads all `r` rows before it checks the cluster format, and would report
+/// damage instead of a newer format if it found a shared row among them.
+pub(super) const SHARED_ROW: u8 = b'q';
 /// Version byte of a row with several replies. Each is a sequence number (u64), an index (u64), a length (u8) and the reply.
 const SHARED: u8 = 3;
 /// Length of the fields in front of a reply in a shared row.
@@ -25,8 +28,8 @@ pub(super) struct Replies {
     by_sequence: BTreeMap<u64, ReplyRow>,
     /// Total size of the replies.
     bytes: usize,
-    /// Sequence numbers in the keys of the rows, including those in the current batch.
-    rows: BTreeSet<u64>,
+    /// Sequence number and kind of each row, including those in the current batch.
+    rows: BTreeSet<(u64, u8)>,
     /// Sequence numbers of the replies that wait for a shared row.
     unwritten: Vec<u64>,
 }
@@ -59,7 +62,7 @@ impl Replies {
                 return Err(layout::damaged(row, "another row contains one of its replies"));
             }
         }
-        self.rows.insert(sequence);
+        self.rows.insert((sequence, row[0]));
         Ok(())
     }
 
@@ -69,7 +72,7 @@ impl Replies {
             if may_share && reply.reply.len() <= usize::from(u8::MAX) {
                 self.unwritten.push(sequence);
             } else {
-                self.rows.insert(sequence);
+                self.rows.insert((sequence, layout::REPLY));
                 batch.set(layout::reply_key(id, sequence), Some(reply.encode()));
             }
         }
@@ -83,9 +86,9 @@ impl Replies {
         while let Some(first) = self.by_sequence.first_entry().filter(|first| *first.key() <= floor) {
             self.bytes -= first.remove().reply.len();
         }
-        while let Some(sequence) = self.rows.first().copied().filter(|sequence| *sequence <= floor) {
+        while let Some((sequence, kind)) = self.rows.first().copied().filter(|(sequence, _)| *sequence <= floor) {
             self.rows.pop_first();
-            batch.set_table(|| (layout::reply_key(id, sequence), None));
+            batch.set_table(|| (row_key(kind, id, sequence), None));
         }
     }
 
@@ -94,8 +97,8 @@ impl Replies {
         let kept = self.unwritten.drain(..).filter_map(|sequence| Some((sequence, self.by_sequence.get(&sequence)?)));
         let kept: Vec<(u64, &ReplyRow)> = kept.collect();
         if let Some(last) = kept.iter().map(|(sequence, _)| *sequence).max() {
-            self.rows.insert(last);
-            batch.set(layout::reply_key(id, last), Some(encode_shared(&kept)));
+            self.rows.insert((last, SHARED_ROW));
+            batch.set(row_key(SHARED_ROW, id, last), Some(encode_shared(&kept)));
         }
     }
 
@@ -103,6 +106,17 @@ impl Replies {
     pub(super) fn rows(&self, id: u64) -> impl Iterator<Item = (Bytes, Bytes)> {
         self.by_sequence.iter().map(move |(&sequence, reply)| (layout::reply_key(id, sequence), reply.encode()))
     }
+}
+
+fn row_key(kind: u8, id: u64, sequence: u64) -> Bytes {
+    layout::numbered_key(kind, id, &sequence.to_be_bytes())
+}
+
+/// Decodes the key of a row of either kind: the session's ID and the sequence number.
+pub(super) fn parse_key(row: &[u8]) -> Result<(u64, u64)> {
+    let (id, sequence) = layout::parse_numbered(row)?;
+    let sequence = sequence.try_into().map_err(|_| layout::damaged(row, "its key has no sequence number"))?;
+    Ok((id, u64::from_be_bytes(sequence)))
 }
 
 pub(super) fn encode_shared(replies: &[(u64, &ReplyRow)]) -> Bytes {

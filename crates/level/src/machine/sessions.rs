@@ -10,7 +10,7 @@ use super::{
     format,
     layout::{self, ReplyRow, RowScan, SessionRow},
     owners,
-    replies::Replies,
+    replies::{self, Replies},
 };
 use crate::{Error, Once, SessionId, SessionLimits, UserId};
 
@@ -70,9 +70,10 @@ impl Sessions {
             }
             sessions.insert(id, Session::new(stored, None));
         }
-        for row in RowScan::new(kv, layout::all(layout::REPLY)) {
+        for row in [layout::REPLY, replies::SHARED_ROW].into_iter().flat_map(|kind| RowScan::new(kv, layout::all(kind)))
+        {
             let (row, bytes) = row?;
-            let (id, sequence) = layout::parse_reply(&row)?;
+            let (id, sequence) = replies::parse_key(&row)?;
             let session = sessions.table.get_mut(&id).ok_or_else(|| layout::damaged(&row, "its session is missing"))?;
             session.replies.load(&row, sequence, bytes, session.floor)?;
         }

@@ -34,7 +34,7 @@ fn sums(machine: &mut LevelMachine, entries: Vec<Entry>) -> Vec<crate::Result<i6
 }
 
 fn reply_rows(store: &MapStore) -> usize {
-    store.read().rows.keys().filter(|row| row.first() == Some(&layout::REPLY)).count()
+    store.read().rows.keys().filter(|row| [layout::REPLY, replies::SHARED_ROW].contains(&row[0])).count()
 }
 
 #[test]
