@@ -55,6 +55,8 @@ async fn serve(
 ) {
     let secure = |stream| -> Box<dyn Stream> { Box::new(security.accept(stream).0) };
     let node = tokio::select! {
+        // A client that connects right after the `ready` line must not be rejected.
+        biased;
         node = ready => node,
         () = coracle_redis::reject(&listener, secure, "this node does not belong to a cluster yet") => return,
     };
