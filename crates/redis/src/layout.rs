@@ -108,9 +108,9 @@ impl Kind {
     }
 }
 
-/// Collection of an element.
+/// Type and key of a hash, list, set or sorted set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Collection {
+pub struct Collection {
     pub(crate) kind: Kind,
     pub(crate) key: Bytes,
 }

@@ -33,6 +33,7 @@ mod attempt;
 mod blocking;
 mod command;
 mod connection;
+pub mod copy;
 mod cpu;
 mod cursors;
 mod error;

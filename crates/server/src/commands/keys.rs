@@ -8,8 +8,10 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use coracle::level::{
-    Condition, Error, Expiry, Found, KeyRange, Kv, LeaseId, Lookup, ReadAt, Revision, Step, Transaction, Value,
+    Condition, Error, Expiry, Found, KeyRange, Kv, LeaseId, Level, Lookup, ReadAt, Revision, Step, StepResult,
+    Transaction, Value,
 };
+use coracle_redis::copy::without_reserved;
 use serde_json::{Value as Json, json};
 
 use crate::{
@@ -257,13 +259,12 @@ pub(crate) struct ClearArgs {
 
 /// `coracle clear`: removes a range of keys.
 pub(crate) async fn clear(cluster: &ClusterArgs, args: ClearArgs) -> Outcome {
-    let range = if args.all { KeyRange::all() } else { args.range.range_to_remove()? };
+    let mut ranges = if args.all { vec![KeyRange::all()] } else { without_reserved(args.range.range_to_remove()?) };
+    if args.reverse {
+        ranges.reverse();
+    }
     let cleared = connect::with_level(cluster, async |level| {
-        let mut clear = level.clear(range);
-        if let Some(limit) = args.limit {
-            clear = clear.limit(limit);
-        }
-        let removed = if args.reverse { clear.reverse().await } else { clear.await };
+        let removed = clear_ranges(level, ranges, args.limit, args.reverse).await;
         removed.map_err(|error| match error {
             Error::LimitExceeded { .. } => {
                 Failure::from(error).hint("Nothing was removed. Repeat the command with --limit until it prints 0.")
@@ -273,6 +274,21 @@ pub(crate) async fn clear(cluster: &ClusterArgs, args: ClearArgs) -> Outcome {
     });
     let removed = cleared.await?;
     out::result(cluster, json!({ "removed": removed }), removed)
+}
+
+/// Removes the keys in `ranges`, atomically unless there is a limit. Returns their number.
+async fn clear_ranges(level: &Level, ranges: Vec<KeyRange>, limit: Option<u32>, reverse: bool) -> Result<u64, Error> {
+    let Some(limit) = limit else {
+        let then = ranges.into_iter().map(Step::clear).collect();
+        let results = level.transact(Transaction { then, ..Transaction::default() }).await?.results;
+        return Ok(results.iter().map(|result| if let StepResult::Removed(keys) = result { *keys } else { 0 }).sum());
+    };
+    let mut removed = 0;
+    for range in ranges {
+        let clear = level.clear(range).limit(limit.saturating_sub(removed as u32));
+        removed += if reverse { clear.reverse().await? } else { clear.await? };
+    }
+    Ok(removed)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 mod cli;
+mod collections;
 mod following;
 mod open_files;
 mod privacy;

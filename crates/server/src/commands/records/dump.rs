@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, IsTerminal},
+    mem,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -9,7 +10,9 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use coracle::level::{Error, Found, KeyRange, Kv, Level, Lookup, ReadAt, Revision, Snapshot, Update, Updated};
+use coracle::level::{Error, Found, KeyRange, Kv, Level, Lookup, ReadAt, Revision, Scan, Snapshot, Update, Updated};
+use coracle_redis::copy::Row;
+use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -26,6 +29,7 @@ use crate::{
 
 const DUMP_HELP: &str = "\
 Each line has a key, a value, and the remaining time to live in milliseconds if the key expires.
+A Redis collection in the range is followed by its elements, one per line.
 Bytes that are not text are written as \\xNN. In CSV, so is the first character of a value that a spreadsheet would read as a formula.
 `coracle load` restores the exact bytes.
 Until it is complete, FILE has the name FILE.part.
@@ -59,6 +63,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of records, and about the maximum size, that are written at once.
 const CHUNK_RECORDS: usize = 1000;
 const CHUNK_BYTES: usize = 1 << 20;
+/// Number of Redis collections whose first page is requested concurrently.
+const COLLECTIONS_AHEAD: usize = 16;
 /// Permissions of a new file: only its owner may read the data.
 const MODE: u32 = 0o600;
 /// Beginning of a CSV file: the mark by which spreadsheets recognize UTF-8, and the column names.
@@ -212,6 +218,7 @@ impl Dump {
         if self.progress.bytes == 0 && self.format == Format::Csv {
             self.write(CSV_HEAD.as_bytes())?;
         }
+        bar.set_position(self.progress.keys);
         let mut scan = snapshot.scan(range);
         if let Some(last) = &self.progress.last_key {
             scan = scan.after(text::bytes(last));
@@ -219,23 +226,42 @@ impl Dump {
         loop {
             let (mut entries, mut bytes) = (Vec::new(), 0);
             while entries.len() < CHUNK_RECORDS && bytes < CHUNK_BYTES {
-                let Some(entry) = scan.next().await else { break };
+                let Some(entry) = Scan::next(&mut scan).await else { break };
                 let (key, value) = entry?;
                 bytes += key.len() + value.len();
                 entries.push((key, value));
             }
             let Some((last, _)) = entries.last() else { break };
             let last = text::json(last);
+            bar.inc(entries.len() as u64);
+            // Elements follow their own collection, whether or not the range covers the reserved prefix.
+            entries.retain(|(key, value)| matches!(Row::of(key, value), Row::Plain | Row::Marker(_)));
             let records = with_ttls(snapshot, entries).await?;
-            let lines: String = records.iter().map(|record| line(self.format, record)).collect();
-            self.write(text::printable(lines).as_bytes())?;
             self.progress.keys += records.len() as u64;
+            self.write_records(snapshot, records).await?;
             self.progress.last_key = Some(last);
             self.state.write(&self.progress)?;
-            bar.set_position(self.progress.keys);
         }
         bar.finish_and_clear();
         Ok(())
+    }
+
+    /// Writes records, each Redis collection followed by its elements.
+    async fn write_records(&mut self, snapshot: &Snapshot, records: Vec<Record>) -> Outcome {
+        let opened = stream::iter(records).map(|record| open_elements(snapshot, record));
+        let (mut opened, mut lines) = (opened.buffered(COLLECTIONS_AHEAD), String::new());
+        while let Some((record, elements)) = opened.next().await {
+            lines.push_str(&line(self.format, &record));
+            let Some((mut next, mut scan)) = elements else { continue };
+            while let Some((key, value)) = next.transpose()? {
+                lines.push_str(&line(self.format, &Record { key, value, ttl: None }));
+                if lines.len() >= CHUNK_BYTES {
+                    self.write(text::printable(mem::take(&mut lines)).as_bytes())?;
+                }
+                next = Scan::next(&mut scan).await;
+            }
+        }
+        self.write(text::printable(lines).as_bytes())
     }
 
     fn write(&mut self, bytes: &[u8]) -> Outcome {
@@ -243,6 +269,16 @@ impl Dump {
         self.progress.bytes += bytes.len() as u64;
         Ok(())
     }
+}
+
+/// First row of a collection, and the scan that yields the others.
+type Elements = (Option<Result<(Bytes, Bytes), Error>>, Scan);
+
+/// Fetches the first page of elements if the record is a Redis collection.
+async fn open_elements(snapshot: &Snapshot, record: Record) -> (Record, Option<Elements>) {
+    let Row::Marker(collection) = Row::of(&record.key, &record.value) else { return (record, None) };
+    let mut scan = snapshot.scan(collection.rows());
+    (record, Some((Scan::next(&mut scan).await, scan)))
 }
 
 /// Turns the display into a bar if the cluster counts the keys. It does not count very many.

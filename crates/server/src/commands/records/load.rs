@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
 use super::{
-    Format, Record,
+    CollectionWriter, Format, Record, Spool, Written,
     reader::{CsvArgs, Line, Records},
     resume::StateFile,
 };
@@ -31,7 +31,7 @@ const LOAD_HELP: &str = "\
 NDJSON has an object with \"key\" and \"value\" in each line. CSV has a row with the column names \"key\" and \"value\", and may have other rows above it.
 Both can have a \"ttl_ms\": the key is deleted after this number of milliseconds.
 \\xNN in keys and values is the byte with that hexadecimal number, as in the output of `coracle dump` and `coracle scan --json`.
-Keys that are not in the file do not change.
+Keys that are not in the file do not change. A Redis collection replaces the existing key whole, after the other keys are stored.
 
 Lines that cannot be stored are rejected with their number and the reason, and the others are stored. Then the exit code is 65.
 The encoding is UTF-8, UTF-16 or Windows-1252, as far as that is clear, and --encoding names any other.
@@ -76,6 +76,8 @@ struct Progress {
     /// Number of the last line that is stored, and its key.
     line: u64,
     key: String,
+    /// Key of the last Redis collection that is stored.
+    collection: Option<String>,
     stored: u64,
     rejected: u64,
 }
@@ -86,9 +88,10 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
     let state = StateFile(args.resume);
     let progress: Progress = state.read()?.unwrap_or_default();
     let level = connect::level(cluster)?;
-    let mut load = Load { level, state, progress, rejections: Vec::new(), bar: progress::of_file(bytes) };
+    let mut load =
+        Load { level, state, progress, spool: Spool::default(), rejections: Vec::new(), bar: progress::of_file(bytes) };
     let loaded = load.store_all(&mut records, &name).await;
-    let Load { level, state, progress: Progress { stored, rejected, .. }, rejections, bar } = load;
+    let Load { level, state, progress: Progress { stored, rejected, .. }, spool, rejections, bar } = load;
     bar.finish_and_clear();
     connect::close(level).await;
     let stored_keys = text::count(stored, "key is", "keys are");
@@ -109,14 +112,19 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
     let rest = if rejected > named { format!(", of which {named} are named") } else { String::new() };
     let lines = text::count(rejected, "line", "lines");
     let were = if rejected == 1 { "was" } else { "were" };
-    Err(Failure::new(Code::Damaged, format!("{lines} of {name} {were} rejected{rest}"))
-        .hint("Correct these lines, and load them again."))
+    let hint = if spool.is_empty() {
+        "Correct these lines, and load them again."
+    } else {
+        "Correct these lines, and load the whole file again: a Redis collection needs all of its lines."
+    };
+    Err(Failure::new(Code::Damaged, format!("{lines} of {name} {were} rejected{rest}")).hint(hint))
 }
 
 struct Load {
     level: Level,
     state: StateFile,
     progress: Progress,
+    spool: Spool,
     rejections: Vec<Json>,
     bar: ProgressBar,
 }
@@ -129,8 +137,10 @@ impl Load {
         while let Some(Line { number, record }) = records.next().map_err(failed)? {
             match record {
                 Ok(record) => {
-                    batch_bytes += record.key.len() + record.value.len();
-                    batch.push((number, record));
+                    if let Some(record) = self.spool.add(number, record)? {
+                        batch_bytes += record.key.len() + record.value.len();
+                        batch.push((number, record));
+                    }
                 }
                 Err(reason) => self.reject(number, &reason),
             }
@@ -140,11 +150,36 @@ impl Load {
                 self.bar.set_position(records.bytes_read());
             }
         }
-        self.store(batch).await
+        self.store(batch).await?;
+        self.bar.finish_and_clear();
+        self.store_collections().await
     }
 
-    /// Skips the lines that an earlier command has stored.
-    fn skip_stored(&self, records: &mut Records<impl Read>, name: &str) -> Outcome {
+    async fn store_collections(&mut self) -> Outcome {
+        let (level, spool) = (self.level.clone(), mem::take(&mut self.spool));
+        let mut writer =
+            CollectionWriter::new(&level, &spool, b"", self.progress.collection.as_deref().map(text::bytes));
+        while let Some(Written { last, stored, rejected }) = writer.write_batch().await? {
+            for (line, failure) in rejected {
+                self.reject(line, &failure.to_string());
+            }
+            self.progress.stored += stored;
+            self.progress.collection = Some(text::json(&last));
+            self.state.write(&self.progress)?;
+        }
+        let orphans = spool.orphans()?;
+        if orphans > 0 {
+            let orphans = text::count(orphans, "Redis collection", "Redis collections");
+            out::message(format_args!(
+                "warning: skipped the elements of {orphans} whose key is not in the file; older dumps include leftovers of deleted collections"
+            ));
+        }
+        self.spool = spool;
+        Ok(())
+    }
+
+    /// Skips the lines that an earlier command has stored. Their collections are spooled again.
+    fn skip_stored(&mut self, records: &mut Records<impl Read>, name: &str) -> Outcome {
         let Progress { line: last, key, .. } = &self.progress;
         let is_last = |line: &Line| {
             line.number == *last && line.record.as_ref().is_ok_and(|record| text::json(&record.key) == *key)
@@ -155,8 +190,14 @@ impl Load {
         loop {
             let line = records.next().map_err(|error| Failure::io(format_args!("could not read {name}"), &error))?;
             match line {
-                Some(line) if line.number < *last => {}
-                Some(line) if is_last(&line) => return Ok(()),
+                Some(line) if line.number < *last || is_last(&line) => {
+                    if let Ok(record) = line.record {
+                        self.spool.add(line.number, record)?;
+                    }
+                    if line.number == *last {
+                        return Ok(());
+                    }
+                }
                 _ => {
                     let text = format!("{name} is not the file whose progress --resume has: line {last} differs");
                     return Err(Failure::new(Code::Usage, text));

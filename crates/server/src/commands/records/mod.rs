@@ -1,10 +1,12 @@
 //! `coracle dump` and `coracle load`: whole data sets in files. Both use little memory, however large the data is.
 
+mod collections;
 mod csv;
 mod dump;
 mod load;
 mod reader;
 mod resume;
+mod spool;
 #[cfg(test)]
 mod tests;
 
@@ -14,8 +16,10 @@ use bytes::Bytes;
 use clap::ValueEnum;
 
 pub(crate) use self::{
+    collections::{CollectionWriter, Written},
     dump::{DumpArgs, dump},
     load::{LoadArgs, load},
+    spool::Spool,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -28,9 +32,9 @@ pub(crate) enum Format {
 
 /// Key with its value, as a file has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Record {
-    key: Bytes,
-    value: Bytes,
+pub(crate) struct Record {
+    pub(crate) key: Bytes,
+    pub(crate) value: Bytes,
     /// Remaining time to live; `None` for a key that does not expire.
-    ttl: Option<Duration>,
+    pub(crate) ttl: Option<Duration>,
 }

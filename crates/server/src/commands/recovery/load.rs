@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 
 use super::{blocking, source::Source};
 use crate::{
+    commands::records::{CollectionWriter, Record, Spool, Written},
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     out,
@@ -32,11 +33,14 @@ pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String) 
         let (backup, prefix) = (backup.clone(), prefix.clone());
         blocking(move || read_keys(&backup, prefix.as_bytes(), sender))
     };
-    let (read, stored) = tokio::join!(read, store(&level, batches));
+    let (spool, stored) = tokio::join!(read, store(&level, batches));
+    let stored = match (stored, spool) {
+        (Ok(stored), Ok(spool)) => store_collections(&level, &spool, prefix.as_bytes(), stored).await,
+        // If a write fails, the reader only reports that nobody takes its keys.
+        (Err(failure), _) | (_, Err(failure)) => Err(failure),
+    };
     connect::close(level).await;
-    // If a write fails, the reader only reports that nobody takes its keys.
     let stored = stored?;
-    read?;
     let are = if stored == 1 { "is" } else { "are" };
     let text = format!("{} of {backup} {are} stored, with the prefix \"{prefix}\"", count(stored, "key", "keys"));
     out::result(cluster, json!({ "stored": stored, "prefix": prefix }), text)
@@ -46,14 +50,29 @@ pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String) 
 async fn store(level: &Level, mut batches: mpsc::Receiver<Batch>) -> Outcome<u64> {
     let mut stored = 0;
     while let Some(Batch { writes, keys, .. }) = batches.recv().await {
-        let written = level.write(writes).await;
-        written.map_err(|error| {
-            let stored = count(stored, "key is", "keys are");
-            Failure::from(error).hint(format!("{stored} stored. Repeat the command to store all of them."))
-        })?;
+        level.write(writes).await.map_err(|error| interrupted(error.into(), stored))?;
         stored += keys;
     }
     Ok(stored)
+}
+
+/// Stores the Redis collections. Returns their number plus `stored`.
+async fn store_collections(level: &Level, spool: &Spool, prefix: &[u8], mut stored: u64) -> Outcome<u64> {
+    let mut writer = CollectionWriter::new(level, spool, prefix, None);
+    while let Some(Written { stored: more, mut rejected, .. }) =
+        writer.write_batch().await.map_err(|failure| interrupted(failure, stored))?
+    {
+        stored += more;
+        if let Some((_, failure)) = rejected.pop() {
+            return Err(interrupted(failure, stored));
+        }
+    }
+    Ok(stored)
+}
+
+fn interrupted(failure: Failure, stored: u64) -> Failure {
+    let stored = count(stored, "key is", "keys are");
+    failure.hint(format!("{stored} stored. Repeat the command to store all of them."))
 }
 
 /// Keys that are stored together.
@@ -64,33 +83,40 @@ struct Batch {
     bytes: usize,
 }
 
-/// Reads the keys of a backup, and sends them in batches.
-fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outcome {
+/// Reads the keys of a backup, and sends them in batches. Returns the Redis collections.
+fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outcome<Spool> {
     // The first pass checks the whole backup before anything is stored. It also finds the time to which the deadlines refer.
     let summary = Source::open(backup)?.read(|_| Ok(()))?;
     let send = |batch: Batch| -> Result<()> {
         batches.blocking_send(batch).map_err(|_| StorageError::Stopped("the cluster accepts no keys".to_owned()))
     };
-    let mut batch = Batch::default();
-    Source::open(backup)?.read(|key| {
-        let name = [prefix, &key.key].concat();
-        match time_to_live(&key, &summary) {
-            None => batch.writes.put(&name, &key.value),
-            Some(left) if left.is_zero() => return Ok(()),
-            Some(left) => batch.writes.put_with(&name, &key.value, left),
+    let (mut batch, mut spool, mut failure) = (Batch::default(), Spool::default(), None);
+    let read = Source::open(backup)?.read(|key| {
+        let ttl = time_to_live(&key, &summary);
+        if ttl == Some(Duration::ZERO) {
+            return Ok(());
+        }
+        let added = spool.add(0, Record { key: key.key, value: key.value, ttl });
+        let added = added.map_err(|error| StorageError::Stopped(failure.insert(error).to_string()))?;
+        let Some(Record { key, value, ttl }) = added else { return Ok(()) };
+        let name = [prefix, &key].concat();
+        match ttl {
+            None => batch.writes.put(&name, &value),
+            Some(left) => batch.writes.put_with(&name, &value, left),
         };
         batch.keys += 1;
-        batch.bytes += name.len() + key.value.len();
+        batch.bytes += name.len() + value.len();
         if batch.keys < BATCH_KEYS && batch.bytes < BATCH_BYTES {
             return Ok(());
         }
         send(mem::take(&mut batch))
-    })?;
+    });
+    read.map_err(|error| failure.unwrap_or(error))?;
     if batch.keys > 0 {
         // A failed write reports its own error.
         let _ = send(batch);
     }
-    Ok(())
+    Ok(spool)
 }
 
 /// Returns the time for which a key was to remain at the time of the backup. Returns `None` for a permanent key.

@@ -1,0 +1,239 @@
+//! Redis collections in `dump`, `load`, `restore --prefix` and `clear`.
+
+use std::{fs, path::Path};
+
+use redis::{Connection, FromRedisValue};
+use serde_json::{Value as Json, json};
+
+use crate::cli::{Served, feed};
+
+/// Node with a connection to its Redis port.
+struct Store {
+    node: Served,
+    connection: Connection,
+}
+
+impl Store {
+    fn start() -> Store {
+        let node = Served::start(&["--storage", "memory:", "--redis", "127.0.0.1:0", "--json"]);
+        let ready: Json = serde_json::from_str(&node.ready).unwrap();
+        let client = redis::Client::open(format!("redis://{}", ready["redis"].as_str().unwrap())).unwrap();
+        Store { node, connection: client.get_connection().unwrap() }
+    }
+
+    /// Starts a node with one collection of each type and a string under `app:`, and a hash outside of it.
+    fn filled() -> Store {
+        let mut store = Store::start();
+        store.run(&[
+            "HSET app:hash name ada lang en",
+            "RPUSH app:list b c",
+            "LPUSH app:list a",
+            "SADD app:set x y",
+            "ZADD app:zset 2 two -1.5 low",
+            "EXPIRE app:zset 3600",
+            "SET app:text hello",
+            "HSET other f v",
+        ]);
+        store
+    }
+
+    #[track_caller]
+    fn query<T: FromRedisValue>(&mut self, line: &str) -> T {
+        let words: Vec<&str> = line.split(' ').collect();
+        redis::cmd(words[0]).arg(&words[1..]).query(&mut self.connection).unwrap()
+    }
+
+    #[track_caller]
+    fn run(&mut self, lines: &[&str]) {
+        for line in lines {
+            self.query::<redis::Value>(line);
+        }
+    }
+
+    #[track_caller]
+    fn words(&mut self, line: &str) -> String {
+        self.query::<Vec<String>>(line).join(" ")
+    }
+
+    /// Checks that the keys with this prefix are exactly as [`Store::filled`] wrote them.
+    #[track_caller]
+    fn expect_filled(&mut self, prefix: &str) {
+        assert_eq!(self.words(&format!("HGETALL {prefix}hash")), "lang en name ada");
+        assert_eq!(self.words(&format!("LRANGE {prefix}list 0 -1")), "a b c");
+        assert_eq!(self.words(&format!("SMEMBERS {prefix}set")), "x y");
+        assert_eq!(self.words(&format!("ZRANGE {prefix}zset 0 -1 WITHSCORES")), "low -1.5 two 2");
+        assert_eq!(self.query::<i64>(&format!("ZCARD {prefix}zset")), 2);
+        assert_eq!(self.query::<String>(&format!("GET {prefix}text")), "hello");
+        assert!((3000..=3601).contains(&self.query::<i64>(&format!("TTL {prefix}zset"))));
+        assert_eq!(self.query::<i64>(&format!("TTL {prefix}hash")), -1);
+    }
+
+    /// Gives each key under `app:` other elements, another type or another TTL.
+    fn diverge(&mut self) {
+        self.run(&[
+            "DEL app:set app:text",
+            "HSET app:hash extra 1",
+            "EXPIRE app:hash 3600",
+            "LPUSH app:list front",
+            "RPUSH app:set was-a-set",
+            "ZADD app:zset 7 two 8 extra",
+            "SADD app:text was-a-string",
+        ]);
+    }
+
+    /// Loads `input` from standard input. Returns the exit code and the messages.
+    fn load(&self, input: &str) -> (i32, String) {
+        let output = feed(&self.node, &["load"], input.as_bytes());
+        (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
+    }
+}
+
+fn path(folder: &Path, name: &str) -> String {
+    folder.join(name).display().to_string()
+}
+
+/// Returns the lines of a collection, in the layout of docs/redis.md.
+fn lines(key: &str, kind: &str, elements: impl IntoIterator<Item = (String, String)>) -> String {
+    let line = |key: String, value: String| format!("{}\n", json!({ "key": key, "value": value }));
+    let prefix = format!("!redis!{}{}:{key}", &kind[..1], key.len());
+    let elements: String = elements.into_iter().map(|(name, value)| line(format!("{prefix}{name}"), value)).collect();
+    line(key.to_owned(), format!("\\x00redis {kind}\\x00")) + &elements
+}
+
+fn fields(count: usize) -> impl Iterator<Item = (String, String)> {
+    (0..count).map(|number| (number.to_string(), "v".to_owned()))
+}
+
+#[test]
+fn dump_of_a_range_has_exactly_its_collections() {
+    let source = Store::filled();
+    for options in [&["--prefix", "app:"][..], &["--to", "b"], &["--prefix", "app:", "--format", "csv"]] {
+        let (dump, mut target) = (source.node.ok(&[&["dump"], options].concat()), Store::start());
+        assert!(!dump.contains("other"), "{dump}");
+        assert_eq!(target.load(&dump), (0, String::new()));
+        target.expect_filled("app:");
+    }
+}
+
+#[test]
+fn load_and_restore_replace_live_keys_whole() {
+    let (mut store, folder) = (Store::filled(), tempfile::tempdir().unwrap());
+    let (dump, backup) = (path(folder.path(), "dump"), path(folder.path(), "backup"));
+    store.node.ok(&["dump", &dump]);
+    store.node.ok(&["backup", &backup]);
+    for command in [&["load", &dump][..], &["restore", &backup, "--prefix", ""]] {
+        store.diverge();
+        store.node.ok(command);
+        store.expect_filled("app:");
+    }
+}
+
+#[test]
+fn restore_with_a_prefix_renames_collections_and_copies_no_leftovers() {
+    let (mut store, folder) = (Store::filled(), tempfile::tempdir().unwrap());
+    store.run(&["SADD deleted member", "DEL deleted", "PUBLISH channel message"]);
+    let backup = path(folder.path(), "backup");
+    store.node.ok(&["backup", &backup]);
+    store.run(&["SADD old/deleted live"]);
+    store.node.ok(&["restore", &backup, "--prefix", "old/"]);
+    store.expect_filled("old/app:");
+    assert_eq!(store.words("SMEMBERS old/deleted"), "live");
+    assert_eq!(store.node.ok(&["count", "--prefix", "old/"]), "7\n");
+}
+
+/// `scan --json` lists rows in key order, as `dump` once did: elements first, including those of deleted collections.
+#[test]
+fn rows_in_key_order_load_whole() {
+    let mut store = Store::filled();
+    store.run(&["SADD deleted member", "DEL deleted", "HSET !early f v"]);
+    let rows = store.node.ok(&["scan", "--json"]);
+    store.diverge();
+    store.run(&["SADD deleted live", "HSET !early g w"]);
+    assert_eq!(store.load(&rows).0, 0);
+    store.run(&["EXPIRE app:zset 3600"]);
+    store.expect_filled("app:");
+    assert_eq!([store.words("SMEMBERS deleted"), store.words("HGETALL !early")], ["live", "f v"]);
+}
+
+#[test]
+fn incomplete_collections_are_reported_and_change_nothing() {
+    let mut store = Store::filled();
+    let (code, messages) = store.load(&lines("app:hash", "hash", []));
+    assert!(code == 0 && messages.contains("without elements, starting with \"app:hash\""), "{messages}");
+    let (code, messages) = store.load(lines("app:hash", "hash", fields(1)).split_once('\n').unwrap().1);
+    assert!(code == 0 && messages.contains("whose key is not in the file"), "{messages}");
+    let too_large = lines("app:hash", "hash", fields(3).chain([("f".repeat(5000), String::new())]));
+    let (code, messages) = store.load(&(too_large + &lines("new", "hash", fields(1))));
+    assert!(code == 65 && messages.contains("rejected line 1:"), "{messages}");
+    store.expect_filled("app:");
+    assert_eq!(store.words("HGETALL new"), "0 v");
+}
+
+#[test]
+fn collections_larger_than_a_transaction_are_copied_whole() {
+    let mut store = Store::start();
+    let (numbers, value) = ((0..12_000).map(|number| number.to_string()).collect::<Vec<_>>(), "v".repeat(900_000));
+    for part in numbers.chunks(2000) {
+        store.run(&[&format!("RPUSH list {}", part.join(" "))]);
+    }
+    for field in 0..6 {
+        store.run(&[&format!("HSET hash {field} {value}")]);
+    }
+    store.run(&["EXPIRE list 3600"]);
+    let dump = store.node.ok(&["dump"]);
+    store.run(&["LPUSH list extra", "PERSIST list", "HSET hash extra 1"]);
+    assert_eq!(store.load(&dump), (0, String::new()));
+    assert!(store.query::<Vec<String>>("LRANGE list 0 -1") == numbers);
+    assert_eq!(store.query::<i64>("HLEN hash"), 6);
+    assert!(store.query::<String>("HGET hash 5") == value && store.query::<i64>("TTL list") > 3000);
+}
+
+#[test]
+fn collection_too_large_for_one_clear_is_replaced() {
+    let mut store = Store::start();
+    // Each member takes two rows, and a transaction clears at most 100,000.
+    for part in 0..26 {
+        let members: String = (0..2000).map(|number| format!(" 1 {part}-{number}")).collect();
+        store.run(&[&format!("ZADD scores{members}")]);
+    }
+    let mut source = Store::start();
+    source.run(&["ZADD scores 5 only"]);
+    assert_eq!(store.load(&source.node.ok(&["dump"])), (0, String::new()));
+    assert_eq!(store.node.ok(&["scan"]), source.node.ok(&["scan"]));
+}
+
+#[test]
+fn resumed_load_stores_the_collections_in_skipped_lines() {
+    let (mut store, folder) = (Store::start(), tempfile::tempdir().unwrap());
+    let (file, state) = (path(folder.path(), "dump"), path(folder.path(), "state"));
+    let collections = lines("a", "hash", fields(1)) + &lines("b", "hash", fields(2));
+    fs::write(&file, collections + "{\"key\":\"c\",\"value\":\"1\"}\n").unwrap();
+    let progress = json!({ "line": 6, "key": "c", "collection": "a", "stored": 2, "rejected": 0 });
+    fs::write(&state, progress.to_string()).unwrap();
+    assert_eq!(store.node.ok(&["load", &file, "--resume", &state]), "3 keys are stored\n");
+    assert_eq!([store.words("KEYS *"), store.words("HKEYS b")], ["b", "0 1"]);
+}
+
+#[test]
+fn user_limited_to_a_prefix_copies_its_collections() {
+    let (mut store, folder) = (Store::filled(), tempfile::tempdir().unwrap());
+    let [admin, app, dump] = ["admin", "app", "dump"].map(|name| path(folder.path(), name));
+    let token = store.node.ok(&["user", "add", "admin", "--role", "admin"]);
+    fs::write(&admin, &token).unwrap();
+    fs::write(&app, store.node.ok(&["--credentials", &admin, "user", "add", "app", "--role", "write:app:"])).unwrap();
+    store.node.ok(&["--credentials", &app, "dump", &dump, "--prefix", "app:"]);
+    store.run(&[&format!("AUTH admin {}", token.trim())]);
+    store.diverge();
+    store.node.ok(&["--credentials", &app, "load", &dump]);
+    store.expect_filled("app:");
+}
+
+#[test]
+fn clear_spares_the_elements_of_collections_outside_its_range() {
+    for options in [&[][..], &["--limit", "100"], &["--limit", "100", "--reverse"]] {
+        let mut store = Store::filled();
+        store.run(&["SET !first 1"]);
+        assert_eq!(store.node.ok(&[&["clear", "--to", "b"], options].concat()), "6\n");
+        assert_eq!([store.words("KEYS *"), store.words("HGETALL other")], ["other", "f v"]);
+    }
+}
