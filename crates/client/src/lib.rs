@@ -42,6 +42,7 @@ mod members;
 mod monitoring;
 mod options;
 mod refusal;
+mod restored;
 mod routing;
 mod rpc_status;
 pub mod status;

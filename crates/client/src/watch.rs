@@ -16,7 +16,7 @@ use tonic::Status;
 use crate::{
     endpoint::Endpoint,
     failure::Failure,
-    pb,
+    pb, restored,
     routing::{Inner, RequestKind, RpcResult, Target},
     watch_connections::WatchStream,
     watch_many::SharedWatch,
@@ -37,9 +37,16 @@ enum State {
     Ended,
 }
 
+impl State {
+    fn opening(client: &Arc<Inner>, request: &pb::WatchRequest) -> State {
+        let opening = open(client.clone(), request.clone());
+        State::Opening(Box::pin(restored::check(client.clone(), request.after, opening)))
+    }
+}
+
 impl Watch {
     pub(crate) fn new(client: Arc<Inner>, request: pb::WatchRequest) -> Watch {
-        let state = State::Opening(Box::pin(open(client.clone(), request.clone())));
+        let state = State::opening(&client, &request);
         Watch { client, request, state }
     }
 }
@@ -61,7 +68,7 @@ impl Stream for Watch {
                         break Ok(changes);
                     }
                     Ok(None) => {
-                        this.state = State::Opening(Box::pin(open(this.client.clone(), this.request.clone())));
+                        this.state = State::opening(&this.client, &this.request);
                     }
                     Err(error) => {
                         // The next watch begins at another node.

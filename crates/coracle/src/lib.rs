@@ -54,7 +54,7 @@ pub use metrics::{Labels, Metric, Metrics, Samples};
 pub use node::Node;
 pub use open::{StoreOptions, TransportOptions, open_store, open_store_with, open_transport};
 pub use prepared::PreparedNode;
-pub use recovery::{BackupReader, RecoveryError, RestoredCluster, StoppedNode, restore};
+pub use recovery::{BackupReader, RecoveryError, RestoredCluster, StoppedNode, restore, restore_at};
 pub use storage_url::{StateEngine, StorageUrl, StorageUrlError};
 
 #[cfg(feature = "client")]

@@ -207,7 +207,9 @@ impl LocalKv {
 
     /// Waits before another attempt if the cluster is new, and may soon have the format that an operation needs. Otherwise, returns the error.
     pub(crate) async fn wait_for_switch(&self, error: Error) -> Result<()> {
-        if !matches!(error, Error::Unsupported(_)) || self.node.log_end().1.0 > NEW_LOG_MAX {
+        // A restored cluster starts at a high index, but with a single member, which switches right away.
+        let is_new = || self.node.log_end().1.0 <= NEW_LOG_MAX || self.node.status().members.len() == 1;
+        if !matches!(error, Error::Unsupported(_)) || !is_new() {
             return Err(error);
         }
         if self.awaited_since.get_or_init(Instant::now).elapsed() >= SWITCH_TIME_MAX {

@@ -2,9 +2,10 @@
 
 use std::{
     fs,
-    io::{self, Read},
+    io::{self, BufReader, Read},
     ops::Bound,
     sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use bytes::{Buf, Bytes};
@@ -12,11 +13,10 @@ use coracle_core::{
     Base, ClusterId, FORMAT_MAX, GroupId, HardState, Incarnation, Index, LogRead, MemberRole, Membership, NodeId,
     NodeRecord, Recovered, SnapshotMeta, Term,
 };
-use coracle_level::{BackupSummary, LevelMachine, LevelOptions, read_backup};
+use coracle_level::{BackupCopy, BackupSummary, LevelMachine, LevelOptions, Revision};
 use coracle_replica::{Start, recover};
 use coracle_storage::{
-    Identity, KvStore, LogBatch, LogStore, ScanRange, SnapshotSource, SnapshotWriter, StateMachine, StorageError,
-    Store, files,
+    Identity, KvStore, LogBatch, LogStore, ScanRange, SnapshotSource, StateMachine, StorageError, Store, files,
 };
 
 use crate::{
@@ -32,6 +32,11 @@ const ENTRY_BYTES: usize = 4 << 20;
 const PAGE_ROWS: usize = 4096;
 /// Number of bytes of a backup or of rows that are read or written at once.
 const PIECE_BYTES: usize = 1 << 20;
+/// Minimum number of revisions that a restore skips, to cover those that the old cluster issued after the backup.
+const REVISION_GAP: u64 = 1_000_000_000;
+/// Highest revision at which a restored cluster may start. JavaScript and Lua represent integers exactly only below
+/// 2^53, and this leaves 10^15 revisions until then. Unix time in microseconds reaches it in the year 2223.
+const START_REVISION_MAX: u64 = 8_000_000_000_000_000;
 
 /// Reasons why the data of a stopped node cannot be used, or a backup cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -76,6 +81,22 @@ pub enum RecoveryError {
         place: String,
         /// The state machine that owns the data.
         machine: coracle_storage::MachineId,
+    },
+    /// The requested revision would move the data back in time.
+    #[error("revision {requested} is too low: the data is already at revision {backup}")]
+    RevisionTooLow {
+        /// The requested revision.
+        requested: Revision,
+        /// The backup's revision.
+        backup: Revision,
+    },
+    /// The starting revision, whether requested or derived from the clock, is too close to 2^53.
+    #[error("revision {revision} is too high: a restored cluster must start at or below {max} to stay below 2^53")]
+    RevisionTooHigh {
+        /// The revision at which the cluster would start.
+        revision: Revision,
+        /// Highest allowed starting revision.
+        max: Revision,
     },
     /// The store cannot be opened, read or written.
     #[error(transparent)]
@@ -242,11 +263,17 @@ pub struct RestoredCluster {
     pub node: NodeId,
     /// Facts about the backup.
     pub backup: BackupSummary,
+    /// Revision at which the new cluster starts. New revisions and lease IDs are above it.
+    pub revision: Revision,
 }
 
 /// Creates a cluster with the data of a backup. Its first node has its data in the empty place `url`, and is the only member when it starts. Others can join it.
 ///
 /// The cluster and the node have new IDs, so that nodes and clients of an earlier cluster with the same data are refused.
+///
+/// The cluster starts at the backup's revision plus 10^9, or at the Unix time in microseconds if that is larger, so it
+/// does not reuse revisions or lease IDs that were issued after the backup. Only the clock keeps two restores of the
+/// same backup apart; use [`restore_at`] if it cannot be trusted.
 ///
 /// A new directory gets its name when it is complete. Until then, the data is in `NAME.part` beside it, which the next call for the same directory deletes.
 /// A node does not start in a directory with an [incomplete restore](crate::incomplete_restore()).
@@ -259,10 +286,25 @@ pub fn restore(
     cluster_name: &str,
     backup: &mut dyn Read,
 ) -> Result<RestoredCluster, RecoveryError> {
+    restore_at(url, options, cluster_name, backup, None)
+}
+
+/// Like [`restore`], but starts the cluster at `revision` if one is given. Choose a revision above any that clients
+/// may have seen.
+///
+/// # Errors
+/// As for [`restore`]. Also fails if `revision` is below the backup's revision or above 8 × 10^15.
+pub fn restore_at(
+    url: &StorageUrl,
+    options: &StoreOptions,
+    cluster_name: &str,
+    backup: &mut dyn Read,
+    revision: Option<Revision>,
+) -> Result<RestoredCluster, RecoveryError> {
     let directory = match url {
         StorageUrl::File { path, .. } | StorageUrl::Sled { path } if !path.exists() => path,
         // An existing directory may be a mount point, whose name cannot change.
-        _ => return create(url, options, cluster_name, backup),
+        _ => return create(url, options, cluster_name, backup, revision),
     };
     let part = part_of(directory);
     if part.exists() {
@@ -279,7 +321,7 @@ pub fn restore(
     if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = &mut unfinished {
         path.clone_from(&part);
     }
-    let created = create(&unfinished, options, cluster_name, backup);
+    let created = create(&unfinished, options, cluster_name, backup, revision);
     // The lock is free when the store has completed its writes.
     let _lock = match files::lock(&part) {
         Ok(lock) => lock,
@@ -299,18 +341,24 @@ fn create(
     options: &StoreOptions,
     cluster_name: &str,
     backup: &mut dyn Read,
+    requested: Option<Revision>,
 ) -> Result<RestoredCluster, RecoveryError> {
     let store = open_store_with(url, options)?;
     if store.identity()?.is_some() || !store.log().recover(GROUP, 0)?.is_empty() {
         return Err(RecoveryError::NotEmpty { place: url.to_string() });
     }
-    let mut copy = SnapshotCopy::new(backup, store.snapshots(GROUP)?.begin()?);
-    let backup = match read_backup(&mut copy, |_| Ok(())) {
-        Ok(backup) => backup,
-        Err(error) => return Err(copy.failure.take().unwrap_or(error).into()),
-    };
+    // An unfinished snapshot marks an interrupted restore, so it must exist before the first read can block.
+    let mut snapshot = store.snapshots(GROUP)?.begin()?;
+    let mut backup = BufReader::with_capacity(PIECE_BYTES, backup);
+    let copy = BackupCopy::open(&mut backup)?;
+    let revision = start_revision(copy.revision(), requested, SystemTime::now())?;
+    let mut hasher = crc32fast::Hasher::new();
+    let backup = copy.write(revision, |bytes| {
+        hasher.update(bytes);
+        bytes.chunks(PIECE_BYTES).try_for_each(|piece| snapshot.write(piece))
+    })?;
     check_format(backup.format)?;
-    let (index, term) = (Index(backup.revision.0), Term(1));
+    let (index, term) = (Index(revision.0), Term(1));
     let (cluster, node) = (ClusterId(new_id()?), NodeId(new_id()?));
     let mut identity = Identity {
         node,
@@ -323,13 +371,35 @@ fn create(
     identity.raise_format(backup.format);
     // With an identity and without a log, a node refuses to start. An interrupted call therefore leaves no cluster without data.
     store.set_identity(&identity)?;
-    copy.commit(index, term, &membership)?;
+    let meta = SnapshotMeta {
+        content: new_id()?,
+        last_included_index: index,
+        last_included_term: term,
+        membership_index: index,
+        membership: membership.clone(),
+        size: snapshot.offset(),
+        checksum: hasher.finalize(),
+    };
+    snapshot.commit(&meta)?;
     let base = Base { index, term, membership_index: index, membership: Some(membership) };
     let hard_state = HardState { term, commit_index: index, ..HardState::default() };
     let batch = LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(GROUP, Vec::new()) };
     store.log().write(&[batch])?;
     store.close();
-    Ok(RestoredCluster { cluster, node, backup })
+    Ok(RestoredCluster { cluster, node, backup, revision })
+}
+
+/// Returns the revision at which a cluster restored from a backup at revision `backup` starts.
+fn start_revision(backup: Revision, requested: Option<Revision>, now: SystemTime) -> Result<Revision, RecoveryError> {
+    let micros = now.duration_since(UNIX_EPOCH).map_or(0, |time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+    let revision = requested.unwrap_or(Revision(backup.0.saturating_add(REVISION_GAP).max(micros)));
+    if revision.0 > START_REVISION_MAX {
+        return Err(RecoveryError::RevisionTooHigh { revision, max: Revision(START_REVISION_MAX) });
+    }
+    if revision < backup {
+        return Err(RecoveryError::RevisionTooLow { requested: revision, backup });
+    }
+    Ok(revision)
 }
 
 fn check_format(found: u32) -> Result<(), RecoveryError> {
@@ -355,51 +425,37 @@ fn new_id() -> Result<u64, StorageError> {
     Ok(random.clamp(1, u64::MAX - 1))
 }
 
-/// Reader of a backup that writes all that it reads to a snapshot.
-struct SnapshotCopy<'a> {
-    from: &'a mut dyn Read,
-    to: Box<dyn SnapshotWriter>,
-    piece: Bytes,
-    hasher: crc32fast::Hasher,
-    /// Error of the snapshot's store.
-    failure: Option<StorageError>,
-}
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
 
-impl<'a> SnapshotCopy<'a> {
-    fn new(from: &'a mut dyn Read, to: Box<dyn SnapshotWriter>) -> SnapshotCopy<'a> {
-        SnapshotCopy { from, to, piece: Bytes::new(), hasher: crc32fast::Hasher::new(), failure: None }
+    use super::*;
+
+    fn start(backup: u64, requested: Option<u64>, micros: u64) -> Result<u64, RecoveryError> {
+        let now = UNIX_EPOCH + Duration::from_micros(micros);
+        start_revision(Revision(backup), requested.map(Revision), now).map(|revision| revision.0)
     }
 
-    /// Makes the snapshot complete, as one of the state at `index`.
-    fn commit(self, index: Index, term: Term, membership: &Membership) -> Result<(), StorageError> {
-        let meta = SnapshotMeta {
-            content: new_id()?,
-            last_included_index: index,
-            last_included_term: term,
-            membership_index: index,
-            membership: membership.clone(),
-            size: self.to.offset(),
-            checksum: self.hasher.finalize(),
-        };
-        self.to.commit(&meta)
+    #[test]
+    fn restore_starts_at_the_larger_of_the_gap_and_the_clock() {
+        let now = 1_800_000_000_000_000;
+        assert_eq!(start(122, None, now).unwrap(), now);
+        assert_eq!(start(122, None, 0).unwrap(), 1_000_000_122);
+        assert_eq!(start(now - 1, None, now).unwrap(), now + 999_999_999);
+        let before_1970 = UNIX_EPOCH - Duration::from_secs(1);
+        assert_eq!(start_revision(Revision(1), None, before_1970).unwrap(), Revision(1_000_000_001));
     }
-}
 
-impl Read for SnapshotCopy<'_> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.piece.is_empty() {
-            let mut piece = Vec::with_capacity(PIECE_BYTES);
-            (&mut *self.from).take(PIECE_BYTES as u64).read_to_end(&mut piece)?;
-            if let Err(error) = self.to.write(&piece) {
-                let text = error.to_string();
-                self.failure = Some(error);
-                return Err(io::Error::other(text));
-            }
-            self.hasher.update(&piece);
-            self.piece = piece.into();
+    #[test]
+    fn start_revision_is_between_the_backup_and_the_maximum() {
+        for requested in [122, 500, START_REVISION_MAX] {
+            assert_eq!(start(122, Some(requested), 1 << 53).unwrap(), requested);
         }
-        let len = out.len().min(self.piece.len());
-        self.piece.copy_to_slice(&mut out[..len]);
-        Ok(len)
+        assert!(matches!(start(122, Some(121), 0), Err(RecoveryError::RevisionTooLow { .. })));
+        for (backup, requested, micros) in
+            [(1, Some(START_REVISION_MAX + 1), 0), (1, None, 1 << 53), (u64::MAX, None, 0)]
+        {
+            assert!(matches!(start(backup, requested, micros), Err(RecoveryError::RevisionTooHigh { .. })));
+        }
     }
 }

@@ -73,8 +73,8 @@ pub use list::{ListPositions, index_range};
 #[doc(hidden)]
 pub use machine::fuzzing;
 pub use machine::{
-    BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupRequest, BackupSummary, LevelMachine, LevelOptions,
-    read_backup,
+    BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupRequest, BackupSummary, LevelMachine,
+    LevelOptions, read_backup,
 };
 pub use memory::MemoryKv;
 pub use pipeline::{Answer, Call, KvPipeline, Pipeline};

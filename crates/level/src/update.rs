@@ -52,6 +52,7 @@ pub enum Condition {
     /// No key in the range was written or deleted after this revision.
     ///
     /// Replicas remember the last 10,000 deletions. If more have happened since the revision, the condition does not hold.
+    /// It never holds for a revision from before a restore.
     Unchanged(KeyRange, Revision),
 }
 

@@ -40,8 +40,10 @@ impl Rates {
             let quantile = |share| added.quantile(share).map(|duration| duration.as_secs_f64() * 1000.0);
             Rate { per_second: added.count() as f64 / time.as_secs_f64(), p50: quantile(0.5), p99: quantile(0.99) }
         };
+        // A joining node jumps from 0 to its snapshot's index, which is above 10^15 in a restored cluster.
+        let entries = if commit(before) == 0 { 0 } else { commit(after).saturating_sub(commit(before)) };
         Rates {
-            entries: commit(after).saturating_sub(commit(before)) as f64 / time.as_secs_f64(),
+            entries: entries as f64 / time.as_secs_f64(),
             writes: rate(|measured| &measured.writes),
             reads: rate(|measured| &measured.reads),
             commits: rate(|measured| &measured.commits),
@@ -96,5 +98,6 @@ mod tests {
         assert_eq!(meter.add(&measured(1, 900, 60), at(2100)), rates);
         let restarted = meter.add(&measured(1, 2, 0), at(4000));
         assert_eq!((restarted.entries, restarted.writes.per_second), (0.0, 0.0));
+        assert_eq!(meter.add(&measured(2, 1 << 50, 0), at(4000)).entries, 0.0, "a first snapshot is not throughput");
     }
 }

@@ -1,15 +1,17 @@
 //! Backups, the clusters that are created from them, and the recovery from a lost majority.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, sync::Arc, time::Duration};
 
+use coracle::level::{Error, HandleOptions, KeyRange, Level};
 use coracle_tests::{
     cli::{coracle, shell},
     cluster::Cluster,
     docs,
     ledger::Ledger,
     node::Node,
+    redis::Redis,
     state,
-    wait::wait_until,
+    wait::{TIMEOUT, wait_until},
 };
 
 fn text(path: &Path) -> String {
@@ -50,6 +52,73 @@ async fn backup_under_load_has_equal_counts_in_clusters_of_one_three_and_five_no
         }
     }
     restored.cli(&["put", "later", "1"]).expect(0);
+}
+
+/// Log indexes above 2^52 must survive replication, compaction and a restart in every storage engine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn highest_start_revision_works_in_every_storage() {
+    const START: u64 = 8_000_000_000_000_000;
+    let (original, redis) = (Cluster::with_nodes(1, &[]), Redis::start());
+    original.cli(&["put", "key", "value"]).expect(0);
+    let file = text(&original.folder().join("backup"));
+    original.cli(&["backup", &file]).expect(0);
+    for engine in ["file", "file-memory", "sled", "redis"] {
+        let configure = |node: &mut Node| match engine {
+            "file" => node.store_in_files(node.data.clone(), ""),
+            "file-memory" => node.store_in_files(node.data.clone(), "?state=memory"),
+            "sled" => node.store_in_sled(),
+            _ => node.storage = Some(redis.url(&node.name)),
+        };
+        let mut cluster = Cluster::configured(1, &["--log-entries-max", "20"], |nodes| {
+            configure(&mut nodes[0]);
+            let storage = nodes[0].storage.as_deref().unwrap();
+            let restore = ["restore", &file, "--storage", storage, "--revision", &START.to_string(), "--json"];
+            assert_eq!(coracle(restore).expect(0).json()["revision"], START);
+            nodes[0].peers.clear();
+        });
+        let second = cluster.add(&["--join", &cluster.addresses(&[0])]);
+        configure(&mut cluster.nodes[second]);
+        cluster.nodes[second].start();
+        cluster.nodes[second].expect_ready();
+        cluster.wait_for_voters(&[0, 1]);
+        let db = cluster.level();
+        for _ in 0..50 {
+            db.increment("count", 1).await.unwrap();
+        }
+        for node in &mut cluster.nodes {
+            node.signal("TERM");
+            assert!(node.wait().success(), "{}", node.log_tail());
+        }
+        cluster.restart_all();
+        assert!((START + 50..START + 1000).contains(&db.put("later", "1").await.unwrap().0), "{engine}");
+        let expected = state::read_node(&cluster.client_at(cluster.leader())).await.unwrap();
+        assert_eq!(expected.len(), 3, "{engine}");
+        for node in [0, 1] {
+            state::wait_for_node(&cluster.client_at(node), &expected).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_reuses_no_lease_id_and_ends_older_watches() {
+    let mut cluster = Cluster::with_nodes(2, &[]);
+    let grant = |cluster: &Cluster| cluster.cli_at(0, &["lease", "grant", "1h"]).expect(0).stdout.trim().to_owned();
+    let old = grant(&cluster);
+    // The watch notices the restore when an attempt to reconnect reaches this deadline.
+    let client = Arc::new(cluster.client(Duration::from_secs(1)));
+    let db = Level::with_options(client, HandleOptions { deadline: TIMEOUT, ..HandleOptions::default() });
+    let mut running = db.watch(KeyRange::all()).await.unwrap();
+    cluster.kill_all();
+    let (data, endpoints) = (text(&cluster.nodes[0].data), cluster.endpoints());
+    let recover = ["recover", &data, "--yes", "--json", "--endpoints", &endpoints];
+    coracle([&recover[..], &["--revision", "0"]].concat()).expect(2).stderr_has(&["too low"]);
+    let start = coracle(recover).expect(0).json()["revision"].as_u64().unwrap();
+    cluster.nodes[0].start();
+    cluster.nodes[0].expect_ready();
+    assert!(start > 1_000_000_000 && grant(&cluster).parse::<u64>().unwrap() > start);
+    cluster.cli_at(0, &["watch", "--after", &old]).expect(1);
+    let ended = tokio::time::timeout(TIMEOUT, running.next()).await.expect("the watch ends");
+    assert!(matches!(ended, Some(Err(Error::Compacted { .. }))), "{ended:?}");
 }
 
 #[test]

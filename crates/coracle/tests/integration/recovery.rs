@@ -11,8 +11,8 @@ use std::{
 use coracle::{
     BackupReader, BuildError, Configuration, Groups, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode,
     StorageUrl, StoreOptions, incomplete_restore,
-    level::{UserChange, UserCommand, UserRole},
-    restore,
+    level::{Condition, Error, KeyRange, Revision, Transaction, UserChange, UserCommand, UserRole},
+    restore, restore_at,
 };
 
 use crate::common::{DEADLINE, get, wait_until};
@@ -70,6 +70,54 @@ async fn restored_cluster_has_all_data_as_of_the_backup_and_accepts_members() {
     for node in [original, first, second] {
         node.shutdown().await;
     }
+}
+
+async fn backup_of(node: &Node) -> Vec<u8> {
+    let mut backup = Vec::new();
+    BackupReader::new(node.kv().backup().await.unwrap()).read_to_end(&mut backup).unwrap();
+    backup
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restores_of_one_backup_reuse_no_revision_or_lease_id() {
+    let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
+    let mut node = start(&network, "/memory/1", StorageUrl::Memory).await;
+    node.db().put("key", "monday").await.unwrap();
+    let backup = backup_of(&node).await;
+    for name in ["first", "second"] {
+        let lost_lease = node.db().grant(Duration::from_secs(3600)).await.unwrap().id();
+        let lost = node.db().put("key", "tuesday").await.unwrap();
+        node.shutdown().await;
+        let storage = url(folder.path(), name);
+        let cluster = restore(&storage, &StoreOptions::default(), "coracle", &mut &backup[..]).unwrap();
+        assert!(cluster.revision > lost && cluster.revision.0 >= cluster.backup.revision.0 + 1_000_000_000);
+        node = start(&network, "/memory/1", storage).await;
+        let db = node.db();
+        assert!(db.grant(Duration::from_secs(3600)).await.unwrap().id().0 > cluster.revision.0);
+        assert!(db.lease(lost_lease).await.unwrap().is_none());
+        for before in [cluster.backup.revision, lost] {
+            let watch = db.watch_after(KeyRange::all(), before).await;
+            assert!(matches!(watch, Err(Error::Compacted { .. })), "{watch:?}");
+        }
+        let conditions = vec![Condition::unchanged(KeyRange::key("key"), lost)];
+        assert!(!db.transact(Transaction { conditions, ..Transaction::default() }).await.unwrap().held);
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_rejects_a_revision_out_of_range_and_leaves_nothing() {
+    let (folder, network) = (tempfile::tempdir().unwrap(), MemoryNetwork::new());
+    let node = start(&network, "/memory/1", StorageUrl::Memory).await;
+    node.db().put("key", "value").await.unwrap();
+    let backup = backup_of(&node).await;
+    node.shutdown().await;
+    let (storage, options) = (url(folder.path(), "new"), StoreOptions::default());
+    let restore = |revision| restore_at(&storage, &options, "coracle", &mut &backup[..], Some(Revision(revision)));
+    assert!(matches!(restore(1), Err(RecoveryError::RevisionTooLow { .. })));
+    assert!(matches!(restore(1 << 53), Err(RecoveryError::RevisionTooHigh { .. })));
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(restore(5000).unwrap().revision, Revision(5000));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use coracle_core::LogTime;
-use coracle_storage::{Result, SnapshotReader, SnapshotSource};
+use coracle_storage::{Page, Result, SnapshotReader, SnapshotSource, StorageError};
 use tokio::sync::oneshot;
 
 use super::{
-    expiry, format,
+    deletions, expiry, format,
     head::{KeyExpiry, StoredValue},
     layout, leases, snapshot, users,
 };
@@ -142,32 +142,93 @@ pub fn read_backup(
     mut visit: impl FnMut(BackupKey) -> Result<()>,
 ) -> Result<BackupSummary> {
     let mut reader = snapshot::Reader::open(from)?;
-    let mut summary = BackupSummary {
-        revision: Revision(reader.revision()),
-        format: 1,
-        time: LogTime::ZERO,
-        keys: 0,
-        users: 0,
-        leases: BTreeMap::new(),
-    };
+    let mut summary = BackupSummary::empty(Revision(reader.revision()));
     while let Some(rows) = reader.rows()? {
+        summary.add(&rows, &mut visit)?;
+    }
+    Ok(summary)
+}
+
+impl BackupSummary {
+    fn empty(revision: Revision) -> BackupSummary {
+        BackupSummary { revision, format: 1, time: LogTime::ZERO, keys: 0, users: 0, leases: BTreeMap::new() }
+    }
+
+    /// Accounts for the rows of one frame, and calls `visit` with each key.
+    fn add(&mut self, rows: &Page, mut visit: impl FnMut(BackupKey) -> Result<()>) -> Result<()> {
         for (row, value) in rows {
             match row.first() {
                 Some(&layout::DATA) => {
-                    let StoredValue { head, value } = StoredValue::decode(&row, value)?;
-                    summary.keys += 1;
+                    let StoredValue { head, value } = StoredValue::decode(row, value.clone())?;
+                    self.keys += 1;
                     visit(BackupKey { key: row.slice(1..), value, expiry: head.expiry.into() })?;
                 }
-                Some(&users::USER) => summary.users += 1,
+                Some(&users::USER) => self.users += 1,
                 Some(&leases::LEASE) => {
-                    let (id, lease) = leases::parse(&row, &value)?;
-                    summary.leases.insert(LeaseId(id), BackupLease { ttl: lease.ttl, deadline: lease.deadline });
+                    let (id, lease) = leases::parse(row, value)?;
+                    self.leases.insert(LeaseId(id), BackupLease { ttl: lease.ttl, deadline: lease.deadline });
                 }
-                Some(&expiry::TIME) => summary.time = expiry::decode_time(&value)?,
-                Some(&format::ROW) => summary.format = format::decode(&value)?,
+                Some(&expiry::TIME) => self.time = expiry::decode_time(value)?,
+                Some(&format::ROW) => self.format = format::decode(value)?,
                 _ => {}
             }
         }
+        Ok(())
     }
-    Ok(summary)
+}
+
+/// Converts a backup into the first snapshot of a new cluster, at a later revision.
+///
+/// Keys, leases and users keep their revisions and IDs. The deletion history is dropped: the old cluster may have
+/// made changes that the backup lacks, so [`Condition::Unchanged`](crate::Condition::Unchanged) must fail for any
+/// revision from before the restore.
+pub struct BackupCopy<'a, 'b> {
+    reader: snapshot::Reader<'a, 'b>,
+    /// First frame, read early because its checksum covers the revision in the header.
+    first: Option<Page>,
+}
+
+impl<'a, 'b> BackupCopy<'a, 'b> {
+    /// Reads and verifies the start of a backup.
+    ///
+    /// # Errors
+    /// Fails if the backup is damaged or cannot be read.
+    pub fn open(from: &'a mut SnapshotReader<'b>) -> Result<BackupCopy<'a, 'b>> {
+        let mut reader = snapshot::Reader::open(from)?;
+        let first = reader.rows()?;
+        Ok(BackupCopy { reader, first })
+    }
+
+    /// Returns the backup's own revision.
+    pub fn revision(&self) -> Revision {
+        Revision(self.reader.revision())
+    }
+
+    /// Verifies the rest of the backup, and passes a snapshot at `revision` to `write`, piece by piece. Returns the
+    /// summary of the original backup.
+    ///
+    /// # Errors
+    /// Fails if `revision` is below the backup's, or if the backup is damaged or cannot be read. Also returns the
+    /// errors of `write`.
+    pub fn write(mut self, revision: Revision, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<BackupSummary> {
+        let mut summary = BackupSummary::empty(self.revision());
+        if revision < summary.revision {
+            let text = format!("revision {revision} is below the backup's revision {}", summary.revision);
+            return Err(StorageError::Invalid(text));
+        }
+        let (mut writer, mut out) = (snapshot::Writer::default(), BytesMut::new());
+        writer.write_header(self.reader.version(), revision.0, &mut out);
+        let mut next = self.first;
+        while let Some(mut rows) = next {
+            summary.add(&rows, |_| Ok(()))?;
+            deletions::restart_at(revision.0, &mut rows);
+            writer.write_rows(&rows, &mut out);
+            write(&out)?;
+            out.clear();
+            next = self.reader.rows()?;
+        }
+        writer.write_end(&mut out);
+        write(&out)?;
+        Ok(summary)
+    }
 }

@@ -96,6 +96,18 @@ impl Deletions {
     }
 }
 
+/// Rewrites snapshot rows so that deletions are tracked only after `revision`.
+pub(super) fn restart_at(revision: u64, rows: &mut Page) {
+    rows.retain_mut(|(row, value)| match row[..] {
+        [DELETION] => {
+            *value = number_row(revision);
+            true
+        }
+        [DELETION, ..] => false,
+        _ => true,
+    });
+}
+
 /// Returns the revision in a row of either kind.
 pub(super) fn revision_in(row: &[u8], bytes: &[u8]) -> Result<u64> {
     if row.len() > 1 {

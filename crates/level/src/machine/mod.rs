@@ -39,7 +39,9 @@ use coracle_storage::{
     Applied, FlushJob, KvStore, Page, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError,
 };
 
-pub use self::backup::{BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupRequest, BackupSummary, read_backup};
+pub use self::backup::{
+    BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupRequest, BackupSummary, read_backup,
+};
 use self::{
     batch::Batch,
     commit::Cause,

@@ -56,10 +56,8 @@ pub(super) struct Source {
     rest: Option<Rest>,
     /// Copy of the tables, because they have no history.
     tables: TableRows,
-    checksum: crc32fast::Hasher,
+    writer: Writer,
     has_begun: bool,
-    /// Number of rows written.
-    rows: u64,
 }
 
 /// Rows that are not written yet. Each part is followed by the later ones.
@@ -85,9 +83,8 @@ impl Source {
             version: if format < format::UPDATES { FIRST_VERSION } else { VERSION },
             rest: Some(Rest::Values(KeyRange::ALL)),
             tables: tables.peekable(),
-            checksum: crc32fast::Hasher::new(),
+            writer: Writer::default(),
             has_begun: false,
-            rows: 0,
         }
     }
 
@@ -111,9 +108,9 @@ impl Source {
         };
         let row_bytes = |(key, value): &(Bytes, StoredValue)| (1 + key.len(), value.head.len() + value.value.len());
         let bytes = page.entries.iter().map(row_bytes).map(|(key, value)| 8 + key + value).sum();
-        self.rows += page.entries.len() as u64;
+        self.writer.rows += page.entries.len() as u64;
         if !page.entries.is_empty() {
-            self.frame(ROWS, bytes, out, |out| {
+            self.writer.frame(ROWS, bytes, out, |out| {
                 for entry in &page.entries {
                     let (key_bytes, value_bytes) = row_bytes(entry);
                     out.put_u32(key_bytes as u32);
@@ -139,7 +136,7 @@ impl Source {
                 page.push((row, bytes));
             }
         }
-        self.write_rows(&page, out);
+        self.writer.write_rows(&page, out);
         Ok(left)
     }
 
@@ -152,10 +149,33 @@ impl Source {
             bytes += 8 + row.len() + value.len();
             page.push((row, value));
         }
-        self.write_rows(&page, out);
+        self.writer.write_rows(&page, out);
+    }
+}
+
+/// Encodes the header and the frames of a snapshot.
+#[derive(Default)]
+pub(super) struct Writer {
+    checksum: crc32fast::Hasher,
+    /// Number of rows written.
+    rows: u64,
+}
+
+impl Writer {
+    pub(super) fn write_header(&mut self, version: u8, revision: u64, out: &mut BytesMut) {
+        let start = out.len();
+        out.put_slice(MAGIC);
+        out.put_u8(version);
+        out.put_u64(revision);
+        self.checksum.update(&out[start..]);
     }
 
-    fn write_rows(&mut self, page: &Page, out: &mut BytesMut) {
+    pub(super) fn write_end(&mut self, out: &mut BytesMut) {
+        let count = self.rows;
+        self.frame(END, 8, out, |out| out.put_u64(count));
+    }
+
+    pub(super) fn write_rows(&mut self, page: &Page, out: &mut BytesMut) {
         self.rows += page.len() as u64;
         let bytes = page.iter().map(|(row, value)| 8 + row.len() + value.len()).sum();
         self.frame(ROWS, bytes, out, |out| {
@@ -189,10 +209,7 @@ impl SnapshotSource for Source {
         let mut out = BytesMut::new();
         if !self.has_begun {
             self.has_begun = true;
-            out.put_slice(MAGIC);
-            out.put_u8(self.version);
-            out.put_u64(self.pin.revision);
-            self.checksum.update(&out);
+            self.writer.write_header(self.version, self.pin.revision, &mut out);
         }
         let bytes_max = bytes_max.clamp(1, PIECE_BYTES_MAX);
         let next = match rest {
@@ -208,8 +225,7 @@ impl SnapshotSource for Source {
             }
         };
         if matches!(next, Rest::Tables) && self.tables.peek().is_none() {
-            let count = self.rows;
-            self.frame(END, 8, &mut out, |out| out.put_u64(count));
+            self.writer.write_end(&mut out);
         } else {
             self.rest = Some(next);
         }
@@ -245,6 +261,10 @@ impl<'a, 'b> Reader<'a, 'b> {
         }
         reader.revision = head.get_u64();
         Ok(reader)
+    }
+
+    pub(super) fn version(&self) -> u8 {
+        self.version
     }
 
     /// Returns the revision of the snapshot.

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    BackupExpiry, BackupKey, BackupLease, Expiry, LeaseId, Step, Transaction, Update, UserChange, UserCommand, UserId,
-    UserRole,
+    BackupCopy, BackupExpiry, BackupKey, BackupLease, Condition, Expiry, KeyRange, LeaseId, Step, Transaction, Update,
+    Updated, UserChange, UserCommand, UserId, UserRole,
     command::{encode_command_of, encode_update, encode_user_command},
-    read_backup,
+    decode_updated, encode_update_of, read_backup,
 };
 
 /// Returns a machine with a permanent key, one that expires, one with a lease, and a user. Its time is 1,000 ms.
@@ -77,5 +77,59 @@ fn damaged_or_incomplete_backup_is_rejected() {
         let mut damaged = bytes.clone();
         damaged[at] ^= 1;
         assert!(read(&damaged).is_err(), "byte {at} is wrong");
+    }
+}
+
+fn copy_at(backup: &[u8], revision: u64) -> Result<Vec<u8>> {
+    let mut copy = Vec::new();
+    BackupCopy::open(&mut &backup[..])?.write(Revision(revision), |bytes| {
+        copy.extend_from_slice(bytes);
+        Ok(())
+    })?;
+    Ok(copy)
+}
+
+#[test]
+fn copy_of_a_backup_keeps_its_data_and_is_verified() {
+    for mut machine in [filled(), machine()] {
+        let backup = read_all(&mut *machine.snapshot().unwrap(), 10);
+        let read = |bytes: &[u8]| {
+            let mut keys = Vec::new();
+            let summary = read_backup(&mut &bytes[..], |key| {
+                keys.push(key);
+                Ok(())
+            });
+            (summary.unwrap(), keys)
+        };
+        let (summary, keys) = read(&backup);
+        let expected = BackupSummary { revision: Revision(1 << 52), ..summary };
+        assert_eq!(read(&copy_at(&backup, 1 << 52).unwrap()), (expected, keys));
+        for at in 0..backup.len() {
+            let mut damaged = backup.to_vec();
+            damaged[at] ^= 1;
+            assert!(copy_at(&damaged, 1 << 52).is_err_and(|error| error.is_damage()), "byte {at}");
+        }
+    }
+    assert!(copy_at(&read_all(&mut *filled().snapshot().unwrap(), 10), 6).is_err());
+}
+
+/// A client that read at revision 20 may have seen writes that the backup lacks.
+#[test]
+fn no_range_is_unchanged_since_a_revision_from_before_a_restore() {
+    const START: u64 = 1_000_000_008;
+    let mut original = filled();
+    let delete = encode_command_of(Some(UserId::PROGRAM), &txn(vec![Op::Delete { key: key("a") }]));
+    assert!(apply(&mut original, vec![Entry::command(delete)])[0].is_ok());
+    let backup = read_all(&mut *original.snapshot().unwrap(), 10);
+    let mut restored = machine();
+    install(&mut restored, Index(START), &copy_at(&backup, START).unwrap()).unwrap();
+    for (revision, expected) in [(8, false), (20, false), (START - 1, false), (START, true)] {
+        let conditions = vec![Condition::Unchanged(KeyRange::all(), Revision(revision))];
+        let update = Update::Transaction(Transaction { conditions, ..Transaction::default() });
+        let entry = Entry::command(encode_update_of(Some(UserId::PROGRAM), &update, None));
+        let mut replies = Vec::new();
+        restored.apply(&[Run::new(restored.applied.next(), Term(1), [entry])], &mut replies).unwrap();
+        let Ok(Updated::Transaction(outcome)) = decode_updated(&replies[0]) else { panic!("{replies:?}") };
+        assert_eq!(outcome.held, expected, "revision {revision}");
     }
 }

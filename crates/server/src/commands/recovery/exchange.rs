@@ -8,7 +8,7 @@ use std::{
 use coracle::{
     RecoveryError, RestoredCluster, StoppedNode, StorageUrl, StoreOptions,
     core::{ClusterId, NodeId},
-    level::BackupSummary,
+    level::{BackupSummary, Revision},
     storage::files,
 };
 #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
@@ -36,6 +36,7 @@ pub(super) fn replace(
     path: &Path,
     old: &Path,
     new: &Path,
+    revision: Option<Revision>,
 ) -> Outcome<RestoredCluster> {
     // With this name for the new data, the exchange is the last step. An interruption leaves either all of the old or all of the new data at `path`.
     let storage = match url {
@@ -43,8 +44,9 @@ pub(super) fn replace(
         _ => directory(old)?,
     };
     let name = node.identity().cluster_name.clone();
-    let created =
-        node.backup().and_then(|mut backup| coracle::restore(&storage, &StoreOptions::default(), &name, &mut backup));
+    let created = node
+        .backup()
+        .and_then(|mut backup| coracle::restore_at(&storage, &StoreOptions::default(), &name, &mut backup, revision));
     // The lock is free when the store has completed its writes. Then it keeps other processes from starting in between.
     drop(node);
     let restored = created?;

@@ -13,10 +13,14 @@ use std::{
     fs, io,
     os::unix::{self, fs::MetadataExt},
     path::Path,
+    time::{SystemTime, UNIX_EPOCH},
 };
 
+use clap::Args;
 use coracle::{
-    BuildError, RecoveryError, StoppedNode, StorageUrl, StoreOptions, level::BackupSummary, storage::StorageError,
+    BuildError, RecoveryError, StoppedNode, StorageUrl, StoreOptions,
+    level::{BackupSummary, Revision},
+    storage::StorageError,
 };
 use serde_json::{Value as Json, json};
 use tokio::task;
@@ -30,12 +34,37 @@ pub(crate) use self::{
 };
 use crate::{
     exit::{Code, Failure, Outcome, start_code},
+    out,
     shell::holder,
     text::count,
 };
 
 /// Number of bytes that are read or written at once.
 const PIECE_BYTES: usize = 1 << 20;
+
+/// Starting revision of a restored or recovered cluster.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct RevisionArgs {
+    /// Start the new cluster at this revision, which should be above any that clients have seen. Default: the data's revision plus 10^9, or the Unix time in microseconds if that is larger
+    #[arg(long, value_name = "N")]
+    revision: Option<u64>,
+}
+
+impl RevisionArgs {
+    fn requested(self) -> Option<Revision> {
+        self.revision.map(Revision)
+    }
+
+    /// Warns if the default revision did not come from the clock, so another restore of this data would reuse it.
+    fn warn_if_repeatable(self, start: Revision) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        if self.revision.is_none() && u128::from(start.0) > now.as_micros() {
+            out::message(format_args!(
+                "warning: revision {start} is ahead of this machine's clock, so restoring the same data again could reuse revisions; pass a higher --revision if you do"
+            ));
+        }
+    }
+}
 
 /// Runs work that blocks its thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Outcome<T> + Send + 'static) -> Outcome<T> {
@@ -109,6 +138,12 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Incomplete { .. } => Failure::new(Code::Damaged, text).hint(
                 "If the cluster has a leader, start this node as usual: it gets a complete copy. `coracle backup` then reads the running cluster. Without a leader, repeat this command with the data of another node.",
             ),
+            RecoveryError::RevisionTooLow { .. } => {
+                Failure::new(Code::Usage, text).hint("Omit --revision, or pass one above any that clients have seen.")
+            }
+            RecoveryError::RevisionTooHigh { .. } => {
+                Failure::new(Code::Usage, text).hint("Check this machine's clock, or pass a lower --revision.")
+            }
             _ => Failure::new(Code::Configuration, text),
         }
     }

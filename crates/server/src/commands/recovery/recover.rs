@@ -11,13 +11,13 @@ use clap::Args;
 use coracle::{
     client::{ClientOptions, pb},
     core::{ClusterId, Index, Membership, NodeId, Term},
-    level::{BackupSummary, Error},
+    level::{BackupSummary, Error, Revision},
 };
 use serde_json::{Value as Json, json};
 use tokio::time::sleep;
 
 use super::{
-    as_json, blocking, describe,
+    RevisionArgs, as_json, blocking, describe,
     exchange::{finish, names, replace},
     interrupted::half_recovered,
     open,
@@ -38,6 +38,7 @@ Otherwise stop one of the remaining nodes, and run this command on its machine. 
 The command shows the end of each remaining node's log, explains the possible loss, and asks for confirmation.
 
 The node becomes the only member of a new cluster. Its old data stays in DIRECTORY.old.
+Revisions jump ahead, based on this machine's clock, so that no revision or lease ID is reused.
 If the command is interrupted, repeat it.
 
 Examples:
@@ -53,6 +54,8 @@ pub(crate) struct RecoverArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) start: RevisionArgs,
 }
 
 /// Time after which no member names a leader that was lost before this command.
@@ -67,7 +70,7 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     if let Some(path) = half_recovered(&args.directory) {
         let (old, _) = names(&path);
         let (created, node, backup) = blocking(move || finish(&path)).await?;
-        return report(cluster, created, node, &backup, &old, None);
+        return report(cluster, created, node, &backup, backup.revision, &old, None);
     }
     let place = args.directory.display().to_string();
     let path = fs::canonicalize(&args.directory)
@@ -98,8 +101,9 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     }
     let peers = survey.members.node(survey.own).and_then(|own| own.addresses.first().cloned());
     let kept = old.clone();
-    let restored = blocking(move || replace(node, &url, &path, &old, &new)).await?;
-    report(cluster, restored.cluster, restored.node, &restored.backup, &kept, peers.as_deref())
+    let restored = blocking(move || replace(node, &url, &path, &old, &new, args.start.requested())).await?;
+    args.start.warn_if_repeatable(restored.revision);
+    report(cluster, restored.cluster, restored.node, &restored.backup, restored.revision, &kept, peers.as_deref())
 }
 
 /// Last entry of another node that runs.
@@ -271,13 +275,20 @@ fn report(
     created: ClusterId,
     node: NodeId,
     backup: &BackupSummary,
+    revision: Revision,
     old: &Path,
     peers: Option<&str>,
 ) -> Outcome {
-    let summary: Json = json!({ "cluster": created.to_string(), "node": node.to_string(), "backup": as_json(backup) });
+    let summary: Json = json!({
+        "cluster": created.to_string(),
+        "node": node.to_string(),
+        "backup": as_json(backup),
+        "revision": revision.0,
+    });
     let join = peers.unwrap_or("ADDRESS");
     let text = format!(
         "created cluster {created} with {}\n\
+         It continues from revision {revision}.\n\
          Start this node as before. Its old data is in {}.\n\
          To add a node, start it with an empty directory and with --join {join}.",
         describe(backup),

@@ -7,7 +7,7 @@ use coracle::{BuildError, RecoveryError, RestoredCluster, StorageUrl, StoreOptio
 use serde_json::json;
 
 use super::{
-    as_json, blocking, describe, give_to_owner, load,
+    RevisionArgs, as_json, blocking, describe, give_to_owner, load,
     source::{Source, unreadable},
 };
 use crate::{
@@ -25,8 +25,9 @@ BACKUP is a file of `coracle backup`, - for standard input, or the directory of 
 
 Without --prefix, the command creates the data of a new cluster's first node. The next steps are to start this node, and to add as many others as the cluster should have.
 The new cluster has an ID of its own: nodes and clients of the old cluster are refused.
+Its revisions jump ahead, based on this machine's clock, so that no revision or lease ID is reused.
 
-With --prefix, the command adds the keys to a running cluster, and replaces existing keys of the same name. Keys of a lease get a time to live instead. Users are not loaded.
+With --prefix, the command adds the keys to a running cluster, and replaces existing keys of the same name. A Redis collection is copied whole. Keys of a lease get a time to live instead. Users are not loaded.
 
 If the command is interrupted, repeat it.
 
@@ -47,13 +48,15 @@ pub(crate) struct RestoreArgs {
     /// Name of the new cluster
     #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
     pub(crate) cluster: String,
+    #[command(flatten)]
+    pub(crate) start: RevisionArgs,
     /// Load the keys into a running cluster, with this text before each key
-    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster"])]
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster", "revision"])]
     pub(crate) prefix: Option<String>,
 }
 
 pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome {
-    let RestoreArgs { backup, storage, cluster: name, prefix } = args;
+    let RestoreArgs { backup, storage, cluster: name, start: revision, prefix } = args;
     if let Some(prefix) = prefix {
         return load::load(cluster, backup, prefix).await;
     }
@@ -67,16 +70,23 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
     if name != "coracle" {
         start.push_str(&format!(" --cluster {}", quote(&name)));
     }
-    let restored = blocking(move || create(&backup, storage, &name)).await?;
+    let restored = blocking(move || create(&backup, storage, &name, revision)).await?;
+    revision.warn_if_repeatable(restored.revision);
     let (new, node) = (id(restored.cluster.0), id(restored.node.0));
     let text = format!(
-        "created cluster {new} with {}\nStart its first node with its own addresses, for example:\n  {start}\nThen add the other nodes with --join and the address of this one.",
-        describe(&restored.backup)
+        "created cluster {new} with {}\nIt continues from revision {}.\nStart its first node with its own addresses, for example:\n  {start}\nThen add the other nodes with --join and the address of this one.",
+        describe(&restored.backup),
+        restored.revision
     );
-    out::result(cluster, json!({ "cluster": new, "node": node, "backup": as_json(&restored.backup) }), text)
+    let backup = as_json(&restored.backup);
+    out::result(
+        cluster,
+        json!({ "cluster": new, "node": node, "backup": backup, "revision": restored.revision.0 }),
+        text,
+    )
 }
 
-fn create(backup: &str, storage: Option<StorageUrl>, name: &str) -> Outcome<RestoredCluster> {
+fn create(backup: &str, storage: Option<StorageUrl>, name: &str, start: RevisionArgs) -> Outcome<RestoredCluster> {
     let mut source = Source::open(backup)?;
     let storage = match storage {
         Some(storage) => storage,
@@ -90,7 +100,7 @@ fn create(backup: &str, storage: Option<StorageUrl>, name: &str) -> Outcome<Rest
     let existing = directory.and_then(|path| path.ancestors().find(|path| path.exists())).unwrap_or(Path::new("."));
     let bar = progress::of_file(source.input.bytes);
     let mut reader = bar.wrap_read(&mut source.input.reader);
-    let restored = coracle::restore(&storage, &StoreOptions::default(), name, &mut reader);
+    let restored = coracle::restore_at(&storage, &StoreOptions::default(), name, &mut reader, start.requested());
     bar.finish_and_clear();
     let restored = restored.map_err(|error| match error {
         RecoveryError::Store(BuildError::Storage(error @ StorageError::Damaged { .. }))

@@ -52,7 +52,7 @@ function updateCard(card, node, cluster, window) {
   setText(part("problem"), problemOf(node));
   updateLog(part("log"), node, window);
   const { installing } = progressOf(node, cluster);
-  const entries = isKnown ? `${formatNumber(node.applied)} of ${formatNumber(node.last)} entries applied` : "";
+  const entries = isKnown ? appliedOf(node) : "";
   setText(part("entries"), installing ? "Receives a snapshot …" : entries);
   card.classList.toggle("installing", installing);
   setText(part("facts"), factsOf(node));
@@ -79,6 +79,12 @@ function voteOf(node) {
 function progressOf(node, { leader }) {
   const member = leader?.members.find((member) => member.id === node.id);
   return { match: member?.match, installing: member?.state === "installing" };
+}
+
+function appliedOf({ applied, last }) {
+  // A restore skips at least 10^9 indexes, so the index is no longer a count of entries.
+  if (applied >= 1e9) return `Applied up to ${applied}, ${formatNumber(last - applied)} pending`;
+  return `${formatNumber(applied)} of ${formatNumber(last)} entries applied`;
 }
 
 function factsOf(node) {

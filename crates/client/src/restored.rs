@@ -1,0 +1,33 @@
+//! Ends watches whose cluster has been replaced by `coracle restore` or `coracle recover`.
+
+use std::sync::Arc;
+
+use coracle_level::{Error, Result, Revision};
+use tokio::task::JoinSet;
+
+use crate::{discovery::status, routing::Inner};
+
+/// Awaits the opening of a watch after revision `after`. If a restored cluster has taken the place of the client's
+/// own, returns [`Error::Compacted`] instead of [`Error::Unavailable`], on which the watch would retry forever.
+pub(crate) async fn check<T>(
+    client: Arc<Inner>,
+    after: Option<u64>,
+    opening: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let opened = opening.await;
+    let (Err(Error::Unavailable(_)), Some(after)) = (&opened, after) else { return opened };
+    let mut requests = JoinSet::new();
+    for endpoint in client.known() {
+        let timeout = client.options.status;
+        requests.spawn(async move { status(&endpoint, timeout).await });
+    }
+    let nodes: Vec<_> = requests.join_all().await.into_iter().flatten().collect();
+    // A node that bootstrapped an empty cluster by accident is foreign too, but its log starts before the watch.
+    let is_replaced = nodes.iter().all(|node| client.cluster.is_foreign(node.cluster_id));
+    match nodes.iter().map(|node| node.base_index).max() {
+        Some(start) if is_replaced && start > after => {
+            Err(Error::Compacted { after: Revision(after), oldest: Revision(start) })
+        }
+        _ => opened,
+    }
+}
