@@ -44,18 +44,20 @@ jobs:
       - run: cargo xtask check-alone --exact
 
   upgrade:
-    name: Upgrade from version 0.1.0
+    name: Upgrade from released commits
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      # The old binary is built from the history.
+      # The old binaries are built from the history.
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - run: |
-          released=$(cargo xtask released | tail -n 1)
-          CORACLE_BIN_0_1_0=$released cargo test --locked --package coracle-tests --test integration -- cluster_format:: rolling_upgrade::
+          CORACLE_BIN_0_1_0=$(cargo xtask released 6fff390 | tail -n 1)
+          CORACLE_BIN_62E287FD=$(cargo xtask released 62e287fd | tail -n 1)
+          export CORACLE_BIN_0_1_0 CORACLE_BIN_62E287FD
+          cargo test --locked --package coracle-tests --test integration -- cluster_format:: rolling_upgrade:: released_data::
 
   browser:
     name: Core as WebAssembly

@@ -53,8 +53,11 @@ enum Task {
     CheckAlone(alone::Options),
     /// Print the path of a Redis server for the tests; download one from the system's packages if none is installed
     Redis,
-    /// Print the path of the binary of version 0.1.0 for the tests; the first call builds it in target/released
-    Released,
+    /// Print the path of the binary of a released commit for the tests; the first call builds it in target/released
+    Released {
+        #[arg(value_enum, default_value = "6fff390")]
+        commit: released::Release,
+    },
     /// Check that the core uses no standard library, clock, threads or sockets, and that it runs as WebAssembly
     ///
     /// The second check runs examples/browser. It needs the target wasm32-unknown-unknown and Node.js, and is skipped without them.
@@ -110,7 +113,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Soak(options) => soak::run(&options)?,
         Task::CheckAlone(options) => alone::run(&options)?,
         Task::Redis => redis::run()?,
-        Task::Released => released::run()?,
+        Task::Released { commit } => released::run(commit)?,
         Task::CheckNostd => nostd::run()?,
         Task::Sim(Passed { args }) => return sim::run(&args),
         Task::Model(Passed { args }) => {

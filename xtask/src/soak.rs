@@ -10,11 +10,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use crate::{
     process::{root, stdout_of},
-    released,
+    released::{self, Release},
     test::{self, Counts, Suite, failed},
     tools,
 };
@@ -89,8 +89,8 @@ struct Soak {
     programs: PathBuf,
     /// The binary `coracle`.
     binary: PathBuf,
-    /// The binary of version 0.1.0, if it could be built.
-    released: Option<PathBuf>,
+    /// Environment variables and paths of the released binaries that could be built.
+    released: Vec<(&'static str, PathBuf)>,
     /// All test binaries.
     suites: Vec<Suite>,
 }
@@ -101,7 +101,13 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     println!("== building all programs");
     let built = test::build()?;
-    let released = released::build().inspect_err(|error| println!("== no tests with version 0.1.0: {error:#}")).ok();
+    let mut released = Vec::new();
+    for &release in Release::value_variants() {
+        match released::build(release) {
+            Ok(binary) => released.push((release.variable(), binary)),
+            Err(error) => println!("== no tests with commit {}: {error:#}", release.commit()),
+        }
+    }
     let programs = built.binary.parent().context("the path of the binary has no folder")?.to_owned();
     let whole = Duration::from_secs(60 * options.minutes);
     let soak = Soak { start: Instant::now(), whole, programs, binary: built.binary, released, suites: built.suites };
@@ -167,7 +173,7 @@ impl Soak {
         let suite = self.suites.iter().find(|suite| suite.name == name);
         let mut command = suite.with_context(|| format!("the tests {name} were not built"))?.process(&[]);
         command.arg(filter).args(arguments).env("CORACLE_BIN", &self.binary);
-        command.envs(self.released.iter().map(|released| ("CORACLE_BIN_0_1_0", released)));
+        command.envs(self.released.iter().cloned());
         command.envs(numbers.iter().map(|(name, number)| (name, number.to_string())));
         let (succeeded, output) = finish(&mut command)?;
         if !succeeded {

@@ -15,9 +15,18 @@ use coracle_tests::{cli::coracle, cluster::Cluster, ports, wait::eventually};
 
 /// Returns the path of version 0.1.0, if there is one.
 pub(crate) fn released() -> Option<PathBuf> {
-    let path = env::var_os("CORACLE_BIN_0_1_0").map(PathBuf::from);
+    binary_in("CORACLE_BIN_0_1_0")
+}
+
+/// Returns the path of the binary of commit 62e287fd, the last one with cluster format 3, if there is one.
+pub(crate) fn previous() -> Option<PathBuf> {
+    binary_in("CORACLE_BIN_62E287FD")
+}
+
+fn binary_in(variable: &str) -> Option<PathBuf> {
+    let path = env::var_os(variable).map(PathBuf::from);
     if path.is_none() {
-        eprintln!("skipped: CORACLE_BIN_0_1_0 is not set to a binary of version 0.1.0");
+        eprintln!("skipped: {variable} is not set; `cargo xtask released` builds the binary");
     }
     path
 }

@@ -31,6 +31,7 @@ mod recovery;
 mod redis;
 mod redis_clients;
 mod redis_queues;
+mod released_data;
 mod reopen;
 mod resilience;
 mod restored_disk;

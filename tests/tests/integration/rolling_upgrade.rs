@@ -1,12 +1,20 @@
 //! The nodes of a cluster are replaced one by one, by a newer version and back, while clients write (C26).
 //!
-//! The test needs `CORACLE_BIN_0_1_0`, the path of version 0.1.0. `cargo xtask released` builds it.
+//! The tests need the binaries of commits 6fff390 (version 0.1.0) and 62e287fd, in `CORACLE_BIN_0_1_0` and
+//! `CORACLE_BIN_62E287FD`. `cargo xtask released` builds them.
 
 use std::path::Path;
 
-use coracle_tests::{cluster::Cluster, ledger::Ledger, node::Node, state, wait::eventually};
+use coracle_core::FORMAT_MAX;
+use coracle_tests::{
+    cluster::Cluster,
+    ledger::Ledger,
+    node::Node,
+    ports, state,
+    wait::{TIMEOUT, eventually, wait_until},
+};
 
-use crate::cluster_format::released;
+use crate::cluster_format::{previous, released};
 
 #[track_caller]
 fn stop(node: &mut Node) {
@@ -14,12 +22,12 @@ fn stop(node: &mut Node) {
     assert!(node.wait().success(), "{}", node.log_tail());
 }
 
-/// Restarts a node with its data and another program.
+/// Restarts a node on its data with another binary. `None` is the current one.
 #[track_caller]
-fn upgrade(cluster: &mut Cluster, node: usize) {
+fn restart_with(cluster: &mut Cluster, node: usize, program: Option<&Path>) {
     let node = &mut cluster.nodes[node];
     stop(node);
-    node.program = None;
+    node.program = program.map(Path::to_owned);
     node.start();
     node.expect_ready();
 }
@@ -49,7 +57,7 @@ async fn c26_nodes_are_upgraded_and_downgraded_one_by_one_under_load() {
     let ledger = Ledger::start(&cluster);
     ledger.wait_for_progress();
     for node in [0, 1] {
-        upgrade(&mut cluster, node);
+        restart_with(&mut cluster, node, None);
         cluster.leader();
         ledger.wait_for_progress();
     }
@@ -60,7 +68,7 @@ async fn c26_nodes_are_upgraded_and_downgraded_one_by_one_under_load() {
         ledger.wait_for_progress();
     }
     for node in all {
-        upgrade(&mut cluster, node);
+        restart_with(&mut cluster, node, None);
         cluster.leader();
         ledger.wait_for_progress();
     }
@@ -69,21 +77,111 @@ async fn c26_nodes_are_upgraded_and_downgraded_one_by_one_under_load() {
         let granted = cluster.cli(&["lease", "grant", "1m"]);
         if granted.code == Some(0) { Ok(()) } else { Err(granted.stderr) }
     });
+    check_ledger(&cluster, ledger).await;
+    expect_rejected_by(&mut cluster.nodes[0], &released);
+}
+
+/// Stops the writers, and checks that every node has all acknowledged writes.
+async fn check_ledger(cluster: &Cluster, ledger: Ledger) {
     let acknowledged = ledger.stop().await;
     let expected = state::read_node(&cluster.client_at(cluster.leader())).await.unwrap();
     acknowledged.check(&expected).unwrap();
-    for node in all {
+    for node in 0..cluster.nodes.len() {
         state::wait_for_node(&cluster.client_at(node), &expected).await;
     }
+}
 
-    // From now on, the released version rejects the directory, and does not change it.
-    let node = &mut cluster.nodes[0];
+/// Checks that an older binary rejects the node's directory, and leaves it usable.
+#[track_caller]
+fn expect_rejected_by(node: &mut Node, older: &Path) {
     stop(node);
-    node.program = Some(released);
+    node.program = Some(older.to_owned());
     node.start();
     assert_eq!(node.wait().code(), Some(78), "{}", node.log_tail());
-    assert!(node.log_since_start().contains("with cluster format"), "{}", node.log_tail());
+    assert!(node.log_since_start().contains("cluster format"), "{}", node.log_tail());
     node.program = None;
     node.start();
     node.expect_ready();
+}
+
+/// Sends pipelines of writes and reads to a Redis port, and checks that they take effect once and in order.
+fn check_pipeline(address: &str) -> redis::RedisResult<()> {
+    const PUSHES: i64 = 200;
+    let mut connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(TIMEOUT)?;
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    let mut pipeline = redis::pipe();
+    pipeline.del("queue").ignore();
+    for number in 1..=PUSHES {
+        pipeline.rpush("queue", number).set("last", number).ignore();
+    }
+    let replies: Vec<i64> = pipeline.get("last").query(&mut connection)?;
+    assert_eq!(replies, Vec::from_iter((1..=PUSHES).chain([PUSHES])), "{address}");
+    let mut pipeline = redis::pipe();
+    pipeline.blpop("queue", 0.0).lrange("queue", 0, -1);
+    // The ledger expects no keys other than its own.
+    pipeline.ltrim("queue", 1, 0).ignore().del("last").ignore();
+    let ((_, first), rest): ((String, i64), Vec<i64>) = pipeline.query(&mut connection)?;
+    assert_eq!((first, rest), (1, Vec::from_iter(2..=PUSHES)), "{address}");
+    Ok(())
+}
+
+/// Makes each of `leaders` lead in turn, and checks the Redis port and the cluster format of every node.
+#[track_caller]
+fn check_redis_ports(cluster: &Cluster, addresses: &[String], leaders: &[usize], format: u32) {
+    for &leader in leaders {
+        for address in addresses {
+            // A busy machine causes elections, which the old version reports as errors. Nothing else may fail.
+            wait_until("a pipeline runs under the chosen leader", || {
+                if cluster.leader() != leader {
+                    cluster.cli(&["transfer", &cluster.id(leader)]);
+                }
+                let before = cluster.status(leader);
+                if before["role"] != "leader" {
+                    return false;
+                }
+                let checked = check_pipeline(address);
+                let has_same_term = cluster.status(cluster.leader())["term"] == before["term"];
+                assert!(checked.is_ok() || !has_same_term, "{address}: {checked:?}");
+                has_same_term
+            });
+        }
+        for status in cluster.statuses() {
+            assert_eq!(status["format"], format, "{status}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_cluster_mixed_with_62e287fd_keeps_format_3_until_the_last_upgrade() {
+    let Some(previous) = previous() else { return };
+    let mut addresses = Vec::new();
+    let mut cluster = Cluster::configured(3, &[], |nodes| {
+        addresses = nodes.iter().map(|_| format!("127.0.0.1:{}", ports::free())).collect();
+        for (node, address) in nodes.iter_mut().zip(&addresses) {
+            node.program = Some(previous.clone());
+            node.extra = ["--redis", address, "--log-entries-max", "500"].map(str::to_owned).into();
+        }
+    });
+    let ledger = Ledger::start(&cluster);
+    ledger.wait_for_progress();
+    for node in [0, 1] {
+        restart_with(&mut cluster, node, None);
+        check_redis_ports(&cluster, &addresses, &[2, node], 3);
+        ledger.wait_for_progress();
+    }
+    // Before the switch, a node can go back with its data, including snapshots that the new version wrote.
+    cluster.cli_at(1, &["snapshot"]).expect(0);
+    restart_with(&mut cluster, 1, Some(&previous));
+    check_redis_ports(&cluster, &addresses, &[1], 3);
+    for node in [1, 2] {
+        ledger.wait_for_progress();
+        restart_with(&mut cluster, node, None);
+    }
+    wait_until("the cluster has switched its format", || {
+        cluster.statuses().iter().all(|status| status["format"] == FORMAT_MAX)
+    });
+    check_redis_ports(&cluster, &addresses, &[2], FORMAT_MAX);
+    ledger.wait_for_progress();
+    check_ledger(&cluster, ledger).await;
+    expect_rejected_by(&mut cluster.nodes[0], &previous);
 }

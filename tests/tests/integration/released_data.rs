@@ -1,0 +1,370 @@
+//! Data written by commit 62e287fd opens whole, and its log replays with the results of cluster format 3 (C26).
+//!
+//! The archives in `tests/fixtures/62e287fd` come from [`write_fixture`], which runs that commit's binary as a single
+//! node, writes the data below through its gRPC and Redis ports, and stops it with SIGTERM or, for `*-killed`, SIGKILL.
+//! Each archive holds the node's `data`, and the files that the same binary exported from it:
+//!
+//! | File | Command |
+//! |---|---|
+//! | `backup` | `coracle backup`, just before the stop |
+//! | `dump.ndjson`, `dump.csv` | `coracle dump`, likewise |
+//! | `replayed` | `coracle backup --from`, after the stop |
+//!
+//! For `redis`, `data` is the append-only directory of a Redis 7 server. To write the archives again:
+//!
+//! ```text
+//! CORACLE_BIN_62E287FD=$(cargo xtask released 62e287fd | tail -n 1) CORACLE_WRITE_FIXTURES=1 \
+//! cargo test -p coracle-tests --test integration released_data::fresh
+//! ```
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    process::Command,
+    sync::Arc,
+    time::Duration,
+};
+
+use coracle::{
+    StoppedNode, StorageUrl, StoreOptions,
+    client::{Client, ClientOptions, Credentials},
+    level::{
+        Error, Expiry, Kv, LeaseId, Level, LevelMachine, LevelOptions, Once, Op, Query, Revision, SessionId, Txn,
+        Update, Updated, decode_answer, encode_query, read_backup,
+    },
+    open_store,
+    storage::StateMachine,
+};
+use coracle_core::{FORMAT_MAX, GroupId, Index};
+use coracle_tests::{
+    cli::{coracle, coracle_with},
+    cluster::Cluster,
+    files::copy_folder,
+    node::Node,
+    ports,
+    redis::Redis,
+    wait::TIMEOUT,
+};
+use tempfile::TempDir;
+
+use crate::cluster_format::previous;
+
+const FIXTURES: [&str; 7] =
+    ["file", "file-killed", "file-memory", "file-memory-killed", "sled", "sled-killed", "redis"];
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+/// Password of all users.
+const PASSWORD: &str = "fixture-password";
+
+/// Commands that create the Redis data, including the leftovers of a deleted set.
+const REDIS_WRITES: [&str; 8] = [
+    "HSET app:hash name ada lang en",
+    "RPUSH app:list b c",
+    "LPUSH app:list a",
+    "SADD app:set x y",
+    "ZADD app:zset 2 two -1.5 low",
+    "EXPIRE app:zset 31536000",
+    "SADD app:deleted member",
+    "DEL app:deleted",
+];
+const REDIS_READS: [(&str, &str); 5] = [
+    ("HGETALL app:hash", "lang en name ada"),
+    ("LRANGE app:list 0 -1", "a b c"),
+    ("SMEMBERS app:set", "x y"),
+    ("ZRANGE app:zset 0 -1 WITHSCORES", "low -1.5 two 2"),
+    ("SMEMBERS app:deleted", ""),
+];
+
+/// Single node with a Redis port.
+struct Single {
+    cluster: Cluster,
+    redis_port: String,
+}
+
+impl Single {
+    fn start(mut configure: impl FnMut(&mut Node)) -> Single {
+        let mut redis_port = String::new();
+        let cluster = Cluster::configured(1, &[], |nodes| {
+            redis_port = format!("127.0.0.1:{}", ports::free());
+            nodes[0].extra = ["--redis", &redis_port, "--log-entries-max", "100"].map(str::to_owned).into();
+            nodes[0].peers.clear();
+            configure(&mut nodes[0]);
+        });
+        fs::write(cluster.folder().join("password"), PASSWORD).unwrap();
+        Single { cluster, redis_port }
+    }
+
+    fn client(&self, user: Option<&str>) -> Arc<Client> {
+        let mut options = ClientOptions::default().with_deadline(TIMEOUT);
+        // Checking a password takes long on a busy machine.
+        (options.status, options.attempt) = (TIMEOUT, TIMEOUT);
+        if let Some(user) = user {
+            options = options.with_credentials(Credentials::Password { user: user.into(), password: PASSWORD.into() });
+        }
+        Arc::new(Client::connect_lazy([self.cluster.nodes[0].endpoint()], options).unwrap())
+    }
+
+    fn redis(&self, user: Option<&str>) -> redis::Connection {
+        let login = user.map_or_else(String::new, |user| format!("{user}:{PASSWORD}@"));
+        redis::Client::open(format!("redis://{login}{}", self.redis_port)).unwrap().get_connection().unwrap()
+    }
+
+    /// Runs a command as the admin, with the node's own binary.
+    #[track_caller]
+    fn admin(&self, args: &[&str]) {
+        let node = &self.cluster.nodes[0];
+        let credentials = self.cluster.folder().join("admin");
+        fs::write(&credentials, format!("admin:{PASSWORD}")).unwrap();
+        let mut command = Command::new(node.program.as_ref().unwrap());
+        run(command.args(["--endpoints", &node.endpoint(), "--credentials"]).arg(credentials).args(args));
+    }
+}
+
+#[track_caller]
+fn run(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+}
+
+fn text(path: &Path) -> String {
+    path.display().to_string()
+}
+
+fn command(line: &str) -> redis::Cmd {
+    let words: Vec<&str> = line.split(' ').collect();
+    redis::cmd(words[0]).arg(&words[1..]).clone()
+}
+
+fn archive(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/62e287fd/{name}.tar.gz"))
+}
+
+fn unpack(name: &str) -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    run(Command::new("tar").arg("-xzf").arg(archive(name)).arg("-C").arg(folder.path()));
+    folder
+}
+
+/// Returns the URL of a fixture's data, in the directory `data` or on the given Redis server.
+fn storage(name: &str, data: &Path, redis: Option<&Redis>) -> String {
+    match (name.trim_end_matches("-killed"), redis) {
+        (_, Some(redis)) => redis.url("fixture"),
+        ("file-memory", _) => format!("file:{}?state=memory", data.display()),
+        (engine, _) => format!("{engine}:{}", data.display()),
+    }
+}
+
+/// Returns the write that each session has made once.
+fn visit(session: SessionId) -> (Txn, Option<Once>) {
+    let ops = vec![Op::Increment { key: "app:visits".into(), by: 1 }];
+    (Txn { ops }, Some(Once { session, sequence: 1, floor: 0 }))
+}
+
+async fn grant(client: &Client) -> LeaseId {
+    let Ok(Updated::Granted(lease)) = client.update(Update::Grant(YEAR), None).await else { panic!("no lease") };
+    lease
+}
+
+/// Writes the data that ends up in a snapshot. IDs that the checks need are stored under `id/`.
+async fn write_base(single: &Single) {
+    let db = Level::new(single.client(None));
+    for number in 0..120 {
+        db.put(format!("key-{number:03}"), format!("value-{number}")).await.unwrap();
+    }
+    db.del("key-007").await.unwrap();
+    db.put("binary", [0xff, 0, 1]).await.unwrap();
+    db.put_with("expiring", "1", YEAR).await.unwrap();
+    let mut redis = single.redis(None);
+    REDIS_WRITES.iter().for_each(|line| command(line).exec(&mut redis).unwrap());
+    let password = text(&single.cluster.folder().join("password"));
+    let add = |name, role| ["user", "add", name, "--role", role, "--password-file", &password];
+    single.cluster.cli(&add("admin", "admin")).expect(0);
+    for name in ["app", "demoted", "removed"] {
+        single.admin(&add(name, "write:app:"));
+    }
+    let (db, app) = (Level::new(single.client(Some("admin"))), single.client(Some("app")));
+    let (lease, session) = (grant(&app).await, app.open_session().await.unwrap());
+    db.put_with("app:leased", "1", Expiry::Lease(lease)).await.unwrap();
+    let (txn, once) = visit(session);
+    app.commit(txn, once).await.unwrap();
+    db.put("id/lease", lease.to_string()).await.unwrap();
+    db.put("id/session", session.0.to_string()).await.unwrap();
+    single.admin(&["snapshot"]);
+}
+
+/// Writes the end of the log, with entries that would have other results in cluster format 4.
+async fn write_tail(single: &Single) {
+    let db = Level::new(single.client(Some("admin")));
+    let [demoted, removed] = ["demoted", "removed"].map(|user| single.client(Some(user)));
+    let lease = grant(&demoted).await;
+    db.put_with("app:revoked", "1", Expiry::Lease(lease)).await.unwrap();
+    single.admin(&["user", "change", "demoted", "--role", "write:other:"]);
+    // Format 4 denies this, because the user may no longer write the key.
+    assert_eq!(demoted.update(Update::Revoke(lease), None).await, Ok(Updated::Revoked(1)));
+
+    let pin = Update::Pin { hold: Duration::from_secs(86_400), revision: None };
+    let Ok(Updated::Pinned(pin)) = removed.update(pin, None).await else { panic!("no pin") };
+    let session = removed.open_session().await.unwrap();
+    // In format 4, this releases the pin and the session.
+    single.admin(&["user", "remove", "removed"]);
+    let (txn, once) = visit(session);
+    db.kv().commit(txn, once).await.unwrap();
+    db.put("id/pin", pin.0.to_string()).await.unwrap();
+}
+
+/// Writes the contents of one archive with the binary of commit 62e287fd.
+async fn write_fixture(name: &str, binary: &Path) -> TempDir {
+    let (folder, mut redis) = (tempfile::tempdir().unwrap(), (name == "redis").then(Redis::start));
+    let path = |name: &str| folder.path().join(name);
+    let mut single = Single::start(|node| {
+        node.program = Some(binary.to_owned());
+        node.storage = Some(storage(name, &path("data"), redis.as_ref()));
+    });
+    write_base(&single).await;
+    write_tail(&single).await;
+    for (export, file) in [("backup", "backup"), ("dump", "dump.ndjson"), ("dump", "dump.csv")] {
+        single.admin(&[export, &text(&path(file))]);
+    }
+    let node = &mut single.cluster.nodes[0];
+    node.signal(if name.ends_with("-killed") { "KILL" } else { "TERM" });
+    node.wait();
+    // Reading a stopped node may repair it, so the fixture is a separate copy.
+    let copy = single.cluster.folder().join("copy");
+    match &redis {
+        Some(redis) => copy_folder(redis.copy().path(), &path("data")),
+        None => copy_folder(&path("data"), &copy),
+    }
+    let from = storage(name, &copy, redis.as_ref());
+    run(Command::new(binary).arg("backup").arg(path("replayed")).args(["--from", &from]));
+    redis.iter_mut().for_each(Redis::kill);
+    folder
+}
+
+/// Checks the data that every kind of copy includes.
+async fn check_keys(single: &Single, user: Option<&str>) {
+    let db = Level::new(single.client(user));
+    let keys = db.prefix("key-").collect_all().await.unwrap();
+    let expected = (0..120).filter(|number| *number != 7);
+    assert!(keys.into_iter().eq(expected.map(|n| (format!("key-{n:03}").into(), format!("value-{n}").into()))));
+    assert_eq!(db.get("binary").await.unwrap().unwrap(), [0xff, 0, 1][..]);
+    for key in ["expiring", "app:leased", "app:zset"] {
+        assert!(db.time_to_live(key).await.unwrap().unwrap() > YEAR / 2, "{key}");
+    }
+    assert_eq!(db.get("app:revoked").await, Ok(None), "the revocation keeps its result");
+    assert_eq!(db.get("app:visits").await.unwrap().unwrap(), "2", "the removed user's session was still open");
+    let mut redis = single.redis(user);
+    for (line, expected) in REDIS_READS {
+        assert_eq!(command(line).query::<Vec<String>>(&mut redis).unwrap().join(" "), expected);
+    }
+    assert_eq!(command("ZCARD app:zset").query(&mut redis), Ok(2));
+}
+
+/// Checks keys, users, leases and sessions, after the switch to the latest format.
+async fn check_all(single: &Single) {
+    let (admin, app) = (single.client(Some("admin")), single.client(Some("app")));
+    let endpoint = single.cluster.nodes[0].endpoint();
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    while !admin.measure(&endpoint).await.is_ok_and(|measured| measured.format == FORMAT_MAX) {
+        assert!(tokio::time::Instant::now() < deadline, "the cluster did not switch its format");
+    }
+    check_keys(single, Some("admin")).await;
+    let db = Level::new(admin);
+    let id = async |key| std::str::from_utf8(&db.get(key).await.unwrap().unwrap()).unwrap().parse::<u64>().unwrap();
+    let (txn, once) = visit(SessionId(id("id/session").await));
+    assert_eq!(app.commit(txn, once).await.unwrap().integers, [1], "the session returns the original reply");
+    assert_eq!(app.update(Update::Revoke(LeaseId(id("id/lease").await)), None).await, Ok(Updated::Revoked(1)));
+    assert!(matches!(Level::new(app).get("binary").await, Err(Error::PermissionDenied(_))));
+    let demoted = Level::new(single.client(Some("demoted")));
+    assert!(matches!(demoted.put("app:key", "1").await, Err(Error::PermissionDenied(_))));
+    demoted.put("other:key", "1").await.unwrap();
+    let removed = Level::new(single.client(Some("removed"))).get("app:visits").await;
+    assert!(matches!(removed, Err(Error::Unauthenticated(_))), "{removed:?}");
+}
+
+/// Loads a backup into a state machine. Returns it, and the revision that the removed user had pinned.
+fn install(backup: &[u8]) -> (LevelMachine, Revision) {
+    let mut pin = 0;
+    let summary = read_backup(&mut &backup[..], |found| {
+        if found.key == "id/pin" {
+            pin = std::str::from_utf8(&found.value).unwrap().parse().unwrap();
+        }
+        Ok(())
+    });
+    let kv = open_store(&StorageUrl::Memory).unwrap().kv(GroupId(1)).unwrap();
+    let mut machine = LevelMachine::open(kv, LevelOptions::default()).unwrap();
+    machine.install(Index(summary.unwrap().revision.0), &mut &backup[..]).unwrap();
+    (machine, Revision(pin))
+}
+
+/// Replays a stopped node's log, and compares the whole state with the one that commit 62e287fd reached.
+fn check_replay(name: &str, url: &str, folder: &Path) {
+    let (mut expected, pin) = install(&fs::read(folder.join("replayed")).unwrap());
+    let mut node = StoppedNode::open(&url.parse().unwrap(), &StoreOptions::default()).unwrap();
+    if name == "file-killed" || name == "file-memory-killed" {
+        // The revocation is the last write before the pin.
+        assert!(node.log().applied.0 + 2 < pin.0, "{name}: the state already includes the entries to replay");
+    }
+    let mut backup = Vec::new();
+    std::io::copy(&mut node.backup().unwrap(), &mut backup).unwrap();
+    let (mut found, _) = install(&backup);
+    assert_eq!((found.format(), found.state_hash().unwrap()), (3, expected.state_hash().unwrap()), "{name}");
+    let pinned = found.query(&encode_query(&Query::GetMany { at: Some(pin), keys: Vec::new() })).unwrap();
+    assert!(decode_answer(&pinned).is_ok(), "{name}: removing a user keeps its pin in format 3");
+}
+
+async fn check_fixture(name: &str, folder: &Path) {
+    let mut redis = (name == "redis").then(Redis::start);
+    let (data, copy) = (folder.join("data"), tempfile::tempdir().unwrap());
+    copy_folder(&data, copy.path());
+    if let Some(redis) = &mut redis {
+        redis.kill();
+        redis.restore(&copy);
+        redis.restart();
+    }
+    check_replay(name, &storage(name, copy.path(), redis.as_ref()), folder);
+    check_all(&Single::start(|node| node.storage = Some(storage(name, &data, redis.as_ref())))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn c26_data_of_62e287fd_opens_whole_and_replays_with_its_old_results() {
+    for name in FIXTURES {
+        check_fixture(name, unpack(name).path()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_62e287fd_restores_whole() {
+    let folder = unpack("file");
+    let backup = text(&folder.path().join("backup"));
+    check_all(&Single::start(|node| {
+        coracle(["restore", &backup, "--storage", &format!("file:{}", text(&node.data))]).expect(0);
+    }))
+    .await;
+    let single = Single::start(|_| {});
+    single.cluster.cli(&["restore", &backup, "--prefix", ""]).expect(0);
+    check_keys(&single, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dumps_of_62e287fd_load_whole() {
+    let folder = unpack("file");
+    for file in ["dump.ndjson", "dump.csv"] {
+        let single = Single::start(|_| {});
+        command("ZADD app:zset 9 two 10 extra").exec(&mut single.redis(None)).unwrap();
+        let dump = fs::read(folder.path().join(file)).unwrap();
+        coracle_with(["load", "--endpoints", &single.cluster.endpoints()], &dump).expect(0);
+        check_keys(&single, None).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fresh_data_of_62e287fd_opens_whole() {
+    let Some(binary) = previous() else { return };
+    for name in FIXTURES {
+        let folder = write_fixture(name, &binary).await;
+        if env::var_os("CORACLE_WRITE_FIXTURES").is_some() {
+            fs::create_dir_all(archive(name).parent().unwrap()).unwrap();
+            run(Command::new("tar").arg("-czf").arg(archive(name)).arg("-C").arg(folder.path()).arg("."));
+        }
+        check_fixture(name, folder.path()).await;
+    }
+}
