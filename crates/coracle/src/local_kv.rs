@@ -17,7 +17,7 @@ use coracle_level::{
     Answer, BackupFeed, Call, ChangeFeed, ChangeStream, Command, CommandReply, Committed, Error, Found, Kv, KvPipeline,
     Limits, Lookup, Once, Pipeline, Query, QueryReply, Read, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId,
     SessionLimits, Txn, Update, Updated, UserFeed, UserId, Users, Value, WatchSpec, decode_answer, decode_found,
-    decode_reply, decode_updated, encode_after, encode_command_of, encode_lookup_of, encode_query, encode_query_of,
+    decode_reply, decode_updated, encode_command_of, encode_lookup_of, encode_ordered, encode_query, encode_query_of,
     encode_update_of, ended_watch,
 };
 use coracle_node::{Node, Reply};
@@ -113,7 +113,7 @@ impl LocalKv {
                 let command = encode_update_of(self.author(), &update, once);
                 return Ok(Request::Command(command, LocalKv::decode_updated));
             }
-            Call::After { previous, write } => return self.encode_after(previous, *write),
+            Call::After { previous, write } => return self.encode_ordered(previous, *write),
             Call::GetMany { at, keys } => {
                 self.limits.check_keys(&keys)?;
                 (at, encode_query(&Query::GetMany { at: at.revision(), keys }), LocalKv::decode_read)
@@ -147,14 +147,14 @@ impl LocalKv {
         Ok(Request::Query(query, consistency, decode))
     }
 
-    fn encode_after(&self, previous: u64, write: Call) -> Result<Request> {
+    fn encode_ordered(&self, previous: u64, write: Call) -> Result<Request> {
         if !self.supports_order() {
             return Err(Error::Unsupported(format!("ordered writes need cluster format {ORDER_FORMAT}")));
         }
         if let Call::Commit { once: Some(once), .. } | Call::Update { once: Some(once), .. } = write
             && let Request::Command(command, decode) = self.encode(write)?
         {
-            return Ok(Request::Command(encode_after(once.session, previous, &command), decode));
+            return Ok(Request::Command(encode_ordered(once.session, previous, &command), decode));
         }
         Err(Error::Protocol("only a write with an idempotency key can follow another one".to_owned()))
     }

@@ -88,7 +88,7 @@ const VERSION: u8 = 1;
 ///
 /// Format 3 adds the commands, rows and snapshot contents of the key-value store for users, and the steps of its transactions for collections, lists and rankings.
 ///
-/// Format 4 adds ordered writes within a session and per-user limits to the key-value store.
+/// Format 4 adds ordered writes within a session to the key-value store, and gives sessions, leases and pins an owner with a quota.
 pub const FORMAT_MAX: u32 = 4;
 
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them continues after this ID.

@@ -17,7 +17,7 @@ mod update;
 mod user;
 
 pub(crate) use get::{encode_get_answer, read_get};
-pub use order::encode_after;
+pub use order::encode_ordered;
 pub(crate) use order::split_previous;
 pub use update::{
     decode_found, decode_lookup, decode_update, decode_updated, encode_found, encode_lookup, encode_update,

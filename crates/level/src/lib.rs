@@ -60,8 +60,8 @@ pub use codec::Msgpack;
 pub use codec::{Codec, Counter, Encode, EncodeRange, Key, KeyCodec, Prefix, PrefixCodec};
 pub use command::{
     Command, CommandReply, MESSAGE_BYTES_MAX, Query, QueryReply, decode_administered, decode_answer, decode_command,
-    decode_found, decode_lookup, decode_query, decode_reply, decode_update, decode_updated, encode_after,
-    encode_answer, encode_command, encode_command_of, encode_found, encode_lookup, encode_lookup_of, encode_query,
+    decode_found, decode_lookup, decode_query, decode_reply, decode_update, decode_updated, encode_answer,
+    encode_command, encode_command_of, encode_found, encode_lookup, encode_lookup_of, encode_ordered, encode_query,
     encode_query_of, encode_reply, encode_update, encode_update_of, encode_updated, encode_user_command,
 };
 pub use deadlines::HoldDeadlines;

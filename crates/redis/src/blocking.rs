@@ -10,7 +10,7 @@ use std::{
     collections::HashMap,
     future::pending,
     mem,
-    pin::pin,
+    pin::{Pin, pin},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
     time::Duration,
@@ -22,7 +22,7 @@ use coracle_level::{Change, Error, Key};
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot},
-    time::sleep,
+    time::{Instant, Sleep, sleep, sleep_until},
 };
 
 use crate::{
@@ -35,6 +35,9 @@ use crate::{
 
 /// Approximate size of a wait in memory for each list, besides its name.
 const WAIT_BYTES: usize = 2 << 10;
+
+/// Time in which a command may still take an element after its client has closed the connection. A client such as `nc` closes only its own side, and reads the reply.
+const GRACE: Duration = Duration::from_millis(100);
 
 /// Command that waits until one of its lists has an element. It does not wait when it runs as a procedure, for example after MULTI.
 #[async_trait]
@@ -54,6 +57,9 @@ pub(crate) struct Wait {
     reply: BoxFuture<'static, Option<Reply>>,
     /// Ends the wait when it is dropped.
     stop: Option<oneshot::Sender<()>>,
+    started: Instant,
+    /// Cancels the command of a disconnected client, including a pop that waits for a leader.
+    cancellation: Option<Pin<Box<Sleep>>>,
     bytes: usize,
 }
 
@@ -61,12 +67,21 @@ impl Wait {
     pub(crate) fn new(node: Arc<Node>, command: Box<dyn Blocking>) -> Wait {
         let bytes = command.keys().iter().map(|key| WAIT_BYTES + key.len()).sum();
         let (stop, stopped) = oneshot::channel();
-        Wait { reply: run(node, command, stopped).boxed(), stop: Some(stop), bytes }
+        Wait {
+            reply: run(node, command, stopped).boxed(),
+            stop: Some(stop),
+            started: Instant::now(),
+            cancellation: None,
+            bytes,
+        }
     }
 
-    /// Ends the wait. If the command is taking an element at the moment, its reply follows.
-    pub(crate) fn stop(&mut self) {
+    /// Ends the wait. If the command is taking an element at the moment, its reply follows, unless the client has `disconnected`.
+    pub(crate) fn stop(&mut self, disconnected: Option<Instant>) {
         self.stop = None;
+        if let Some(disconnected) = disconnected {
+            self.cancellation.get_or_insert_with(|| Box::pin(sleep_until(disconnected.min(self.started) + GRACE)));
+        }
     }
 
     /// Returns the approximate size of the wait in memory.
@@ -76,6 +91,12 @@ impl Wait {
 
     /// Returns the reply, or `None` if the wait was stopped.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Reply>> {
+        // A timer reports an elapsed deadline only after the runtime's next tick.
+        if let Some(timer) = &mut self.cancellation
+            && (timer.deadline() <= Instant::now() || timer.poll_unpin(cx).is_ready())
+        {
+            return Poll::Ready(None);
+        }
         self.reply.poll_unpin(cx)
     }
 }

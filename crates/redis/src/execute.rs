@@ -166,7 +166,7 @@ pub(crate) async fn execute(node: &Arc<Node>, at: ReadAt, requests: &[Request], 
     if requests.iter().filter(is_message).count() > MESSAGES_MAX {
         return Reply::error(format!("ERR a transaction publishes at most {MESSAGES_MAX} messages"));
     }
-    if let Err(error) = node.admit(at == ReadAt::Linearizable).await {
+    if let Err(error) = node.admit(at).await {
         return node.fail(&error);
     }
     let mut attempts = Attempts::new();

@@ -12,7 +12,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Error, KeyRange, Kv, Level, OrderedWriter, Outcome, Sessions, Transaction, Update, User, UserId};
+use coracle_level::{
+    Error, KeyRange, Kv, Level, OrderedWriter, Outcome, ReadAt, Sessions, Transaction, Update, User, UserId,
+};
 use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
@@ -38,7 +40,7 @@ pub(crate) struct Node {
     pub(crate) db: Level,
     /// Orders the writes of the client's connection.
     pub(crate) writer: OrderedWriter,
-    /// Number of writes that the cluster has not completed, and of commands rejected behind them, since the client's input was last empty.
+    /// Number of retryable or unknown errors in the current pipeline: of a write, and of the commands rejected behind it.
     failures: AtomicUsize,
     /// Rights of the client; `None` if it may do everything.
     rights: Option<Arc<dyn Rights>>,
@@ -124,7 +126,7 @@ impl Node {
     /// Returns the node for the same connection after a login.
     pub(crate) async fn with_rights(&self, rights: Arc<dyn Rights>) -> Result<Node, Error> {
         // The writes of the new user must not overtake one of the previous user.
-        self.admit(true).await?;
+        self.admit(ReadAt::Linearizable).await?;
         let user = rights.user()?.id;
         Ok(Node::of_client(self.shared.clone(), Some(rights), Some(user)))
     }
@@ -167,12 +169,18 @@ impl Node {
     }
 
     /// Checks that the next command may use the store: it must not run behind a failed write of the same pipeline.
-    /// With `is_ordered`, also waits until no earlier write can take effect any more.
-    pub(crate) async fn admit(&self, is_ordered: bool) -> Result<(), Error> {
-        if self.failures() > 0 {
-            return Err(Error::Unavailable("an earlier write in the pipeline failed".to_owned()));
+    /// Also fences earlier writes with an unknown outcome, unless reads with consistency `at` may miss them anyway.
+    pub(crate) async fn admit(&self, at: ReadAt) -> Result<(), Error> {
+        self.check_pipeline()?;
+        if matches!(at, ReadAt::Stale | ReadAt::Bounded(_)) { Ok(()) } else { self.writer.fence().await }
+    }
+
+    /// Checks that no write of the current pipeline has failed.
+    pub(crate) fn check_pipeline(&self) -> Result<(), Error> {
+        match self.failures() {
+            0 => Ok(()),
+            _ => Err(Error::Unavailable("an earlier write in the pipeline failed".to_owned())),
         }
-        if is_ordered { self.writer.settle().await } else { Ok(()) }
     }
 
     /// Returns the reply for a failed write. Unless the command itself was at fault, the commands pipelined behind it fail too.
@@ -183,7 +191,7 @@ impl Node {
         error::from_store(error)
     }
 
-    /// Returns the number of commands that have failed because of the cluster.
+    /// Returns the number of retryable or unknown errors in the current pipeline.
     pub(crate) fn failures(&self) -> usize {
         self.failures.load(Ordering::Relaxed)
     }

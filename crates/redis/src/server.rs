@@ -37,6 +37,8 @@ const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Serves Redis clients on a listener until `stop` is ready. Then completes the commands in flight; the caller limits this time.
 ///
+/// A connection has several writes in flight only if the store's pipeline [supports ordering](coracle_level::Pipeline::supports_order), as that of a node does.
+///
 /// Must be called within a tokio runtime. All connections are closed when this returns or is dropped.
 pub async fn serve(listener: TcpListener, kv: Arc<dyn Kv>, options: Options, stop: impl Future<Output = ()>) {
     let node = Arc::new(Node::new(kv, options));

@@ -10,7 +10,7 @@ use crate::SessionId;
 const AFTER: u8 = 5;
 
 /// Wraps an encoded command, so that replicas execute it only if they hold the reply to the write `previous` of `session`.
-pub fn encode_after(session: SessionId, previous: u64, command: &[u8]) -> Bytes {
+pub fn encode_ordered(session: SessionId, previous: u64, command: &[u8]) -> Bytes {
     [&[AFTER][..], &session.0.to_le_bytes(), &previous.to_le_bytes(), command].concat().into()
 }
 
@@ -31,7 +31,7 @@ mod tests {
 
     #[test]
     fn ordered_command_keeps_its_encoding() {
-        let bytes = encode_after(SessionId(258), 7, b"\x01x");
+        let bytes = encode_ordered(SessionId(258), 7, b"\x01x");
         assert_eq!(bytes[..], *b"\x05\x02\x01\0\0\0\0\0\0\x07\0\0\0\0\0\0\0\x01x");
         assert_eq!(split_previous(&bytes), (Some((SessionId(258), 7)), &b"\x01x"[..]));
         for other in [&b""[..], b"\x01x", &bytes[..16]] {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::{
     retry::{Attempts, HandleOptions},
     session::{AbandonedWrite, SequencedWrite, Sessions, is_session_full},
-    write::mismatched_update,
+    write::{mismatched_update, unknown_after},
 };
 use crate::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, Update, Updated};
 
@@ -92,7 +92,7 @@ impl OrderedWriter {
     ///
     /// # Errors
     /// If the cluster does not confirm that within 10 s.
-    pub async fn settle(&self) -> Result<()> {
+    pub async fn fence(&self) -> Result<()> {
         loop {
             let Some(write) = self.abandoned().first().cloned() else { return Ok(()) };
             Box::pin(self.sessions.pool().fence(&write, &mut Attempts::new(&HandleOptions::default()))).await?;
@@ -100,8 +100,7 @@ impl OrderedWriter {
         }
     }
 
-    /// Returns whether [`OrderedWriter::settle`] has nothing to wait for.
-    pub fn is_settled(&self) -> bool {
+    fn is_fenced(&self) -> bool {
         self.abandoned().is_empty()
     }
 
@@ -111,7 +110,7 @@ impl OrderedWriter {
     }
 
     async fn begin(self, count: u64) -> Result<SequencedWrite> {
-        self.settle().await?;
+        self.fence().await?;
         self.sessions.pool().begin(&*self.kv, count, &mut Attempts::new(&HandleOptions::default())).await
     }
 }
@@ -198,7 +197,7 @@ impl OrderedPipeline {
         let (now, window) = (Instant::now(), if self.store.supports_order() { IN_FLIGHT_MAX } else { 1 });
         if self.sent.is_empty() {
             let (writer, count) = (&self.writer, self.queued.len().min(window) as u64);
-            match writer.is_settled().then(|| writer.sessions.pool().try_begin(count, now)).flatten() {
+            match writer.is_fenced().then(|| writer.sessions.pool().try_begin(count, now)).flatten() {
                 Some(sequence) => self.send(sequence, now),
                 None => self.waiting = Some(Waiting::Session(writer.clone().begin(count).boxed())),
             }
@@ -302,9 +301,7 @@ impl OrderedPipeline {
                     Err(error)
                 }
                 State::Failed(error @ Error::Unknown(_)) => Err(error),
-                State::Failed(error) if may_have_committed => {
-                    Err(Error::Unknown(format!("an earlier attempt got no response, and the last one failed: {error}")))
-                }
+                State::Failed(error) if may_have_committed => Err(unknown_after(&error)),
                 State::Failed(error) if place == 0 => Err(error),
                 State::Failed(_) | State::InFlight => Err(earlier_write_failed()),
             };

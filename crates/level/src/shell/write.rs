@@ -96,9 +96,7 @@ impl Store {
                 Error::NotAnInteger { .. } | Error::LeaseExpired(_) | Error::SnapshotGone(_) | Error::Unknown(_) => {
                     error
                 }
-                error if may_have_committed => {
-                    Error::Unknown(format!("an earlier attempt got no response, and the last one failed: {error}"))
-                }
+                error if may_have_committed => unknown_after(&error),
                 error => error,
             });
         }
@@ -112,6 +110,11 @@ pub(super) fn committed(outcome: &Outcome) -> Committed {
         _ => None,
     });
     Committed { revision: outcome.revision, integers: integers.collect() }
+}
+
+/// Returns the error for a write whose last attempt failed after an earlier one may have committed.
+pub(super) fn unknown_after(error: &Error) -> Error {
+    Error::Unknown(format!("an earlier attempt got no response, and the last one failed: {error}"))
 }
 
 /// Returns the error for a response to another kind of update. The update may have taken effect.

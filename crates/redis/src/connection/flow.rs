@@ -17,6 +17,7 @@ use std::{
 use bytes::Bytes;
 use coracle_level::{Answer, Call, Error, KvPipeline, Pipeline, ReadAt, Step, Transaction, Update};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use tokio::time::Instant;
 
 use crate::{
     blocking::{Blocking, Wait},
@@ -132,6 +133,11 @@ impl Flow {
         self.reads_in_flight + self.writes_in_flight > 0
     }
 
+    /// Returns the number of commands whose replies were not taken.
+    pub(crate) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
     /// Returns whether all replies were taken.
     pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty()
@@ -187,22 +193,16 @@ impl Flow {
     }
 
     /// Ends the wait of a blocking command, if there is one. Returns whether this was the case.
-    pub(crate) fn stop_waiting(&mut self) -> bool {
+    /// `disconnected` is the time at which the client closed the connection, if it has.
+    pub(crate) fn stop_waiting(&mut self, disconnected: Option<Instant>) -> bool {
         let Some((_, wait)) = &mut self.wait else { return false };
-        wait.stop();
+        wait.stop(disconnected);
         true
     }
 
     /// Returns whether a blocking command is in progress.
     pub(crate) fn is_waiting(&self) -> bool {
         self.wait.is_some()
-    }
-
-    /// Cancels a blocking command whose client has gone, including a pop that waits for a leader. Returns whether there was one.
-    pub(crate) fn cancel_wait(&mut self) -> bool {
-        let Some((number, _)) = self.wait.take() else { return false };
-        self.slots.truncate((number - self.first) as usize);
-        true
     }
 
     fn add(&mut self, slot: Slot) -> u64 {
@@ -273,7 +273,12 @@ impl Flow {
     pub(crate) fn submit(&mut self) {
         if self.writes_in_flight == 0 && self.reads_in_flight == 0 {
             // Both kinds at the same time could show the writes of other clients in another order.
-            if !self.reads.is_empty() {
+            if let Err(error) = self.node.check_pipeline() {
+                // The failed write may still take effect, after a read that has missed it.
+                let reads = mem::take(&mut self.reads).into_iter().map(|(number, _)| number);
+                let procedures = mem::take(&mut self.procedures).into_iter().map(|(number, _)| number);
+                reads.chain(procedures).for_each(|number| self.finish(number, self.node.fail(&error)));
+            } else if !self.reads.is_empty() {
                 self.send_reads(false);
             } else if !self.procedures.is_empty() {
                 let procedures = mem::take(&mut self.procedures);

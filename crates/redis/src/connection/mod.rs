@@ -74,8 +74,8 @@ pub(crate) struct Connection<S> {
     waiting: Option<Next>,
     /// Messages for this connection, once it has subscribed to some.
     mailbox: Option<Mailbox>,
-    /// Whether the client has sent everything.
-    is_input_closed: bool,
+    /// Time at which the client closed its side of the connection.
+    input_closed: Option<Instant>,
     /// Whether no further command is executed.
     is_closing: bool,
     slot: Slot,
@@ -114,7 +114,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             output: Vec::new(),
             waiting: None,
             mailbox: None,
-            is_input_closed: false,
+            input_closed: None,
             is_closing: false,
             slot: slots.occupy(id),
             counted_bytes: 0,
@@ -136,7 +136,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.is_closing = true;
             }
             // A client that has gone can take no element, and a server that stops has no time to wait for one.
-            if self.is_input_closed && self.flow.cancel_wait() || self.is_closing && self.flow.stop_waiting() {
+            if (self.is_closing || self.input_closed.is_some()) && self.flow.stop_waiting(self.input_closed) {
                 self.is_closing = true;
                 self.waiting = None;
             }
@@ -147,7 +147,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let was_full = !self.has_room();
             self.flow.submit();
             let has_progress = self.write_replies().await?;
-            let is_done = self.is_closing || self.is_input_closed && self.waiting.is_none() && !was_full;
+            let is_done = self.is_closing || self.input_closed.is_some() && self.waiting.is_none() && !was_full;
             if is_done && self.flow.is_empty() {
                 // The client may have closed the connection already.
                 let _ = within_limit(&self.slot, true, self.stream.shutdown()).await;
@@ -184,7 +184,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if unconstrained(poll_fn(|cx| Poll::Ready(self.poll_input(cx)))).await?.is_ready() {
             return Ok(true);
         }
-        self.is_closing = self.node.failures() > 1 || !self.input.is_empty();
+        self.is_closing = self.node.failures() > 1 || self.flow.len() > 1 || !self.input.is_empty();
         self.node.forget_failures();
         Ok(false)
     }
@@ -226,9 +226,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             next => return Some(next),
         };
-        // A stale read is ordered after nothing, and has to work without a leader.
         if !matches!(work, Work::Reply(_))
-            && let Err(error) = self.node.admit(self.flow.at == ReadAt::Linearizable).await
+            && let Err(error) = self.node.admit(self.flow.at).await
         {
             self.flow.reply(self.node.fail(&error));
             return None;
@@ -354,13 +353,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.poll_read(cx).map_ok(|bytes| {
             // Decoding also takes time if the input contains only empty requests.
             cpu::charge(4 * bytes);
-            self.is_input_closed = bytes == 0;
+            self.input_closed = (bytes == 0).then(Instant::now);
         })
     }
 
     fn wants_input(&self) -> bool {
         let can_start = self.waiting.is_none() && self.has_room();
-        !self.is_closing && !self.is_input_closed && (can_start || self.input.len() < AHEAD_BYTES)
+        !self.is_closing && self.input_closed.is_none() && (can_start || self.input.len() < AHEAD_BYTES)
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {

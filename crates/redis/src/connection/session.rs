@@ -527,17 +527,18 @@ async fn flush(node: &Node, mut args: Arguments) -> Reply {
     if !matches!(args.option().as_deref(), None | Some("SYNC" | "ASYNC")) || args.len() > 0 {
         return error::syntax();
     }
-    if let Err(error) = node.admit(true).await {
+    if let Err(error) = node.admit(ReadAt::Linearizable).await {
         return node.fail(&error);
     }
-    let mut limit = None;
+    let (mut limit, mut has_removed) = (None, false);
     loop {
         let then = vec![Step::Clear { range: KeyRange::all(), limit, reverse: false }];
         let transaction = Transaction { then, ..Transaction::default() };
         match node.write(transaction).await {
             Err(Error::LimitExceeded { .. }) if limit.is_none() => limit = Some(FLUSH_KEYS),
+            Err(error) if has_removed => return node.fail(&Error::Unknown(format!("some keys were removed: {error}"))),
             Err(error) => return node.fail(&error),
-            Ok(outcome) if limit.is_some() && outcome.results != [StepResult::Removed(0)] => {}
+            Ok(outcome) if limit.is_some() && outcome.results != [StepResult::Removed(0)] => has_removed = true,
             Ok(_) => return Reply::OK,
         }
     }

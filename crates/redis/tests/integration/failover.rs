@@ -159,7 +159,7 @@ async fn connections_share_their_sessions() {
 }
 
 #[tokio::test]
-async fn pipeline_ends_at_a_write_that_the_cluster_has_failed() {
+async fn pipeline_ends_at_a_write_that_fails_with_a_retryable_error() {
     let (cluster, address) = Cluster::start().await;
     let mut client = Client::connect(address).await;
     cluster.inject([no_space()]);
@@ -171,6 +171,32 @@ async fn pipeline_ends_at_a_write_that_the_cluster_has_failed() {
         assert_eq!(client.reply().await, expected);
     }
     assert_eq!(Client::connect(address).await.ask("DBSIZE").await, ":0");
+}
+
+#[tokio::test]
+async fn reads_behind_a_failed_write_fail_too() {
+    let (cluster, address) = Cluster::start().await;
+    let mut client = Client::connect(address).await;
+    cluster.inject([Fault::LostReply, Fault::Rejected(Error::Closed)]);
+    client.send("INCR n\r\nGET n\r\nLLEN jobs\r\n").await;
+    for expected in ["-UNKNOWN", "-CLUSTERDOWN", "-CLUSTERDOWN", "closed"] {
+        let reply = client.reply().await;
+        assert!(reply.starts_with(expected), "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn read_after_an_unknown_outcome_waits_for_the_fence() {
+    for (consistency, expected) in [("LINEARIZABLE", "-CLUSTERDOWN"), ("LEASE", "-CLUSTERDOWN"), ("STALE", "\"1\"")] {
+        let (cluster, address) = Cluster::start().await;
+        let mut client = Client::connect(address).await;
+        assert_eq!(client.ask(&format!("CLIENT CONSISTENCY {consistency}")).await, "+OK");
+        // The last fault fails the fence.
+        cluster.inject([Fault::LostReply, Fault::Rejected(Error::Closed), Fault::Rejected(Error::Closed)]);
+        assert!(client.ask("INCR n").await.starts_with("-UNKNOWN"));
+        assert!(client.ask("GET n").await.starts_with(expected), "{consistency}");
+        assert_eq!(client.ask("GET n").await, "\"1\"");
+    }
 }
 
 #[tokio::test]

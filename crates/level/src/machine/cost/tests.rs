@@ -96,7 +96,7 @@ fn estimate_looks_inside_the_envelopes_for_users_and_order() {
     let count = command::encode_lookup_of(user, None, &Lookup::Count(KeyRange::all()));
     assert!(!machine.is_quick_query(&count));
     let revoke = command::encode_update_of(Some(user), &Update::Revoke(LEASE), None);
-    let ordered = Entry::command(command::encode_after(SessionId(1), 1, &revoke));
+    let ordered = Entry::command(command::encode_ordered(SessionId(1), 1, &revoke));
     assert!(!machine.is_quick_apply(&run(&machine, vec![ordered])));
 }
 

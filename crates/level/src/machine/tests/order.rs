@@ -1,7 +1,7 @@
 //! Tests of writes that name their predecessor, and of replies that share a row.
 
 use super::*;
-use crate::encode_after;
+use crate::encode_ordered;
 
 const SESSION: SessionId = SessionId(2);
 
@@ -21,7 +21,7 @@ fn increment(sequence: u64, floor: u64) -> Entry {
 }
 
 fn after(previous: u64, write: &Entry) -> Entry {
-    Entry::command(encode_after(SESSION, previous, &write.data))
+    Entry::command(encode_ordered(SESSION, previous, &write.data))
 }
 
 /// Applies increments. Returns the sum that each one saw, or its error.

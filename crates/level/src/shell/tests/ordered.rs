@@ -155,7 +155,7 @@ impl Pipeline for Link {
             let Call::Commit { txn, once: Some(once) } = call else { panic!("expected a commit in a session") };
             let checked = Limits::default().check(&txn);
             let command = encode_command(&Command::Txn { txn, once: Some(once) });
-            let command = previous.map_or(command.clone(), |previous| encode_after(once.session, previous, &command));
+            let command = previous.map_or(command.clone(), |previous| encode_ordered(once.session, previous, &command));
             self.answers.push((number, checked.and_then(|()| state.send(command)).map(Answer::Committed)));
             if state.fates.len() > 1 {
                 state.deliver(0.2);
