@@ -67,8 +67,6 @@ pub(crate) struct Shared {
     pub(crate) buffer_bytes: AtomicUsize,
     /// Permits for commands that keep much data in memory.
     pub(crate) large_reads: Arc<Semaphore>,
-    /// Permits for transactions that watch large collections.
-    pub(crate) large_watches: Semaphore,
     next_message: AtomicU64,
     /// Unix time at the beginning of the log's time, in milliseconds.
     log_start: AtomicI64,
@@ -109,7 +107,6 @@ impl Node {
             requests_total: AtomicU64::new(0),
             buffer_bytes: AtomicUsize::new(0),
             large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
-            large_watches: Semaphore::new(1),
             next_message: AtomicU64::new(0),
             log_start: AtomicI64::new(0),
             kv,

@@ -56,8 +56,6 @@ pub(crate) struct Attempt {
     log_time: Option<Duration>,
     /// Size of everything that the attempt keeps in memory.
     kept_bytes: usize,
-    /// Number of keys that the attempt has counted.
-    counted: usize,
     /// Held by an attempt that keeps much, or whose commit checks many keys.
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -103,7 +101,6 @@ impl Attempt {
             messages: Vec::new(),
             log_time: None,
             kept_bytes: 0,
-            counted: 0,
             permit: None,
         }
     }
@@ -289,7 +286,6 @@ impl Attempt {
             return Ok(self.elements(kind, key).await?.len());
         }
         let Some(page) = self.first_page(kind, key, COUNT_LEN, false).await? else { return Ok(0) };
-        self.counted += page.entries.len();
         let rest = match page.entries.last() {
             Some((last, _)) if page.more => KeyRange { from: Bound::Excluded(last.clone()), ..kind.elements(key) },
             _ => return Ok(page.entries.len()),
@@ -360,13 +356,12 @@ impl Attempt {
 
     /// Returns the number of keys in a range of the store. Other writes to the range are no conflict.
     ///
-    /// This reads pages, because the store would count a large range in a single step of the node's event loop.
+    /// This reads pages, so that the node can apply writes in between.
     pub(crate) async fn range_len(&mut self, mut range: KeyRange) -> Result<usize, Error> {
         let mut count = 0;
         loop {
             let page = self.page(range.clone(), COUNT_LEN, false).await?;
             count += page.entries.len();
-            self.counted += page.entries.len();
             match page.entries.last() {
                 Some((last, _)) if page.more => range.from = Bound::Excluded(last.clone()),
                 _ => return Ok(count),
@@ -519,12 +514,7 @@ impl Attempt {
     }
 
     /// Commits the writes, if the conditions hold and no other write has changed what the attempt has read. Returns whether this was the case.
-    pub(crate) async fn commit(mut self, mut conditions: Vec<Condition>) -> Result<bool, Error> {
-        let writes = self.has_writes() || !self.messages.is_empty() || !conditions.is_empty();
-        if writes && self.counted + self.kept_bytes / KEY_BYTES > COUNT_LEN as usize {
-            // Every replica checks these keys again in its event loop, so few such entries may arrive together.
-            self.take_permit().await?;
-        }
+    pub(crate) async fn commit(self, mut conditions: Vec<Condition>) -> Result<bool, Error> {
         let revision = self.revision().unwrap_or_default();
         let Attempt { node, reads, cleared, writes, messages, .. } = self;
         if conditions.is_empty() && cleared.is_empty() && writes.is_empty() && messages.is_empty() {

@@ -3,7 +3,7 @@
 use std::{mem, sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::{Condition, Error, KeyRange, Level, ReadAt, ScanSpec, Step, StepResult, Transaction};
+use coracle_level::{Condition, Error, KeyRange, ReadAt, Step, StepResult, Transaction};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Connection, Next};
@@ -26,8 +26,6 @@ const NAME_BYTES_MAX: usize = 1 << 10;
 const FLUSH_KEYS: u32 = 100_000;
 /// [Cost](cpu) of adding or removing a subscription.
 const TOPIC_COST: usize = 5 * cpu::ITEM;
-/// Number of watched elements at which a transaction counts as large.
-const CHECKED_ELEMENTS: u32 = 2000;
 /// Maximum number of watched keys. A transaction cannot have more conditions.
 const WATCHED_MAX: usize = 10_000;
 
@@ -257,11 +255,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if is_unguarded {
             return Reply::error(FAILED_WATCH);
         }
-        let permit =
-            if is_large(&self.node.db, &watched).await { self.node.large_watches.acquire().await.ok() } else { None };
-        let executed = execute::execute(&self.node, self.flow.at, &requests, &watched).await;
-        drop(permit);
-        let mut stored = match executed {
+        let mut stored = match execute::execute(&self.node, self.flow.at, &requests, &watched).await {
             Reply::Array(replies) => replies.into_iter(),
             other => return other,
         };
@@ -460,27 +454,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         };
         topics.into_iter().map(end).collect()
     }
-}
-
-/// Returns whether the watched collections have many elements.
-///
-/// Every replica checks all of them in its event loop, so such transactions take turns instead of arriving in one batch.
-async fn is_large(db: &Level, watched: &[Condition]) -> bool {
-    let mut limit = CHECKED_ELEMENTS;
-    for condition in watched {
-        if let Condition::Unchanged(KeyRange { from, to }, _) = condition
-            && from != to
-        {
-            let scan = ScanSpec { from: from.clone(), to: to.clone(), reverse: false, limit, values: false };
-            match db.kv().page(ReadAt::Stale, scan).await {
-                Ok(page) if !page.value.more && page.value.entries.len() < limit as usize => {
-                    limit -= page.value.entries.len() as u32;
-                }
-                _ => return true,
-            }
-        }
-    }
-    false
 }
 
 /// Returns the confirmation of a subscription or of its end, with the number of all subscriptions.

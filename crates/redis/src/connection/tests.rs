@@ -66,24 +66,6 @@ async fn is_offloaded(node: &Arc<Node>, requests: &[u8]) -> bool {
     offloaded.load(Ordering::Relaxed)
 }
 
-#[tokio::test(start_paused = true)]
-async fn transactions_that_check_large_collections_take_turns() {
-    let node = Arc::new(Node::new(Arc::new(MemoryKv::new()), Options::default()));
-    let members: String = (0..6000).map(|number| format!(" {number}")).collect();
-    is_offloaded(&node, format!("SADD large {members}\r\nSADD small a\r\n").as_bytes()).await;
-    let _watches = node.large_watches.acquire().await.unwrap();
-    let _reads = node.large_reads.acquire_many(node.large_reads.available_permits() as u32).await.unwrap();
-    for key in ["small", "large"] {
-        let watching = format!("WATCH {key}\r\nMULTI\r\nEXEC\r\n");
-        let counting = format!("MULTI\r\nSCARD {key}\r\nSCARD {key}\r\nSET a 1\r\nEXEC\r\n");
-        for requests in [watching, counting] {
-            // The paused clock advances only when nothing else can continue.
-            let waits = timeout(Duration::from_secs(1), is_offloaded(&node, requests.as_bytes())).await.is_err();
-            assert_eq!(waits, key == "large", "{requests}");
-        }
-    }
-}
-
 #[tokio::test]
 async fn only_expensive_requests_leave_the_runtime_thread() {
     let node = Arc::new(Node::new(Arc::new(MemoryKv::new()), Options::default()));
