@@ -100,6 +100,11 @@ impl Estimate<'_> {
                 self.may_have_deleted = true;
                 self.lease(lease)
             }
+            // A renewal checks the owner's roles for each key, unless the result is cached.
+            Ok((Update::KeepAlive(leases), _)) => leases.into_iter().try_for_each(|id| {
+                let lease = self.machine.expiry.leases.live(id.0, LogTime::ZERO);
+                self.charge(lease.filter(|it| it.owner.is_some() && it.is_writable.is_none()).map_or(0, |it| it.keys))
+            }),
             _ => Some(()),
         }
     }
