@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, OpenOptions},
+    os::unix::process::ExitStatusExt,
     path::{Path, PathBuf},
     process::{Child, ChildStdin, Command, ExitStatus, Stdio},
     time::Duration,
@@ -19,6 +20,7 @@ pub const HEARTBEAT: Duration = Duration::from_millis(50);
 pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_millis(600);
 /// Short timeouts, so that elections take little time.
 const TIMEOUTS: [&str; 4] = ["--heartbeat", "50ms", "--election-timeout", "300ms..600ms"];
+const SIGKILL: i32 = 9;
 const LOG_LINES_SHOWN: usize = 40;
 
 /// Node with its addresses, directory, log and, while it runs, process.
@@ -334,6 +336,13 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(process) = &mut self.process {
+            // `cargo xtask test` does not rerun a test that timed out because a node had crashed. SIGKILL comes from the test.
+            if let Ok(Some(status)) = process.child.try_wait()
+                && !status.success()
+                && status.signal() != Some(SIGKILL)
+            {
+                eprintln!("== crashed: {} ended with {status}", self.name);
+            }
             // The process may have ended already.
             let _ = process.child.kill();
             let _ = process.child.wait();

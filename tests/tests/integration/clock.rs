@@ -11,7 +11,7 @@ use std::{
 use coracle_tests::{
     binary::binary,
     cluster::Cluster,
-    wait::{eventually, wait_until},
+    wait::{eventually, eventually_correct, wait_until},
 };
 use serde_json::Value;
 
@@ -59,7 +59,7 @@ fn let_key_expire(cluster: &Cluster, key: &str) {
 }
 
 fn wait_until_expired(cluster: &Cluster, key: &str) {
-    eventually("the key expires", || match cluster.cli(&["ttl", key]) {
+    eventually_correct("the key expires", || match cluster.cli(&["ttl", key]) {
         output if output.code == Some(1) => Ok(()),
         output => Err(format!("{output:?}")),
     });
@@ -107,7 +107,7 @@ fn c27_leader_whose_clock_is_an_hour_ahead_expires_nothing_early() {
 
 /// Returns how much of the hour of the key `lock` has passed, according to `node`.
 fn elapsed(cluster: &Cluster, node: usize) -> Duration {
-    eventually("the node reports the time to live", || {
+    eventually_correct("the node reports the time to live", || {
         let output = cluster.cli_at(node, &["ttl", "lock", "--json"]);
         let reply: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         let millis = reply["ttl_ms"].as_u64().ok_or_else(|| format!("{output:?}"))?;

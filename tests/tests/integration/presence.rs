@@ -134,7 +134,7 @@ async fn expect_each_death_once<S>(
     }
     let mut reported = Vec::new();
     while !joined.iter().all(|node| reported.contains(node)) {
-        let death = timeout(TIMEOUT, deaths.recv()).await.expect("a death is not reported").unwrap();
+        let Ok(Some(death)) = timeout(TIMEOUT, deaths.recv()).await else { panic!("a death is not reported") };
         reported.extend((death.id >= id(0)).then_some(death));
     }
     // Any further report would be a repetition.

@@ -146,7 +146,8 @@ async fn watch_through_a_follower_is_complete_although_the_leader_is_killed() {
     });
     let mut seen = Vec::new();
     while seen.len() < WRITES {
-        let next = tokio::time::timeout(TIMEOUT, watch.next()).await.expect("the next change comes in time");
+        // A skipped change looks like a timeout, and has to fail the comparison below.
+        let Ok(next) = tokio::time::timeout(TIMEOUT, watch.next()).await else { break };
         seen.push(next.expect("the watch goes on").unwrap().revision);
         if seen.len() == WRITES / 4 {
             cluster.nodes[leader].kill();

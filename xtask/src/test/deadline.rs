@@ -8,6 +8,8 @@ use super::output::{Counts, failed};
 const MARKER: &str = "deadline missed: ";
 /// End of the panic message of `unwrap` or `expect` on the result of `tokio::time::timeout`.
 const TOKIO_ELAPSED: &str = ": Elapsed(())";
+/// Beginning of the line with which a test reports a node that exited by itself.
+const CRASHED: &str = "== crashed: ";
 
 /// Returns the failed tests of a suite that ran to its end, if each of them only missed a deadline.
 pub(super) fn late_tests(output: &str) -> Option<Vec<String>> {
@@ -26,6 +28,9 @@ fn is_late(output: &str, test: &str) -> bool {
     let mut lines = captured.take_while(|line| !is_header(line) && !line.starts_with("test result: "));
     let mut has_own_panic = false;
     while let Some(line) = lines.next() {
+        if line.starts_with(CRASHED) {
+            return false;
+        }
         let Some((thread, _)) = line.split_once(" panicked at ") else { continue };
         if !lines.next().is_some_and(|message| message.starts_with(MARKER) || message.ends_with(TOKIO_ELAPSED)) {
             return false;
@@ -90,6 +95,7 @@ pub(super) mod tests {
         let server_log = format!("{LATE}: {}", panic("main", "index out of bounds"));
         assert!(!is_rerun(panic("a::b", &server_log)));
         assert!(!is_rerun(panic("tokio-rt-worker", LATE) + "Error: a write was lost\n"));
+        assert!(!is_rerun(panic("a::b", LATE) + "== crashed: n1 ended with signal: 11 (SIGSEGV)\n"));
     }
 
     #[test]

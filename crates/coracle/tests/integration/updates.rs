@@ -36,7 +36,8 @@ async fn start_in(network: &MemoryNetwork, count: u64) -> Vec<Node> {
 
 /// Returns the next changes of a watch that are no progress report.
 async fn next(watch: &mut coracle::level::Watch) -> coracle::level::Changes {
-    tokio::time::timeout(DEADLINE, watch.next()).await.unwrap().unwrap().unwrap()
+    let Ok(changes) = tokio::time::timeout(DEADLINE, watch.next()).await else { panic!("a change is missing") };
+    changes.unwrap().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
