@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use clap::Args;
+use clap::{Args, builder::FalseyValueParser};
 #[cfg(feature = "tls")]
 use coracle::client::ClientTls;
 use coracle::{
@@ -46,6 +46,9 @@ pub(crate) struct ClusterArgs {
     /// File with the credentials of a user: its token, or USER:PASSWORD
     #[arg(long, global = true, env = "CORACLE_CREDENTIALS", value_name = "FILE")]
     credentials: Option<PathBuf>,
+    /// Don't poll the cluster for new members, or probe their advertised addresses
+    #[arg(long, global = true, env = "CORACLE_NO_MEMBER_REFRESH", value_parser = FalseyValueParser::new())]
+    no_member_refresh: bool,
     #[cfg(feature = "tls")]
     #[command(flatten)]
     pub(crate) tls: ClientTlsArgs,
@@ -175,6 +178,7 @@ pub(crate) fn anonymous_options(cluster: &ClusterArgs, deadline: Duration) -> Ou
     let mut options = ClientOptions::default().with_deadline(deadline);
     options.status = options.status.min(deadline);
     options.rejects_wrong_endpoints = true;
+    options.member_refresh = options.member_refresh.filter(|_| !cluster.no_member_refresh);
     #[cfg(feature = "tls")]
     {
         options.tls = cluster.tls.load()?;

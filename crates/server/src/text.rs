@@ -19,10 +19,14 @@ pub(crate) fn line(bytes: &[u8]) -> String {
 }
 
 /// Returns whether a character controls a terminal, reorders text, or is invisible. Variation selectors belong to the preceding glyph, as in many emoji.
+/// Joiners and soft hyphens are part of ordinary words and emoji, and can neither control a terminal nor reorder text.
 fn is_hidden(character: char) -> bool {
     use GeneralCategory::{Control, Format, LineSeparator, ParagraphSeparator};
     if character.is_ascii() {
         return character.is_ascii_control();
+    }
+    if matches!(character, '\u{ad}' | '\u{200c}' | '\u{200d}') {
+        return false;
     }
     let category = CodePointMapData::<GeneralCategory>::new().get(character);
     matches!(category, Control | Format | LineSeparator | ParagraphSeparator)
@@ -183,7 +187,7 @@ mod tests {
 
     #[test]
     fn hidden_characters_are_escaped_and_round_trip() {
-        for hidden in "\x1b\x7f\u{9b}\u{ad}\u{61c}\u{200b}\u{2028}\u{202e}\u{2066}\u{3164}\u{feff}\u{e0041}".chars() {
+        for hidden in "\x1b\x7f\u{9b}\u{61c}\u{200b}\u{2028}\u{202e}\u{2066}\u{3164}\u{feff}\u{e0041}".chars() {
             let original = format!("a\\{hidden}b");
             let (line, json) = (line(original.as_bytes()), printable(serde_json::json!(json(original.as_bytes()))));
             for shown in [&line, &json, &cell(original.as_bytes()), &columns(&[[original.clone()]])] {
@@ -192,7 +196,8 @@ mod tests {
             assert_eq!(bytes(&line), original);
             assert_eq!(serde_json::from_str::<String>(&json).unwrap(), original);
         }
-        for visible in ["שלום", "日本語", "e\u{301}", "\u{2764}\u{fe0f}", "a\u{a0}b"] {
+        for visible in ["שלום", "日本語", "e\u{301}", "\u{2764}\u{fe0f}", "a\u{a0}b", "می\u{200c}شود", "👩\u{200d}💻"]
+        {
             assert_eq!([line(visible.as_bytes()), printable(visible)], [visible; 2]);
         }
         assert_eq!([printable("a\n\tb\r"), columns(&[["a\nb".to_owned()]])], ["a\n\tb\\u000d", "a\\u000ab"]);

@@ -63,19 +63,33 @@ pub(crate) struct Reservation {
     in_flight: Option<InFlight>,
     /// Connection of a stream, which is not always busy.
     stream_of: Option<Activity>,
+    /// Whether the request leaves its connection idle.
+    is_passive: bool,
 }
 
 impl Reservation {
     /// Creates an empty reservation. With `activity`, the connection counts as busy until this is dropped.
     pub(crate) fn new(budget: &Arc<ByteBudget>, activity: Option<&Activity>) -> Arc<Reservation> {
         let in_flight = activity.map(Activity::begin_request);
-        Arc::new(Reservation { budget: Arc::clone(budget), bytes: AtomicUsize::new(0), in_flight, stream_of: None })
+        Arc::new(Reservation {
+            budget: Arc::clone(budget),
+            bytes: AtomicUsize::new(0),
+            in_flight,
+            stream_of: None,
+            is_passive: false,
+        })
     }
 
     /// Creates an empty reservation for a stream, which does not make its connection busy.
     pub(crate) fn of_stream(budget: &Arc<ByteBudget>, activity: &Activity) -> Arc<Reservation> {
         let (budget, stream_of) = (Arc::clone(budget), Some(activity.clone()));
-        Arc::new(Reservation { budget, bytes: AtomicUsize::new(0), in_flight: None, stream_of })
+        Arc::new(Reservation { budget, bytes: AtomicUsize::new(0), in_flight: None, stream_of, is_passive: false })
+    }
+
+    /// Creates an empty reservation whose bytes count against a connection without ending its idle time.
+    pub(crate) fn passive(budget: &Arc<ByteBudget>, activity: &Activity) -> Arc<Reservation> {
+        let (budget, stream_of) = (Arc::clone(budget), Some(activity.clone()));
+        Arc::new(Reservation { budget, bytes: AtomicUsize::new(0), in_flight: None, stream_of, is_passive: true })
     }
 
     /// Returns the connection that holds the bytes.
@@ -115,7 +129,7 @@ impl Reservation {
 
     /// Records that the client has read a part of the answer.
     pub(crate) fn mark_progress(&self) {
-        if let Some(activity) = self.activity() {
+        if let Some(activity) = self.activity().filter(|_| !self.is_passive) {
             activity.touch();
         }
     }

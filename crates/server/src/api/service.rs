@@ -315,12 +315,14 @@ impl Api {
         let is_stream = kind != BodyKind::Response;
         // A stream marks its connection as busy only while it has calls in flight, or waits for changes.
         // Idle clients poll the status to follow the members, and must remain evictable.
-        let busy = Some(&activity).filter(|_| request.uri().path() != STATUS);
+        let is_status = request.uri().path() == STATUS;
         let new_reservation = || {
             if is_stream {
                 Reservation::of_stream(&self.budget, &activity)
+            } else if is_status {
+                Reservation::passive(&self.budget, &activity)
             } else {
-                Reservation::new(&self.budget, busy)
+                Reservation::new(&self.budget, Some(&activity))
             }
         };
         let reservation = new_reservation();

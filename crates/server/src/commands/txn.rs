@@ -62,9 +62,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: TxnArgs) -> Outcome {
     };
     let (transaction, warning) = parse_input(&transaction)?;
     if let Some(warning) = warning {
-        out::message(format_args!(
-            r#"warning: {warning}; to remove all keys on purpose, use {{"clear": {{"all": true}}}}"#
-        ));
+        out::message(format_args!("warning: {warning}"));
     }
     let outcome = connect::with_level(cluster, async |level| level.transact(transaction).await).await?;
     let results: Vec<_> = outcome.results.iter().map(result).collect();
@@ -206,17 +204,22 @@ impl<'de> Deserialize<'de> for Ttl {
 }
 
 impl InputStep {
-    /// Warns of an open-ended `clear`: an empty text often comes from a shell variable that is not set.
+    /// Warns about an open-ended `clear`: an empty string often comes from a shell variable that is not set.
     fn warning(&self) -> Option<&'static str> {
-        let InputStep::Clear { prefix, from, to, all: None, .. } = self else { return None };
+        let InputStep::Clear { prefix, from, to, all: None | Some(false), .. } = self else { return None };
         match (prefix, from, to) {
-            (Some(Text(prefix)), ..) if prefix.is_empty() => {
-                Some(r#""clear" has an empty "prefix", which matches all keys"#)
+            (Some(Text(prefix)), ..) if prefix.is_empty() => Some(
+                r#""clear" has an empty "prefix", which matches all keys; if that is intended, use {"clear": {"all": true}}"#,
+            ),
+            (_, Some(Text(from)), None) if from.is_empty() => Some(
+                r#""clear" has an empty "from", which matches all keys; if that is intended, use {"clear": {"all": true}}"#,
+            ),
+            (_, Some(Text(from)), Some(_)) if from.is_empty() => {
+                Some(r#""clear" has an empty "from", so it starts at the first key; if that is intended, omit "from""#)
             }
-            (_, Some(Text(from)), _) if from.is_empty() => {
-                Some(r#""clear" has an empty "from", so it starts at the first key"#)
-            }
-            (None, None, None) => Some(r#""clear" has no range, so it matches all keys"#),
+            (None, None, None) => Some(
+                r#""clear" has no range, so it matches all keys; if that is intended, use {"clear": {"all": true}}"#,
+            ),
             _ => None,
         }
     }
@@ -302,7 +305,9 @@ mod tests {
         for branch in ["then", "else"] {
             let parse =
                 |clear: &str| parse_input(format!(r#"{{"{branch}": [{{"clear": {clear}}}]}}"#).as_bytes()).unwrap();
-            for implicit in [r#"{"prefix": ""}"#, r#"{"from": ""}"#, r#"{"prefix": null}"#, "{}"] {
+            for implicit in
+                [r#"{"prefix": ""}"#, r#"{"from": ""}"#, r#"{"prefix": null}"#, r#"{"prefix": "", "all": false}"#, "{}"]
+            {
                 assert!(parse(implicit).1.is_some(), "{implicit}");
             }
             assert_eq!(parse(r#"{"all": true}"#), (parse("{}").0, None));

@@ -55,7 +55,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: WatchArgs) -> Outcome {
                 }
             }
             WatchEvent::Disconnected(error) => {
-                out::message(format_args!("warning: the watch has lost the cluster; trying again: {error}"));
+                out::message(format_args!("warning: the watch has lost the cluster; retrying: {error}"));
             }
             WatchEvent::Reconnected => out::message("the watch has reconnected"),
             _ => {}
