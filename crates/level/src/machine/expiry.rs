@@ -23,6 +23,7 @@ use super::{
     head::{EXPIRING, KeyExpiry, ValueHead},
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
     leases::{self, Leases},
+    owners::Actor,
     transaction::{Changes, Failure, Transaction},
 };
 use crate::{Error, LeaseId, Revision, limits::within};
@@ -49,7 +50,7 @@ pub(super) struct Expiry {
     /// Current time according to the replica, for reads only.
     pub(super) current: Option<LogTime>,
     /// Number of keys that expire.
-    keys: usize,
+    pub(super) keys: usize,
     /// Deadline of the first key that has one, or an earlier time.
     next_key: Option<LogTime>,
     pub(super) leases: Leases,
@@ -125,7 +126,7 @@ impl Expiry {
     }
 
     /// Checks the limits of expiring keys after a transaction.
-    pub(super) fn check_room(&self, changes: &Changes) -> crate::Result<()> {
+    pub(super) fn check_room(&self, changes: &Changes, actor: Actor) -> crate::Result<()> {
         let (mut added, mut removed) = (0, 0);
         let mut leased = BTreeMap::<u64, usize>::new();
         for (_, change) in changes.iter() {
@@ -143,7 +144,11 @@ impl Expiry {
         if added == 0 {
             return Ok(());
         }
-        within("expiring_keys_max", EXPIRING_KEYS_MAX, (self.keys + added).saturating_sub(removed))?;
+        // While admins use their reserve, users can still replace their expiring keys, for example to renew a lock.
+        if actor == Actor::Anyone || added > removed {
+            let total = (self.keys + added).saturating_sub(removed);
+            within("expiring_keys_max", actor.with_reserve(EXPIRING_KEYS_MAX), total)?;
+        }
         leased.into_iter().try_for_each(|(id, keys)| {
             let owned = self.leases.live(id, self.time).map_or(0, |lease| lease.keys);
             within("lease_keys_max", LEASED_KEYS_MAX, owned + keys)

@@ -246,6 +246,9 @@ impl LevelMachine {
             Admission::Execute => {
                 let reply = execute(self)?;
                 self.sessions.keep_reply(index, once, reply.clone(), &mut self.batch);
+                if let Actor::Writer(user) | Actor::Limited(user) = self.actor {
+                    self.sessions.enforce_budget(user, &mut self.batch);
+                }
                 Ok(reply)
             }
         }

@@ -18,6 +18,10 @@ use crate::{Error, Once, SessionId, SessionLimits, UserId};
 const PENDING_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of the replies that a session keeps in later formats, in which a reply can have values.
 const PENDING_VALUES_MAX: usize = 16 << 20;
+/// Budget for the replies in all sessions of a user who is not an admin, from format 4 on.
+const USER_PENDING_BYTES_MAX: usize = 256 << 20;
+/// Charged to that budget for each reply on top of its length, so that many small replies cannot bypass it.
+const REPLY_OVERHEAD_BYTES: usize = 64;
 
 /// The session table in memory, including changes that are not written to the store yet.
 #[derive(Clone, Debug, Default)]
@@ -26,6 +30,8 @@ pub(super) struct Sessions {
     table: BTreeMap<u64, Session>,
     /// Eviction queue of each owner: [`Session::queued`] and the ID of its sessions.
     queues: BTreeMap<Option<UserId>, BTreeSet<(u64, u64)>>,
+    /// Sum of [`Session::charge`] for each user. Derived from the table, and never stored.
+    charges: BTreeMap<UserId, usize>,
     /// IDs of the sessions whose rows the next batch has to write.
     dirty: BTreeSet<u64>,
     /// Cluster format in force.
@@ -115,6 +121,7 @@ impl Sessions {
 
     fn insert(&mut self, id: u64, session: Session) {
         self.queues.entry(session.owner).or_default().insert((session.queued, id));
+        recharge(&mut self.charges, session.owner, 0, session.charge());
         self.table.insert(id, session);
     }
 
@@ -123,7 +130,31 @@ impl Sessions {
         if let Some(queue) = self.queues.get_mut(&session.owner) {
             queue.remove(&(session.queued, id));
         }
+        recharge(&mut self.charges, session.owner, session.charge(), 0);
         Some(session)
+    }
+
+    /// Closes a user's least recently used sessions until its replies fit the budget. The newest session always stays.
+    ///
+    /// Rejecting writes instead would let abandoned sessions block their user forever.
+    pub(super) fn enforce_budget(&mut self, user: UserId, batch: &mut Batch) {
+        while self.charges.get(&user).is_some_and(|charge| *charge > USER_PENDING_BYTES_MAX)
+            && let Some(oldest) = self.next_to_evict(Some(user), 2)
+        {
+            self.close(oldest, batch);
+        }
+    }
+
+    /// Asserts that the running sums equal those of the table.
+    #[cfg(test)]
+    pub(super) fn assert_charges(&self) {
+        let mut expected = BTreeMap::new();
+        for session in self.table.values() {
+            recharge(&mut expected, session.owner, 0, session.charge());
+        }
+        let mut charges = self.charges.clone();
+        charges.retain(|_, charge| *charge > 0);
+        assert_eq!(charges, expected);
     }
 
     pub(super) fn owner(&self, id: u64) -> Option<UserId> {
@@ -142,6 +173,7 @@ impl Sessions {
         for (_, id) in self.queues.remove(&Some(user)).unwrap_or_default() {
             self.close(id, batch);
         }
+        self.charges.remove(&user);
     }
 
     /// Closes a session if it exists.
@@ -183,7 +215,9 @@ impl Sessions {
             self.dirty.insert(id);
         }
         session.last_used = index;
+        let before = session.charge();
         session.raise_floor(id, once.floor, batch);
+        recharge(&mut self.charges, session.owner, before, session.charge());
         if let Some(reply) = session.replies.get(once.sequence) {
             return Admission::Repeated(reply.clone());
         }
@@ -202,7 +236,9 @@ impl Sessions {
     pub(super) fn keep_reply(&mut self, index: u64, once: Once, reply: Bytes, batch: &mut Batch) {
         let Some(session) = self.table.get_mut(&once.session.0) else { return };
         let may_share = self.format >= format::ORDER;
+        let before = session.charge();
         session.replies.insert(once.session.0, once.sequence, ReplyRow { index, reply }, may_share, batch);
+        recharge(&mut self.charges, session.owner, before, session.charge());
     }
 
     /// Returns whether the next batch has to write any session.
@@ -240,6 +276,14 @@ impl Sessions {
     }
 }
 
+/// Updates an owner's sum after the charge of one of its sessions has changed.
+fn recharge(charges: &mut BTreeMap<UserId, usize>, owner: Option<UserId>, before: usize, after: usize) {
+    if let Some(owner) = owner.filter(|_| before != after) {
+        let sum = charges.entry(owner).or_default();
+        *sum = *sum + after - before;
+    }
+}
+
 impl Session {
     fn new(row: SessionRow, owner: Option<UserId>) -> Session {
         let SessionRow { floor, last_used, pending_max } = row;
@@ -248,6 +292,11 @@ impl Session {
 
     fn row(&self) -> SessionRow {
         SessionRow { floor: self.floor, last_used: self.last_used, pending_max: self.pending_max }
+    }
+
+    /// Returns the bytes that the session's replies count against its owner's budget.
+    fn charge(&self) -> usize {
+        self.replies.bytes() + REPLY_OVERHEAD_BYTES * self.replies.len()
     }
 
     /// Raises the floor, and deletes the replies up to it. A lower floor, from a write that arrives late, has no effect.

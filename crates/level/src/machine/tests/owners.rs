@@ -222,3 +222,66 @@ fn removed_user_loses_sessions_and_pins_and_its_leases_run_out() {
         assert!(cluster.machine.table_rows().all(|(row, _)| !b"olps".contains(&row[0])));
     }
 }
+
+impl Cluster {
+    /// Opens a session that keeps `reply`. Sessions share its memory, and it does not reach the store.
+    fn open_session_with(&mut self, user: UserId, reply: &Bytes) -> SessionId {
+        let open = Command::OpenSession { limits: SessionLimits::default() };
+        decode_reply(&self.reply(encode_command_of(Some(user), &open))).unwrap();
+        let session = SessionId(self.machine.applied.0);
+        let once = Once { session, sequence: 1, floor: 0 };
+        self.machine.sessions.keep_reply(session.0, once, reply.clone(), &mut Batch::new(false));
+        session
+    }
+
+    fn write(&mut self, user: UserId, session: SessionId, sequence: u64, floor: u64) {
+        let (txn, once) = (Txn { ops: vec![put("b/k", "v")] }, Some(Once { session, sequence, floor }));
+        decode_reply(&self.reply(encode_command_of(Some(user), &Command::Txn { txn, once }))).unwrap();
+    }
+}
+
+#[test]
+fn c22_user_over_its_reply_budget_loses_its_least_recently_used_sessions() {
+    let reply = Bytes::from(vec![0; 15 << 20]);
+    let cases =
+        [(4, writes(&["b/"]), 2), (4, writes(&[""]), 2), (4, vec![UserRole::Admin], 0), (3, writes(&["b/"]), 0)];
+    for (format, roles, evicted) in cases {
+        let mut cluster = Cluster::new(format);
+        let (bob, eve) = (cluster.set("bob", roles), cluster.set("eve", writes(&["b/"])));
+        let foreign = cluster.open_session_with(eve, &reply);
+        // The budget holds 17 of these replies. The oldest session is in use, so the next two go.
+        let sessions: Vec<SessionId> = (0..19).map(|_| cluster.open_session_with(bob, &reply)).collect();
+        cluster.write(bob, sessions[0], 2, 0);
+        // A rising floor makes room for another one.
+        cluster.write(bob, sessions[0], 3, 2);
+        let newest = cluster.open_session_with(bob, &reply);
+        cluster.write(bob, newest, 2, 0);
+        let table = &cluster.machine.sessions;
+        let closed: Vec<SessionId> = sessions.iter().copied().filter(|session| !table.contains(session.0)).collect();
+        assert_eq!(closed, sessions[1..][..evicted]);
+        assert!(table.contains(foreign.0) && table.contains(newest.0));
+        table.assert_charges();
+    }
+}
+
+#[test]
+fn admins_have_a_reserve_of_expiring_keys_from_format_4_on() {
+    let put = |name| {
+        let then = vec![Step::Put { key: key(name), value: Bytes::new(), expiry: Expiry::After(HOUR) }];
+        Update::Transaction(Transaction { then, ..Transaction::default() })
+    };
+    let full = |max| Err(Error::LimitExceeded { limit: "expiring_keys_max".to_owned(), max, got: max + 1 });
+    let mut cluster = Cluster::new(3);
+    let (ada, bob) = (cluster.admin, cluster.set("bob", writes(&["b/"])));
+    cluster.machine.expiry.keys = 999_999;
+    cluster.update(bob, &put("b/lock")).unwrap();
+    assert_eq!(cluster.update(ada, &put("a")), full(1_000_000));
+
+    apply(&mut cluster.machine, vec![switch(4)]);
+    assert_eq!(cluster.update(bob, &put("b/new")), full(1_000_000));
+    cluster.update(ada, &put("a")).unwrap();
+    cluster.update(UserId::PROGRAM, &put("p")).unwrap();
+    cluster.update(bob, &put("b/lock")).expect("a renewal needs no room");
+    cluster.machine.expiry.keys = 1_125_000;
+    assert_eq!(cluster.update(ada, &put("c")), full(1_125_000));
+}

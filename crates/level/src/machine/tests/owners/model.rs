@@ -236,6 +236,7 @@ impl Model {
     /// Compares the replies and the final state of a machine that has applied the log.
     fn check(&self, machine: &mut LevelMachine, replies: &[Bytes]) {
         assert_eq!(replies.iter().map(classify).collect::<Vec<_>>(), self.expected);
+        machine.sessions.assert_charges();
         let keys: Vec<Bytes> = scan_all(machine, None).into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, self.keys.keys().copied().collect::<Vec<_>>());
         let ids = |kinds: &[u8]| {
@@ -287,6 +288,7 @@ fn apply_with_restarts(log: &[Entry], len: usize, replies: &mut Vec<Bytes>) -> L
             install(&mut machine, applied, &snapshot).unwrap();
         }
         assert_eq!(machine.state_hash(), hash);
+        machine.sessions.assert_charges();
         assert!(machine.batch.is_empty(), "the store has no rows of ended objects");
     }
     machine
