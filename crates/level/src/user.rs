@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    fmt,
     ops::Bound,
     sync::{
         Arc, Mutex, PoisonError,
@@ -41,7 +42,7 @@ pub enum UserRole {
 }
 
 /// User of a store. The store only keeps the hashes, and a server compares them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     /// ID of the user.
     pub id: UserId,
@@ -55,8 +56,21 @@ pub struct User {
     pub has_certificate: bool,
 }
 
+/// Omits the hashes, which would allow guessing passwords offline.
+impl fmt::Debug for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("User")
+            .field("id", &self.id)
+            .field("roles", &self.roles)
+            .field("has_password", &self.password.is_some())
+            .field("has_token", &self.token.is_some())
+            .field("has_certificate", &self.has_certificate)
+            .finish()
+    }
+}
+
 /// Change of a user. Fields without a value stay as they are.
-#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct UserChange {
     /// New roles, in place of all earlier ones.
     pub roles: Option<Vec<UserRole>>,
@@ -66,6 +80,18 @@ pub struct UserChange {
     pub token: Option<String>,
     /// Whether a client can log in with a certificate that names the user.
     pub has_certificate: Option<bool>,
+}
+
+/// Omits the hashes, like [`User`].
+impl fmt::Debug for UserChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("UserChange")
+            .field("roles", &self.roles)
+            .field("sets_password", &self.password.is_some())
+            .field("sets_token", &self.token.is_some())
+            .field("has_certificate", &self.has_certificate)
+            .finish()
+    }
 }
 
 /// Command that administers users. Each has the same effect twice as once.

@@ -176,3 +176,12 @@ fn invalid_users_are_rejected_with_the_reason() {
     assert!(matches!(&refused, Err(Error::Rejected(why)) if why.contains("password")), "{refused:?}");
     assert!(matches!(set(&mut machine, "ada", vec![UserRole::Admin; 101]), Err(Error::LimitExceeded { .. })));
 }
+
+#[test]
+fn debug_output_omits_password_and_token_hashes() {
+    let (password, token) = (Some("secret-1".to_owned()), Some("secret-2".to_owned()));
+    let change = UserChange { password: password.clone(), token: token.clone(), ..UserChange::default() };
+    let user = crate::User { id: UserId(7), roles: vec![UserRole::Admin], password, token, has_certificate: false };
+    let text = format!("{user:?} {:?}", UserCommand::Set { name: "ada".to_owned(), change });
+    assert!(text.contains("Admin") && text.contains("ada") && !text.contains("secret"), "{text}");
+}
