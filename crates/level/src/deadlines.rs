@@ -38,6 +38,8 @@ impl HoldDeadlines {
     }
 
     /// Adds a pin of a revision for `duration`, at most an hour. All pins of a revision last as long as the longest.
+    ///
+    /// Shorthand for [`hold_of`](HoldDeadlines::hold_of) with [`UserId::PROGRAM`].
     pub fn hold(&mut self, revision: Revision, duration: Duration, now: Instant) {
         self.hold_of(UserId::PROGRAM, revision, duration, now);
     }
@@ -52,6 +54,8 @@ impl HoldDeadlines {
     }
 
     /// Restarts the time of a revision's pins. Call it for each read at the revision.
+    ///
+    /// Shorthand for [`touch_of`](HoldDeadlines::touch_of) with [`UserId::PROGRAM`].
     pub fn touch(&mut self, revision: Revision, now: Instant) {
         self.touch_of(UserId::PROGRAM, revision, now);
     }
@@ -72,8 +76,10 @@ impl HoldDeadlines {
     }
 
     /// Removes one pin of a revision. Returns whether there was one, which the state machine then has to release.
+    ///
+    /// Shorthand for [`release_of`](HoldDeadlines::release_of) with [`UserId::PROGRAM`].
     pub fn release(&mut self, revision: Revision) -> bool {
-        self.remove(UserId::PROGRAM, revision)
+        matches!(self.release_of(UserId::PROGRAM, revision, &UserTable::new()), Ok(Some(_)))
     }
 
     /// Removes one pin of a revision on behalf of a user. Returns the pin's holder, for whom the state machine then has to release it, or `None` if the revision has no pins.
@@ -105,6 +111,8 @@ impl HoldDeadlines {
     }
 
     /// Removes all expired pins. Returns the revision of each, which the state machine then has to release.
+    ///
+    /// Shorthand for [`expired_with_holders`](HoldDeadlines::expired_with_holders) without the holders.
     pub fn expired(&mut self, now: Instant) -> Vec<Revision> {
         self.expired_with_holders(now).into_iter().map(|(revision, _)| revision).collect()
     }
