@@ -79,6 +79,8 @@ pub enum Error {
     #[error("not supported: {0}")]
     Unsupported(String),
     /// The lease has expired or never existed. The whole transaction had no effect.
+    ///
+    /// A renewal also fails with this error if the lease's owner was removed, or can no longer write all of its keys.
     /// Grant a new lease.
     #[error("lease {0} has expired or never existed")]
     LeaseExpired(LeaseId),

@@ -7,20 +7,28 @@ use std::{
     path::Path,
 };
 
-use coracle::storage::files;
+use coracle::{StorageUrl, storage::files};
 
-/// Removes the login of each URL in `args` from a message. Any argument may be a storage URL in the wrong place, and many
-/// errors quote their argument.
+/// Masks the password of each URL in `args` in a message. Any argument may be a storage URL in the wrong place, and many
+/// errors quote their argument. Everything else stays, so that suggested commands work as printed.
 pub(crate) fn hide_logins(message: &str, args: impl IntoIterator<Item = OsString>) -> String {
     let mut message = message.to_owned();
     for arg in args {
         let arg = arg.to_string_lossy();
-        let Some((_, url)) = arg.split_once("://") else { continue };
-        if let Some((login, _)) = url.rsplit_once('@').filter(|(login, _)| !login.is_empty()) {
-            message = replace(&message, &format!("{login}@"), "…@");
+        let value = arg.strip_prefix("--").and_then(|flag| flag.split_once('=')).map_or(&*arg, |(_, value)| value);
+        let Some((_, url)) = value.split_once("://") else { continue };
+        // An option may contain `@`. In an invalid URL, however, the `?` may be part of the password.
+        let is_valid = matches!(value.parse(), Ok(StorageUrl::Redis(_)));
+        let place = url.split_once('?').filter(|_| is_valid).map_or(url, |(place, _)| place);
+        if let Some((login, _)) = place.rsplit_once('@')
+            && let Some((_, password)) = login.split_once(':')
+            && !password.is_empty()
+        {
+            message = replace(&message, &format!(":{password}@"), ":…@");
         }
-        if let Some((_, rest)) = url.split_once("password=") {
-            let password = rest.split('&').next().unwrap_or(rest);
+        if let Some((_, rest)) = url.split_once("password=")
+            && let Some(password) = rest.split('&').next().filter(|password| !password.is_empty())
+        {
             message = replace(&message, &format!("password={password}"), "password=…");
         }
     }
@@ -39,4 +47,28 @@ pub(crate) fn write_private(path: &Path, content: &[u8]) -> io::Result<File> {
     let mut file = files::private_file().create_new(true).open(path)?;
     file.write_all(content)?;
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hide(arg: &str) -> String {
+        hide_logins(arg, [arg.into()])
+    }
+
+    #[test]
+    fn only_passwords_are_masked() {
+        for arg in [
+            "redis://ada@h/0?password-file=f",
+            "redis://ada@h:7/0?namespace=n1&password-file=/run/coracle@1/f",
+            "--storage=redis://h:7/0?namespace=n1&password-file=/run/coracle@1/f",
+            "file:///data/coracle@1",
+        ] {
+            assert_eq!(hide(arg), arg);
+        }
+        assert_eq!(hide("--storage=redis://ada:secret@h?namespace=n1"), "--storage=redis://ada:…@h?namespace=n1");
+        assert_eq!(hide("redis://:s/e?c@r:et@h/0"), "redis://:…@h/0");
+        assert_eq!(hide("redis+unix:///s?password=secret&db=1"), "redis+unix:///s?password=…&db=1");
+    }
 }

@@ -125,7 +125,7 @@ fn lease_is_renewed_until_the_command_is_interrupted_or_the_lease_has_ended() {
     assert_eq!(expired.wait(), Some(1));
     let text = fs::read_to_string(&output).unwrap();
     assert!(text.contains(&format!("error: lease {lease} has expired")), "{text}");
-    cluster.cli(&["lease", "keep-alive", "--once", lease]).expect(1).stderr_has(&["has expired"]);
+    cluster.cli(&["lease", "keep-alive", "--once", lease]).expect(1).stderr_has(&["can no longer be renewed"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     cli::parse,
     connect::{self, ClusterArgs},
-    exit::{Failure, Outcome},
+    exit::{Code, Failure, Outcome},
     out,
     shutdown::ShutdownRequest,
     text,
@@ -139,13 +139,12 @@ async fn status(client: &Client, lease: LeaseId) -> Result<LeaseStatus, Error> {
 }
 
 fn failure(error: Error) -> Failure {
-    let is_expired = matches!(error, Error::LeaseExpired(_));
-    let failure = Failure::from(error);
-    if is_expired {
-        failure.hint("Its keys are deleted with it. `coracle lease grant` grants a new one.")
-    } else {
-        failure
-    }
+    let Error::LeaseExpired(lease) = error else { return error.into() };
+    // The reply to a renewal does not tell these cases apart.
+    Failure::new(Code::NotFound, format!("lease {lease} has expired, never existed, or can no longer be renewed")).hint(
+        "A lease cannot be renewed once its owner is removed or loses write access to one of its keys. \
+         Its keys are deleted when it expires. `coracle lease grant` grants a new one.",
+    )
 }
 
 /// Returns a duration in the notation of the options.

@@ -95,7 +95,9 @@ fn storage(error: &StorageError, args: &ServeArgs) -> Steps {
             vec![with_switch(args, "allow-weaker-durability")],
         ),
         StorageError::Engine { .. } => other_engine(args),
-        StorageError::Io { source, .. } if directory.is_some() && is_not_writable_directory(source) => not_writable(source, args),
+        StorageError::Io { source, .. } if directory.is_some() && is_not_writable_directory(source) => {
+            not_writable(source, args)
+        }
         _ => match directory {
             Some(directory) => ("Check the disk and the data:".to_owned(), vec![doctor(directory)]),
             None => ("Check the server, and start the node again:".to_owned(), vec![restart(args)]),
