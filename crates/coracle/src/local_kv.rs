@@ -135,8 +135,7 @@ impl LocalKv {
             ReadAt::Lease => Consistency::Lease,
             ReadAt::Bounded(max_age) => Consistency::Bounded { max_age },
             ReadAt::Revision(revision) => {
-                let is_applied =
-                    self.pinned.extend(self.user, revision) || self.node.status().applied_index.0 >= revision.0;
+                let is_applied = self.pinned.extend(self.user, revision) || self.node.applied_index().0 >= revision.0;
                 // A pin is committed before its revision is known, so a linearizable read waits for it.
                 // Unlike a wait for the revision itself, that also ends promptly if the revision does not exist.
                 if is_applied { Consistency::Stale } else { Consistency::Linearizable }

@@ -189,6 +189,11 @@ impl Node {
         self.shared.state.log_end()
     }
 
+    /// Returns the last index that the state machine has applied. Much cheaper than [`Node::status`].
+    pub fn applied_index(&self) -> Index {
+        self.shared.status.borrow().applied_index
+    }
+
     /// Returns the cluster format in force at the end of the node's log: 1 until the cluster switches to a later one.
     pub fn format(&self) -> u32 {
         self.shared.status.borrow().format()
