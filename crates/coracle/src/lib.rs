@@ -32,7 +32,6 @@ mod no_kv;
 mod node;
 mod open;
 mod overlay;
-mod owner;
 mod pinned_revisions;
 mod prepared;
 #[cfg(feature = "metrics")]
@@ -42,6 +41,7 @@ mod runtime;
 #[cfg(feature = "file")]
 mod state;
 mod storage_url;
+mod stored_machine;
 
 pub mod prelude;
 

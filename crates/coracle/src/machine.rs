@@ -2,12 +2,12 @@
 
 use std::any::Any;
 
-use coracle_core::{GroupId, Index};
+use coracle_core::GroupId;
 use coracle_level::{BackupFeed, ChangeFeed, LevelMachine, LevelOptions, Limits, UserFeed};
 use coracle_node::{Configuration, StartOptions};
 use coracle_storage::{MachineId, MachineKind, StateMachine, Store};
 
-use crate::{BuildError, owner};
+use crate::{BuildError, stored_machine};
 
 /// Changes that a key-value store applies, its users and its backups; `None` for other state machines.
 pub(crate) type MachineChanges = Option<(ChangeFeed, UserFeed, BackupFeed)>;
@@ -28,17 +28,16 @@ impl Machine {
     /// Returns the application's state machine, or else opens the key-value store in the group's part of the store.
     /// Refuses data of a different state machine, and notes the owner in `start`. May wait for a disk.
     pub(crate) fn open(
-        custom: Option<Machine>,
+        mut custom: Option<Machine>,
         store: &dyn Store,
         group: GroupId,
         limits: Limits,
         start: &mut StartOptions,
     ) -> Result<Machine, BuildError> {
-        let given = custom.as_ref().map(|custom| &custom.machine);
-        let kind = given.map_or(MachineKind::KeyValue, |machine| machine.kind());
-        let has_own_state = kind == MachineKind::Custom && given.is_some_and(|it| it.applied().applied > Index::ZERO);
+        let kind = custom.as_ref().map_or(MachineKind::KeyValue, |custom| custom.machine.kind());
+        let given = custom.as_mut().filter(|_| kind == MachineKind::Custom).map(|custom| &mut custom.machine);
         // The node checks the owner, too, but opening the key-value store already writes to the store.
-        if let Some(found) = owner::find(store, group, has_own_state)? {
+        if let Some(found) = stored_machine::find(store, group, given.map(Box::as_mut))? {
             let expected = MachineId::new(kind, start.machine_name.clone());
             if !expected.may_open(&found) {
                 return Err(Configuration::StateMachine { group, found, expected }.into());

@@ -130,7 +130,7 @@ impl StoppedNode {
         let store = open_stopped(url, options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
         let identity = store.identity()?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
         check_format(identity.format())?;
-        if let Some(machine) = crate::owner::find_custom(&*store, GROUP)? {
+        if let Some(machine) = crate::stored_machine::find_custom(&*store, GROUP)? {
             return Err(RecoveryError::CustomMachine { place: place(), machine });
         }
         let (log, snapshots) = (store.log(), store.snapshots(GROUP)?);

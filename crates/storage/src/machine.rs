@@ -111,6 +111,7 @@ pub trait StateMachine: Send {
 
     /// Returns the kind of the state machine, which the node stores with the data and compares with its peers.
     /// Only a wrapper around the key-value store needs to override this, by forwarding the call.
+    /// The kind must not change once data exists: a node refuses data that is recorded with another kind.
     fn kind(&self) -> MachineKind {
         MachineKind::Custom
     }

@@ -8,7 +8,7 @@ use coracle::{
     BackupReader, BuildError, Builder, Configuration, Consistency, FoundingRefusal, Groups, JoinError, JoinRefusal,
     JoinRole, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode, StorageUrl, StoreOptions,
     core::{Base, GroupId, Index, NodeId, Run},
-    level::{LevelMachine, LevelOptions},
+    level::{LevelMachine, LevelOptions, Query, encode_query},
     open_store, restore,
     storage::{
         self, Applied, InMemory, LogBatch, Machine, MachineId, MachineKind, SnapshotReader, SnapshotSource,
@@ -196,17 +196,35 @@ impl StateMachine for Wrapper {
     }
 }
 
+fn wrapped(url: &StorageUrl) -> Builder {
+    let store = open_store(url).unwrap();
+    let wrapper = Wrapper(LevelMachine::open(store.kv(GROUP).unwrap(), LevelOptions::default()).unwrap());
+    alone(url).store(store).state_machine(wrapper)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn c28_wrapper_of_the_key_value_store_opens_its_old_data_and_records_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let url = url("file:DIR", folder.path());
-    let node = start(alone(&url)).await;
-    node.db().put("a", "b").await.unwrap();
-    node.shutdown().await;
-    let store = remove_record(&url);
-    let wrapper = Wrapper(LevelMachine::open(store.kv(GROUP).unwrap(), LevelOptions::default()).unwrap());
-    start(alone(&url).store(store).state_machine(wrapper)).await.shutdown().await;
-    assert_eq!(recorded(&url), None);
+    for (engine, has_snapshot) in
+        [("file:DIR", false), ("file:DIR?state=memory", false), ("file:DIR?state=memory", true)]
+    {
+        let folder = tempfile::tempdir().unwrap();
+        let url = url(engine, folder.path());
+        let node = start(alone(&url)).await;
+        node.db().put("a", "wrapped value").await.unwrap();
+        if has_snapshot {
+            node.snapshot().await.unwrap();
+        }
+        node.shutdown().await;
+        let text = refusal(wrapped(&url)).await.to_string();
+        assert!(text.contains("forward StateMachine::kind"), "a record is binding: {text}");
+        drop(remove_record(&url));
+        let node = start(wrapped(&url)).await;
+        let query = encode_query(&Query::GetMany { at: None, keys: vec!["a".into()] });
+        let answer = node.query(query, Consistency::Linearizable).await.unwrap().data;
+        assert!(String::from_utf8_lossy(&answer).contains("wrapped value"), "{answer:?}");
+        node.shutdown().await;
+        assert_eq!(recorded(&url), None);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -217,6 +235,7 @@ async fn c28_restored_data_belongs_to_the_key_value_store() {
     let mut backup = BackupReader::new(original.kv().backup().await.unwrap());
     restore(&url, &StoreOptions::default(), "coracle", &mut backup).unwrap();
     assert_eq!(refused_owner(custom(alone(&url))).await.kind, MachineKind::KeyValue);
+    start(wrapped(&url)).await.shutdown().await;
     start(alone(&url)).await.shutdown().await;
     assert_eq!(recorded(&url), Some(MachineKind::KeyValue));
 }

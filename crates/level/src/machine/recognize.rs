@@ -9,6 +9,7 @@ impl LevelMachine {
     /// Returns whether `data` is a well-formed command of the key-value store.
     #[doc(hidden)]
     pub fn is_command(data: &[u8]) -> bool {
+        let (_, data) = command::split_previous(data);
         let (_, data) = command::split_user(data);
         command::read_command(data).is_ok()
             || command::decode_update(data).is_ok()
@@ -30,5 +31,20 @@ impl LevelMachine {
         let first = layout::scan(kv, &layout::all(layout::DATA), 1, 1)?;
         let has_value = first.iter().any(|(row, bytes)| ValueHead::decode(row, bytes).is_ok());
         Ok(has_value || kv.get(&[format::ROW])?.is_some_and(|row| format::decode(&row).is_ok()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Command, SessionId, Txn, UserId};
+
+    #[test]
+    fn ordered_commands_are_recognized() {
+        for user in [None, Some(UserId(7))] {
+            let write = command::encode_command_of(user, &Command::Txn { txn: Txn::default(), once: None });
+            assert!(LevelMachine::is_command(&command::encode_after(SessionId(3), 1, &write)));
+        }
+        assert!(!LevelMachine::is_command(&command::encode_after(SessionId(3), 1, b"other")));
     }
 }

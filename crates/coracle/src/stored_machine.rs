@@ -3,18 +3,24 @@
 use coracle_core::{EntryKind, FORMAT_MAX, GroupId, Index, LogRead, SnapshotMeta};
 use coracle_level::LevelMachine;
 use coracle_node::recorded_machine;
-use coracle_storage::{LogStore, MachineId, MachineKind, RecoveredLog, Result, SnapshotStore, Store};
+use coracle_storage::{LogStore, MachineId, MachineKind, RecoveredLog, Result, SnapshotStore, StateMachine, Store};
 
 /// Number of commands that are enough to tell who wrote a log.
 const COMMANDS_MAX: usize = 1000;
 /// Number of bytes that are read at once.
 const PIECE_BYTES: usize = 1 << 20;
+/// Number of bytes at the start of a wrapper's snapshot in which the key-value store's header must begin.
+const WRAPPER_HEAD_BYTES: usize = 4096;
 
 /// Returns the recorded owner of a group's data, or else infers it from the data. Returns `None` if nothing shows the owner.
 ///
-/// `has_own_state` is whether a custom state machine has recovered a state from its own storage. It then wrote this log,
-/// even if it wraps the key-value store and the data looks like that.
-pub(crate) fn find(store: &dyn Store, group: GroupId, has_own_state: bool) -> Result<Option<MachineId>> {
+/// `custom` is the custom state machine that is about to start, if any. Unrecorded key-value data may be its own, because
+/// it may wrap the key-value store without forwarding `kind`.
+pub(crate) fn find(
+    store: &dyn Store,
+    group: GroupId,
+    custom: Option<&mut (dyn StateMachine + 'static)>,
+) -> Result<Option<MachineId>> {
     // The start refuses such stores for better reasons.
     let Some(identity) = store.identity()?.filter(|identity| identity.format() <= FORMAT_MAX) else { return Ok(None) };
     let log = store.log();
@@ -30,6 +36,8 @@ pub(crate) fn find(store: &dyn Store, group: GroupId, has_own_state: bool) -> Re
     if recorded.is_some() {
         return Ok(recorded);
     }
+    // A state machine that has recovered a state from its own storage wrote this log, whatever the log looks like.
+    let has_own_state = custom.as_ref().is_some_and(|machine| machine.applied().applied > Index::ZERO);
     let mut kind = from_snapshot(&*store.snapshots(group)?)?;
     if kind.is_none() {
         kind = from_commands(&*log, group, &recovered)?;
@@ -38,13 +46,33 @@ pub(crate) fn find(store: &dyn Store, group: GroupId, has_own_state: bool) -> Re
             kind = Some(MachineKind::KeyValue);
         }
     }
-    let kind = kind.filter(|kind| *kind == MachineKind::Custom || !has_own_state);
+    if kind == Some(MachineKind::KeyValue) && (has_own_state || custom.is_some_and(wraps_key_value_store)) {
+        return Ok(None);
+    }
     Ok(kind.map(|kind| MachineId::new(kind, None)))
+}
+
+/// Returns whether a snapshot of an empty state machine contains a key-value snapshot, possibly after the wrapper's own header.
+///
+/// Unlike a query, taking a snapshot passes no foreign bytes to the application's code.
+fn wraps_key_value_store(machine: &mut (dyn StateMachine + 'static)) -> bool {
+    // An external state is not a wrapper, and would retry a failed snapshot forever.
+    if machine.external().is_some() {
+        return false;
+    }
+    let Ok(mut source) = machine.snapshot() else { return false };
+    let mut head = Vec::new();
+    while head.len() < WRAPPER_HEAD_BYTES
+        && let Ok(Some(piece)) = source.read(WRAPPER_HEAD_BYTES)
+    {
+        head.extend_from_slice(&piece);
+    }
+    (0..head.len().min(WRAPPER_HEAD_BYTES)).any(|at| LevelMachine::is_snapshot(&head[at..]))
 }
 
 /// Returns the owner of a group's data, unless that is the key-value store or unknown.
 pub(crate) fn find_custom(store: &dyn Store, group: GroupId) -> Result<Option<MachineId>> {
-    Ok(find(store, group, false)?.filter(|owner| owner.kind != MachineKind::KeyValue))
+    Ok(find(store, group, None)?.filter(|owner| owner.kind != MachineKind::KeyValue))
 }
 
 fn from_snapshot(snapshots: &dyn SnapshotStore) -> Result<Option<MachineKind>> {
