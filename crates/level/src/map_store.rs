@@ -59,12 +59,19 @@ impl KvStore for MapStore {
     }
 
     fn update(&self, key: &[u8], applied: Index, make: &mut MakeValue<'_>) -> Result<bool> {
+        let is_made = self.stage(key, make)?;
+        if is_made {
+            self.write_lock().applied = Some(applied);
+        }
+        Ok(is_made)
+    }
+
+    fn stage(&self, key: &[u8], make: &mut MakeValue<'_>) -> Result<bool> {
         let mut map = self.write_lock();
         let mut value = Vec::new();
         let is_made = make(map.rows.get(key).map(|value| &value[..]), &mut value);
         if is_made {
             map.rows.insert(Bytes::copy_from_slice(key), value.into());
-            map.applied = Some(applied);
         }
         Ok(is_made)
     }

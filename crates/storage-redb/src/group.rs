@@ -47,6 +47,10 @@ pub(crate) struct Layers {
     pub(crate) incoming: Page,
     /// Whether a snapshot is replacing all data.
     pub(crate) is_replacing: bool,
+    /// Whether `changed` contains puts of an incomplete batch, and so must not be frozen.
+    pub(crate) is_staging: bool,
+    /// Whether a flush waits for the end of that batch.
+    pub(crate) is_freeze_due: bool,
 }
 
 impl Group {
@@ -109,6 +113,7 @@ impl Layers {
 
     /// Freezes the changes, so that the commit thread can write them.
     pub(crate) fn freeze(&mut self) {
+        self.is_freeze_due = false;
         let applied = self.changed.applied();
         let full = std::mem::replace(&mut self.changed, Changes::after(applied));
         self.frozen.push_back((Arc::new(full), self.written));

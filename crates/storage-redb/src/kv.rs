@@ -1,6 +1,9 @@
 //! Implements [`KvStore`] for a group.
 
-use std::sync::{Arc, MutexGuard};
+use std::{
+    sync::{Arc, MutexGuard},
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use coracle_core::Index;
@@ -20,6 +23,9 @@ const INCOMING_BYTES: usize = 8 << 20;
 
 /// Maximum number of bytes in a buffer for each byte of log entries. Small rows take more memory than their entries.
 const BYTES_FACTOR: usize = 3;
+
+/// Time after which a background flush no longer waits for the end of a batch. A state machine that has failed never completes its batch.
+const STAGING_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The data of a group. Clones share the same data.
 #[derive(Clone)]
@@ -47,7 +53,7 @@ impl RedbKv {
         let shared = &self.engine.shared;
         let mut layers = self.layers()?;
         layers.check_replacing(false)?;
-        while layers.changed.bytes() >= shared.buffer_bytes() {
+        while !layers.is_staging && layers.changed.bytes() >= shared.buffer_bytes() {
             if layers.has_room() {
                 self.freeze(&mut layers);
             } else if shared.check_space().is_err() {
@@ -71,12 +77,21 @@ impl RedbKv {
         let mut layers = self.layers()?;
         if !is_background {
             layers.check_replacing(false)?;
+            if layers.is_staging {
+                return Err(StorageError::Invalid("cannot flush an incomplete batch".into()));
+            }
         }
-        let target = layers.written;
+        let (target, began) = (layers.written, Instant::now());
         while layers.committed < target && !layers.is_replacing {
             // Changes after these stay in their buffer, because writes need the room while the commit runs.
             if layers.is_unfrozen(target) && layers.has_room() {
-                self.freeze(&mut layers);
+                if !layers.is_staging {
+                    self.freeze(&mut layers);
+                } else if began.elapsed() < STAGING_TIME_MAX {
+                    layers.is_freeze_due = true;
+                } else {
+                    break;
+                }
             }
             if !is_background {
                 shared.check_space()?;
@@ -113,6 +128,38 @@ impl RedbKv {
         result.inspect_err(|error| self.engine.shared.stop(error))
     }
 
+    /// Writes the value that `make` computes: as a batch with the index `applied`, or else as part of the next batch.
+    fn put(&self, key: &[u8], applied: Option<Index>, make: &mut MakeValue<'_>) -> Result<bool> {
+        let mut guard = self.writable()?;
+        let Layers { changed, frozen, table, written, is_staging, .. } = &mut *guard;
+        let mut outcome = Ok(());
+        let is_made = changed.update(key, |found, new| {
+            let made = match found.or_else(|| find(frozen, key)) {
+                Some(old) => Ok(make(old, new)),
+                None => self.committed(table.as_deref(), key, |old| make(old, new)),
+            };
+            let made = made.and_then(|is_made| check_size(key, new).map(|()| is_made));
+            made.unwrap_or_else(|error| {
+                outcome = Err(error);
+                false
+            })
+        });
+        match applied {
+            Some(applied) if is_made => {
+                changed.set_applied(applied);
+                *written += 1;
+            }
+            Some(_) => {}
+            None => *is_staging |= is_made,
+        }
+        drop(guard);
+        match outcome {
+            Ok(()) => Ok(is_made),
+            Err(error @ StorageError::Invalid(_)) => Err(error),
+            Err(error) => self.stop_on_error(Err(error)),
+        }
+    }
+
     /// Writes a part of a snapshot to the database.
     fn write_incoming(&self, rows: &Page) -> Result<()> {
         let rows = rows.iter().map(|(key, value)| (&key[..], Some(&value[..])));
@@ -143,34 +190,19 @@ impl KvStore for RedbKv {
         }
         layers.changed.set_applied(applied);
         layers.written += 1;
+        layers.is_staging = false;
+        if layers.is_freeze_due && layers.has_room() {
+            self.freeze(&mut layers);
+        }
         Ok(())
     }
 
     fn update(&self, key: &[u8], applied: Index, make: &mut MakeValue<'_>) -> Result<bool> {
-        let mut guard = self.writable()?;
-        let Layers { changed, frozen, table, written, .. } = &mut *guard;
-        let mut outcome = Ok(());
-        let is_made = changed.update(key, |found, new| {
-            let made = match found.or_else(|| find(frozen, key)) {
-                Some(old) => Ok(make(old, new)),
-                None => self.committed(table.as_deref(), key, |old| make(old, new)),
-            };
-            let made = made.and_then(|is_made| check_size(key, new).map(|()| is_made));
-            made.unwrap_or_else(|error| {
-                outcome = Err(error);
-                false
-            })
-        });
-        if is_made {
-            changed.set_applied(applied);
-            *written += 1;
-        }
-        drop(guard);
-        match outcome {
-            Ok(()) => Ok(is_made),
-            Err(error @ StorageError::Invalid(_)) => Err(error),
-            Err(error) => self.stop_on_error(Err(error)),
-        }
+        self.put(key, Some(applied), make)
+    }
+
+    fn stage(&self, key: &[u8], make: &mut MakeValue<'_>) -> Result<bool> {
+        self.put(key, None, make)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
@@ -216,7 +248,7 @@ impl KvStore for RedbKv {
     /// Keeps the old rows until the new ones are complete.
     fn replace_begin(&self) -> Result<()> {
         let mut layers = self.layers()?;
-        layers.is_replacing = true;
+        (layers.is_replacing, layers.is_staging) = (true, false);
         layers.changed = Changes::default();
         layers.incoming = Page::new();
         while !layers.frozen.is_empty() {

@@ -105,6 +105,15 @@ pub trait KvStore: Send + Sync {
         Ok(false)
     }
 
+    /// Like [`KvStore::update`], but adds the put to the next batch of [`KvStore::write`]: reads see it at once, and it becomes durable only with that batch.
+    /// The caller neither updates nor flushes in between, although a flush may already run in the background.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be written.
+    fn stage(&self, _key: &[u8], _make: &mut MakeValue<'_>) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Returns the value of a key.
     ///
     /// # Errors

@@ -49,6 +49,11 @@ impl Batch {
         self.rows.insert(row, value);
     }
 
+    /// Counts a row that the store already holds for this batch.
+    pub(super) fn count_staged(&mut self, bytes: usize) {
+        self.bytes += ROW_BYTES + bytes;
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }

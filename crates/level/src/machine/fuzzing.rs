@@ -37,8 +37,10 @@ pub fn rows(data: &[u8]) {
         8 => deletions::parse(b"g\0\0", row).map(|(number, revision, key)| deletions::encode(number, revision, key)),
         9 => expiry::decode_time(row).map(|time| expiry::time_row(time).1),
         10 => users::parse_user(b"un", row).map(|(_, user)| users::encode_user(&user)),
-        _ => replies::decode_shared(b"r", bytes).map(|rows| {
-            replies::encode_shared(&rows.iter().map(|(sequence, row)| (*sequence, row)).collect::<Vec<_>>())
+        _ => replies::decode_shared(b"q", row).map(|replies| {
+            let mut value = Vec::new();
+            replies.iter().for_each(|kept| replies::append_shared(kept, &mut value));
+            value.into()
         }),
     };
     if let Ok(encoded) = encoded {

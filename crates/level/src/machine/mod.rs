@@ -245,7 +245,7 @@ impl LevelMachine {
             Admission::Rejected(error) => Ok(encode_error(error)),
             Admission::Execute => {
                 let reply = execute(self)?;
-                self.sessions.keep_reply(index, once, reply.clone(), &mut self.batch);
+                self.sessions.keep_reply(index, once, &reply, &mut self.batch);
                 if let Actor::Writer(user) | Actor::Limited(user) = self.actor {
                     self.sessions.enforce_budget(user, &mut self.batch);
                 }

@@ -13,20 +13,19 @@ use crate::Revision;
 impl LevelMachine {
     /// Writes a put directly to the store, which looks up the key only once. Returns `false`, without any change, if the put must go through the batch.
     ///
+    /// If there are unwritten changes, such as a session's, the put is staged, so that it becomes durable together with them (C7, C22).
     /// Three cases need the batch:
     ///
-    /// - There are unwritten changes. Changes have to reach the store in order (C7).
+    /// - The batch already changes the key.
     /// - A pinned revision needs the old value, which then becomes history.
     /// - The key expires, so that other rows change with it.
     pub(super) fn put_directly(&mut self, index: u64, key: &[u8], value: &[u8]) -> Result<bool> {
-        if !self.batch.is_empty() || self.sessions.is_dirty() {
-            return Ok(false);
-        }
+        let is_staged = !self.batch.is_empty() || self.sessions.is_dirty();
         let mut row = std::mem::take(&mut self.row);
         layout::write_data_key(key, &mut row);
         let mut outcome = Ok(());
         let mut written = None;
-        let is_written = self.kv.update(&row, Index(index), &mut |bytes, out| match bytes
+        let mut make = |bytes: Option<&[u8]>, out: &mut Vec<u8>| match bytes
             .map(|bytes| ValueHead::decode(&row, bytes))
             .transpose()
         {
@@ -46,7 +45,15 @@ impl LevelMachine {
                 outcome = Err(error);
                 false
             }
-        });
+        };
+        let is_written = match is_staged {
+            false => self.kv.update(&row, Index(index), &mut make),
+            true if self.batch.row(&row).is_some() => Ok(false),
+            true => self.kv.stage(&row, &mut make),
+        };
+        if is_staged && written.is_some() {
+            self.batch.count_staged(row.len() + value.len());
+        }
         self.row = row;
         if let (Ok(true), Some(head)) = (&is_written, written)
             && self.changes.is_on()

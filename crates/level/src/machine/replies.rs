@@ -4,10 +4,11 @@
 //! From cluster format 4 on, the small replies of one batch therefore share a row, whose key has their highest sequence number.
 //! Replicas batch entries differently, so shared rows stay in the local store: snapshots and the state hash have one row per reply.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, VecDeque};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use coracle_storage::Result;
+use smallvec::SmallVec;
 
 use super::{
     batch::Batch,
@@ -21,26 +22,68 @@ pub(super) const SHARED_ROW: u8 = b'q';
 const SHARED: u8 = 3;
 /// Length of the fields in front of a reply in a shared row.
 const HEAD_BYTES: usize = 8 + 8 + 1;
+/// Initial capacity of a shared row, which fits the replies to about a hundred puts.
+const SHARED_BYTES: usize = 4096;
 
 /// Replies to all executed writes above a session's floor. The exact set tells a retried write from a late one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Replies {
-    by_sequence: BTreeMap<u64, ReplyRow>,
+    /// Sorted by sequence number. Writes mostly arrive in that order.
+    kept: VecDeque<Kept>,
     /// Total size of the replies.
     bytes: usize,
     /// Sequence number and kind of each row, including those in the current batch.
     rows: BTreeSet<(u64, u8)>,
-    /// Sequence numbers of the replies that wait for a shared row.
-    unwritten: Vec<u64>,
+    /// Value of the next shared row, and the highest sequence number in it.
+    unwritten: Option<(Vec<u8>, u64)>,
+}
+
+/// Reply to an executed write.
+#[derive(Clone, Debug)]
+pub(super) struct Kept {
+    sequence: u64,
+    /// Index of the entry with the write.
+    index: u64,
+    /// The reply to a put fits without an allocation.
+    reply: SmallVec<[u8; 32]>,
+}
+
+impl Kept {
+    pub(super) fn new(sequence: u64, index: u64, reply: &[u8]) -> Kept {
+        Kept { sequence, index, reply: SmallVec::from_slice(reply) }
+    }
+
+    /// Returns the reply's own row.
+    fn row(&self, id: u64) -> (Bytes, Bytes) {
+        let reply = Bytes::copy_from_slice(&self.reply);
+        (layout::reply_key(id, self.sequence), ReplyRow { index: self.index, reply }.encode())
+    }
 }
 
 impl Replies {
-    pub(super) fn get(&self, sequence: u64) -> Option<&Bytes> {
-        self.by_sequence.get(&sequence).map(|row| &row.reply)
+    pub(super) fn get(&self, sequence: u64) -> Option<&[u8]> {
+        self.find(sequence).ok().map(|place| &self.kept[place].reply[..])
+    }
+
+    /// Returns the place of a reply, or else the place at which it belongs.
+    fn find(&self, sequence: u64) -> std::result::Result<usize, usize> {
+        match self.kept.back() {
+            Some(last) if last.sequence == sequence => Ok(self.kept.len() - 1),
+            Some(last) if last.sequence > sequence => self.kept.binary_search_by_key(&sequence, |kept| kept.sequence),
+            _ => Err(self.kept.len()),
+        }
+    }
+
+    /// Adds a reply. Returns `false` if its write already has one.
+    fn keep(&mut self, kept: Kept) -> bool {
+        let Err(place) = self.find(kept.sequence) else { return false };
+        self.bytes += kept.reply.len();
+        self.kept.insert(place, kept);
+        true
     }
 
     pub(super) fn len(&self) -> usize {
-        self.by_sequence.len()
+        self.kept.len()
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -50,42 +93,42 @@ impl Replies {
     /// Adds the replies of a stored row. A shared row may still contain replies at or below `floor`.
     pub(super) fn load(&mut self, row: &[u8], sequence: u64, value: Bytes, floor: u64) -> Result<()> {
         let replies = if value.first() == Some(&SHARED) {
-            decode_shared(row, value)?.into_iter().filter(|(sequence, _)| *sequence > floor).collect()
+            decode_shared(row, &value)?.into_iter().filter(|kept| kept.sequence > floor).collect()
         } else {
-            vec![(sequence, ReplyRow::decode(row, value)?)]
+            let ReplyRow { index, reply } = ReplyRow::decode(row, value)?;
+            vec![Kept::new(sequence, index, &reply)]
         };
-        for (sequence, ReplyRow { index, reply }) in replies {
-            self.bytes += reply.len();
-            // The copy releases the memory of the page, which the reply would otherwise keep alive.
-            let reply = Bytes::copy_from_slice(&reply);
-            if self.by_sequence.insert(sequence, ReplyRow { index, reply }).is_some() {
-                return Err(layout::damaged(row, "another row contains one of its replies"));
-            }
+        if !replies.into_iter().all(|kept| self.keep(kept)) {
+            return Err(layout::damaged(row, "another row contains one of its replies"));
         }
         self.rows.insert((sequence, row[0]));
         Ok(())
     }
 
     /// Adds a reply of session `id`. With `may_share`, a small reply reaches the batch in [`Replies::write`].
-    pub(super) fn insert(&mut self, id: u64, sequence: u64, reply: ReplyRow, may_share: bool, batch: &mut Batch) {
+    pub(super) fn insert(&mut self, id: u64, kept: Kept, may_share: bool, batch: &mut Batch) {
+        let sequence = kept.sequence;
         if batch.keeps_tables() {
-            if may_share && reply.reply.len() <= usize::from(u8::MAX) {
-                self.unwritten.push(sequence);
+            if may_share && kept.reply.len() <= usize::from(u8::MAX) {
+                let (value, last) = self.unwritten.get_or_insert_with(|| (Vec::with_capacity(SHARED_BYTES), sequence));
+                append_shared(&kept, value);
+                *last = sequence.max(*last);
             } else {
                 self.rows.insert((sequence, layout::REPLY));
-                batch.set(layout::reply_key(id, sequence), Some(reply.encode()));
+                let (row, value) = kept.row(id);
+                batch.set(row, Some(value));
             }
         }
-        self.bytes += reply.reply.len();
-        let earlier = self.by_sequence.insert(sequence, reply);
-        assert!(earlier.is_none(), "write {sequence} of session {id} was executed twice");
+        assert!(self.keep(kept), "write {sequence} of session {id} was executed twice");
     }
 
     /// Deletes the replies up to `floor`.
     pub(super) fn release(&mut self, id: u64, floor: u64, batch: &mut Batch) {
-        while let Some(first) = self.by_sequence.first_entry().filter(|first| *first.key() <= floor) {
-            self.bytes -= first.remove().reply.len();
+        while let Some(first) = self.kept.front().filter(|first| first.sequence <= floor) {
+            self.bytes -= first.reply.len();
+            self.kept.pop_front();
         }
+        self.unwritten.take_if(|(_, last)| *last <= floor);
         while let Some((sequence, kind)) = self.rows.first().copied().filter(|(sequence, _)| *sequence <= floor) {
             self.rows.pop_first();
             batch.set_table(|| (row_key(kind, id, sequence), None));
@@ -94,17 +137,15 @@ impl Replies {
 
     /// Adds the shared row for the replies since the last call to the batch.
     pub(super) fn write(&mut self, id: u64, batch: &mut Batch) {
-        let kept = self.unwritten.drain(..).filter_map(|sequence| Some((sequence, self.by_sequence.get(&sequence)?)));
-        let kept: Vec<(u64, &ReplyRow)> = kept.collect();
-        if let Some(last) = kept.iter().map(|(sequence, _)| *sequence).max() {
+        if let Some((value, last)) = self.unwritten.take() {
             self.rows.insert((last, SHARED_ROW));
-            batch.set(row_key(SHARED_ROW, id, last), Some(encode_shared(&kept)));
+            batch.set(row_key(SHARED_ROW, id, last), Some(value.into()));
         }
     }
 
     /// Returns one row per reply, which is the same on all replicas.
     pub(super) fn rows(&self, id: u64) -> impl Iterator<Item = (Bytes, Bytes)> {
-        self.by_sequence.iter().map(move |(&sequence, reply)| (layout::reply_key(id, sequence), reply.encode()))
+        self.kept.iter().map(move |kept| kept.row(id))
     }
 }
 
@@ -119,30 +160,29 @@ pub(super) fn parse_key(row: &[u8]) -> Result<(u64, u64)> {
     Ok((id, u64::from_be_bytes(sequence)))
 }
 
-pub(super) fn encode_shared(replies: &[(u64, &ReplyRow)]) -> Bytes {
-    let bytes: usize = replies.iter().map(|(_, row)| HEAD_BYTES + row.reply.len()).sum();
-    let mut out = Vec::with_capacity(1 + bytes);
-    out.push(SHARED);
-    for (sequence, ReplyRow { index, reply }) in replies {
-        out.put_u64(*sequence);
-        out.put_u64(*index);
-        out.put_u8(reply.len() as u8);
-        out.put_slice(reply);
+/// Appends a reply to the value of a shared row.
+pub(super) fn append_shared(kept: &Kept, value: &mut Vec<u8>) {
+    if value.is_empty() {
+        value.push(SHARED);
     }
-    out.into()
+    value.extend_from_slice(&kept.sequence.to_be_bytes());
+    value.extend_from_slice(&kept.index.to_be_bytes());
+    value.push(kept.reply.len() as u8);
+    value.extend_from_slice(&kept.reply);
 }
 
-pub(super) fn decode_shared(row: &[u8], mut value: Bytes) -> Result<Vec<(u64, ReplyRow)>> {
-    if value.try_get_u8() != Ok(SHARED) {
+pub(super) fn decode_shared(row: &[u8], value: &[u8]) -> Result<Vec<Kept>> {
+    let Some((&SHARED, mut rest @ [_, ..])) = value.split_first() else {
         return Err(layout::damaged(row, "it is not a shared row of replies"));
-    }
+    };
     let mut replies = Vec::new();
-    while !value.is_empty() {
-        if value.get(HEAD_BYTES - 1).is_none_or(|len| value.len() < HEAD_BYTES + usize::from(*len)) {
+    while !rest.is_empty() {
+        if rest.get(HEAD_BYTES - 1).is_none_or(|len| rest.len() < HEAD_BYTES + usize::from(*len)) {
             return Err(layout::damaged(row, "its last reply is truncated"));
         }
-        let (sequence, index, len) = (value.get_u64(), value.get_u64(), value.get_u8());
-        replies.push((sequence, ReplyRow { index, reply: value.split_to(len.into()) }));
+        let (sequence, index, len) = (rest.get_u64(), rest.get_u64(), usize::from(rest.get_u8()));
+        replies.push(Kept::new(sequence, index, &rest[..len]));
+        rest.advance(len);
     }
     Ok(replies)
 }

@@ -8,9 +8,9 @@ use coracle_storage::{KvStore, Page, Result};
 use super::{
     batch::Batch,
     format,
-    layout::{self, ReplyRow, RowScan, SessionRow},
+    layout::{self, RowScan, SessionRow},
     owners,
-    replies::{self, Replies},
+    replies::{self, Kept, Replies},
 };
 use crate::{Error, Once, SessionId, SessionLimits, UserId};
 
@@ -219,7 +219,7 @@ impl Sessions {
         session.raise_floor(id, once.floor, batch);
         recharge(&mut self.charges, session.owner, before, session.charge());
         if let Some(reply) = session.replies.get(once.sequence) {
-            return Admission::Repeated(reply.clone());
+            return Admission::Repeated(Bytes::copy_from_slice(reply));
         }
         // Later writes may have filled the session while the oldest one was lost, and only the oldest one can raise the floor.
         if self.format >= format::ORDER && once.sequence - 1 == session.floor {
@@ -233,11 +233,11 @@ impl Sessions {
     }
 
     /// Keeps the reply to an executed write.
-    pub(super) fn keep_reply(&mut self, index: u64, once: Once, reply: Bytes, batch: &mut Batch) {
+    pub(super) fn keep_reply(&mut self, index: u64, once: Once, reply: &[u8], batch: &mut Batch) {
         let Some(session) = self.table.get_mut(&once.session.0) else { return };
         let may_share = self.format >= format::ORDER;
         let before = session.charge();
-        session.replies.insert(once.session.0, once.sequence, ReplyRow { index, reply }, may_share, batch);
+        session.replies.insert(once.session.0, Kept::new(once.sequence, index, reply), may_share, batch);
         recharge(&mut self.charges, session.owner, before, session.charge());
     }
 
@@ -350,7 +350,7 @@ mod tests {
             match self.sessions.admit(self.index, once, 3, &mut self.batch) {
                 Admission::Execute => {
                     let reply = Bytes::from(format!("r{}", self.index));
-                    self.sessions.keep_reply(self.index, once, reply.clone(), &mut self.batch);
+                    self.sessions.keep_reply(self.index, once, &reply, &mut self.batch);
                     String::from_utf8(reply.to_vec()).unwrap()
                 }
                 Admission::Repeated(reply) => format!("repeated {}", String::from_utf8(reply.to_vec()).unwrap()),

@@ -246,3 +246,33 @@ fn concurrent_commits_never_bring_back_older_rows() {
         }
     });
 }
+
+#[test]
+fn staged_puts_become_durable_only_with_their_batch() {
+    let directory = Directory::new(RedbOptions { buffer_bytes: 1, ..RedbOptions::default() });
+    let kv = directory.store.kv(GROUP).unwrap();
+    let stage = |key: &[u8]| {
+        let staged = kv.stage(key, &mut |_, value| {
+            value.resize(1 << 20, 1);
+            true
+        });
+        assert!(staged.unwrap() && kv.get(key).unwrap().is_some());
+    };
+    kv.write(Vec::new(), Index(1)).unwrap();
+    let flush = kv.begin_flush().unwrap().unwrap();
+    stage(b"a");
+    let flush = std::thread::spawn(flush);
+    stage(b"b");
+    kv.write(Vec::new(), Index(2)).unwrap();
+    assert!(flush.join().unwrap().unwrap() >= Index(1));
+    assert_eq!(kv.flush().unwrap(), Index(2));
+
+    // Each of these puts overfills the buffer.
+    [b"c", b"d", b"e", b"f"].into_iter().for_each(|key| stage(key));
+    assert!(kv.flush().is_err());
+    let Directory { store, path, options, directory: _directory } = directory;
+    drop((kv, store));
+    let kv = open(&path, &options).kv(GROUP).unwrap();
+    let found = [b"a", b"b", b"c", b"d"].map(|key| kv.get(key).unwrap().is_some());
+    assert_eq!((kv.applied().unwrap(), found), (Some(Index(2)), [true, true, false, false]));
+}

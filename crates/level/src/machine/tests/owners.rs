@@ -230,7 +230,7 @@ impl Cluster {
         decode_reply(&self.reply(encode_command_of(Some(user), &open))).unwrap();
         let session = SessionId(self.machine.applied.0);
         let once = Once { session, sequence: 1, floor: 0 };
-        self.machine.sessions.keep_reply(session.0, once, reply.clone(), &mut Batch::new(false));
+        self.machine.sessions.keep_reply(session.0, once, reply, &mut Batch::new(false));
         session
     }
 

@@ -113,6 +113,10 @@ impl KvStore for Recording {
         Ok(is_made)
     }
 
+    fn stage(&self, key: &[u8], make: &mut MakeValue<'_>) -> Result<bool> {
+        Ok(self.boundaries.is_some() && self.store.stage(key, make)?)
+    }
+
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         self.store.get(key)
     }
