@@ -32,12 +32,16 @@ impl Row {
     pub fn of(key: &Bytes, value: &[u8]) -> Row {
         if let Some(collection) = Collection::of_element(key) {
             Row::Element(collection)
-        } else if key.starts_with(MESSAGES) || key == SWEPT {
+        } else if key.strip_prefix(MESSAGES).is_some_and(is_number) || key == SWEPT {
             Row::Transient
         } else {
             Kind::of(value).map_or(Row::Plain, |kind| Row::Marker(Collection { kind, key: key.clone() }))
         }
     }
+}
+
+fn is_number(text: &[u8]) -> bool {
+    !text.is_empty() && text.iter().all(u8::is_ascii_digit)
 }
 
 impl Collection {
@@ -59,6 +63,16 @@ impl Collection {
     /// Returns the key of the row in which a list stores its positions, and a sorted set its size.
     pub fn summary_key(&self) -> Bytes {
         self.kind.elements_prefix(&self.key).into()
+    }
+
+    /// Returns the number of elements, given the value at [`summary_key`](Collection::summary_key). Hashes and sets
+    /// do not record it.
+    pub fn recorded_len(&self, summary: &[u8]) -> Option<u64> {
+        match self.kind {
+            Kind::List => u64::try_from(ListPositions::decode(summary).len()).ok(),
+            Kind::SortedSet => str::from_utf8(summary).ok()?.parse().ok(),
+            Kind::Hash | Kind::Set => None,
+        }
     }
 
     /// Returns the range that holds exactly one row per element, given the value at
@@ -187,6 +201,7 @@ mod tests {
         assert_eq!(row("!redis!h1:afield", &hash.marker()), Row::Element(hash));
         assert_eq!([row("!redis!m7", b"1:am"), row("!redis!cleaned", b"")], [Row::Transient, Row::Transient]);
         assert_eq!([row("a", b"text"), row("!redis!h9:a", b"")], [Row::Plain, Row::Plain]);
+        assert_eq!(row("!redis!master", b"a key of the sublevel `redis`"), Row::Plain);
     }
 
     #[test]

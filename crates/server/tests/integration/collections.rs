@@ -237,3 +237,15 @@ fn clear_spares_the_elements_of_collections_outside_its_range() {
         assert_eq!([store.words("KEYS *"), store.words("HGETALL other")], ["other", "f v"]);
     }
 }
+
+#[test]
+fn truncated_dump_does_not_replace_a_list_or_a_sorted_set() {
+    let mut store = Store::filled();
+    for key in ["app:list", "app:zset"] {
+        let dump = String::from_utf8(feed(&store.node, &["dump", "--prefix", key], b"").stdout).unwrap();
+        // The marker, the row with the size, and one more row.
+        let (code, messages) = store.load(&dump.split_inclusive('\n').take(3).collect::<String>());
+        assert!(code == 65 && messages.contains("is truncated"), "{code}: {messages}");
+    }
+    store.expect_filled("app:");
+}

@@ -56,6 +56,8 @@ struct Transfer {
     elements: Vec<(Bytes, Bytes)>,
     /// Range of the elements that were not read yet.
     rest: Option<KeyRange>,
+    /// Number of elements that the input lacks, as far as the collection records its size.
+    missing: u64,
 }
 
 impl<'a> CollectionWriter<'a> {
@@ -102,17 +104,23 @@ impl<'a> CollectionWriter<'a> {
         while let Some(Marker { collection, ttl, line }) = self.spool.marker_after(self.last.as_deref())? {
             let key = collection.key().clone();
             let summary = self.spool.rows(&KeyRange::key(collection.summary_key()), 1, 0)?.pop();
-            let rest = Some(collection.elements(&summary.unwrap_or_default().1));
+            let (_, summary) = summary.unwrap_or_default();
+            let rest = collection.elements(&summary);
+            let missing = match collection.recorded_len(&summary) {
+                Some(len) => len.saturating_sub(self.spool.count(&rest)?),
+                None => 0,
+            };
             let (copier, expiry) = (Copier::new(collection, self.prefix), ttl.map_or(Expiry::Never, Expiry::After));
-            let mut transfer = Transfer { copier, expiry, key: key.clone(), line, elements: Vec::new(), rest };
+            let mut transfer =
+                Transfer { copier, expiry, key: key.clone(), line, elements: Vec::new(), rest: Some(rest), missing };
             bytes += self.read_part(&mut transfer)?;
             rows += 1 + transfer.elements.len();
-            let is_full = transfer.rest.is_some() || rows > BATCH_ROWS || bytes >= PART_BYTES;
+            let is_full = transfer.rest.is_some() || missing > 0 || rows > BATCH_ROWS || bytes >= PART_BYTES;
             if is_full && !batch.is_empty() {
                 break;
             }
             self.last = Some(key.clone());
-            if transfer.elements.is_empty() {
+            if transfer.elements.is_empty() && missing == 0 {
                 self.empty.get_or_insert((0, key)).0 += 1;
                 continue;
             }
@@ -140,6 +148,14 @@ impl<'a> CollectionWriter<'a> {
     /// Writes one collection, in as many transactions as it takes. The inner failure affects only this collection.
     async fn write_one(&self, mut transfer: Transfer) -> Outcome<Outcome> {
         let target = transfer.copier.target().clone();
+        let key = text::line(target.key());
+        if transfer.missing > 0 {
+            let missing = text::count(transfer.missing, "element", "elements");
+            return Ok(Err(Failure::new(
+                Code::Damaged,
+                format!("collection \"{key}\" is truncated: the input lacks {missing}"),
+            )));
+        }
         let (mut previous, mut count_max): (Option<Revision>, _) = (None, PART_ELEMENTS);
         while !transfer.elements.is_empty() {
             let count = transfer.elements.len().min(count_max);
@@ -158,7 +174,6 @@ impl<'a> CollectionWriter<'a> {
                     }
                 }
                 Ok(_) => {
-                    let key = text::line(target.key());
                     let text =
                         format!("collection \"{key}\" is incomplete: a client modified it while it was being copied");
                     return Ok(Err(Failure::new(Code::NotHeld, text)));
@@ -166,10 +181,12 @@ impl<'a> CollectionWriter<'a> {
                 Err(Error::LimitExceeded { limit, .. }) if limit == "cleared_keys_max" => self.purge(&target).await?,
                 Err(Error::LimitExceeded { limit, .. }) if count > 1 && is_batch_limit(&limit) => count_max = count / 2,
                 Err(error @ Error::LimitExceeded { .. }) => {
-                    if previous.is_some() {
-                        self.level.del(target.key()).await?;
-                    }
-                    return Ok(Err(error.into()));
+                    let Some(previous) = previous else { return Ok(Err(error.into())) };
+                    let (conditions, then) = (transfer.copier.guard(previous), vec![Step::del(target.key())]);
+                    self.level.transact(Transaction { conditions, then, otherwise: Vec::new() }).await?;
+                    let text =
+                        format!("collection \"{key}\" was deleted, because it could be copied only in part: {error}");
+                    return Ok(Err(Failure::new(Code::Refused, text)));
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -114,6 +114,14 @@ impl Spool {
         })
     }
 
+    /// Counts the element rows in `range`.
+    pub(super) fn count(&self, range: &KeyRange) -> Outcome<u64> {
+        let bounds = (range.from.as_ref().map(|key| &key[..]), range.to.as_ref().map(|key| &key[..]));
+        self.with(|txn| {
+            Ok(txn.open_table(ELEMENTS)?.range(bounds)?.try_fold(0, |count, row| row.map(|_| count + 1))?)
+        })
+    }
+
     /// Counts the collections that have elements in the input, but no marker.
     pub(super) fn orphans(&self) -> Outcome<u64> {
         let (mut count, mut rest) = (0, KeyRange::all());
