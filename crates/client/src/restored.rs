@@ -7,6 +7,9 @@ use tokio::task::JoinSet;
 
 use crate::{discovery::status, routing::Inner};
 
+/// Lowest revision at which a restored cluster starts by default.
+const RESTORED_START_MIN: u64 = 1_000_000_000;
+
 /// Awaits the opening of a watch after revision `after`. If a restored cluster has taken the place of the client's
 /// own, returns [`Error::Compacted`] instead of [`Error::Unavailable`], on which the watch would retry forever.
 pub(crate) async fn check<T>(
@@ -22,10 +25,10 @@ pub(crate) async fn check<T>(
         requests.spawn(async move { status(&endpoint, timeout).await });
     }
     let nodes: Vec<_> = requests.join_all().await.into_iter().flatten().collect();
-    // A node that bootstrapped an empty cluster by accident is foreign too, but its log starts before the watch.
+    // A node that bootstrapped an empty cluster by accident is foreign too, but its log starts low.
     let is_replaced = nodes.iter().all(|node| client.cluster.is_foreign(node.cluster_id));
     match nodes.iter().map(|node| node.base_index).max() {
-        Some(start) if is_replaced && start > after => {
+        Some(start) if is_replaced && (start > after || start >= RESTORED_START_MIN) => {
             Err(Error::Compacted { after: Revision(after), oldest: Revision(start) })
         }
         _ => opened,

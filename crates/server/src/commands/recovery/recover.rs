@@ -38,7 +38,7 @@ Otherwise stop one of the remaining nodes, and run this command on its machine. 
 The command shows the end of each remaining node's log, explains the possible loss, and asks for confirmation.
 
 The node becomes the only member of a new cluster. Its old data stays in DIRECTORY.old.
-Revisions jump ahead, based on this machine's clock, so that no revision or lease ID is reused.
+Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
 If the command is interrupted, repeat it.
 
 Examples:

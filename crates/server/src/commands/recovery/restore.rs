@@ -25,7 +25,7 @@ BACKUP is a file of `coracle backup`, - for standard input, or the directory of 
 
 Without --prefix, the command creates the data of a new cluster's first node. The next steps are to start this node, and to add as many others as the cluster should have.
 The new cluster has an ID of its own: nodes and clients of the old cluster are refused.
-Its revisions jump ahead, based on this machine's clock, so that no revision or lease ID is reused.
+Its revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
 
 With --prefix, the command adds the keys to a running cluster, and replaces existing keys of the same name. A Redis collection is copied whole. Keys of a lease get a time to live instead. Users are not loaded.
 
