@@ -81,13 +81,13 @@ impl RedbKv {
                 return Err(StorageError::Invalid("cannot flush an incomplete batch".into()));
             }
         }
-        let (target, began) = (layers.written, Instant::now());
+        let (target, mut waiting_since) = (layers.written, None);
         while layers.committed < target && !layers.is_replacing {
             // Changes after these stay in their buffer, because writes need the room while the commit runs.
             if layers.is_unfrozen(target) && layers.has_room() {
                 if !layers.is_staging {
                     self.freeze(&mut layers);
-                } else if began.elapsed() < STAGING_TIME_MAX {
+                } else if waiting_since.get_or_insert_with(Instant::now).elapsed() < STAGING_TIME_MAX {
                     layers.is_freeze_due = true;
                 } else {
                     break;

@@ -268,6 +268,8 @@ async fn c21_requests_in_flight_complete_when_the_node_fails() {
     let stores = stores(1);
     let nodes = cluster(&MemoryNetwork::new(), &stores).await;
     let node = leading(&nodes).await;
+    // Otherwise the hanging write could be the leader's first entry, with the commands still queued behind it.
+    node.propose("more").await.unwrap();
     let mut pipeline = node.pipeline(usize::MAX);
     stores[0].disk.set(Mode::Hangs);
     for context in 0..10 {

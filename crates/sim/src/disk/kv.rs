@@ -39,6 +39,8 @@ struct State {
     seen: Map,
     durable: Map,
     journal: Vec<(KvBatch, Index)>,
+    /// Puts in `seen` that belong to the next batch.
+    staged: KvBatch,
     /// Whether all data was replaced and that is not durable yet. A crash then keeps all of the new data, or leaves no usable data.
     is_replaced: bool,
     /// Last index of the latest installed snapshot.
@@ -65,7 +67,14 @@ impl Map {
 
 impl State {
     fn of(map: Map) -> State {
-        State { seen: map.clone(), durable: map, journal: Vec::new(), is_replaced: false, installed: Index::ZERO }
+        State {
+            seen: map.clone(),
+            durable: map,
+            journal: Vec::new(),
+            staged: Vec::new(),
+            is_replaced: false,
+            installed: Index::ZERO,
+        }
     }
 
     fn sync(&mut self, count: usize) {
@@ -101,6 +110,7 @@ impl SimKv {
         let survive = rng.below(state.journal.len() as u64 + 1) as usize;
         state.sync(survive);
         state.journal.clear();
+        state.staged.clear();
         state.seen = state.durable.clone();
     }
 }
@@ -120,7 +130,9 @@ impl KvStore for SimKv {
             return Err(StorageError::Invalid(format!("applied falls from {before} to {applied}")));
         }
         state.seen.write(&batch, applied);
-        state.journal.push((batch, applied));
+        let mut whole = mem::take(&mut state.staged);
+        whole.extend(batch);
+        state.journal.push((whole, applied));
         if state.journal.len() > JOURNAL_MAX {
             state.sync(JOURNAL_MAX / 2);
         }
@@ -132,6 +144,17 @@ impl KvStore for SimKv {
         let is_made = self.is_rebuilt && make(self.get(key)?.as_deref(), &mut value);
         if is_made {
             self.write(vec![KvOp::Put(Bytes::copy_from_slice(key), value.into())], applied)?;
+        }
+        Ok(is_made)
+    }
+
+    fn stage(&self, key: &[u8], make: &mut MakeValue<'_>) -> Result<bool> {
+        let mut value = Vec::new();
+        let is_made = !self.is_rebuilt && make(self.get(key)?.as_deref(), &mut value);
+        if is_made {
+            let (key, value, mut state) = (Bytes::copy_from_slice(key), Bytes::from(value), self.state());
+            state.seen.rows.insert(key.clone(), value.clone());
+            state.staged.push(KvOp::Put(key, value));
         }
         Ok(is_made)
     }

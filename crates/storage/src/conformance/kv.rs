@@ -13,6 +13,7 @@ pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     batch_and_applied_index_survive_reopen(factory());
     last_change_to_a_key_wins(factory());
     update_writes_value_and_index_or_nothing(factory());
+    staged_put_is_visible_and_precedes_its_batch(factory());
     scans_respect_bounds_in_both_directions(factory());
     reads_see_changes_after_a_flush(factory());
     scans_respect_count_and_byte_limits(factory());
@@ -161,6 +162,23 @@ fn update_writes_value_and_index_or_nothing<S: Subject>(subject: S) {
         data.check_value(b"a", value.as_deref());
         data.write(vec![], applied + 1);
     }
+}
+
+fn staged_put_is_visible_and_precedes_its_batch<S: Subject>(subject: S) {
+    let data = Data::open(&subject);
+    let stage = |key: &[u8]| {
+        let staged = data.0.stage(key, &mut |_, new| {
+            new.extend_from_slice(b"staged");
+            true
+        });
+        staged.expect("KvStore::stage failed").then_some(&b"staged"[..])
+    };
+    let (a, b) = (stage(b"a"), stage(b"b"));
+    data.check_value(b"b", b);
+    data.check_applied(0);
+    data.write(vec![put("b", "1")], 1);
+    data.check_value(b"a", a);
+    data.check_value(b"b", Some(b"1"));
 }
 
 /// Returns keys that an encoding might confuse: prefixes of each other, zeros, the highest bytes, the empty key.
