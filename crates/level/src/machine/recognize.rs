@@ -43,8 +43,8 @@ mod tests {
     fn ordered_commands_are_recognized() {
         for user in [None, Some(UserId(7))] {
             let write = command::encode_command_of(user, &Command::Txn { txn: Txn::default(), once: None });
-            assert!(LevelMachine::is_command(&command::encode_after(SessionId(3), 1, &write)));
+            assert!(LevelMachine::is_command(&command::encode_ordered(SessionId(3), 1, &write)));
         }
-        assert!(!LevelMachine::is_command(&command::encode_after(SessionId(3), 1, b"other")));
+        assert!(!LevelMachine::is_command(&command::encode_ordered(SessionId(3), 1, b"other")));
     }
 }
