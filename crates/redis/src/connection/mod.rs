@@ -140,12 +140,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.is_closing = true;
                 self.waiting = None;
             }
-            if self.node.failures() > 0 && self.drain_pipeline().await? {
-                continue;
-            }
             // Further requests may be in the input already.
             let was_full = !self.has_room();
             self.flow.submit();
+            if self.node.failures() > 0 && self.drain_pipeline().await? {
+                continue;
+            }
             let has_progress = self.write_replies().await?;
             let is_done = self.is_closing || self.input_closed.is_some() && self.waiting.is_none() && !was_full;
             if is_done && self.flow.is_empty() {
