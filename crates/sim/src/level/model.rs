@@ -512,7 +512,7 @@ mod tests {
     fn clients_cause_every_kind_of_result_and_change() {
         let options = Options { faults: FaultMix::Swarm, duration: Duration::from_secs(20), ..Options::default() };
         let mut found = BTreeSet::new();
-        for seed in 0..10 {
+        for seed in 0..30 {
             let audit = RefCell::default();
             run_with(seed, &options, &|rng| {
                 let workload = LevelWorkload::new(rng, &options);
