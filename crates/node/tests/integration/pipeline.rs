@@ -190,23 +190,25 @@ async fn requests_of_tasks_that_are_ready_are_written_together_after_several_rep
     let stores = stores(1);
     let nodes = cluster(&MemoryNetwork::new(), &stores).await;
     let node = leading(&nodes).await;
-    let mut writes = Vec::new();
-    for _ in 0..2 {
-        let before = stores[0].disk.writes.load(Ordering::SeqCst);
-        let node = node.clone();
-        // This task is on the only thread, so all others are ready before the first of them runs.
-        let requests = async move {
-            let mut requests = JoinSet::new();
-            for _ in 0..TASKS {
-                let node = node.clone();
-                requests.spawn(async move { node.propose("more").await.unwrap() });
-            }
-            requests.join_all().await.len()
-        };
-        assert_eq!(tokio::spawn(requests).await.unwrap(), TASKS);
-        writes.push(stores[0].disk.writes.load(Ordering::SeqCst) - before);
-    }
-    assert_eq!(writes[1], 1, "the first requests had {} writes", writes[0]);
+    // Commands that are submitted together also complete together, however the threads are scheduled.
+    node.propose("more").await.unwrap();
+    let mut pipeline = node.pipeline(usize::MAX);
+    (0..TASKS as u64).for_each(|context| pipeline.propose(context, Bytes::from_static(b"more")));
+    pipeline.submit();
+    all_completed(&mut pipeline).await;
+
+    let (before, node) = (stores[0].disk.writes.load(Ordering::SeqCst), node.clone());
+    // This task is on the only thread, so all others are ready before the first of them runs.
+    let requests = async move {
+        let mut requests = JoinSet::new();
+        for _ in 0..TASKS {
+            let node = node.clone();
+            requests.spawn(async move { node.propose("more").await.unwrap() });
+        }
+        requests.join_all().await.len()
+    };
+    assert_eq!(tokio::spawn(requests).await.unwrap(), TASKS);
+    assert_eq!(stores[0].disk.writes.load(Ordering::SeqCst) - before, 1);
 }
 
 fn number(reply: &Reply) -> u64 {
