@@ -173,6 +173,11 @@ async fn watch_returns_each_write_once_despite_new_leaders_cut_connections_and_s
         }
     });
     make_leader(&cluster, 1);
+    // History starts at the new cluster's format switch. A watch from before it would search the unreachable nodes.
+    eventually("the cluster supports watches", || match cluster.cli_at(SERVING, &["count"]) {
+        output if output.code == Some(0) => Ok(()),
+        output => Err(format!("{output:?}")),
+    });
     // The watch begins while its client can reach only one node, and stays there as long as that works.
     links[SERVING].open(cluster.nodes[SERVING].api_port);
     // The advertised addresses would bypass the links.
