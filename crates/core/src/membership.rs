@@ -89,7 +89,9 @@ const VERSION: u8 = 1;
 /// Format 3 adds the commands, rows and snapshot contents of the key-value store for users, and the steps of its transactions for collections, lists and rankings.
 ///
 /// Format 4 adds ordered writes within a session to the key-value store, and gives sessions, leases and pins an owner with a quota.
-pub const FORMAT_MAX: u32 = 4;
+///
+/// Format 5 adds replica comparison and a size quota to the key-value store, lifts its limit on expiring keys, and lets stores add page checksums.
+pub const FORMAT_MAX: u32 = 5;
 
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them continues after this ID.
 const FORMAT_MARK: NodeId = NodeId(u64::MAX);

@@ -171,6 +171,15 @@ pub trait KvStore: Send + Sync {
     /// Fails if the data cannot be written.
     fn replace_end(&self, applied: Index) -> Result<()>;
 
+    /// Returns the space of deleted data to the file system, and waits until that is done. Other threads may read and write meanwhile.
+    /// A store that holds no unused space does nothing.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read or written.
+    fn defragment(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns whether reads and writes never wait for a device. The caller may then use the store on its own thread.
     fn never_blocks(&self) -> bool {
         false
