@@ -16,10 +16,16 @@ const DELETED: u8 = 0;
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     rows: Rows,
-    bytes: usize,
+    size: Size,
     applied: Index,
     /// Buffer for encoding a row, kept to reuse its memory.
     row: Vec<u8>,
+}
+
+#[derive(Debug, Default)]
+struct Size {
+    rows: usize,
+    bytes: usize,
 }
 
 impl Changes {
@@ -39,7 +45,12 @@ impl Changes {
 
     /// Returns the approximate memory that the changes take.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.size.bytes
+    }
+
+    /// Returns the number of changed keys.
+    pub(crate) fn rows(&self) -> usize {
+        self.size.rows
     }
 
     /// Returns the changed value of a key, `Some(None)` if the key was deleted, and `None` if it did not change.
@@ -57,9 +68,9 @@ impl Changes {
             }
             None => self.row.push(DELETED),
         }
-        let Changes { rows, bytes, row, .. } = self;
+        let Changes { rows, size, row, .. } = self;
         rows.change(key, |old| {
-            *bytes = count(*bytes, key, old, row);
+            size.count(key, old, row);
             Some(&row[..])
         });
     }
@@ -71,14 +82,14 @@ impl Changes {
         key: &[u8],
         make: impl FnOnce(Option<Option<&[u8]>>, &mut Vec<u8>) -> bool,
     ) -> bool {
-        let Changes { rows, bytes, row, .. } = self;
+        let Changes { rows, size, row, .. } = self;
         row.clear();
         rows.change(key, |old| {
             if !make(old.map(value), row) {
                 return None;
             }
             row.push(PRESENT);
-            *bytes = count(*bytes, key, old, row);
+            size.count(key, old, row);
             Some(&row[..])
         })
     }
@@ -106,10 +117,13 @@ fn value(row: &[u8]) -> Option<&[u8]> {
     }
 }
 
-fn count(bytes: usize, key: &[u8], old: Option<&[u8]>, new: &[u8]) -> usize {
-    match old {
-        Some(old) => bytes + new.len() - old.len(),
-        None => bytes + key.len() + new.len() + ROW_BYTES,
+impl Size {
+    fn count(&mut self, key: &[u8], old: Option<&[u8]>, new: &[u8]) {
+        self.rows += usize::from(old.is_none());
+        self.bytes = match old {
+            Some(old) => self.bytes + new.len() - old.len(),
+            None => self.bytes + key.len() + new.len() + ROW_BYTES,
+        };
     }
 }
 

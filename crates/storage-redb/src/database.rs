@@ -43,6 +43,8 @@ pub(crate) enum Part {
     Rows,
     /// Rows of a snapshot that is being installed.
     Incoming,
+    /// Chunks of the [journal](crate::journal), whose changes are newer than the rows.
+    Journal,
 }
 
 impl Part {
@@ -50,6 +52,7 @@ impl Part {
         match self {
             Part::Rows => format!("rows/{group}"),
             Part::Incoming => format!("incoming/{group}"),
+            Part::Journal => format!("journal/{group}"),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::{self, JoinHandle},
     time::Instant,
@@ -13,13 +13,14 @@ use std::{
 
 use coracle_core::GroupId;
 use coracle_storage::{Result, StorageError, files};
-use redb::ReadableTable;
 
 use crate::{
     RedbOptions,
+    commit::{Pacing, TICK},
     database::{Database, Part, View},
     device::Space,
     group::Group,
+    journal,
 };
 
 /// Minimum size of a group's buffer.
@@ -36,6 +37,9 @@ pub(crate) struct Shared {
     pub(crate) database: Database,
     path: PathBuf,
     options: RedbOptions,
+    pub(crate) pacing: Pacing,
+    /// Whether buffers may go to the journal. Only for a file that older versions refuse, because they would ignore the journal.
+    pub(crate) has_journal: AtomicBool,
     space: Arc<Space>,
     groups: Mutex<HashMap<GroupId, Arc<Group>>>,
     /// Lets only one group be opened at a time.
@@ -66,18 +70,20 @@ impl Engine {
         }
         let space = Arc::new(Space::default());
         let database = Database::open(path, options.cache_bytes, space.clone())?;
-        Engine::with_database(database, path.to_owned(), options, space)
+        Engine::with_database(database, path.to_owned(), (options, Pacing::default()), space)
     }
 
     pub(crate) fn with_database(
         database: Database,
         path: PathBuf,
-        options: RedbOptions,
+        (options, pacing): (RedbOptions, Pacing),
         space: Arc<Space>,
     ) -> Result<Engine> {
         let shared = Arc::new(Shared {
             database,
             path,
+            pacing,
+            has_journal: AtomicBool::new(false),
             space,
             groups: Mutex::default(),
             opening: Mutex::default(),
@@ -109,11 +115,9 @@ impl Engine {
         let (applied, table, incoming) = self.shared.read("open a group", || {
             Ok((view.applied(id)?, view.table(id, Part::Rows)?, view.table(id, Part::Incoming)?))
         })?;
-        if let Some(table) = table.as_ref().filter(|_| self.shared.is_cached()) {
-            // Read all pages into the cache, so that later reads do not wait for the device.
-            self.shared
-                .read("read the data", || table.iter()?.try_for_each(|row| row.map(drop)).map_err(redb::Error::from))?;
-        }
+        let journal = self.shared.read("open a group", || view.table(id, Part::Journal))?;
+        let journal = journal.map(|journal| journal::load(database, &journal, applied.unwrap_or_default()));
+        let journal = journal.transpose().inspect_err(|error| self.shared.stop(error))?;
         if incoming.is_some() {
             // A crash interrupted the installation of a snapshot.
             drop((view, incoming));
@@ -121,10 +125,18 @@ impl Engine {
                 .transact("delete an incomplete snapshot", |transaction| transaction.clear(id, Part::Incoming))?;
         }
         let group = Arc::new(Group::new(id, table, applied.unwrap_or_default()));
+        if let Some((changes, chunks)) = journal.filter(|(_, chunks)| !chunks.is_empty()) {
+            let mut layers = group.lock();
+            layers.frozen.push_back((Arc::new(changes), 0));
+            (layers.journaled, layers.journal) = (1, chunks);
+        }
         let mut groups = lock(&self.shared.groups);
         groups.insert(id, group.clone());
         let bytes = (self.shared.options.buffer_bytes / groups.len()).max(BUFFER_BYTES_MIN);
         self.shared.buffer_bytes.store(bytes, Ordering::Relaxed);
+        drop(groups);
+        // The first step reads all of a small database.
+        self.shared.continue_warming(&group)?;
         Ok(group)
     }
 }
@@ -153,47 +165,45 @@ impl Shared {
     }
 
     fn run(&self) {
-        while let Some(groups) = self.next() {
+        let mut next_tick = Instant::now() + TICK;
+        while let Some((groups, is_closing)) = self.next(next_tick) {
+            if Instant::now() >= next_tick {
+                self.groups().iter().for_each(|group| self.tick(group));
+                next_tick = Instant::now() + TICK;
+            }
+            // The journal keeps an unfinished merge for the next start.
+            let merge = |group| {
+                if is_closing { Ok(()) } else { self.continue_merge(group).and_then(|()| self.continue_warming(group)) }
+            };
             if self.check().is_ok()
-                && let Err(error) = self.commit(&groups)
+                && let Err(error) = self.commit(&groups).and_then(|()| groups.iter().try_for_each(merge))
             {
                 self.stop(&error);
             }
         }
     }
 
-    /// Waits for groups to commit. Returns `None` if the engine is being dropped.
-    fn next(&self) -> Option<Vec<Arc<Group>>> {
-        let mut queue = lock(&self.queue);
-        while queue.groups.is_empty() {
-            if queue.is_closing {
-                return None;
-            }
-            queue = self.wake.wait(queue).unwrap_or_else(PoisonError::into_inner);
-        }
-        Some(std::mem::take(&mut queue.groups))
+    /// Waits for groups to commit, until `deadline` at the latest. Also returns whether the engine is being dropped, or `None` if there is then no more work.
+    fn next(&self, deadline: Instant) -> Option<(Vec<Arc<Group>>, bool)> {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let is_idle = |queue: &mut Queue| queue.groups.is_empty() && !queue.is_closing;
+        let waited = self.wake.wait_timeout_while(lock(&self.queue), timeout, is_idle);
+        let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        (!queue.groups.is_empty() || !queue.is_closing).then(|| (std::mem::take(&mut queue.groups), queue.is_closing))
     }
 
-    /// Commits the frozen buffers of the groups in one transaction.
-    fn commit(&self, groups: &[Arc<Group>]) -> Result<()> {
-        let begun = Instant::now();
-        let frozen: Vec<_> = groups.iter().map(|group| (group, Vec::from_iter(group.lock().frozen.clone()))).collect();
-        self.transact("commit the data", |transaction| {
-            for (group, buffers) in &frozen {
-                for (changes, _) in buffers {
-                    transaction.change(group.id, Part::Rows, changes.iter())?;
-                    transaction.set_applied(group.id, changes.applied())?;
-                }
-            }
-            Ok(())
-        })?;
-        self.refresh(|group| {
-            frozen.iter().find(|(committed, _)| committed.id == group.id).map_or(0, |(_, buffers)| buffers.len())
-        })?;
-        // `cargo xtask bench flush` reads these fields.
-        let place = self.database.place();
-        tracing::debug!(%place, took_us = begun.elapsed().as_micros(), "committed key-value data");
-        Ok(())
+    /// Returns the open groups.
+    pub(crate) fn groups(&self) -> Vec<Arc<Group>> {
+        lock(&self.groups).values().cloned().collect()
+    }
+
+    /// Returns whether buffers may go to the journal.
+    pub(crate) fn has_journal(&self) -> bool {
+        self.has_journal.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.space.len()
     }
 
     /// Commits changes. An error stops the engine.
@@ -211,8 +221,7 @@ impl Shared {
         let _one = lock(&self.refreshing);
         let view: View = self.database.view()?;
         // Clone the groups to release the lock: opening a group may wait for a commit.
-        let groups: Vec<_> = lock(&self.groups).values().cloned().collect();
-        for group in groups {
+        for group in self.groups() {
             let table = self.read("read the data", || view.table(group.id, Part::Rows))?;
             group.apply_commit(table, committed(&group));
         }

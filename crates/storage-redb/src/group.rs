@@ -2,6 +2,7 @@
 
 use std::{
     collections::VecDeque,
+    ops::Range,
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -9,10 +10,12 @@ use std::{
 use coracle_core::{GroupId, Index};
 use coracle_storage::Page;
 
-use crate::{changes::Changes, database::Table};
+use crate::{changes::Changes, database::Table, gaps::Gaps};
 
-/// Maximum number of full buffers that wait for their commit, including those being committed. Writes wait while there are more changes.
-const FROZEN_MAX: usize = 2;
+/// Maximum number of full buffers that are not durable yet. Writes wait while there are more changes.
+const UNFLUSHED_MAX: usize = 2;
+/// Maximum number of full buffers, including those in the journal. A read searches all of them.
+const FROZEN_MAX: usize = 32;
 
 /// Interval at which a thread that waits for a commit checks again whether the disk is full.
 const WAIT: Duration = Duration::from_millis(200);
@@ -33,15 +36,29 @@ pub(crate) type Frozen = VecDeque<(Arc<Changes>, u64)>;
 pub(crate) struct Layers {
     /// Changes since the last buffer was frozen. Writes go here.
     pub(crate) changed: Changes,
-    /// Full buffers that are being committed, or wait for that.
+    /// Full buffers that are not merged into the committed rows yet.
     pub(crate) frozen: Frozen,
+    /// Number of leading frozen buffers that are durable in the journal.
+    pub(crate) journaled: usize,
+    /// Numbers of the journal's chunks.
+    pub(crate) journal: Range<u64>,
+    /// The merge in progress.
+    pub(crate) merge: Option<Merge>,
+    /// Whether all frozen buffers must be merged, however small they are.
+    pub(crate) is_merge_due: bool,
+    /// Number of timer ticks for which changes have waited for a merge.
+    pub(crate) ticks: u32,
     /// Committed rows, or `None` if there are none.
     pub(crate) table: Option<Arc<Table>>,
+    /// First key whose page may not have been read into the cache yet.
+    pub(crate) cold_from: Option<Vec<u8>>,
+    /// Key ranges in which scans found only deleted rows.
+    pub(crate) gaps: Gaps,
     /// Number of batches that were written.
     pub(crate) written: u64,
-    /// Number of the last committed batch.
+    /// Number of the last durable batch.
     pub(crate) committed: u64,
-    /// Applied index of the last committed batch.
+    /// Applied index of the last durable batch.
     pub(crate) flushed: Index,
     /// Rows of a snapshot that are not written to the database yet.
     pub(crate) incoming: Page,
@@ -53,10 +70,26 @@ pub(crate) struct Layers {
     pub(crate) is_freeze_due: bool,
 }
 
+/// Progress of merging the oldest frozen buffers into the committed rows, in key order.
+#[derive(Clone, Debug)]
+pub(crate) struct Merge {
+    /// Number of buffers.
+    pub(crate) buffers: usize,
+    /// End of their chunks in the journal.
+    pub(crate) journal_end: u64,
+    /// Number of rows in the buffers, counting a key once for each buffer that contains it.
+    pub(crate) rows: usize,
+    /// Number of those rows that are merged.
+    pub(crate) merged_rows: usize,
+    /// Last merged key.
+    pub(crate) last: Option<Vec<u8>>,
+}
+
 impl Group {
     pub(crate) fn new(id: GroupId, table: Option<Table>, applied: Index) -> Group {
         let layers = Layers {
             changed: Changes::after(applied),
+            cold_from: table.is_some().then(Vec::new),
             table: table.map(Arc::new),
             flushed: applied,
             ..Layers::default()
@@ -85,9 +118,16 @@ impl Group {
     pub(crate) fn apply_commit(&self, table: Option<Table>, count: usize) {
         let mut layers = self.lock();
         layers.table = table.map(Arc::new);
-        let last = layers.frozen.drain(..count).next_back();
-        if let Some((changes, number)) = last {
-            (layers.committed, layers.flushed) = (number, changes.applied());
+        if count > 0 {
+            layers.mark_durable(count);
+            layers.frozen.drain(..count);
+            layers.journaled = layers.journaled.saturating_sub(count);
+            match layers.merge.take() {
+                Some(merge) => layers.journal.start = merge.journal_end,
+                None => layers.ticks = 0,
+            }
+            layers.is_merge_due &= !layers.frozen.is_empty() || layers.is_freeze_due;
+            layers.gaps.clear();
         }
         drop(layers);
         self.progress.notify_all();
@@ -95,15 +135,46 @@ impl Group {
 }
 
 impl Layers {
-    /// Returns whether another buffer can be frozen.
-    pub(crate) fn has_room(&self) -> bool {
-        self.frozen.len() < FROZEN_MAX
+    /// Records that the oldest `count` frozen buffers are durable.
+    pub(crate) fn mark_durable(&mut self, count: usize) {
+        if count > self.journaled {
+            let (changes, number) = &self.frozen[count - 1];
+            (self.committed, self.flushed) = (*number, changes.applied());
+        }
     }
 
-    /// Returns how many bytes of changes can be written before a write has to wait, with buffers of `buffer_bytes`.
-    pub(crate) fn room(&self, buffer_bytes: usize) -> usize {
-        let buffers = FROZEN_MAX.saturating_sub(self.frozen.len()) + 1;
-        (buffers * buffer_bytes).saturating_sub(self.changed.bytes())
+    /// Returns how many more buffers can be frozen.
+    fn free_slots(&self) -> usize {
+        let unflushed = self.frozen.len() - self.journaled;
+        UNFLUSHED_MAX.saturating_sub(unflushed).min(FROZEN_MAX.saturating_sub(self.frozen.len()))
+    }
+
+    /// Returns whether another buffer can be frozen.
+    pub(crate) fn has_room(&self) -> bool {
+        self.free_slots() > 0
+    }
+
+    /// Returns how many bytes of changes can be written before a write has to wait, if buffers are frozen at `freeze_bytes`.
+    pub(crate) fn room(&self, freeze_bytes: usize, buffer_bytes: usize) -> usize {
+        let room = ((self.free_slots() + 1) * freeze_bytes).saturating_sub(self.changed.bytes());
+        self.merge_allowance(buffer_bytes).map_or(room, |allowance| allowance.min(room))
+    }
+
+    /// Returns how many more bytes of changes the merge in progress admits.
+    ///
+    /// The allowance grows with the merge's progress, from a quarter of `buffer_bytes` to one and a half times that size.
+    /// Writes that outpace the merge therefore wait for one of its transactions at a time, rather than for all of them.
+    pub(crate) fn merge_allowance(&self, buffer_bytes: usize) -> Option<usize> {
+        let merge = self.merge.as_ref()?;
+        let quarter = buffer_bytes as u64 / 4;
+        let allowed = quarter + 5 * quarter * merge.merged_rows as u64 / merge.rows.max(1) as u64;
+        let newer = self.changed.bytes() + self.frozen_bytes(merge.buffers..self.frozen.len());
+        Some((allowed as usize).saturating_sub(newer))
+    }
+
+    /// Returns the memory that some of the frozen buffers take.
+    pub(crate) fn frozen_bytes(&self, buffers: Range<usize>) -> usize {
+        self.frozen.range(buffers).map(|(changes, _)| changes.bytes()).sum()
     }
 
     /// Returns whether the batch with this number is neither in a frozen buffer nor committed yet.
@@ -134,5 +205,20 @@ mod tests {
         layers.frozen.clear();
         layers.committed = 3;
         assert!(!layers.is_unfrozen(3) && layers.is_unfrozen(4));
+    }
+
+    #[test]
+    fn merge_admits_writes_in_proportion_to_its_progress() {
+        let mut layers = Layers::default();
+        layers.changed.set(b"old", Some(&[0; 5000]));
+        layers.freeze();
+        assert_eq!(layers.merge_allowance(4000), None);
+        let mut allowance = |merged_rows| {
+            layers.merge = Some(Merge { buffers: 1, journal_end: 1, rows: 10, merged_rows, last: None });
+            layers.merge_allowance(4000)
+        };
+        assert_eq!([0, 2, 10].map(&mut allowance), [Some(1000), Some(2000), Some(6000)]);
+        layers.changed.set(b"new", Some(&[0; 6000]));
+        assert_eq!(layers.merge_allowance(4000), Some(0));
     }
 }

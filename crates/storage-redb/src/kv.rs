@@ -14,6 +14,7 @@ use crate::{
     changes::Changes,
     database::{Part, Table, check},
     engine::Engine,
+    gaps,
     group::{Frozen, Group, Layers},
     scan::{self, Chunk},
 };
@@ -26,6 +27,11 @@ const BYTES_FACTOR: usize = 3;
 
 /// Time after which a background flush no longer waits for the end of a batch. A state machine that has failed never completes its batch.
 const STAGING_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Number of tombstones at the start of a scan above which their range is remembered as a gap.
+const GAP_ROWS: usize = 32;
+/// Maximum number of tombstones that a scan copies at once.
+const TOMBSTONES_MAX: usize = 4096;
 
 /// The data of a group. Clones share the same data.
 #[derive(Clone)]
@@ -47,16 +53,19 @@ impl RedbKv {
         Ok(layers)
     }
 
-    /// Locks the layers for a write. Freezes a full buffer, and waits while too many buffers are frozen.
+    /// Locks the layers for a write. Freezes a full buffer, and waits while the commit thread is too far behind.
     /// Without space on the disk, it does not wait. The log then refuses to grow, which limits the growth of the buffer, too.
     fn writable(&self) -> Result<MutexGuard<'_, Layers>> {
         let shared = &self.engine.shared;
         let mut layers = self.layers()?;
         layers.check_replacing(false)?;
-        while !layers.is_staging && layers.changed.bytes() >= shared.buffer_bytes() {
-            if layers.has_room() {
+        while !layers.is_staging {
+            let is_full = layers.changed.bytes() >= shared.freeze_bytes().max(1);
+            if is_full && layers.has_room() {
                 self.freeze(&mut layers);
-            } else if shared.check_space().is_err() {
+            } else if !(is_full || layers.merge_allowance(shared.buffer_bytes()) == Some(0))
+                || shared.check_space().is_err()
+            {
                 break;
             } else {
                 layers = self.group.wait(layers);
@@ -131,7 +140,8 @@ impl RedbKv {
     /// Writes the value that `make` computes: as a batch with the index `applied`, or else as part of the next batch.
     fn put(&self, key: &[u8], applied: Option<Index>, make: &mut MakeValue<'_>) -> Result<bool> {
         let mut guard = self.writable()?;
-        let Layers { changed, frozen, table, written, is_staging, .. } = &mut *guard;
+        let Layers { changed, frozen, table, gaps, written, is_staging, .. } = &mut *guard;
+        gaps.put(key);
         let mut outcome = Ok(());
         let is_made = changed.update(key, |found, new| {
             let made = match found.or_else(|| find(frozen, key)) {
@@ -160,6 +170,18 @@ impl RedbKv {
         }
     }
 
+    /// Remembers that `range` is empty up to its first row, or entirely if it has none.
+    fn record_gap(&self, version: u64, range: &ScanRange, first: Option<&Bytes>) {
+        let (start, end) = match first {
+            Some(first) if range.reverse => (gaps::successor(first), gaps::end_key(&range.to)),
+            Some(first) => (gaps::first_key(&range.from), Some(first.clone())),
+            None => (gaps::first_key(&range.from), gaps::end_key(&range.to)),
+        };
+        if let Some(end) = end {
+            self.group.lock().gaps.record(version, &start, &end);
+        }
+    }
+
     /// Writes a part of a snapshot to the database.
     fn write_incoming(&self, rows: &Page) -> Result<()> {
         let rows = rows.iter().map(|(key, value)| (&key[..], Some(&value[..])));
@@ -184,8 +206,14 @@ impl KvStore for RedbKv {
         let mut layers = self.writable()?;
         for op in &batch {
             match op {
-                KvOp::Put(key, value) => layers.changed.set(key, Some(value)),
-                KvOp::Delete(key) => layers.changed.set(key, None),
+                KvOp::Put(key, value) => {
+                    layers.gaps.put(key);
+                    layers.changed.set(key, Some(value));
+                }
+                KvOp::Delete(key) => {
+                    layers.gaps.delete(key);
+                    layers.changed.set(key, None);
+                }
             }
         }
         layers.changed.set_applied(applied);
@@ -214,26 +242,32 @@ impl KvStore for RedbKv {
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
-        let mut range = range.clone();
-        loop {
-            if range.is_empty() {
-                return Ok(Page::new());
+        let (mut rest, mut chunk_rows) = (range.clone(), count_max);
+        let (mut version, mut skipped) = (None, 0);
+        let page = loop {
+            let layers = self.layers()?;
+            version.get_or_insert(layers.gaps.version());
+            layers.gaps.skip(&mut rest);
+            if rest.is_empty() {
+                break Page::new();
             }
-            let (chunk, frozen, table) = {
-                let layers = self.layers()?;
-                let chunk = Chunk::copy(&layers.changed, &range, count_max, bytes_max);
-                (chunk, layers.frozen.clone(), layers.table.clone())
-            };
-            let covered = chunk.covered(&range);
-            let layers = (&chunk, &frozen, table.as_deref());
-            let page =
-                self.stop_on_error(scan::page(&self.engine.shared.database, layers, &covered, (count_max, bytes_max)))?;
-            match chunk.rest(&range) {
+            let chunk = Chunk::copy(&layers.changed, &rest, chunk_rows, bytes_max);
+            let (frozen, table) = (layers.frozen.clone(), layers.table.clone());
+            drop(layers);
+            let (database, layers) = (&self.engine.shared.database, (&chunk, &frozen, table.as_deref()));
+            let page = scan::page(database, layers, &chunk.covered(&rest), (count_max, bytes_max), &mut skipped);
+            let page = self.stop_on_error(page)?;
+            match chunk.rest(&rest) {
                 // All rows in the covered range are deleted: continue after it.
-                Some(rest) if page.is_empty() => range = rest,
-                _ => return Ok(page),
+                Some(after) if page.is_empty() => rest = after,
+                _ => break page,
             }
+            chunk_rows = chunk_rows.saturating_mul(4).clamp(1, TOMBSTONES_MAX).max(count_max);
+        };
+        if let Some(version) = version.filter(|_| skipped > GAP_ROWS) {
+            self.record_gap(version, range, page.first().map(|(key, _)| key));
         }
+        Ok(page)
     }
 
     fn flush(&self) -> Result<Index> {
@@ -251,6 +285,9 @@ impl KvStore for RedbKv {
         (layers.is_replacing, layers.is_staging) = (true, false);
         layers.changed = Changes::default();
         layers.incoming = Page::new();
+        layers.is_freeze_due = false;
+        layers.gaps.invalidate();
+        self.engine.shared.request_merge(&self.group, &mut layers);
         while !layers.frozen.is_empty() {
             layers = self.group.wait(layers);
             self.engine.shared.check()?;
@@ -291,14 +328,16 @@ impl KvStore for RedbKv {
         shared.refresh(|_| 0)?;
         let mut layers = self.group.lock();
         layers.changed = Changes::after(applied);
+        layers.gaps.invalidate();
         (layers.flushed, layers.is_replacing) = (applied, false);
         Ok(())
     }
 
     fn is_quick(&self, bytes: usize) -> bool {
         let shared = &self.engine.shared;
-        let room = self.group.lock().room(shared.buffer_bytes());
-        shared.is_cached() && bytes.saturating_mul(BYTES_FACTOR) <= room
+        let layers = self.group.lock();
+        let room = layers.room(shared.freeze_bytes(), shared.buffer_bytes());
+        shared.is_cached() && layers.cold_from.is_none() && bytes.saturating_mul(BYTES_FACTOR) <= room
     }
 }
 

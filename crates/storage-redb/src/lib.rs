@@ -1,8 +1,8 @@
 //! Key-value data for Coracle in a [redb](https://docs.rs/redb) database.
 //!
 //! [`RedbEngine::open`] opens one file for all groups of a node.
-//! Writes go to a buffer in memory. A thread commits full buffers in one durable transaction, while another buffer takes writes. Reads return the newest data from the buffers and the database.
-//! A crash loses the buffers, but the Raft log still contains their changes. The data recovers to a prefix of its batches, together with their applied index.
+//! Writes go to a buffer in memory. A thread makes full buffers durable and merges them into the database, while another buffer takes writes. Reads return the newest data from the buffers and the database.
+//! A crash loses the newest buffers, but the Raft log still contains their changes. The data recovers to a prefix of its batches, together with their applied index.
 //!
 //! | File | Contents |
 //! |---|---|
@@ -29,14 +29,18 @@
 //! ```
 
 mod changes;
+mod commit;
 mod database;
 mod device;
 mod engine;
+mod gaps;
 mod group;
+mod journal;
 mod kv;
 mod scan;
 #[cfg(test)]
 mod tests;
+mod warm;
 
 use std::{
     fmt,
@@ -54,8 +58,18 @@ use crate::{engine::Engine, kv::RedbKv};
 pub struct RedbOptions {
     /// Size of the page cache, in bytes. Data that fits into it is read without waiting for the disk.
     pub cache_bytes: usize,
-    /// Size of a write buffer, in bytes, for all groups together. Up to three buffers exist at a time.
+    /// Size of the buffered changes that starts a merge into the database at the latest, in bytes, for all groups together.
+    /// Writes continue during a merge, so changes take up to about three times this size.
     pub buffer_bytes: usize,
+}
+
+impl RedbOptions {
+    /// Divides a memory budget between write buffers and page cache. Memory is only allocated as the data needs it.
+    pub fn with_budget(bytes: usize) -> RedbOptions {
+        // Larger buffers would save few page writes, and would have to be read back at each start.
+        let buffer_bytes = (bytes / 10).min(128 << 20);
+        RedbOptions { cache_bytes: bytes - 3 * buffer_bytes, buffer_bytes }
+    }
 }
 
 impl Default for RedbOptions {
@@ -105,6 +119,11 @@ impl KvEngine for RedbEngine {
 
     fn check_space(&self) -> Result<()> {
         self.engine.shared.check_space()
+    }
+
+    fn unflushed_bytes(&self) -> u64 {
+        let shared = &self.engine.shared;
+        shared.groups().iter().map(|group| shared.unflushed_bytes(&group.lock())).sum()
     }
 
     fn close(&self) {

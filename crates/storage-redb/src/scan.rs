@@ -80,7 +80,7 @@ impl Item<'_> {
 }
 
 /// A key and its changed value, or `None` if the key was deleted.
-type Changed<'a> = (&'a [u8], Option<&'a [u8]>);
+pub(crate) type Changed<'a> = (&'a [u8], Option<&'a [u8]>);
 
 enum Source<'a> {
     Changed(Box<dyn Iterator<Item = Changed<'a>> + 'a>),
@@ -144,11 +144,13 @@ impl<'a> Merge<'a> {
 }
 
 /// Returns the first rows of a range: at most `count_max`, and none after `bytes_max` is reached. They share one buffer.
+/// Adds the number of tombstones before the first row to `skipped`.
 pub(crate) fn page(
     database: &Database,
     (chunk, frozen, table): (&Chunk, &Frozen, Option<&Table>),
     range: &ScanRange,
     (count_max, bytes_max): (usize, usize),
+    skipped: &mut usize,
 ) -> Result<Page> {
     let (from, to) = (slice(&range.from), slice(&range.to));
     let rows = chunk.rows.iter().map(|(key, value)| (&key[..], value.as_deref()));
@@ -165,7 +167,10 @@ pub(crate) fn page(
     let (mut buffer, mut lengths) = (Vec::new(), Vec::new());
     while let Some(item) = merge.next()? {
         let value = match &item {
-            Item::Changed(_, None) => continue,
+            Item::Changed(_, None) => {
+                *skipped += usize::from(lengths.is_empty());
+                continue;
+            }
             Item::Changed(_, Some(value)) => value,
             Item::Committed(key, row) => {
                 check(key.value(), row.value()).ok_or_else(|| database.damaged_row(key.value()))?

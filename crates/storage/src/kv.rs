@@ -75,6 +75,11 @@ pub trait KvEngine: Send + Sync {
         Ok(())
     }
 
+    /// Estimates the disk space that the changes in memory will need when they are written.
+    fn unflushed_bytes(&self) -> u64 {
+        0
+    }
+
     /// Stops waiting for space: from now on, calls that find none return an error.
     fn close(&self) {}
 }

@@ -14,6 +14,7 @@ use coracle_storage::{KvOp, KvStore, Result, ScanRange};
 use super::GROUP;
 use crate::{
     RedbOptions,
+    commit::Pacing,
     database::Database,
     device::{DataFile, Space},
     engine::Engine,
@@ -152,7 +153,7 @@ fn open(file: &SimFile) -> Result<RedbKv> {
     let (space, path) = (Arc::new(Space::default()), Path::new("/nowhere/simulated"));
     let options = RedbOptions { cache_bytes: 1 << 20, buffer_bytes: 0 };
     let database = Database::from_file(Box::new(file.clone()), path, options.cache_bytes, space.clone())?;
-    let engine = Arc::new(Engine::with_database(database, path.to_owned(), options, space)?);
+    let engine = Arc::new(Engine::with_database(database, path.to_owned(), (options, Pacing::default()), space)?);
     let group = engine.group(GROUP)?;
     Ok(RedbKv::new(engine, group))
 }

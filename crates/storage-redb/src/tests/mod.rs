@@ -1,4 +1,5 @@
 mod crash;
+mod journal;
 
 use std::{
     path::PathBuf,

@@ -1,0 +1,211 @@
+//! Work of the commit thread: makes full buffers durable, and merges them into the committed rows.
+//!
+//! A small buffer is merged at once, in one transaction. Others go to the [journal](crate::journal) first.
+
+use std::{
+    ops::Bound,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use coracle_storage::Result;
+
+use crate::{
+    changes::Changes,
+    database::Part,
+    engine::Shared,
+    group::{Group, Layers, Merge},
+    journal,
+    scan::Changed,
+};
+
+/// Interval of the commit thread's timer.
+pub(crate) const TICK: Duration = Duration::from_secs(5);
+/// Number of ticks after which changes are merged, however few they are. Only a merge frees the space of deleted rows.
+const TICKS_MAX: u32 = 5;
+/// Number of buffers in the journal that starts a merge, because each one slows down reads.
+const JOURNALED_MAX: usize = 8;
+/// A merge starts when the buffers reach the file size divided by this number. It then changes several rows in most pages.
+const FILE_DIVISOR: u64 = 8;
+const PAGE_BYTES: u64 = 4096;
+
+/// Sizes at which buffers are frozen, and merged in one transaction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pacing {
+    /// Maximum size of a buffer. This bounds the work of replaying the log after a crash.
+    pub(crate) freeze_bytes: usize,
+    /// Maximum size of a buffer in a database without a journal, where each merge is a single transaction.
+    pub(crate) unjournaled_bytes: usize,
+    /// Maximum number of rows in one transaction of a merge. This bounds the pages that it copies.
+    pub(crate) merge_rows: usize,
+    /// Size of the rows after which a transaction of a merge ends.
+    pub(crate) merge_bytes: usize,
+}
+
+impl Default for Pacing {
+    fn default() -> Pacing {
+        Pacing { freeze_bytes: 16 << 20, unjournaled_bytes: 4 << 20, merge_rows: 8192, merge_bytes: 4 << 20 }
+    }
+}
+
+/// The buffers of one group that a transaction makes durable.
+struct Flush<'a> {
+    group: &'a Group,
+    buffers: Vec<Arc<Changes>>,
+    /// Number of the journal's next chunk, or `None` if the buffers are merged at once.
+    next_chunk: Option<u64>,
+}
+
+impl Shared {
+    /// Returns the size at which a group's buffer is frozen.
+    pub(crate) fn freeze_bytes(&self) -> usize {
+        let max = if self.has_journal() { self.pacing.freeze_bytes } else { self.pacing.unjournaled_bytes };
+        self.buffer_bytes().min(max)
+    }
+
+    /// Makes the frozen buffers of the groups durable, in one transaction.
+    pub(crate) fn commit(&self, groups: &[Arc<Group>]) -> Result<()> {
+        let begun = Instant::now();
+        let mut flushes: Vec<_> = groups.iter().filter_map(|group| self.plan_flush(group)).collect();
+        if flushes.is_empty() {
+            return Ok(());
+        }
+        self.transact("commit the data", |transaction| {
+            for Flush { group, buffers, next_chunk } in &mut flushes {
+                for changes in &*buffers {
+                    match next_chunk {
+                        Some(next) => *next = journal::append(transaction, group.id, changes, *next)?,
+                        None => transaction.change(group.id, Part::Rows, changes.iter())?,
+                    }
+                    transaction.set_applied(group.id, changes.applied())?;
+                }
+            }
+            Ok(())
+        })?;
+        for Flush { group, buffers, next_chunk } in &flushes {
+            if let Some(next) = *next_chunk {
+                let mut layers = group.lock();
+                let journaled = layers.journaled + buffers.len();
+                layers.mark_durable(journaled);
+                (layers.journaled, layers.journal.end) = (journaled, next);
+            }
+        }
+        self.refresh(|group| {
+            let merged = flushes.iter().find(|flush| flush.group.id == group.id && flush.next_chunk.is_none());
+            merged.map_or(0, |flush| flush.buffers.len())
+        })?;
+        // `cargo xtask bench flush` reads these fields.
+        let place = self.database.place();
+        tracing::debug!(%place, took_us = begun.elapsed().as_micros(), "committed key-value data");
+        Ok(())
+    }
+
+    fn plan_flush<'a>(&self, group: &'a Group) -> Option<Flush<'a>> {
+        let layers = group.lock();
+        let buffers: Vec<_> = layers.frozen.range(layers.journaled..).map(|(changes, _)| changes.clone()).collect();
+        let rows: usize = buffers.iter().map(|changes| changes.rows()).sum();
+        let is_small = (rows as u64).min(self.file_bytes() / PAGE_BYTES) <= self.pacing.merge_rows as u64;
+        // After a crash, older changes in the journal would hide newer ones in the rows.
+        let is_journaled = layers.journaled > 0 || (self.has_journal() && !is_small);
+        (!buffers.is_empty()).then(|| Flush { group, buffers, next_chunk: is_journaled.then_some(layers.journal.end) })
+    }
+
+    /// Commits the next transaction of a group's merge, if one is due. Queues the group again if it did.
+    pub(crate) fn continue_merge(&self, group: &Arc<Group>) -> Result<()> {
+        let (mut merge, buffers, journal_start) = {
+            let mut layers = group.lock();
+            if layers.merge.is_none() && self.is_merge_due(&layers) {
+                layers.begin_merge();
+            }
+            let Some(merge) = layers.merge.clone() else { return Ok(()) };
+            let buffers: Vec<_> = layers.frozen.range(..merge.buffers).map(|(changes, _)| changes.clone()).collect();
+            (merge, buffers, layers.journal.start)
+        };
+        let last = merge.last.take();
+        let (rows, is_last) = self.next_rows(&buffers, last.as_deref(), &mut merge.merged_rows);
+        self.transact("merge the data", |transaction| {
+            transaction.change(group.id, Part::Rows, rows.iter().copied())?;
+            if is_last { journal::remove(transaction, group.id, journal_start..merge.journal_end) } else { Ok(()) }
+        })?;
+        merge.last = rows.last().map(|(key, _)| key.to_vec());
+        group.lock().merge = Some(merge);
+        self.refresh(|other| if is_last && other.id == group.id { buffers.len() } else { 0 })?;
+        self.queue_commit(group);
+        Ok(())
+    }
+
+    fn is_merge_due(&self, layers: &Layers) -> bool {
+        let bytes_max = (self.file_bytes() / FILE_DIVISOR).min(self.buffer_bytes() as u64);
+        let is_large = layers.frozen_bytes(0..layers.journaled) as u64 >= bytes_max;
+        layers.journaled > 0 && (layers.is_merge_due || layers.journaled >= JOURNALED_MAX || is_large)
+    }
+
+    /// Returns the newest changes for one transaction, and whether they are the last. Adds the rows that it has read to `read`.
+    fn next_rows<'a>(
+        &self,
+        buffers: &'a [Arc<Changes>],
+        after: Option<&'a [u8]>,
+        read: &mut usize,
+    ) -> (Vec<Changed<'a>>, bool) {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let newest_first = buffers.iter().rev().map(|changes| changes.range(from, Bound::Unbounded));
+        let mut merged = itertools::kmerge_by(
+            newest_first.enumerate().map(|(age, rows)| rows.map(move |(key, value)| ((key, age), value))),
+            |one: &((&[u8], usize), _), other: &((&[u8], usize), _)| one.0 < other.0,
+        );
+        let (mut rows, mut bytes) = (Vec::<Changed<'a>>::new(), 0);
+        for ((key, _), value) in &mut merged {
+            if rows.last().is_none_or(|(last, _)| *last != key) {
+                if rows.len() >= self.pacing.merge_rows || bytes >= self.pacing.merge_bytes {
+                    return (rows, false);
+                }
+                bytes += key.len() + value.map_or(0, <[u8]>::len);
+                rows.push((key, value));
+            }
+            *read += 1;
+        }
+        (rows, true)
+    }
+
+    /// Advances a group's timer, and requests a merge if changes have waited long enough.
+    pub(crate) fn tick(&self, group: &Arc<Group>) {
+        let mut layers = group.lock();
+        let is_waiting = layers.is_unfrozen(layers.written) || !layers.frozen.is_empty();
+        layers.ticks = if is_waiting && !layers.is_replacing { layers.ticks + 1 } else { 0 };
+        if layers.ticks >= TICKS_MAX {
+            self.request_merge(group, &mut layers);
+        }
+    }
+
+    /// Makes the commit thread merge all changes that were written so far.
+    pub(crate) fn request_merge(&self, group: &Arc<Group>, layers: &mut Layers) {
+        if layers.is_unfrozen(layers.written) && !layers.is_replacing {
+            if layers.has_room() && !layers.is_staging {
+                layers.freeze();
+            } else {
+                layers.is_freeze_due = true;
+            }
+        }
+        layers.is_merge_due = !layers.frozen.is_empty() || layers.is_freeze_due;
+        self.queue_commit(group);
+    }
+
+    /// Estimates the disk space that the changes in memory will need: their own size, and the pages that one transaction copies.
+    pub(crate) fn unflushed_bytes(&self, layers: &Layers) -> u64 {
+        let buffers = || layers.frozen.iter().map(|(changes, _)| &**changes).chain([&layers.changed]);
+        let rows = buffers().map(Changes::rows).sum::<usize>();
+        let rows = if self.has_journal() { rows.min(self.pacing.merge_rows) } else { rows };
+        let copied = (rows as u64 * PAGE_BYTES).min(self.file_bytes());
+        buffers().map(Changes::bytes).sum::<usize>() as u64 + copied
+    }
+}
+
+impl Layers {
+    fn begin_merge(&mut self) {
+        let buffers = self.journaled;
+        let rows = self.frozen.range(..buffers).map(|(changes, _)| changes.rows()).sum();
+        self.merge = Some(Merge { buffers, journal_end: self.journal.end, rows, merged_rows: 0, last: None });
+        self.is_merge_due &= buffers < self.frozen.len() || self.is_freeze_due;
+        self.ticks = 0;
+    }
+}

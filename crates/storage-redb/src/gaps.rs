@@ -1,0 +1,158 @@
+//! Key ranges that are known to be empty, so that scans skip their tombstones.
+//!
+//! A queue is read from its front. Without these ranges, each read would walk over every item that was consumed since the last merge.
+
+use std::{collections::BTreeMap, ops::Bound};
+
+use bytes::Bytes;
+use coracle_storage::ScanRange;
+
+/// Maximum number of gaps. Forgetting a gap costs one more walk over its tombstones.
+const GAPS_MAX: usize = 1024;
+
+/// Disjoint key ranges without rows.
+#[derive(Debug, Default)]
+pub(crate) struct Gaps {
+    /// Exclusive end of each gap, by its inclusive start.
+    ends: BTreeMap<Bytes, Bytes>,
+    /// Number of puts. A scan's findings are stale if this has changed since it began.
+    puts: u64,
+}
+
+impl Gaps {
+    /// Returns a value to pass to [`Gaps::record`].
+    pub(crate) fn version(&self) -> u64 {
+        self.puts
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.ends.clear();
+    }
+
+    /// Forgets all gaps, and the findings of scans in progress, after the rows were replaced.
+    pub(crate) fn invalidate(&mut self) {
+        self.puts += 1;
+        self.clear();
+    }
+
+    /// Records that the keys from `start` up to but excluding `end` had no rows at `version`.
+    pub(crate) fn record(&mut self, version: u64, start: &[u8], end: &[u8]) {
+        if version != self.puts || start >= end {
+            return;
+        }
+        if self.ends.len() >= GAPS_MAX {
+            self.clear();
+        }
+        // Copy the keys, because they may share the memory of a whole page.
+        let (mut start, mut end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        while let Some((other_start, other_end)) = self.last_from(&end).filter(|(_, other_end)| **other_end >= start) {
+            let other_start = other_start.clone();
+            end = end.max(other_end.clone());
+            self.ends.remove(&other_start);
+            start = start.min(other_start);
+        }
+        self.ends.insert(start, end);
+    }
+
+    /// Splits the gap that contains a key that is being put.
+    pub(crate) fn put(&mut self, key: &[u8]) {
+        self.puts += 1;
+        let Some((start, end)) = self.containing(key) else { return };
+        let (start, end, after) = (start.clone(), end.clone(), successor(key));
+        if start == key {
+            self.ends.remove(&start);
+        } else {
+            self.ends.insert(start, Bytes::copy_from_slice(key));
+        }
+        if after < end && self.ends.len() < GAPS_MAX {
+            self.ends.insert(after, end);
+        }
+    }
+
+    /// Extends the gaps that adjoin a key that is being deleted.
+    pub(crate) fn delete(&mut self, key: &[u8]) {
+        if self.last_from(key).is_some_and(|(_, end)| end == key) {
+            self.record(self.puts, key, &successor(key));
+        }
+    }
+
+    /// Moves the bound at which a scan begins past a gap.
+    pub(crate) fn skip(&self, range: &mut ScanRange) {
+        if self.ends.is_empty() {
+            return;
+        }
+        if !range.reverse {
+            if let Some((_, end)) = self.containing(&first_key(&range.from)) {
+                range.from = Bound::Included(end.clone());
+            }
+        } else if let Some(end) = end_key(&range.to) {
+            let below = self.ends.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&end[..]))).next_back();
+            if let Some((start, _)) = below.filter(|(_, gap_end)| **gap_end >= end) {
+                range.to = Bound::Excluded(start.clone());
+            }
+        }
+    }
+
+    /// Returns the last gap that starts at or before a key.
+    fn last_from(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
+        self.ends.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
+    }
+
+    fn containing(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
+        self.last_from(key).filter(|(_, end)| key < &end[..])
+    }
+}
+
+/// Returns the lowest key above `key`.
+pub(crate) fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+/// Converts a lower bound to an inclusive one.
+pub(crate) fn first_key(from: &Bound<Bytes>) -> Bytes {
+    match from {
+        Bound::Unbounded => Bytes::new(),
+        Bound::Included(key) => key.clone(),
+        Bound::Excluded(key) => successor(key),
+    }
+}
+
+/// Converts an upper bound to an exclusive one.
+pub(crate) fn end_key(to: &Bound<Bytes>) -> Option<Bytes> {
+    match to {
+        Bound::Unbounded => None,
+        Bound::Included(key) => Some(successor(key)),
+        Bound::Excluded(key) => Some(key.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn start(gaps: &Gaps, reverse: bool) -> Bound<Bytes> {
+        let mut range = ScanRange { from: Bound::Included("b".into()), to: Bound::Excluded("y".into()), reverse };
+        gaps.skip(&mut range);
+        if reverse { range.to } else { range.from }
+    }
+
+    #[test]
+    fn put_splits_a_gap_and_delete_joins_it_again() {
+        let mut gaps = Gaps::default();
+        gaps.record(gaps.version(), b"b", b"y");
+        gaps.put(b"m");
+        assert_eq!(start(&gaps, false), Bound::Included("m".into()));
+        assert_eq!(start(&gaps, true), Bound::Excluded("m\0".into()));
+        gaps.delete(b"m");
+        assert_eq!(start(&gaps, false), Bound::Included("y".into()));
+    }
+
+    #[test]
+    fn scan_that_raced_with_a_put_records_nothing() {
+        let mut gaps = Gaps::default();
+        let version = gaps.version();
+        gaps.put(b"m");
+        gaps.record(version, b"b", b"y");
+        assert_eq!(start(&gaps, false), Bound::Included("b".into()));
+    }
+}

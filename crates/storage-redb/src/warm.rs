@@ -1,0 +1,39 @@
+//! Reads a group's rows into the page cache after a start, so that later reads need not wait for the device.
+
+use std::{ops::Bound, sync::Arc};
+
+use coracle_storage::Result;
+use redb::ReadableTable;
+
+use crate::{engine::Shared, group::Group};
+
+/// Size of the rows that one step reads. The commit thread does its other work between two steps.
+const STEP_BYTES: usize = 8 << 20;
+
+impl Shared {
+    /// Reads the next rows of a group, if the database fits into the cache. Queues the group again if more remain.
+    pub(crate) fn continue_warming(&self, group: &Arc<Group>) -> Result<()> {
+        let (table, from) = {
+            let layers = group.lock();
+            (layers.table.clone(), layers.cold_from.clone())
+        };
+        let Some(from) = from.filter(|_| self.is_cached()) else { return Ok(()) };
+        let next = self.read("read the data", || {
+            let (Some(table), mut bytes) = (table, 0) else { return Ok(None) };
+            for row in table.range((Bound::Included(&from[..]), Bound::Unbounded))? {
+                let (key, value) = row?;
+                if bytes >= STEP_BYTES {
+                    return Ok(Some(key.value().to_vec()));
+                }
+                bytes += key.value().len() + value.value().len();
+            }
+            Ok(None)
+        })?;
+        let is_done = next.is_none();
+        group.lock().cold_from = next;
+        if !is_done {
+            self.queue_commit(group);
+        }
+        Ok(())
+    }
+}
