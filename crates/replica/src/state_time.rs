@@ -1,4 +1,4 @@
-//! Time of the state machine, which its worker shares with the replica (C27).
+//! Time (C27) and size of the state machine, which its worker shares with the replica.
 
 use std::sync::{
     Arc,
@@ -22,6 +22,7 @@ pub struct StateTime(Arc<Shared>);
 struct Shared {
     time: AtomicU64,
     deadline: AtomicU64,
+    size: AtomicU64,
     /// Set by the replica, for queries.
     current: AtomicU64,
 }
@@ -29,8 +30,8 @@ struct Shared {
 impl Default for StateTime {
     /// Returns the times of a state machine that does not use the time.
     fn default() -> StateTime {
-        let [time, deadline, current] = [NONE; 3].map(AtomicU64::new);
-        StateTime(Arc::new(Shared { time, deadline, current }))
+        let [time, deadline, size, current] = [NONE; 4].map(AtomicU64::new);
+        StateTime(Arc::new(Shared { time, deadline, size, current }))
     }
 }
 
@@ -41,8 +42,9 @@ impl StateTime {
         time
     }
 
-    /// Takes both values from the state machine. The completion that follows makes them visible to the replica, so the order of the two does not matter.
+    /// Takes the values from the state machine. The completion that follows makes them visible to the replica, so their order does not matter.
     pub(crate) fn update(&self, machine: &dyn StateMachine) {
+        self.0.size.store(machine.size_hint().unwrap_or(NONE), Ordering::Relaxed);
         let Some(time) = machine.log_time() else { return };
         self.0.time.store(time.as_millis(), Ordering::Relaxed);
         self.0.deadline.store(machine.next_deadline().map_or(NONE, LogTime::as_millis), Ordering::Relaxed);
@@ -56,6 +58,11 @@ impl StateTime {
     /// Returns the time at which the state changes by itself.
     pub(crate) fn deadline(&self) -> Option<LogTime> {
         read(&self.0.deadline)
+    }
+
+    /// Returns the value of [`StateMachine::size_hint`].
+    pub(crate) fn size(&self) -> Option<u64> {
+        Some(self.0.size.load(Ordering::Relaxed)).filter(|size| *size != NONE)
     }
 
     pub(crate) fn set_current(&self, time: Option<LogTime>) {

@@ -10,6 +10,8 @@ use crate::{Completion, SnapshotJob, StateEffect, StateTime};
 
 /// Number of bytes that are read or written at once.
 const PIECE_BYTES: usize = 1 << 20;
+/// Size above which a snapshot is deleted as soon as a much smaller one replaces it.
+const OVERSIZED_BYTES: u64 = 8 << 20;
 
 /// Carries out [`StateEffect`]s, one after the other.
 pub struct StateWorker {
@@ -188,7 +190,13 @@ impl SnapshotWrite {
     fn finish(&mut self, writer: Box<dyn SnapshotWriter>) -> Result<(), StorageError> {
         match self.store.latest()? {
             Some(latest) if latest.last_included_index >= self.meta.last_included_index => self.meta = latest,
-            _ => writer.commit(&self.meta)?,
+            latest => {
+                writer.commit(&self.meta)?;
+                // The previous snapshot normally stays for transfers in progress, but they would now be faster with the new one.
+                if latest.is_some_and(|latest| latest.size > OVERSIZED_BYTES && latest.size / 2 > self.meta.size) {
+                    self.store.keep_only(self.meta.content)?;
+                }
+            }
         }
         Ok(())
     }

@@ -92,6 +92,12 @@ pub trait StateMachine: Send {
     /// Fails if the snapshot is invalid or the state cannot be written. The replica then stops.
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()>;
 
+    /// Returns the approximate size of a snapshot of the present state, if that is cheap to know. It is called after each `apply`.
+    /// With it, the replica returns the space of a log or a snapshot that is much larger than the state.
+    fn size_hint(&self) -> Option<u64> {
+        None
+    }
+
     /// Returns a hash of the state, equal on all replicas with the same applied index. Returns `None` if it would cost too much.
     fn state_hash(&mut self) -> Option<u64> {
         None

@@ -24,7 +24,7 @@ pub(super) struct Compaction {
     /// Newest stored snapshot.
     pub(super) newest: Option<SnapshotMeta>,
     /// Whether the state machine persists its own state.
-    is_durable: bool,
+    pub(super) is_durable: bool,
     /// Operators' requests for a snapshot.
     pub(super) requests: SnapshotRequests,
     /// Work in progress.
@@ -37,6 +37,12 @@ pub(super) struct Compaction {
     last_wanted: Index,
     /// Earliest time for the next snapshot after one found no space.
     retry_at: Option<Time>,
+    /// Time at which an oversized log or snapshot is shrunk.
+    pub(super) shrink_at: Option<Time>,
+    /// Whether the work in progress ends by shrinking the log.
+    pub(super) is_shrinking: bool,
+    /// Index of this replica's last snapshot, and the state's size hint at that time.
+    snapshotted_size: Option<(Index, u64)>,
 }
 
 /// Work in progress; one kind at a time.
@@ -60,6 +66,9 @@ impl Compaction {
             last_attempt: (Index::ZERO, 0),
             last_wanted: Index::ZERO,
             retry_at: None,
+            shrink_at: None,
+            is_shrinking: false,
+            snapshotted_size: None,
         }
     }
 
@@ -69,6 +78,16 @@ impl Compaction {
             Some(meta) if !self.is_durable => meta.last_included_index,
             _ => Index::ZERO,
         }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.activity == Activity::Nothing
+    }
+
+    /// Returns whether the state has shrunk since the newest snapshot. A hint that is too low must not cause one snapshot after another.
+    pub(super) fn has_shrunk(&self, size: u64) -> bool {
+        let newest = self.newest.as_ref().map(|meta| meta.last_included_index);
+        self.snapshotted_size.is_none_or(|(index, snapshotted)| Some(index) != newest || size < snapshotted / 2)
     }
 
     pub(super) fn mark_due(&mut self) {
@@ -116,6 +135,7 @@ impl Replica {
         if self.compaction.lacks_snapshot() {
             return self.take_snapshot();
         }
+        self.consider_shrinking();
         if self.options.compaction.is_some() {
             return self.follow_policy();
         }
@@ -239,6 +259,7 @@ impl Replica {
             checksum: 0,
         };
         self.compaction.activity = Activity::TakingSnapshot;
+        self.compaction.snapshotted_size = self.state_size().map(|size| (index, size));
         self.compaction.requests.begin();
         self.effects.late.push_back(Effect::State(StateEffect::TakeSnapshot { meta: meta.into() }));
     }
@@ -260,6 +281,7 @@ impl Replica {
     /// Handles a snapshot that found no space. Requests for it are rejected, and the next attempt follows later.
     pub(super) fn on_snapshot_not_taken(&mut self) {
         self.compaction.activity = Activity::Nothing;
+        (self.compaction.is_shrinking, self.compaction.snapshotted_size) = (false, None);
         self.compaction.retry_at = Some(self.now.plus(self.options.snapshot_timeout));
         self.reject_snapshot_requests(RejectReason::NoSpace);
     }
@@ -274,7 +296,7 @@ impl Replica {
         }
     }
 
-    fn flush_state(&mut self) {
+    pub(super) fn flush_state(&mut self) {
         self.compaction.activity = Activity::Flushing;
         self.effects.late.push_back(Effect::State(StateEffect::Flush));
     }
@@ -300,6 +322,8 @@ impl Replica {
         if self.is_over_limits() {
             self.end_transfers_over_budget();
             self.compact_log();
+        } else if self.compaction.is_shrinking {
+            self.compact_log();
         }
     }
 
@@ -324,7 +348,10 @@ impl Replica {
             let by_count = Index(flushed.0.saturating_sub(self.options.log_entries_kept));
             by_count.max(self.compaction.log.index_before_last(self.options.log_bytes_max / 2))
         };
-        let wanted = self.wanted_by_policy().unwrap_or_else(by_limits);
+        let mut wanted = self.wanted_by_policy().unwrap_or_else(by_limits);
+        if std::mem::take(&mut self.compaction.is_shrinking) {
+            wanted = wanted.max(self.shrunk_base(flushed));
+        }
         let floor = self.sending.floor(self.now).unwrap_or(flushed);
         let up_to = wanted.min(flushed).min(floor);
         if up_to > self.compaction.base_index {

@@ -87,6 +87,11 @@ impl Replica {
         self.times.state = time;
     }
 
+    /// Returns the state machine's estimate of its size.
+    pub(super) fn state_size(&self) -> Option<u64> {
+        self.times.state.size()
+    }
+
     /// Gets the current time into the log if a deadline is pending, so that it survives a restart of all nodes.
     ///
     /// Call this before a clean shutdown, and keep the replica running while [`is_saving_time`](Replica::is_saving_time) returns true.

@@ -31,6 +31,7 @@ mod proposals;
 mod reads;
 mod receive;
 mod send;
+mod shrink;
 #[cfg(test)]
 mod tests;
 mod time;

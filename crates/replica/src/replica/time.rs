@@ -12,6 +12,7 @@ impl Replica {
         self.expire_reads();
         self.check_transfers();
         self.retry_snapshot();
+        self.on_shrink_timer();
         self.on_log_timers();
     }
 
@@ -30,6 +31,7 @@ impl Replica {
             self.reads.retry_at.filter(|_| !self.reads.waiting.is_empty()),
             self.sending.next_deadline(),
             self.compaction.next_retry(),
+            self.compaction.shrink_at,
             self.next_log_timer(),
         ]
         .into_iter()

@@ -265,13 +265,15 @@ pub(crate) struct List {
     flushed: Index,
     /// `None` if the state is only in memory.
     disk: Option<Disk>,
+    /// Whether the command `clear` has emptied the list. Only then does it report its size.
+    is_cleared: bool,
 }
 
 impl List {
     /// Creates the state machine from its flushed state.
     pub(crate) fn new(disk: Option<Disk>) -> List {
         let (commands, applied) = disk.as_ref().map(|disk| disk.lock().unwrap().clone()).unwrap_or_default();
-        List { commands, applied, flushed: applied, disk }
+        List { commands, applied, flushed: applied, disk, is_cleared: false }
     }
 }
 
@@ -301,7 +303,11 @@ impl StateMachine for List {
                 if entry.data == b"broken!!"[..] {
                     return Err(StorageError::Stopped("the test stopped the state machine".into()));
                 }
-                self.commands.extend_from_slice(&entry.data);
+                if entry.data == b"clear"[..] {
+                    (self.commands, self.is_cleared) = (Vec::new(), true);
+                } else {
+                    self.commands.extend_from_slice(&entry.data);
+                }
                 replies.push(Bytes::copy_from_slice(&(self.commands.len() as u64 / 8).to_be_bytes()));
             }
         }
@@ -322,6 +328,10 @@ impl StateMachine for List {
 
     fn is_durable(&self) -> bool {
         self.disk.is_some()
+    }
+
+    fn size_hint(&self) -> Option<u64> {
+        self.is_cleared.then_some(self.commands.len() as u64)
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>> {

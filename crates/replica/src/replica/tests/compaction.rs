@@ -21,6 +21,31 @@ fn c07_log_is_compacted_only_below_the_durable_state() {
     }
 }
 
+#[test]
+fn log_and_snapshot_shrink_after_the_state_does() {
+    let limits = |options: &mut ReplicaOptions| (options.log_bytes_max, options.log_entries_kept) = (1 << 20, 5);
+    for is_durable in [false, true] {
+        let mut cluster = Cluster::new(1, is_durable, 14, limits);
+        let id = cluster.elect();
+        let propose = |cluster: &mut Cluster, request, command| {
+            cluster.input(id, Input::Propose { request: RequestId(request), command });
+            cluster.wait_for(&[RequestId(request)]);
+        };
+        (1..=10).for_each(|request| propose(&mut cluster, request, vec![0; 80_000].into()));
+        cluster.input(id, Input::TakeSnapshot { request: RequestId(11) });
+        cluster.run_for(60 * SECOND);
+        let sizes = |cluster: &Cluster| {
+            let compaction = &cluster.replica(id).compaction;
+            (compaction.log.bytes(), compaction.newest.as_ref().unwrap().size)
+        };
+        assert!(sizes(&cluster) >= (400_000, 800_000), "{:?}", sizes(&cluster));
+        propose(&mut cluster, 12, "clear".into());
+        assert!(cluster.run_until(20 * SECOND, |cluster| sizes(cluster).0 < 1000 && sizes(cluster).1 == 0));
+        cluster.run_for(20 * SECOND);
+        assert_eq!(cluster.replica(id).compaction.shrink_at, None);
+    }
+}
+
 /// A snapshot of a state in memory has all of the state, however little was appended since the last one.
 #[test]
 fn snapshots_write_at_most_twice_the_bytes_of_the_log() {
