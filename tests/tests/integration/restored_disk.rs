@@ -8,6 +8,7 @@ use coracle_tests::{
     files,
     wait::{eventually_correct, wait_until},
 };
+use serde_json::Value;
 
 use crate::next_steps;
 
@@ -30,11 +31,12 @@ fn restored_node_stops_and_returns_after_the_printed_steps() {
     // Only a leader to which the node has acknowledged entries notices the loss. On a busy machine, another node may be the leader by now. It notices the loss after the node has caught up once.
     let attempts = (0..20).position(|_| {
         wait_until_caught_up(&cluster, restored);
+        let commit = cluster.status(restored)["commit"].as_u64().unwrap();
         stop(&mut cluster, restored);
         fs::remove_dir_all(&data).unwrap();
         files::copy_folder(&copied, &data);
         cluster.nodes[restored].start();
-        stops_because_of_data(&mut cluster, restored)
+        stops_because_of_data(&mut cluster, restored, commit)
     });
     assert!(attempts.is_some(), "{}", cluster.nodes[restored].log_tail());
     let log = cluster.nodes[restored].log_since_start();
@@ -94,15 +96,17 @@ fn wait_until_caught_up(cluster: &Cluster, node: usize) {
     });
 }
 
-/// Waits until the node has stopped because of its data, or has caught up without noticing the loss. Returns whether it has stopped.
-fn stops_because_of_data(cluster: &mut Cluster, node: usize) -> bool {
+/// Waits until the node has stopped because of its data, or has caught up to `commit` without noticing the loss. Returns whether it has stopped.
+fn stops_because_of_data(cluster: &mut Cluster, node: usize, commit: u64) -> bool {
     eventually_correct("the node stops or catches up", || {
         if let Some(status) = cluster.nodes[node].exit_status() {
             assert_eq!(status.code(), Some(65), "{}", cluster.nodes[node].log_tail());
             return Ok(true);
         }
-        let found = cluster.cli_at(node, &["get", "--stale", "after-19", "--timeout", "500ms"]);
-        if found.stdout == "2" { Ok(false) } else { Err(format!("{found:?}")) }
+        // A stale read would not do: if the node stops meanwhile, the client fails over to another member.
+        let found = cluster.cli_at(node, &["status", "--json", "--timeout", "500ms"]);
+        let status = serde_json::from_str::<Value>(&found.stdout).unwrap_or_default();
+        if status[0]["commit"].as_u64() >= Some(commit) { Ok(false) } else { Err(format!("{found:?}")) }
     })
 }
 
