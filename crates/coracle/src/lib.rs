@@ -26,6 +26,8 @@ mod incomplete_restore;
 mod local_kv;
 mod local_users;
 mod machine;
+#[cfg(feature = "file")]
+mod memory;
 mod metrics;
 mod multi_transport;
 mod no_kv;
@@ -50,6 +52,8 @@ pub use error::BuildError;
 pub use groups::{GroupBuilder, Groups, GroupsBuilder};
 pub use incomplete_restore::incomplete_restore;
 pub use local_kv::LocalKv;
+#[cfg(feature = "file")]
+pub use memory::machine_memory;
 pub use metrics::{Labels, Metric, Metrics, Samples};
 pub use node::Node;
 pub use open::{StoreOptions, TransportOptions, open_store, open_store_with, open_transport};

@@ -18,6 +18,9 @@ use crate::{BuildError, StorageUrl, multi_transport::MultiTransport, storage_url
 pub struct StoreOptions {
     /// Whether to accept a storage server that can lose acknowledged writes, or does not show its settings. The store reports its durability.
     pub allow_weaker_durability: bool,
+    /// Memory for the page cache and write buffers of `file:` storage, in bytes. It is only allocated as the data needs it.
+    /// Default: 1/32 of the machine's or container's memory, between 32 and 256 MiB.
+    pub memory_budget: Option<u64>,
 }
 
 impl StoreOptions {
@@ -25,6 +28,13 @@ impl StoreOptions {
     #[must_use]
     pub fn allow_weaker_durability(mut self, is_allowed: bool) -> StoreOptions {
         self.allow_weaker_durability = is_allowed;
+        self
+    }
+
+    /// Sets the memory for the page cache and write buffers of `file:` storage, in bytes.
+    #[must_use]
+    pub fn memory_budget(mut self, bytes: u64) -> StoreOptions {
+        self.memory_budget = Some(bytes);
         self
     }
 }
@@ -42,12 +52,10 @@ pub fn open_store(url: &StorageUrl) -> Result<Arc<dyn Store>, BuildError> {
 /// # Errors
 /// Returns the errors of [`open_store`].
 pub fn open_store_with(url: &StorageUrl, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
-    #[cfg(not(feature = "redis"))]
-    let StoreOptions { allow_weaker_durability: _ } = options;
     match url {
         StorageUrl::Memory => memory_store(),
         StorageUrl::Sled { path } => sled_store(path),
-        StorageUrl::File { path, state } => file_store(path, *state),
+        StorageUrl::File { path, state } => file_store(path, *state, options),
         #[cfg(feature = "redis")]
         StorageUrl::Redis(url) => Ok(Arc::new(RedisStore::open(url, redis_options(options))?)),
     }
@@ -67,7 +75,7 @@ pub(crate) fn open_stopped(url: &StorageUrl, options: &StoreOptions) -> Result<O
             let state = Arc::new(DirectoryState::of_stopped_node(path));
             Ok(Some(Arc::new(FileStore::open_with(path, FileOptions::default(), state)?)))
         }
-        StorageUrl::File { path, .. } => file_store(path, StateEngine::Memory).map(Some),
+        StorageUrl::File { path, .. } => file_store(path, StateEngine::Memory, options).map(Some),
         url => open_store_with(url, options).map(Some),
     }
 }
@@ -90,7 +98,7 @@ impl GivenStore {
     /// Opens the store if it is not open. May wait for a server.
     pub(crate) fn open(self, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
         #[cfg(not(feature = "redis"))]
-        let StoreOptions { allow_weaker_durability: _ } = options;
+        let StoreOptions { .. } = options;
         match self {
             GivenStore::Open(store) => Ok(store),
             #[cfg(feature = "redis")]
@@ -123,17 +131,20 @@ fn sled_store(path: &Path) -> Result<Arc<dyn Store>, BuildError> {
 }
 
 #[cfg(feature = "file")]
-fn file_store(path: &Path, state: StateEngine) -> Result<Arc<dyn Store>, BuildError> {
+fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     use coracle_storage_file::{FileOptions, FileStore};
+    let budget = options.memory_budget.unwrap_or_else(crate::memory::embedded_budget);
     let options = FileOptions::default();
     Ok(Arc::new(match state {
-        StateEngine::DISK => FileStore::open_with(path, options, Arc::new(DirectoryState::new(path)))?,
+        StateEngine::DISK => {
+            FileStore::open_with(path, options, Arc::new(DirectoryState::new(path).with_budget(budget)))?
+        }
         StateEngine::Memory => FileStore::open(path, options, memory_store()?)?,
     }))
 }
 
 #[cfg(not(feature = "file"))]
-fn file_store(path: &Path, _: StateEngine) -> Result<Arc<dyn Store>, BuildError> {
+fn file_store(path: &Path, _: StateEngine, _: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     Err(BuildError::NotCompiled { what: format!("the storage file:{}", path.display()), feature: "file" })
 }
 

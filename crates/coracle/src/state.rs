@@ -42,6 +42,7 @@ pub(crate) struct DirectoryState {
     path: PathBuf,
     /// Whether data of an earlier version, and damaged data, stay as they are.
     is_kept: bool,
+    options: RedbOptions,
     /// `None` until a group asks for its data.
     engine: Mutex<Option<Arc<dyn KvEngine>>>,
 }
@@ -49,7 +50,17 @@ pub(crate) struct DirectoryState {
 impl DirectoryState {
     /// Returns the data in the directory `path`. The lock of the log keeps other processes out.
     pub(crate) fn new(path: &Path) -> DirectoryState {
-        DirectoryState { path: path.to_owned(), is_kept: false, engine: Mutex::default() }
+        DirectoryState {
+            path: path.to_owned(),
+            is_kept: false,
+            options: RedbOptions::default(),
+            engine: Mutex::default(),
+        }
+    }
+
+    /// Sets the memory for the page cache and write buffers.
+    pub(crate) fn with_budget(self, bytes: u64) -> DirectoryState {
+        DirectoryState { options: RedbOptions::with_budget(bytes.try_into().unwrap_or(usize::MAX)), ..self }
     }
 
     /// Returns the data of a stopped node. Unlike a start, this neither converts nor replaces them.
@@ -75,12 +86,12 @@ impl KvEngine for DirectoryState {
         if let Some(open) = &*engine {
             return open.kv(group);
         }
-        let mut opened = if self.is_kept { open_kept(&self.path)? } else { open(&self.path)? };
+        let mut opened = if self.is_kept { open_kept(&self.path)? } else { open(&self.path, &self.options)? };
         let mut kv = opened.kv(group);
         if matches!(kv, Err(StorageError::Damaged { .. })) && !self.is_kept {
             // The engine has renamed its database. The next opening sets it aside, and creates an empty one.
             drop(opened);
-            opened = open(&self.path)?;
+            opened = open(&self.path, &self.options)?;
             kv = opened.kv(group);
         }
         *engine = Some(opened);
@@ -95,6 +106,10 @@ impl KvEngine for DirectoryState {
         self.lock().as_ref().map_or(Ok(()), |engine| engine.check_space())
     }
 
+    fn unflushed_bytes(&self) -> u64 {
+        self.lock().as_ref().map_or(0, |engine| engine.unflushed_bytes())
+    }
+
     fn close(&self) {
         if let Some(engine) = &*self.lock() {
             engine.close();
@@ -102,7 +117,7 @@ impl KvEngine for DirectoryState {
     }
 }
 
-fn open(path: &Path) -> Result<Arc<dyn KvEngine>> {
+fn open(path: &Path, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
     let (old, new) = (path.join(OLD), path.join(NEW));
     if Layout::of(path)? == Some(Layout::Store) {
         if is_sled(&old)? {
@@ -127,11 +142,11 @@ fn open(path: &Path) -> Result<Arc<dyn KvEngine>> {
     if let Err(error) = delete_migrated(&old, &path.join(DELETED)) {
         tracing::warn!(%error, "cannot delete the key-value data of the old format, which are no longer needed");
     }
-    match RedbEngine::open(&new, RedbOptions::default()) {
+    match RedbEngine::open(&new, options.clone()) {
         Err(error @ StorageError::Damaged { .. }) => {
             let renamed = RedbEngine::damaged_path(&new);
             set_aside(path, if files::exists(&new)? { &new } else { &renamed }, &error)?;
-            Ok(Arc::new(RedbEngine::open(&new, RedbOptions::default())?))
+            Ok(Arc::new(RedbEngine::open(&new, options.clone())?))
         }
         opened => Ok(Arc::new(opened?)),
     }

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use bytesize::ByteSize;
 use coracle::{
     level::ReadAt,
     transport::{Address, AddressError, Route},
@@ -51,6 +52,18 @@ fn duration_up_to((longest, longest_name): (Duration, &str), text: &str) -> Resu
         _ if number < 0.0 => Err(wrong(&format!("\"{text}\" is not longer than zero"))),
         _ => Err(wrong(&format!("\"{text}\" is longer than {longest_name}"))),
     }
+}
+
+/// Parses a size such as `512MiB`, `2GB` or a number of bytes.
+pub(crate) fn size(text: &str) -> Result<u64, String> {
+    let size = text.parse::<ByteSize>();
+    size.map(|size| size.0).map_err(|_| "expected a size such as 512MiB or 2GB".to_owned())
+}
+
+/// Parses a memory budget. A tiny one is probably a number whose unit is missing.
+pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
+    let bytes = size(text)?;
+    if bytes >= 1 << 20 { Ok(bytes) } else { Err("expected at least 1MiB".to_owned()) }
 }
 
 /// Parses a consistency: `linearizable`, `lease`, `bounded:500ms` or `stale`.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Args;
-use coracle::{StorageUrl, transport::Address};
+use coracle::{StorageUrl, StoreOptions, transport::Address};
 
 #[cfg(test)]
 use crate::cli::{Cli, Command};
@@ -69,6 +69,9 @@ pub(crate) struct ServeArgs {
     /// Accept a Redis server that can lose acknowledged writes because of its settings
     #[arg(long)]
     pub(crate) allow_weaker_durability: bool,
+    /// Memory for the page cache and write buffers of file: storage, for example 2GiB. It is only allocated as the data needs it. Default: an eighth of the machine's or container's memory
+    #[arg(long, value_name = "SIZE", value_parser = parse::memory_budget)]
+    pub(crate) memory_budget: Option<u64>,
     /// Address to listen on for clients
     #[arg(long, value_name = "IP:PORT", value_parser = parse::socket, default_value = "127.0.0.1:9590")]
     pub(crate) api: SocketAddr,
@@ -159,6 +162,13 @@ pub(crate) struct TlsArgs {
 }
 
 impl ServeArgs {
+    /// Returns the options of the node's store.
+    pub(super) fn store_options(&self) -> StoreOptions {
+        let mut options = StoreOptions::default().allow_weaker_durability(self.allow_weaker_durability);
+        options.memory_budget = self.memory_budget.or_else(|| Some(coracle::machine_memory()? / 8));
+        options
+    }
+
     /// Returns the location of the node's data.
     pub(super) fn place(&self) -> String {
         self.storage.as_ref().map_or_else(|| DEFAULT_DIRECTORY.to_owned(), ToString::to_string)

@@ -12,9 +12,7 @@ mod tls;
 
 use std::{net::SocketAddr, sync::Arc, thread};
 
-use coracle::{
-    BootstrapControl, Builder, JoinRole, Node, NodeStatus, StoreOptions, storage::Durability, transport::Route,
-};
+use coracle::{BootstrapControl, Builder, JoinRole, Node, NodeStatus, storage::Durability, transport::Route};
 use coracle_discovery::Discovery;
 use serde_json::{Value as Json, json};
 use tokio::{
@@ -184,7 +182,7 @@ async fn start(
         .bootstrap_control(control.clone())
         .runtime(tokio::runtime::Handle::current())
         .cluster(args.cluster.clone())
-        .store_options(StoreOptions::default().allow_weaker_durability(args.allow_weaker_durability))
+        .store_options(args.store_options())
         .client_address(client_address(args, api))
         .heartbeat_interval(args.heartbeat)
         .election_timeout(args.election_timeout.min..=args.election_timeout.max)

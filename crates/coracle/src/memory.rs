@@ -1,0 +1,47 @@
+//! Memory that is available to the process, from which the default memory budget follows.
+
+use std::{fs, path::Path};
+
+use sysinfo::System;
+
+/// Returns the memory of the machine in bytes, or the limit of the process's container or cgroup if that is lower.
+/// Returns `None` if the system does not report it.
+pub fn machine_memory() -> Option<u64> {
+    let mut system = System::new();
+    system.refresh_memory();
+    let total = Some(system.total_memory()).filter(|bytes| *bytes > 0)?;
+    let container = system.cgroup_limits().map(|limits| limits.total_memory);
+    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let own = cgroup_limit(Path::new("/sys/fs/cgroup"), &cgroups);
+    [Some(total), container, own].into_iter().flatten().min()
+}
+
+/// Returns the lowest limit of the process's cgroup and its ancestors, such as systemd's `MemoryMax`. sysinfo reads only the root.
+fn cgroup_limit(root: &Path, cgroups: &str) -> Option<u64> {
+    let own = cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    let limit = |cgroup: &Path| fs::read_to_string(root.join(cgroup).join("memory.max")).ok()?.trim().parse().ok();
+    Path::new(own).ancestors().filter_map(limit).min()
+}
+
+/// Returns the default memory budget of an embedded node, which leaves most memory to its application.
+pub(crate) fn embedded_budget() -> u64 {
+    (machine_memory().unwrap_or_default() / 32).clamp(32 << 20, 256 << 20)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lowest_limit_of_any_ancestor_counts() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("slice/service")).unwrap();
+        let limit = |cgroup: &str, text: &str| {
+            fs::write(root.path().join(cgroup).join("memory.max"), text).unwrap();
+            cgroup_limit(root.path(), "1:cpu:/other\n0::/slice/service\n")
+        };
+        assert_eq!(limit("slice/service", "max\n"), None);
+        assert_eq!(limit("slice", "2000\n"), Some(2000));
+        assert_eq!(limit("slice/service", "1000\n"), Some(1000));
+    }
+}
