@@ -22,10 +22,6 @@ const OLD: &str = "state";
 const SLED_DATA: &str = "db";
 /// File of the data in version 2.
 const NEW: &str = "state.redb";
-/// Name that damaged data gets. It may be the last copy of something, so the first one stays until someone deletes it.
-const ASIDE: &str = "state.aside";
-/// Name of later damaged data. Only the newest stays.
-const ASIDE_NEWEST: &str = "state.aside.newest";
 /// File in the folder of version 1 that marks its data as copied.
 const MIGRATED: &str = "migrated";
 /// Name that migrated data gets before it is deleted.
@@ -129,7 +125,7 @@ fn open(path: &Path, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
                 }
                 Err(error @ StorageError::Damaged { .. }) => {
                     files::remove(&new)?;
-                    set_aside(path, &old, &error)?;
+                    RedbEngine::set_aside(&new, &old, &error.to_string())?;
                 }
                 migrated => {
                     migrated?;
@@ -145,7 +141,7 @@ fn open(path: &Path, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
     match RedbEngine::open(&new, options.clone()) {
         Err(error @ StorageError::Damaged { .. }) => {
             let renamed = RedbEngine::damaged_path(&new);
-            set_aside(path, if files::exists(&new)? { &new } else { &renamed }, &error)?;
+            RedbEngine::set_aside(&new, if files::exists(&new)? { &new } else { &renamed }, &error.to_string())?;
             Ok(Arc::new(RedbEngine::open(&new, options.clone())?))
         }
         opened => Ok(Arc::new(opened?)),
@@ -234,15 +230,6 @@ fn open_old(path: &Path) -> Result<SledStore> {
     SledStore::open(path, SledOptions::default())
 }
 
-/// Renames damaged data in the directory `path`. The group then recovers its state from its snapshot, its log or its peers.
-fn set_aside(path: &Path, damaged: &Path, error: &StorageError) -> Result<()> {
-    let first = path.join(ASIDE);
-    let aside = if files::exists(&first)? { path.join(ASIDE_NEWEST) } else { first };
-    remove(&aside)?;
-    tracing::warn!(%error, kept = %aside.display(), "set damaged key-value data aside: the state is recovered from snapshots, the log and other nodes");
-    files::rename(damaged, &aside)
-}
-
 fn is_no_space(error: &StorageError) -> bool {
     match error {
         StorageError::Full { .. } => true,
@@ -266,22 +253,5 @@ impl KvEngine for SledData {
 
     fn durability(&self) -> Durability {
         self.0.durability()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn oldest_and_newest_damaged_data_stay() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
-        for content in ["first", "second", "third"] {
-            fs::write(path.join(NEW), content).unwrap();
-            set_aside(path, &path.join(NEW), &StorageError::damaged("the state", "a test")).unwrap();
-        }
-        assert_eq!([ASIDE, ASIDE_NEWEST].map(|name| fs::read(path.join(name)).unwrap()), [&b"first"[..], b"third"]);
-        assert!(!path.join(NEW).exists());
     }
 }

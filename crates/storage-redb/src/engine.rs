@@ -15,7 +15,7 @@ use coracle_core::GroupId;
 use coracle_storage::{Result, StorageError, files};
 
 use crate::{
-    RedbOptions,
+    RedbOptions, aside,
     commit::{Pacing, TICK},
     database::{Database, Part, View},
     device::Space,
@@ -51,8 +51,10 @@ pub(crate) struct Shared {
     queue: Mutex<Queue>,
     /// Notified when there is something to commit, and when the engine is being dropped.
     wake: Condvar,
-    /// Message of the first error. Once it is set, the engine accepts no calls.
-    stopped: OnceLock<String>,
+    /// The first error. Once it is set, the engine accepts no calls.
+    stopped: OnceLock<StorageError>,
+    /// Held while the database file is renamed. Only an engine that has not stopped may start that.
+    renaming: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -93,6 +95,7 @@ impl Engine {
             queue: Mutex::default(),
             wake: Condvar::new(),
             stopped: OnceLock::new(),
+            renaming: Mutex::default(),
         });
         let worker = shared.clone();
         let thread = thread::Builder::new()
@@ -239,15 +242,13 @@ impl Shared {
 
     /// Returns an error if the engine has stopped.
     pub(crate) fn check(&self) -> Result<()> {
-        match self.stopped.get() {
-            Some(why) => Err(StorageError::Stopped(why.clone())),
-            None => Ok(()),
-        }
+        self.stopped.get().map_or(Ok(()), |error| Err(later_error(error)))
     }
 
     /// Stops the engine after an error. A damaged database also gets another name, so that the next start does not use it.
     pub(crate) fn stop(&self, error: &StorageError) {
-        if self.stopped.set(error.to_string()).is_ok() {
+        let renaming = lock(&self.renaming);
+        if self.stopped.set(later_error(error)).is_ok() {
             tracing::error!(place = %self.database.place(), %error, "the key-value data accepts no more calls after an error");
             if error.is_damage()
                 && let Err(error) = files::rename(&self.path, &damaged_path(&self.path))
@@ -255,6 +256,29 @@ impl Shared {
                 tracing::warn!(%error, "cannot rename the damaged key-value data");
             }
         }
+        drop(renaming);
+        self.notify_groups();
+    }
+
+    /// Moves the database out of the way of a new one, and stops the engine. Does nothing if it was moved before.
+    pub(crate) fn set_aside(&self, reason: &str) -> Result<()> {
+        let renaming = lock(&self.renaming);
+        match self.check() {
+            Ok(()) => {
+                aside::keep_diverged(&self.path, reason)?;
+                let what = format!("the database was set aside: {reason}");
+                self.stopped.get_or_init(|| StorageError::damaged(self.database.place(), what));
+            }
+            Err(error) if error.is_damage() => aside::keep_damaged_database(&self.path, reason)?,
+            Err(error) => return Err(error),
+        }
+        drop(renaming);
+        self.space.close();
+        self.notify_groups();
+        Ok(())
+    }
+
+    fn notify_groups(&self) {
         for group in lock(&self.groups).values() {
             group.notify();
         }
@@ -284,6 +308,15 @@ impl Shared {
     }
 }
 
+/// Returns the error for calls after `error` has stopped the engine. Damage stays recognizable.
+fn later_error(error: &StorageError) -> StorageError {
+    match error {
+        StorageError::Damaged { place, what } => StorageError::damaged(place, what),
+        StorageError::Stopped(why) => StorageError::Stopped(why.clone()),
+        other => StorageError::Stopped(other.to_string()),
+    }
+}
+
 /// Returns the name that the database at `path` gets when damage is found in it.
 pub(crate) fn damaged_path(path: &Path) -> PathBuf {
     let mut damaged = path.as_os_str().to_owned();
@@ -292,6 +325,6 @@ pub(crate) fn damaged_path(path: &Path) -> PathBuf {
 }
 
 /// Locks a mutex and ignores its poison: a panic cannot leave this state half changed.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

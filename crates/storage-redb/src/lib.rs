@@ -28,6 +28,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod aside;
 mod changes;
 mod commit;
 mod database;
@@ -35,6 +36,7 @@ mod device;
 mod engine;
 mod gaps;
 mod group;
+mod handle;
 mod journal;
 mod kv;
 mod scan;
@@ -51,7 +53,7 @@ use std::{
 use coracle_core::GroupId;
 use coracle_storage::{Durability, KvEngine, KvStore, Result};
 
-use crate::{engine::Engine, kv::RedbKv};
+use crate::handle::{Engines, Handle};
 
 /// Memory limits of a [`RedbEngine`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +83,7 @@ impl Default for RedbOptions {
 /// Key-value data of all groups of a node, in one file. Clones share the same data. The file is closed when the last clone and the data of the last group are dropped.
 #[derive(Clone)]
 pub struct RedbEngine {
-    engine: Arc<Engine>,
+    engines: Arc<Engines>,
 }
 
 impl RedbEngine {
@@ -93,24 +95,34 @@ impl RedbEngine {
     /// - [`StorageError::Locked`](coracle_storage::StorageError::Locked): another engine still has the database open.
     /// - [`StorageError::Io`](coracle_storage::StorageError::Io): any other failure.
     pub fn open(path: &Path, options: RedbOptions) -> Result<RedbEngine> {
-        Ok(RedbEngine { engine: Arc::new(Engine::open(path, options)?) })
+        Ok(RedbEngine { engines: Arc::new(Engines::open(path, options)?) })
     }
 
     /// Returns the name that the database at `path` gets when damage is found while it is open. Move that file away to start again with an empty database.
     pub fn damaged_path(path: &Path) -> PathBuf {
         engine::damaged_path(path)
     }
+
+    /// Sets `damaged` aside, a file or folder with damaged data of the closed database at `path`, and logs `reason`.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be renamed, or if too much is set aside already.
+    pub fn set_aside(path: &Path, damaged: &Path, reason: &str) -> Result<()> {
+        aside::keep_damaged(path, damaged, reason)
+    }
 }
 
 impl fmt::Debug for RedbEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RedbEngine").field("path", &self.engine.shared.database.place()).finish_non_exhaustive()
+        f.debug_struct("RedbEngine")
+            .field("path", &self.engines.current().shared.database.place())
+            .finish_non_exhaustive()
     }
 }
 
 impl KvEngine for RedbEngine {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
-        Ok(Arc::new(RedbKv::new(self.engine.clone(), self.engine.group(group)?)))
+        Ok(Arc::new(Handle::open(&self.engines, group)?))
     }
 
     fn durability(&self) -> Durability {
@@ -118,15 +130,15 @@ impl KvEngine for RedbEngine {
     }
 
     fn check_space(&self) -> Result<()> {
-        self.engine.shared.check_space()
+        self.engines.current().shared.check_space()
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        let shared = &self.engine.shared;
+        let shared = &self.engines.current().shared;
         shared.groups().iter().map(|group| shared.unflushed_bytes(&group.lock())).sum()
     }
 
     fn close(&self) {
-        self.engine.shared.close();
+        self.engines.close();
     }
 }

@@ -185,6 +185,27 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
+    /// Keeps the present data under another name, and continues through the same handles with empty data at applied index 0.
+    /// Works after damage has stopped the store, and on a healthy store whose replica has diverged. `reason` is logged.
+    /// Returns `false` and changes nothing if the store cannot keep its data elsewhere.
+    ///
+    /// Groups that share a file lose their data together: each of the others fails with [`StorageError::Damaged`](crate::StorageError::Damaged) until it calls this method too.
+    /// A flush job that was started before the call and ends after it returns index 0.
+    ///
+    /// # Errors
+    /// Fails if the store stopped for another reason than damage, if too much data is set aside already, or if the empty data cannot be created.
+    fn set_aside(&self, _reason: &str) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Checks that the store has not stopped, for example because its scrub found damage. Never waits for a device.
+    ///
+    /// # Errors
+    /// Returns the error that stopped the store.
+    fn check_health(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns whether reads and writes never wait for a device. The caller may then use the store on its own thread.
     fn never_blocks(&self) -> bool {
         false

@@ -1,3 +1,4 @@
+mod aside;
 mod crash;
 mod journal;
 
@@ -149,7 +150,7 @@ fn damaged_row_is_reported_and_the_database_is_only_opened_again_once_it_is_repl
     let kv = engine.kv(GROUP).unwrap();
     let found = kv.get(b"a");
     assert!(matches!(found, Err(StorageError::Damaged { .. })), "{found:?}");
-    assert!(matches!(kv.get(b"b"), Err(StorageError::Stopped(_))));
+    assert!(matches!(kv.get(b"b"), Err(StorageError::Damaged { .. })));
     drop((kv, engine));
     let again = RedbEngine::open(&path, RedbOptions::default());
     assert!(matches!(again, Err(StorageError::Damaged { .. })), "{again:?}");

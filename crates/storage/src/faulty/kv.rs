@@ -66,6 +66,14 @@ impl KvStore for FaultyKv {
         self.faults.operate(Op::KvWrite, 0, || self.inner.replace_end(applied))
     }
 
+    fn set_aside(&self, reason: &str) -> Result<bool> {
+        self.inner.set_aside(reason)
+    }
+
+    fn check_health(&self) -> Result<()> {
+        self.inner.check_health()
+    }
+
     fn is_durable(&self) -> bool {
         self.inner.is_durable()
     }

@@ -1,0 +1,192 @@
+//! Handles that outlive a database.
+//!
+//! An engine never recovers from a stop. Setting its database aside starts a new engine, and each group moves over when it asks to.
+
+use std::{
+    collections::HashMap,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, PoisonError, RwLock, RwLockReadGuard,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use coracle_core::{GroupId, Index};
+use coracle_storage::{FlushJob, KvBatch, KvStore, MakeValue, Page, Result, ScanRange};
+
+use crate::{
+    RedbOptions,
+    engine::{Engine, lock},
+    kv::RedbKv,
+};
+
+/// The successive engines at one path.
+pub(crate) struct Engines {
+    path: PathBuf,
+    options: RedbOptions,
+    current: Mutex<Arc<Engine>>,
+    /// The data of each open group. Held while a database is set aside.
+    groups: Mutex<HashMap<GroupId, Arc<RwLock<Attached>>>>,
+    is_closed: AtomicBool,
+}
+
+/// The data of a group, and the engine that it belongs to.
+struct Attached {
+    engine: Arc<Engine>,
+    kv: RedbKv,
+}
+
+impl Attached {
+    fn new(engine: Arc<Engine>, group: GroupId) -> Result<Attached> {
+        Ok(Attached { kv: RedbKv::new(engine.clone(), engine.group(group)?), engine })
+    }
+}
+
+impl Engines {
+    pub(crate) fn open(path: &Path, options: RedbOptions) -> Result<Engines> {
+        let current = Mutex::new(Arc::new(Engine::open(path, options.clone())?));
+        Ok(Engines { path: path.to_owned(), options, current, groups: Mutex::default(), is_closed: false.into() })
+    }
+
+    pub(crate) fn current(&self) -> Arc<Engine> {
+        lock(&self.current).clone()
+    }
+
+    /// Stops waiting for space, also in later engines.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        self.current().shared.close();
+    }
+
+    /// Returns the engine that follows `old`. Sets the database aside, unless another group has done that.
+    fn successor(&self, old: &Arc<Engine>, reason: &str) -> Result<Arc<Engine>> {
+        let current = self.current();
+        if !Arc::ptr_eq(&current, old) && current.shared.check().is_ok() {
+            return Ok(current);
+        }
+        current.shared.set_aside(reason)?;
+        let new = Arc::new(Engine::open(&self.path, self.options.clone())?);
+        *lock(&self.current) = new.clone();
+        if self.is_closed.load(Ordering::SeqCst) {
+            new.shared.close();
+        }
+        Ok(new)
+    }
+}
+
+/// The data of a group, in whichever engine the group uses.
+pub(crate) struct Handle {
+    engines: Arc<Engines>,
+    group: GroupId,
+    attached: Arc<RwLock<Attached>>,
+}
+
+impl Handle {
+    pub(crate) fn open(engines: &Arc<Engines>, group: GroupId) -> Result<Handle> {
+        let mut groups = lock(&engines.groups);
+        let attached = match groups.get(&group) {
+            Some(attached) => attached.clone(),
+            None => Arc::new(RwLock::new(Attached::new(engines.current(), group)?)),
+        };
+        groups.insert(group, attached.clone());
+        Ok(Handle { engines: engines.clone(), group, attached })
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Attached> {
+        read(&self.attached)
+    }
+}
+
+fn read(attached: &RwLock<Attached>) -> RwLockReadGuard<'_, Attached> {
+    // The only writer assigns a complete value.
+    attached.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+// A method that is not forwarded would silently fall back to its default.
+#[warn(clippy::missing_trait_methods)]
+impl KvStore for Handle {
+    fn set_aside(&self, reason: &str) -> Result<bool> {
+        let _one = lock(&self.engines.groups);
+        let old = self.read().engine.clone();
+        let new = Attached::new(self.engines.successor(&old, reason)?, self.group)?;
+        // Calls in progress end soon, because their engine has stopped.
+        *self.attached.write().unwrap_or_else(PoisonError::into_inner) = new;
+        Ok(true)
+    }
+
+    fn check_health(&self) -> Result<()> {
+        self.read().engine.shared.check()
+    }
+
+    fn begin_flush(&self) -> Result<Option<FlushJob>> {
+        let attached = self.read();
+        let Some(job) = attached.kv.begin_flush()? else { return Ok(None) };
+        let (engine, attached) = (attached.engine.clone(), self.attached.clone());
+        Ok(Some(Box::new(move || {
+            let flushed = job();
+            // Neither an index nor an error from the old database says anything about the new one.
+            if Arc::ptr_eq(&engine, &read(&attached).engine) { flushed } else { Ok(Index::ZERO) }
+        })))
+    }
+
+    fn applied(&self) -> Result<Option<Index>> {
+        self.read().kv.applied()
+    }
+
+    fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
+        self.read().kv.write(batch, applied)
+    }
+
+    fn update(&self, key: &[u8], applied: Index, make: &mut MakeValue<'_>) -> Result<bool> {
+        self.read().kv.update(key, applied, make)
+    }
+
+    fn stage(&self, key: &[u8], make: &mut MakeValue<'_>) -> Result<bool> {
+        self.read().kv.stage(key, make)
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.read().kv.get(key)
+    }
+
+    fn inspect(&self, key: &[u8], visit: &mut dyn FnMut(Option<&[u8]>)) -> Result<()> {
+        self.read().kv.inspect(key, visit)
+    }
+
+    fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
+        self.read().kv.scan(range, count_max, bytes_max)
+    }
+
+    fn flush(&self) -> Result<Index> {
+        self.read().kv.flush()
+    }
+
+    fn replace_begin(&self) -> Result<()> {
+        self.read().kv.replace_begin()
+    }
+
+    fn replace_add(&self, page: Page) -> Result<()> {
+        self.read().kv.replace_add(page)
+    }
+
+    fn replace_end(&self, applied: Index) -> Result<()> {
+        self.read().kv.replace_end(applied)
+    }
+
+    fn defragment(&self) -> Result<()> {
+        self.read().kv.defragment()
+    }
+
+    fn never_blocks(&self) -> bool {
+        false
+    }
+
+    fn is_quick(&self, bytes: usize) -> bool {
+        self.read().kv.is_quick(bytes)
+    }
+
+    fn is_durable(&self) -> bool {
+        true
+    }
+}
