@@ -44,7 +44,8 @@ pub(crate) fn messages(data: &[u8]) {
             // Commands about users, and commands and queries of users.
             let (mut machine, message) = (machine(usize::MAX), source.rest());
             let command = || Entry::command(message.to_vec());
-            apply_all(&mut machine, &[switch(3), command(), switch(4), command()]);
+            apply_all(&mut machine, &[switch(3), command(), switch(4), command(), switch(5), command()]);
+            coracle_level::may_grow(message);
             assert!(machine.query(message).is_ok(), "an invalid query gets a response");
         }
     }

@@ -13,12 +13,15 @@ use crate::{
 
 mod get;
 mod order;
+mod space;
 mod update;
 mod user;
 
 pub(crate) use get::{encode_get_answer, read_get};
 pub use order::encode_ordered;
 pub(crate) use order::split_previous;
+pub(crate) use space::{decode_quota, is_quota};
+pub use space::{encode_quota, may_grow};
 pub use update::{
     decode_found, decode_lookup, decode_update, decode_updated, encode_found, encode_lookup, encode_update,
     encode_update_of, encode_updated,

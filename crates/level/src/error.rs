@@ -116,6 +116,19 @@ pub enum Error {
     /// Use another user, or ask an admin for a role.
     #[error("permission denied: {0}")]
     PermissionDenied(String),
+    /// The write would grow the data beyond the cluster's quota, and had no effect.
+    /// Delete keys, or ask an admin to raise the quota.
+    #[error("quota exceeded: the write would grow the data to {size} bytes, and the quota is {quota} bytes")]
+    QuotaExceeded {
+        /// The quota in bytes.
+        quota: u64,
+        /// Data size in bytes that the write would have led to.
+        size: u64,
+    },
+    /// No majority of the voters has disk space left beyond its reserve, so the leader refused a write that may grow the data. The write had no effect.
+    /// Delete keys, or add disk space.
+    #[error("no space left: too many nodes are down to their disk reserve, so writes that add data are refused")]
+    LowSpace,
 }
 
 /// Result of an operation on the store.
@@ -164,6 +177,8 @@ mod tests {
             (Error::Conflict, true, false),
             (Error::Unauthenticated(text()), false, false),
             (Error::PermissionDenied(text()), false, false),
+            (Error::QuotaExceeded { quota: 1, size: 2 }, false, false),
+            (Error::LowSpace, false, false),
         ] {
             assert_eq!(
                 (error.is_retryable(), error.has_unknown_outcome()),

@@ -64,6 +64,7 @@ pub use command::{
     encode_command, encode_command_of, encode_found, encode_lookup, encode_lookup_of, encode_ordered, encode_query,
     encode_query_of, encode_reply, encode_update, encode_update_of, encode_updated, encode_user_command,
 };
+pub use command::{encode_quota, may_grow};
 pub use deadlines::HoldDeadlines;
 pub use error::{Error, Result};
 pub use kv::*;
@@ -76,6 +77,7 @@ pub use machine::{
     BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupRequest, BackupSummary, LevelMachine,
     LevelOptions, read_backup,
 };
+pub use machine::{DataSize, SizeFeed};
 pub use memory::MemoryKv;
 pub use pipeline::{Answer, Call, KvPipeline, Pipeline};
 pub use range::KeyRange;

@@ -54,8 +54,9 @@ impl Batch {
         self.bytes += ROW_BYTES + bytes;
     }
 
+    /// Returns whether the batch has neither rows nor staged puts.
     pub(super) fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        self.bytes == 0
     }
 
     /// Returns the approximate size of all changes, including those that later ones replaced.

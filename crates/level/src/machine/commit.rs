@@ -38,6 +38,7 @@ impl LevelMachine {
                 continue;
             }
             is_changed = true;
+            self.size.record(&row, change.before, after.as_ref().map(|(head, _)| *head));
             let expiry = |head: Option<ValueHead>| head.map_or(KeyExpiry::Never, |head| head.expiry);
             let (was, is) = (expiry(change.before), expiry(after.as_ref().map(|(head, _)| *head)));
             self.expiry.set_key(layout::user_key(&row), was, is, &mut self.batch);

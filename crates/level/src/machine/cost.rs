@@ -149,6 +149,9 @@ impl Estimate<'_> {
 
     /// Charges for the keys and leases that expire at `time`.
     fn expiry(&mut self, time: LogTime) -> Option<()> {
+        if self.machine.is_counting_size() {
+            return None;
+        }
         let expiry = &self.machine.expiry;
         let time = time.max(expiry.time());
         if expiry.next_deadline().is_none_or(|next| next > time) {

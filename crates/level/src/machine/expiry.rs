@@ -243,7 +243,7 @@ impl LevelMachine {
         self.expiry.applied_at = Instant::now();
         let time = self.expiry.time;
         let is_any_due = self.expiry.next_deadline().is_some_and(|next| next <= time);
-        if is_any_due {
+        if is_any_due || self.is_counting_size() {
             // The rows of expiring keys are read from the store, which therefore needs all changes of earlier entries.
             self.write_pending()?;
         }
@@ -252,6 +252,7 @@ impl LevelMachine {
         if is_any_due {
             self.expire(index)?;
         }
+        self.count_size(super::size::TIME_STEP)?;
         self.write_time(index, time)
     }
 

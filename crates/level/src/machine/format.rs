@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use coracle_core::{Index, Membership};
 use coracle_storage::{KvStore, Result};
 
-use super::{LevelMachine, layout};
+use super::{LevelMachine, layout, size};
 use crate::{Error, Expiry, Step, Update};
 
 /// First format with conditional updates, expiry, leases, replicated pins and watches.
@@ -20,6 +20,8 @@ pub(super) const COLLECTIONS: u32 = 3;
 pub(super) const ORDER: u32 = 4;
 /// First format in which all users own their sessions, leases and pins, and have quotas.
 pub(super) const OWNERS: u32 = 4;
+/// First format with the data size and its quota.
+pub(super) const QUOTA: u32 = 5;
 /// Key of the row, and its kind.
 pub(super) const ROW: u8 = b'f';
 
@@ -79,13 +81,20 @@ impl LevelMachine {
         if format >= OWNERS {
             self.adopt_owners();
         }
+        if format >= QUOTA && revision == 0 {
+            self.size.start_empty();
+        }
+        self.publish_size();
     }
 
     /// Applies the cluster format of the membership entry at `index`.
-    pub(super) fn apply_membership(&mut self, index: Index, data: &Bytes) {
+    pub(super) fn apply_membership(&mut self, index: Index, data: &Bytes) -> Result<()> {
         let format = Membership::decode(data.clone()).map_or(1, |membership| membership.format());
         if format <= self.format {
-            return;
+            return Ok(());
+        }
+        if format >= QUOTA {
+            self.write_pending()?;
         }
         if self.format < UPDATES {
             self.deletions.begin(index.0, &mut self.batch);
@@ -100,5 +109,6 @@ impl LevelMachine {
         if let Some((row, value)) = row(format) {
             self.batch.set(row, Some(value));
         }
+        self.count_size(size::SWITCH_STEP)
     }
 }

@@ -7,7 +7,9 @@ use super::{
     deletions, expiry,
     head::StoredValue,
     layout::{self, ReplyRow, SessionRow},
-    leases, pins, replies, users,
+    leases, pins, replies,
+    size::Size,
+    users,
 };
 
 /// Length of the header of a snapshot: magic, version, revision.
@@ -24,7 +26,7 @@ const CHECKSUM: usize = 4;
 pub fn rows(data: &[u8]) {
     let Some((kind, row)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(row);
-    let encoded = match kind % 12 {
+    let encoded = match kind % 13 {
         0 => layout::parse_history(row).map(|(key, revision)| layout::history_key(&key, revision)),
         1 => layout::parse_session(row).map(layout::session_key),
         2 => layout::parse_reply(row).map(|(id, sequence)| layout::reply_key(id, sequence)),
@@ -37,6 +39,7 @@ pub fn rows(data: &[u8]) {
         8 => deletions::parse(b"g\0\0", row).map(|(number, revision, key)| deletions::encode(number, revision, key)),
         9 => expiry::decode_time(row).map(|time| expiry::time_row(time).1),
         10 => users::parse_user(b"un", row).map(|(_, user)| users::encode_user(&user)),
+        12 => Size::decode(row).map(|size| size.row().1),
         _ => replies::decode_shared(b"q", row).map(|replies| {
             let mut value = Vec::new();
             replies.iter().for_each(|kept| replies::append_shared(kept, &mut value));

@@ -63,14 +63,21 @@ pub(super) struct ValueHead {
     pub(super) modified: Revision,
     pub(super) version: u64,
     pub(super) expiry: KeyExpiry,
+    /// Length of the value that follows the header. It is implied by the row, not encoded.
+    pub(super) value_len: usize,
 }
 
 impl ValueHead {
     /// Returns the header of a value written at `revision` over the value with the header `before`, if there was one.
-    pub(super) fn after(before: Option<ValueHead>, revision: Revision, expiry: KeyExpiry) -> ValueHead {
+    pub(super) fn after(
+        before: Option<ValueHead>,
+        revision: Revision,
+        expiry: KeyExpiry,
+        value_len: usize,
+    ) -> ValueHead {
         let (created, version) =
             before.map_or((revision, 1), |before| (before.created, before.version.saturating_add(1)));
-        ValueHead { created, modified: revision, version, expiry }
+        ValueHead { created, modified: revision, version, expiry, value_len }
     }
 
     /// Returns the length of the encoded header.
@@ -116,15 +123,15 @@ impl ValueHead {
         else {
             return Err(invalid());
         };
-        let mut head =
-            ValueHead { created: Revision(created), modified: Revision(modified), version, expiry: KeyExpiry::Never };
+        let mut expiry = KeyExpiry::Never;
         if is_expiring {
             let (kind, mut number) = rest.split_first().ok_or_else(invalid)?;
-            let expiry = take_number(&mut number).and_then(|number| KeyExpiry::from_parts(*kind, number));
-            head.expiry = expiry.ok_or_else(|| damaged(row, "its header has an invalid expiry"))?;
+            let decoded = take_number(&mut number).and_then(|number| KeyExpiry::from_parts(*kind, number));
+            expiry = decoded.ok_or_else(|| damaged(row, "its header has an invalid expiry"))?;
             rest = number;
         }
-        Ok((head, rest))
+        let (created, modified) = (Revision(created), Revision(modified));
+        Ok((ValueHead { created, modified, version, expiry, value_len: rest.len() }, rest))
     }
 }
 
@@ -190,7 +197,13 @@ mod tests {
     use super::*;
 
     fn head(created: u64, modified: u64, version: u64) -> ValueHead {
-        ValueHead { created: Revision(created), modified: Revision(modified), version, expiry: KeyExpiry::Never }
+        ValueHead {
+            created: Revision(created),
+            modified: Revision(modified),
+            version,
+            expiry: KeyExpiry::Never,
+            value_len: 0,
+        }
     }
 
     fn expiring(expiry: KeyExpiry) -> ValueHead {
@@ -233,7 +246,7 @@ mod tests {
         #[test]
         fn headers_survive_encoding(numbers in any::<[u64; 4]>(), shifts in prop::array::uniform4(0..64_u32), kind in 0..3u8, value in prop::collection::vec(any::<u8>(), 0..4)) {
             let expiry = KeyExpiry::from_parts(kind, numbers[3] >> shifts[3]).unwrap_or_default();
-            let head = ValueHead { expiry, ..head(numbers[0] >> shifts[0], numbers[1] >> shifts[1], numbers[2] >> shifts[2]) };
+            let head = ValueHead { expiry, value_len: value.len(), ..head(numbers[0] >> shifts[0], numbers[1] >> shifts[1], numbers[2] >> shifts[2]) };
             let bytes = head.encode(&value);
             prop_assert_eq!(bytes.len(), head.len() + value.len());
             prop_assert_eq!(ValueHead::decode(b"d", &bytes).unwrap(), (head, &value[..]));

@@ -22,6 +22,7 @@ mod read;
 mod recognize;
 mod replies;
 mod sessions;
+mod size;
 mod snapshot;
 mod sweep;
 mod transaction;
@@ -42,6 +43,7 @@ use coracle_storage::{
 pub use self::backup::{
     BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupRequest, BackupSummary, read_backup,
 };
+pub use self::size::{DataSize, SizeFeed};
 use self::{
     batch::Batch,
     commit::Cause,
@@ -50,6 +52,7 @@ use self::{
     owners::Actor,
     pins::Pins,
     sessions::{Admission, Sessions},
+    size::Size,
     sweep::Sweep,
     transaction::{Transaction, separate},
     users::Users,
@@ -61,7 +64,7 @@ use crate::{
 };
 
 /// Kinds of the rows of tables that are also in memory.
-const TABLES: [u8; 8] = [
+const TABLES: [u8; 9] = [
     layout::SESSION,
     layout::REPLY,
     pins::PIN,
@@ -70,6 +73,7 @@ const TABLES: [u8; 8] = [
     owners::OWNER,
     expiry::TIME,
     leases::LEASE,
+    size::SIZE,
 ];
 /// Number of rows that find expiring keys, after which an installation writes them.
 const INDEX_ROWS: usize = 65_536;
@@ -109,6 +113,8 @@ pub struct LevelMachine {
     expiry: Expiry,
     deletions: Deletions,
     users: Users,
+    size: Size,
+    size_feed: SizeFeed,
     /// Sender of the command that is being executed.
     actor: Actor,
     changes: ChangeRecorder,
@@ -143,6 +149,8 @@ impl LevelMachine {
             expiry: Expiry::load(&*kv)?,
             deletions: Deletions::load(&*kv)?,
             users: Users::load(&*kv, UserFeed::default())?,
+            size: Size::load(&*kv)?,
+            size_feed: SizeFeed::default(),
             actor: Actor::Anyone,
             changes: ChangeRecorder::new(flushed.0),
             backups: BackupFeed::default(),
@@ -184,6 +192,9 @@ impl LevelMachine {
 
     /// Executes the command in the entry at `index`. Returns the encoded reply.
     fn execute(&mut self, index: Index, data: &[u8]) -> Result<Bytes> {
+        if self.format >= format::QUOTA && command::is_quota(data) {
+            return Ok(self.execute_quota(data));
+        }
         let (previous, data) = if self.format >= format::ORDER { command::split_previous(data) } else { (None, data) };
         let (user, command) = command::split_user(data);
         if user.is_none() && command::is_user_command(command) {
@@ -271,6 +282,9 @@ impl LevelMachine {
         };
         let cause = if let [OpRef::Put { .. }] = ops { Cause::Put } else { Cause::Steps };
         let changes = transaction.into_changes();
+        if let Err(error) = self.size.check(&changes) {
+            return Ok(Err(error));
+        }
         self.commit(index, changes, cause)?;
         Ok(Ok(Committed { revision: Revision(index), integers }))
     }
@@ -278,6 +292,7 @@ impl LevelMachine {
     /// Writes the collected changes to the store, with the index of the last executed entry.
     fn write(&mut self) -> Result<()> {
         self.sessions.write(&mut self.batch);
+        self.size.write(&mut self.batch);
         let batch = self.batch.take();
         let _guard = self.pins.lock_write();
         self.kv.write(batch, self.applied)
@@ -291,7 +306,8 @@ impl LevelMachine {
     /// Returns the rows of all tables in memory, for a snapshot or a hash.
     fn table_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
         let tables = [self.sessions.rows(), self.pins.rows(), self.deletions.rows(), self.users.rows()];
-        format::row(self.format).into_iter().chain(tables.into_iter().flatten()).chain(self.expiry.rows())
+        let size = (self.format >= format::QUOTA).then(|| self.size.row());
+        format::row(self.format).into_iter().chain(size).chain(tables.into_iter().flatten()).chain(self.expiry.rows())
     }
 }
 
@@ -312,7 +328,7 @@ impl StateMachine for LevelMachine {
             for (index, entry) in entry_batch.iter() {
                 match entry.kind {
                     EntryKind::Command => replies.push(self.execute(index, &entry.data)?),
-                    EntryKind::Membership => self.apply_membership(index, &entry.data),
+                    EntryKind::Membership => self.apply_membership(index, &entry.data)?,
                     EntryKind::Noop => {
                         // Older versions ignore the time, so it counts only where the format allows it.
                         if let Some(time) = entry.log_time().filter(|_| self.format >= format::UPDATES) {
@@ -332,6 +348,7 @@ impl StateMachine for LevelMachine {
         self.write()?;
         // A watch checks the users before it returns changes.
         self.users.publish();
+        self.publish_size();
         self.changes.publish(self.applied.0);
         Ok(())
     }
@@ -341,7 +358,8 @@ impl StateMachine for LevelMachine {
     }
 
     fn next_deadline(&self) -> Option<LogTime> {
-        self.expiry.next_deadline().into_iter().chain(self.pins.next_deadline()).min()
+        let counting = self.is_counting_size().then(|| self.expiry.time());
+        self.expiry.next_deadline().into_iter().chain(self.pins.next_deadline()).chain(counting).min()
     }
 
     fn set_current_time(&mut self, time: Option<LogTime>) {
@@ -393,6 +411,7 @@ impl StateMachine for LevelMachine {
         self.sessions = Sessions::load(&*self.kv)?;
         self.expiry = Expiry::load(&*self.kv)?;
         self.deletions = Deletions::load(&*self.kv)?;
+        self.size = Size::load(&*self.kv)?;
         self.users = Users::load(&*self.kv, self.users.feed())?;
         let format = format::load(&*self.kv)?;
         self.batch = Batch::new(self.kv.is_durable());
@@ -405,6 +424,10 @@ impl StateMachine for LevelMachine {
         self.flushed = index;
         self.restore_format(format, index.0);
         Ok(())
+    }
+
+    fn size_hint(&self) -> Option<u64> {
+        self.size.total()
     }
 
     fn state_hash(&mut self) -> Option<u64> {

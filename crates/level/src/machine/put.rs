@@ -4,23 +4,25 @@ use coracle_core::Index;
 use coracle_storage::Result;
 
 use super::{
-    LevelMachine,
+    LevelMachine, format,
     head::{KeyExpiry, ValueHead},
-    layout,
+    layout, size,
 };
 use crate::Revision;
 
 impl LevelMachine {
     /// Writes a put directly to the store, which looks up the key only once. Returns `false`, without any change, if the put must go through the batch.
     ///
-    /// If there are unwritten changes, such as a session's, the put is staged, so that it becomes durable together with them (C7, C22).
-    /// Three cases need the batch:
+    /// If there are unwritten changes, such as a session's or the data size, the put is staged, so that it becomes durable together with them (C7, C22).
+    /// Four cases need the batch:
     ///
     /// - The batch already changes the key.
     /// - A pinned revision needs the old value, which then becomes history.
     /// - The key expires, so that other rows change with it.
+    /// - The put exceeds the quota, and needs an error.
     pub(super) fn put_directly(&mut self, index: u64, key: &[u8], value: &[u8]) -> Result<bool> {
-        let is_staged = !self.batch.is_empty() || self.sessions.is_dirty();
+        let stores_size = self.format >= format::QUOTA && self.batch.keeps_tables();
+        let is_staged = stores_size || !self.batch.is_empty() || self.sessions.is_dirty();
         let mut row = std::mem::take(&mut self.row);
         layout::write_data_key(key, &mut row);
         let mut outcome = Ok(());
@@ -33,12 +35,12 @@ impl LevelMachine {
                 let before = before.map(|(head, _)| head);
                 let needs_batch =
                     |before: ValueHead| before.expiry != KeyExpiry::Never || self.is_needed(before.modified, index);
-                if before.is_some_and(needs_batch) {
+                let head = ValueHead::after(before, Revision(index), KeyExpiry::Never, value.len());
+                if before.is_some_and(needs_batch) || !self.size.allows(size::growth(&row, before, Some(head))) {
                     return false;
                 }
-                let head = ValueHead::after(before, Revision(index), KeyExpiry::Never);
                 head.put(value, out);
-                written = Some(head);
+                written = Some((before, head));
                 true
             }
             Err(error) => {
@@ -54,12 +56,13 @@ impl LevelMachine {
         if is_staged && written.is_some() {
             self.batch.count_staged(row.len() + value.len());
         }
-        self.row = row;
-        if let (Ok(true), Some(head)) = (&is_written, written)
-            && self.changes.is_on()
-        {
-            self.changes.put(head.created, head.version);
+        if let (Ok(true), Some((before, head))) = (&is_written, written) {
+            self.size.record(&row, before, Some(head));
+            if self.changes.is_on() {
+                self.changes.put(head.created, head.version);
+            }
         }
+        self.row = row;
         outcome.and(is_written)
     }
 }

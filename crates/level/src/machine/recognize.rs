@@ -14,6 +14,7 @@ impl LevelMachine {
         command::read_command(data).is_ok()
             || command::decode_update(data).is_ok()
             || command::decode_user_command(data).is_ok()
+            || command::decode_quota(data).is_ok()
     }
 
     /// Returns whether a snapshot that begins with `head` is in the key-value store's format.

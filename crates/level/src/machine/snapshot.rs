@@ -22,7 +22,7 @@ use super::{
     leases, owners,
     pins::{self, SnapshotPin},
     read::{self, PageLimits, PinnedRevision},
-    users,
+    size, users,
 };
 use crate::KeyRange;
 
@@ -242,13 +242,15 @@ pub(super) struct Reader<'a, 'b> {
     rows: u64,
     /// Last key with a current value.
     last_key: Option<Bytes>,
+    /// Cluster format of the state. Its row precedes the other tables.
+    format: u32,
 }
 
 impl<'a, 'b> Reader<'a, 'b> {
     /// Reads the header.
     pub(super) fn open(from: &'a mut SnapshotReader<'b>) -> Result<Reader<'a, 'b>> {
         let checksum = crc32fast::Hasher::new();
-        let mut reader = Reader { from, checksum, version: VERSION, revision: 0, rows: 0, last_key: None };
+        let mut reader = Reader { from, checksum, version: VERSION, revision: 0, rows: 0, last_key: None, format: 1 };
         let mut head = reader.take(MAGIC.len() + 1 + 8)?;
         let magic = head.split_to(MAGIC.len());
         if magic[..] != MAGIC[..] {
@@ -310,10 +312,23 @@ impl<'a, 'b> Reader<'a, 'b> {
             }
             check_row(&key, &value, self.revision)?;
             self.check_order(&key)?;
+            self.check_format(&key, &value)?;
             page.push((key, value));
         }
         self.rows += page.len() as u64;
         Ok(page)
+    }
+
+    /// Checks that the state's cluster format has this kind of row.
+    fn check_format(&mut self, row: &[u8], value: &[u8]) -> Result<()> {
+        match row {
+            [format::ROW] => self.format = format::decode(value)?,
+            [size::SIZE] if self.format < format::QUOTA => {
+                return Err(layout::damaged(row, "the snapshot's cluster format has no such rows"));
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Checks that each key has a single current value. Otherwise a key could expire by the deadline of another value.
@@ -400,6 +415,7 @@ fn check_row(key: &Bytes, value: &Bytes, revision: u64) -> Result<()> {
         Some(&owners::OWNER) => owners::parse(key, value)?.0 <= revision,
         Some(&expiry::TIME) if key.len() == 1 => expiry::decode_time(value).map(|_| true)?,
         Some(&format::ROW) if key.len() == 1 => format::decode(value).map(|_| true)?,
+        Some(&size::SIZE) if key.len() == 1 => size::Size::decode(value).map(|_| true)?,
         _ => return Err(layout::damaged(key, "snapshots have no such rows")),
     };
     if is_possible { Ok(()) } else { Err(layout::damaged(key, "its revisions do not fit the snapshot")) }
@@ -422,7 +438,7 @@ mod tests {
     fn rows_with_impossible_revisions_are_rejected() {
         let value = |created, modified| {
             let (created, modified, expiry) = (Revision(created), Revision(modified), KeyExpiry::Never);
-            (layout::data_key(b"k"), ValueHead { created, modified, version: 1, expiry }.encode(b""))
+            (layout::data_key(b"k"), ValueHead { created, modified, version: 1, expiry, value_len: 0 }.encode(b""))
         };
         let session = |id, last_used| {
             (layout::session_key(id), layout::SessionRow { floor: 0, last_used, pending_max: 1 }.encode())

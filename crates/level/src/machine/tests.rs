@@ -5,6 +5,7 @@ mod limits;
 mod model;
 mod order;
 mod owners;
+mod size;
 mod support;
 mod updates;
 mod users;

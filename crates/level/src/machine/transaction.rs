@@ -298,7 +298,7 @@ impl Change {
     }
 
     fn put(&mut self, value: &[u8], revision: Revision, expiry: KeyExpiry) {
-        let head = ValueHead::after(self.present(), revision, expiry);
+        let head = ValueHead::after(self.present(), revision, expiry, value.len());
         self.after = Some(Some((head, head.encode(value))));
     }
 }

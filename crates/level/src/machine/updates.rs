@@ -100,6 +100,7 @@ impl LevelMachine {
         let steps = if held { &transaction.then } else { &transaction.otherwise };
         let (results, changes) = self.run_steps(index, steps)?;
         self.expiry.check_room(&changes, self.actor)?;
+        self.size.check(&changes)?;
         let clears = steps.iter().any(|step| {
             matches!(step, Step::Clear { .. } | Step::Create { .. } | Step::Trim { .. } | Step::Unrank { .. })
         });

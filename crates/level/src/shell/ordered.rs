@@ -180,6 +180,7 @@ impl Write {
             // Every attempt gets these errors, from the node's limits or from the session's reply.
             Error::LimitExceeded { .. }
             | Error::NotAnInteger { .. }
+            | Error::QuotaExceeded { .. }
             | Error::LeaseExpired(_)
             | Error::SnapshotGone(_) => State::Done(Err(error)),
             error if self.may_have_committed || error.is_retryable() || error == Error::Closed => State::Failed(error),

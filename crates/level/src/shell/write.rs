@@ -93,9 +93,11 @@ impl Store {
                     error
                 }
                 // The log decided these errors, and replicas return them for every attempt.
-                Error::NotAnInteger { .. } | Error::LeaseExpired(_) | Error::SnapshotGone(_) | Error::Unknown(_) => {
-                    error
-                }
+                Error::NotAnInteger { .. }
+                | Error::QuotaExceeded { .. }
+                | Error::LeaseExpired(_)
+                | Error::SnapshotGone(_)
+                | Error::Unknown(_) => error,
                 error if may_have_committed => unknown_after(&error),
                 error => error,
             });

@@ -1,0 +1,117 @@
+//! The command that sets the quota, from cluster format 5 on, and the classification of commands for the disk reserve.
+//!
+//! The command is the byte 7, then `Option<u64>`. Its reply has the encoding of a reply to a command about users.
+
+use bytes::Bytes;
+
+use super::{
+    BUFFER_BYTES, CommandRef, OpRef, decode, decode_update, encode, is_update, read_command, read_put, split_previous,
+    split_user,
+};
+use crate::{Result, Step, Update};
+
+/// First byte of the command.
+const QUOTA: u8 = 7;
+/// Maximum length of a value that counts as bookkeeping for a removal, such as a collection's new length.
+const BOOKKEEPING_BYTES_MAX: usize = 32;
+
+/// Encodes a command that sets the quota on the data size, or removes it. [`decode_administered`](crate::decode_administered) decodes the reply.
+pub fn encode_quota(bytes: Option<u64>) -> Bytes {
+    encode(QUOTA, &bytes, BUFFER_BYTES)
+}
+
+pub(crate) fn is_quota(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&QUOTA)
+}
+
+pub(crate) fn decode_quota(bytes: &[u8]) -> Result<Option<u64>> {
+    decode(QUOTA, "quota command", bytes)
+}
+
+/// Returns whether an encoded command may grow the data, judging by the command alone. A leader refuses such commands while disks are low on space.
+///
+/// Any put counts, since only the state shows whether it overwrites a key. Deletes, sessions, leases, pins and administration do not.
+pub fn may_grow(command: &[u8]) -> bool {
+    let (_, command) = split_user(split_previous(command).1);
+    if read_put(command).is_some() {
+        return true;
+    }
+    if is_update(command) {
+        let Ok((Update::Transaction(transaction), _)) = decode_update(command) else { return false };
+        return steps_may_grow(&transaction.then) || steps_may_grow(&transaction.otherwise);
+    }
+    let Ok(CommandRef::Txn { ops, .. }) = read_command(command) else { return false };
+    ops.iter().any(|op| !matches!(op, OpRef::Delete { .. }))
+}
+
+/// Each removal may come with one short put, because that is how clients shrink a collection.
+fn steps_may_grow(steps: &[Step]) -> bool {
+    let (mut removals, mut short_puts) = (0, 0);
+    for step in steps {
+        match step {
+            Step::Get(_) | Step::Expire { .. } => {}
+            Step::Delete(_)
+            | Step::Clear { .. }
+            | Step::DeleteEmpty { .. }
+            | Step::Trim { .. }
+            | Step::Unrank { .. }
+            | Step::Rank { score: None, .. } => removals += 1,
+            Step::Put { value, .. } if value.len() <= BOOKKEEPING_BYTES_MAX => short_puts += 1,
+            Step::Put { .. } | Step::Increment(..) | Step::Create { .. } | Step::Push { .. } | Step::Rank { .. } => {
+                return true;
+            }
+        }
+    }
+    short_puts > removals
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::{
+        Command, Expiry, KeyRange, LeaseId, Op, SessionId, SessionLimits, Transaction, Txn, UserId, encode_command,
+        encode_command_of, encode_ordered, encode_update,
+    };
+
+    #[test]
+    fn quota_command_keeps_its_encoding() {
+        assert_eq!(encode_quota(Some(258))[..], *b"\x07\x01\x02\x01\0\0\0\0\0\0");
+        assert_eq!(encode_quota(None)[..], *b"\x07\0");
+        assert_eq!(decode_quota(&encode_quota(Some(258))), Ok(Some(258)));
+        assert!(decode_quota(b"\x07\x01").is_err());
+    }
+
+    #[test]
+    fn c30_only_commands_that_can_add_data_count_as_growing() {
+        let key = || Bytes::from("k");
+        let ops = |ops| Command::Txn { txn: Txn { ops }, once: None };
+        let steps = |then, otherwise| {
+            encode_update(&Update::Transaction(Transaction { conditions: Vec::new(), then, otherwise }), None)
+        };
+        let put = |len| Step::Put { key: key(), value: vec![0; len].into(), expiry: Expiry::Never };
+        let clear = || Step::Clear { range: KeyRange::prefix(b"a"), limit: None, reverse: false };
+        let of_user = encode_command_of(Some(UserId(3)), &ops(vec![Op::Put { key: key(), value: key() }]));
+        for growing in [
+            encode_ordered(SessionId(1), 1, &of_user),
+            encode_command(&ops(vec![Op::Delete { key: key() }, Op::Increment { key: key(), by: 1 }])),
+            steps(vec![clear()], vec![put(1)]),
+            steps(vec![clear(), put(33)], vec![]),
+            steps(vec![clear(), put(1), put(1)], vec![]),
+            steps(vec![Step::Push { list: key(), value: key(), front: true }], vec![]),
+        ] {
+            assert!(may_grow(&growing), "{growing:?}");
+        }
+        for harmless in [
+            encode_command(&ops(vec![Op::Delete { key: key() }])),
+            encode_command(&Command::OpenSession { limits: SessionLimits::default() }),
+            encode_update(&Update::KeepAlive(vec![LeaseId(1)]), None),
+            steps(vec![clear(), put(16)], vec![Step::Get(key())]),
+            steps(vec![Step::Expire { key: key(), expiry: Expiry::After(Duration::from_secs(1)) }], vec![]),
+            encode_quota(None),
+        ] {
+            assert!(!may_grow(&harmless), "{harmless:?}");
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! The data size and its quota (C30), from cluster format 5 on.
+//!
+//! | Row | Key | Value |
+//! |---|---|---|
+//! | size | `z` | version byte, size, quota (2^64 - 1 for none), first uncounted row if there is one |
+//!
+//! The size is the total length of all current keys and values. Every change goes through [`Size::record`].
+//!
+//! Data written before the format switch is counted in key order, one bounded step per time entry, so that writes never
+//! wait for a full scan. The cursor is replicated state: all replicas have the same partial total at the same index.
+
+use std::{
+    ops::Bound,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use bytes::{Buf, BufMut, Bytes};
+use coracle_storage::{KvStore, Result, ScanRange};
+
+use super::{
+    LevelMachine,
+    batch::Batch,
+    format,
+    head::ValueHead,
+    layout::{self, RowScan},
+    transaction::Changes,
+};
+use crate::{Error, command};
+
+/// Key of the row, and its kind.
+pub(super) const SIZE: u8 = b'z';
+/// Stored quota that stands for none.
+const NO_QUOTA: u64 = u64::MAX;
+
+/// Rows and bytes that the format switch counts: enough for a new cluster, and quick on any thread.
+pub(super) const SWITCH_STEP: (usize, usize) = (256, 256 << 10);
+/// Rows and bytes that a time entry counts. The steps are part of the cluster format, like the effect of a command.
+pub(super) const TIME_STEP: (usize, usize) = (20_000, 8 << 20);
+
+/// Size of a store's data, and its quota.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DataSize {
+    /// Total length of all keys and values. Storage overhead, sessions, leases and old revisions do not count.
+    pub bytes: u64,
+    /// Whether data from before the upgrade to cluster format 5 is still being counted. `bytes` is a lower bound until then.
+    pub is_counting: bool,
+    /// Size beyond which the data may not grow.
+    pub quota: Option<u64>,
+}
+
+/// Publishes the data size of a [`LevelMachine`] that a replica owns. Clones belong to the same state machine.
+#[derive(Clone, Debug, Default)]
+pub struct SizeFeed(Arc<Mutex<Option<DataSize>>>);
+
+impl SizeFeed {
+    /// Returns the size after the last applied entry, or `None` before the switch to cluster format 5.
+    pub fn get(&self) -> Option<DataSize> {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The running total, including changes that are not written to the store yet.
+#[derive(Debug)]
+pub(super) struct Size {
+    bytes: u64,
+    quota: u64,
+    /// First row that `bytes` does not cover, or `None` once it covers all. Before format 5, it covers no row.
+    uncounted: Option<Bytes>,
+    /// Whether the stored row is outdated.
+    is_dirty: bool,
+}
+
+impl Size {
+    pub(super) fn load(kv: &dyn KvStore) -> Result<Size> {
+        let uncounted = Some(Bytes::from_static(&[layout::DATA]));
+        let unknown = Size { bytes: 0, quota: NO_QUOTA, uncounted, is_dirty: false };
+        kv.get(&[SIZE])?.map_or(Ok(unknown), |value| Size::decode(&value))
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Result<Size> {
+        let mut rest = layout::after_version(&[SIZE], value, 16)?;
+        let (bytes, quota) = (rest.get_u64(), rest.get_u64());
+        let uncounted = match rest.first() {
+            None => None,
+            Some(&layout::DATA) => Some(Bytes::copy_from_slice(rest)),
+            Some(_) => return Err(layout::damaged(&[SIZE], "its cursor is not a key")),
+        };
+        Ok(Size { bytes, quota, uncounted, is_dirty: false })
+    }
+
+    pub(super) fn row(&self) -> (Bytes, Bytes) {
+        let cursor = self.uncounted.as_deref().unwrap_or_default();
+        let mut value = Vec::with_capacity(17 + cursor.len());
+        value.put_u8(layout::VERSION);
+        value.put_u64(self.bytes);
+        value.put_u64(self.quota);
+        value.put_slice(cursor);
+        (Bytes::from_static(&[SIZE]), value.into())
+    }
+
+    /// Returns the data size, once all data is counted.
+    pub(super) fn total(&self) -> Option<u64> {
+        self.uncounted.is_none().then_some(self.bytes)
+    }
+
+    /// Declares that the store has no data, so that there is nothing to count.
+    pub(super) fn start_empty(&mut self) {
+        self.uncounted = None;
+    }
+
+    /// Accounts for a change to the current value in `row`. `None` stands for an absent key.
+    pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+        let growth = growth(row, before, after);
+        if growth != 0 && self.uncounted.as_ref().is_none_or(|first| row < &first[..]) {
+            self.bytes = self.bytes.saturating_add_signed(growth);
+            self.is_dirty = true;
+        }
+    }
+
+    /// Returns whether the quota allows the data to grow by this many bytes.
+    pub(super) fn allows(&self, growth: i64) -> bool {
+        growth <= 0 || self.bytes.saturating_add_signed(growth) <= self.quota
+    }
+
+    /// Checks a transaction's net effect against the quota.
+    pub(super) fn check(&self, changes: &Changes) -> crate::Result<()> {
+        if self.quota == NO_QUOTA {
+            return Ok(());
+        }
+        let each = changes.iter().filter_map(|(row, change)| {
+            Some(growth(row, change.before, change.after.as_ref()?.as_ref().map(|(head, _)| *head)))
+        });
+        let growth = each.sum();
+        if self.allows(growth) {
+            return Ok(());
+        }
+        Err(Error::QuotaExceeded { quota: self.quota, size: self.bytes.saturating_add_signed(growth) })
+    }
+
+    /// Adds the row to the batch if it has changed.
+    pub(super) fn write(&mut self, batch: &mut Batch) {
+        if std::mem::take(&mut self.is_dirty) {
+            batch.set_table(|| {
+                let (row, value) = self.row();
+                (row, Some(value))
+            });
+        }
+    }
+}
+
+/// Returns the number of bytes that a change adds to the data size.
+pub(super) fn growth(row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) -> i64 {
+    let bytes = |head: Option<ValueHead>| head.map_or(0, |head| layout::user_key(row).len() + head.value_len);
+    bytes(after) as i64 - bytes(before) as i64
+}
+
+impl LevelMachine {
+    /// Returns the data size, which the machine publishes after each batch of entries.
+    pub fn size(&self) -> SizeFeed {
+        self.size_feed.clone()
+    }
+
+    pub(super) fn publish_size(&self) {
+        let Size { bytes, quota, ref uncounted, .. } = self.size;
+        let size = DataSize { bytes, is_counting: uncounted.is_some(), quota: (quota != NO_QUOTA).then_some(quota) };
+        let size = (self.format >= format::QUOTA).then_some(size);
+        *self.size_feed.0.lock().unwrap_or_else(PoisonError::into_inner) = size;
+    }
+
+    /// Returns whether older data remains to be counted. The leader keeps writing time entries meanwhile.
+    pub(super) fn is_counting_size(&self) -> bool {
+        self.format >= format::QUOTA && self.size.uncounted.is_some()
+    }
+
+    /// Counts the next rows. The store must have all changes of earlier entries, and this entry may only have deleted keys.
+    pub(super) fn count_size(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
+        let Some(first) = self.size.uncounted.take_if(|_| self.format >= format::QUOTA) else { return Ok(()) };
+        let (mut rows, mut bytes) = (0, 0);
+        for found in RowScan::new(&*self.kv, ScanRange { from: Bound::Included(first), ..layout::all(layout::DATA) }) {
+            let (row, value) = found?;
+            if self.batch.row(&row).is_some() {
+                continue;
+            }
+            if rows == rows_max || bytes >= bytes_max {
+                self.size.uncounted = Some(Bytes::copy_from_slice(&row));
+                break;
+            }
+            rows += 1;
+            bytes += growth(&row, None, Some(ValueHead::decode(&row, &value)?.0)) as usize;
+        }
+        self.size.bytes = self.size.bytes.saturating_add(bytes as u64);
+        self.size.is_dirty = true;
+        self.size.write(&mut self.batch);
+        Ok(())
+    }
+
+    /// Executes a command that sets or removes the quota. Returns the encoded reply.
+    pub(super) fn execute_quota(&mut self, data: &[u8]) -> Bytes {
+        let reply = command::decode_quota(data).map(|quota| {
+            self.size.quota = quota.unwrap_or(NO_QUOTA);
+            self.size.is_dirty = true;
+            self.size.write(&mut self.batch);
+        });
+        command::encode_administered(&reply)
+    }
+}
