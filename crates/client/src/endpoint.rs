@@ -14,7 +14,7 @@ use crate::{
     pb::{
         self, bootstrap_client::BootstrapClient, cluster_client::ClusterClient, kv_client::KvClient,
         maintenance_client::MaintenanceClient, metadata_client::MetadataClient, monitoring_client::MonitoringClient,
-        store_client::StoreClient, users_client::UsersClient,
+        space_client::SpaceClient, store_client::StoreClient, users_client::UsersClient,
     },
     routing::AttemptResult,
     watch::Messages,
@@ -45,6 +45,7 @@ pub(crate) struct Endpoint {
     metadata: MetadataClient<ClusterChannel>,
     monitoring: MonitoringClient<ClusterChannel>,
     users: UsersClient<ClusterChannel>,
+    pub(crate) space: SpaceClient<ClusterChannel>,
     maintenance: MaintenanceClient<ClusterChannel>,
     pub(crate) message_bytes_max: usize,
 }
@@ -81,6 +82,7 @@ impl Endpoint {
             bootstrap: BootstrapClient::new(channel.clone()).max_decoding_message_size(max),
             metadata: MetadataClient::new(channel.clone()).max_decoding_message_size(max),
             monitoring: MonitoringClient::new(channel.clone()).max_decoding_message_size(max),
+            space: SpaceClient::new(channel.clone()).max_decoding_message_size(max),
             users: UsersClient::new(channel.clone()).max_decoding_message_size(max),
             maintenance: MaintenanceClient::new(channel).max_decoding_message_size(max),
             message_bytes_max: max,

@@ -21,6 +21,7 @@
 //! The client also manages the cluster: [`Client::members`], [`Client::join`], [`Client::leave`], [`Client::transfer`], [`Client::weaken`], [`Client::take_snapshot`].
 //! [`Client::set_user`] and [`Client::remove_user`] administer its users, and [`ClientOptions::credentials`] logs the client in.
 //! [`Client::backup`] returns all data of the cluster.
+//! [`Client::set_quota`] limits its size, and [`Client::defragment`] returns unused disk space.
 //! [`Client::missing_nodes`] and [`Client::leave_out`] are for a cluster that waits for some of its first nodes.
 //!
 //! [`pb`] has the messages and services of the gRPC interface, for servers and other clients.
@@ -45,6 +46,7 @@ mod refusal;
 mod restored;
 mod routing;
 mod rpc_status;
+mod space;
 pub mod status;
 #[cfg(feature = "tls")]
 mod tls;

@@ -321,6 +321,7 @@ impl Inner {
             // The state machine returned this error, and it returns the same reply to every attempt.
             Failure::Error(
                 error @ (Error::NotAnInteger { .. }
+                | Error::QuotaExceeded { .. }
                 | Error::SessionExpired(_)
                 | Error::LeaseExpired(_)
                 | Error::SnapshotGone(_)),

@@ -27,6 +27,8 @@ pub fn code(error: &Error) -> &'static str {
         Error::Unavailable(_) => "LEVEL_UNAVAILABLE",
         Error::Busy { .. } => "LEVEL_BUSY",
         Error::NoSpace(_) => "LEVEL_NO_SPACE",
+        Error::QuotaExceeded { .. } => "LEVEL_QUOTA_EXCEEDED",
+        Error::LowSpace => "LEVEL_LOW_SPACE",
         Error::Unknown(_) => "LEVEL_OUTCOME_UNKNOWN",
         Error::Closed => "LEVEL_DATABASE_NOT_OPEN",
         Error::Protocol(_) => "LEVEL_PROTOCOL",
@@ -97,6 +99,10 @@ pub fn from_wire(details: &pb::Error) -> Error {
         ("LEVEL_UNAVAILABLE", Some(Detail::Reason(reason))) => Error::Unavailable(reason.clone()),
         ("LEVEL_BUSY", Some(Detail::RetryAfterUs(after))) => Error::Busy { retry_after: Duration::from_micros(*after) },
         ("LEVEL_NO_SPACE", Some(Detail::Reason(reason))) => Error::NoSpace(reason.clone()),
+        ("LEVEL_QUOTA_EXCEEDED", Some(Detail::LimitExceeded(limit))) => {
+            Error::QuotaExceeded { quota: limit.max, size: limit.got }
+        }
+        ("LEVEL_LOW_SPACE", None) => Error::LowSpace,
         ("LEVEL_OUTCOME_UNKNOWN", Some(Detail::Reason(reason))) => Error::Unknown(reason.clone()),
         ("LEVEL_DATABASE_NOT_OPEN", None) => Error::Closed,
         ("LEVEL_PROTOCOL", Some(Detail::Reason(reason))) => Error::Protocol(reason.clone()),
@@ -114,7 +120,7 @@ pub fn from_wire(details: &pb::Error) -> Error {
 }
 
 fn needs_detail(code: &str) -> bool {
-    const WITH_DETAIL: [&str; 14] = [
+    const WITH_DETAIL: [&str; 15] = [
         "LEVEL_LIMIT_EXCEEDED",
         "LEVEL_NOT_AN_INTEGER",
         "LEVEL_SESSION_EXPIRED",
@@ -122,6 +128,7 @@ fn needs_detail(code: &str) -> bool {
         "LEVEL_UNAVAILABLE",
         "LEVEL_BUSY",
         "LEVEL_NO_SPACE",
+        "LEVEL_QUOTA_EXCEEDED",
         "LEVEL_OUTCOME_UNKNOWN",
         "LEVEL_PROTOCOL",
         "LEVEL_UNSUPPORTED",
@@ -143,7 +150,9 @@ fn grpc_code(error: &Error) -> Code {
         Error::Unsupported(_) => Code::Unimplemented,
         Error::Compacted { .. } => Code::OutOfRange,
         Error::NotLeader { .. } | Error::Unavailable(_) | Error::Closed => Code::Unavailable,
-        Error::Busy { .. } | Error::NoSpace(_) => Code::ResourceExhausted,
+        Error::Busy { .. } | Error::NoSpace(_) | Error::QuotaExceeded { .. } | Error::LowSpace => {
+            Code::ResourceExhausted
+        }
         Error::Unknown(_) => Code::Unknown,
         Error::Unauthenticated(_) => Code::Unauthenticated,
         Error::PermissionDenied(_) => Code::PermissionDenied,
@@ -168,6 +177,9 @@ fn detail(error: &Error) -> Option<Detail> {
             max: oldest.0,
             got: after.0,
         }),
+        Error::QuotaExceeded { quota, size } => {
+            Detail::LimitExceeded(pb::LimitExceeded { limit: "quota_bytes".to_owned(), max: *quota, got: *size })
+        }
         Error::NotLeader { leader } => Detail::Leader(clip(leader.clone()?, TEXT_BYTES_MAX)),
         Error::Busy { retry_after } => Detail::RetryAfterUs(u64::try_from(retry_after.as_micros()).unwrap_or(u64::MAX)),
         Error::Unavailable(reason)
@@ -214,6 +226,8 @@ mod tests {
             Error::Closed,
             Error::Protocol("unknown answer".to_owned()),
             Error::NoSpace("no space in /data: 7 bytes are needed".to_owned()),
+            Error::QuotaExceeded { quota: 10, size: 12 },
+            Error::LowSpace,
             Error::Unsupported("the cluster has format 1".to_owned()),
             Error::LeaseExpired(LeaseId(5)),
             Error::Compacted { after: Revision(3), oldest: Revision(9) },

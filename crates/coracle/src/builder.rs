@@ -253,6 +253,15 @@ impl Builder {
         self.start.observers.observe(detail, self.options.events_max)
     }
 
+    /// Sets the free space that a key-value store in a directory keeps for elections, deletes and compaction. 0 disables the reserve.
+    /// Default: 5% of the volume, at least 32 MiB and at most 1 GiB.
+    ///
+    /// While no majority has more, writes that add data fail with [`Error::LowSpace`](coracle_level::Error::LowSpace).
+    pub fn disk_reserve(mut self, bytes: u64) -> Builder {
+        self.kv.disk_reserve = Some(bytes);
+        self
+    }
+
     /// Sets the limits of the key-value store.
     pub fn limits(mut self, limits: Limits, session_limits: SessionLimits) -> Builder {
         (self.kv.limits, self.kv.session_limits) = (limits, session_limits);

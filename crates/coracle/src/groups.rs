@@ -24,6 +24,7 @@ use crate::{
     node::KvOptions,
     open::{GivenStore, TransportOptions, check_reach},
     open_transport, runtime,
+    space::Space,
 };
 
 /// Several Raft groups in one process, over one store and one transport. Each group replicates its own data, with its own leader and log.
@@ -343,6 +344,12 @@ impl GroupBuilder {
         self.start.observers.observe(detail, self.options.events_max)
     }
 
+    /// Sets the disk reserve, as [`Builder::disk_reserve`](crate::Builder::disk_reserve) does.
+    pub fn disk_reserve(mut self, bytes: u64) -> GroupBuilder {
+        self.kv.disk_reserve = Some(bytes);
+        self
+    }
+
     /// Sets the limits of the key-value store.
     pub fn limits(mut self, limits: Limits, session_limits: SessionLimits) -> GroupBuilder {
         (self.kv.limits, self.kv.session_limits) = (limits, session_limits);
@@ -372,9 +379,13 @@ impl GroupBuilder {
         let _reservation = self.process.groups.reserve(options.group)?;
         let (store, group, limits) = (self.process.groups.store()?, options.group, kv.limits.clone());
         let (custom, mut start) = (self.machine, self.start);
-        let (Machine { machine, changes }, start) =
-            blocking(move || Ok((Machine::open(custom, &*store, group, limits, &mut start)?, start))).await?;
+        let (Machine { machine, changes, .. }, space, start) = blocking(move || {
+            let machine = Machine::open(custom, &*store, group, limits, &mut start)?;
+            let space = Space::new(&store, group, &machine, kv.disk_reserve, &mut start);
+            Ok((machine, space, start))
+        })
+        .await?;
         let node = self.process.groups.start_with(options, start, machine).await?;
-        Ok(Node::new(node, changes, kv))
+        Ok(Node::new(node, changes, kv, space))
     }
 }

@@ -40,6 +40,7 @@ mod prepared;
 mod recorder;
 mod recovery;
 mod runtime;
+mod space;
 #[cfg(feature = "file")]
 mod state;
 mod storage_url;
@@ -59,6 +60,7 @@ pub use node::Node;
 pub use open::{StoreOptions, TransportOptions, open_store, open_store_with, open_transport};
 pub use prepared::PreparedNode;
 pub use recovery::{BackupReader, RecoveryError, RestoredCluster, StoppedNode, restore, restore_at};
+pub use space::{Defragmented, DiskUsage};
 pub use storage_url::{StateEngine, StorageUrl, StorageUrlError};
 
 #[cfg(feature = "client")]

@@ -279,6 +279,7 @@ impl LocalKv {
     pub(crate) fn written(&self, outcome: Outcome) -> Result<Bytes> {
         outcome.map(|reply| reply.data).map_err(|error| match error {
             RequestError::Rejected(reason) => self.rejected(reason),
+            RequestError::LowSpace => Error::LowSpace,
             RequestError::TooLarge { max, got } => {
                 Error::LimitExceeded { limit: "command_bytes_max".to_owned(), max: max as u64, got: got as u64 }
             }

@@ -3,7 +3,7 @@
 use std::any::Any;
 
 use coracle_core::GroupId;
-use coracle_level::{BackupFeed, ChangeFeed, LevelMachine, LevelOptions, Limits, UserFeed};
+use coracle_level::{BackupFeed, ChangeFeed, LevelMachine, LevelOptions, Limits, SizeFeed, UserFeed};
 use coracle_node::{Configuration, StartOptions};
 use coracle_storage::{MachineId, MachineKind, StateMachine, Store};
 
@@ -16,13 +16,14 @@ pub(crate) type MachineChanges = Option<(ChangeFeed, UserFeed, BackupFeed)>;
 pub(crate) struct Machine {
     pub(crate) machine: Box<dyn StateMachine>,
     pub(crate) changes: MachineChanges,
+    pub(crate) size: Option<SizeFeed>,
 }
 
 impl Machine {
     pub(crate) fn new<M: StateMachine + 'static>(machine: M) -> Machine {
         let level = (&machine as &dyn Any).downcast_ref::<LevelMachine>();
         let changes = level.map(|level| (level.changes(), level.users(), level.backups()));
-        Machine { machine: Box::new(machine), changes }
+        Machine { size: level.map(LevelMachine::size), machine: Box::new(machine), changes }
     }
 
     /// Returns the application's state machine, or else opens the key-value store in the group's part of the store.

@@ -56,6 +56,7 @@ impl Node {
         let (status, measured, peers) = (self.status(), self.measurements(), self.peers());
         let mut metrics = vec![info(&status), members(&status)];
         metrics.extend(state(&status));
+        metrics.extend(self.space_metrics());
         metrics.extend(events(&status, &measured));
         metrics.extend(latencies(measured));
         metrics.extend(peer_metrics(&peers));

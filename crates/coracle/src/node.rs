@@ -5,7 +5,7 @@ use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 use coracle_level::{HandleOptions, Kv, Level, Limits, SessionLimits, Sessions};
 use coracle_node::Configuration;
 
-use crate::{Builder, LocalKv, machine::MachineChanges, no_kv::NoKv};
+use crate::{Builder, LocalKv, machine::MachineChanges, no_kv::NoKv, space::Space};
 
 /// A running node with a replicated key-value store. It dereferences to [`coracle_node::Node`], which has the other operations.
 /// Clones are cheap. Dropping the last clone and the last handle of its store shuts the node down.
@@ -13,6 +13,9 @@ use crate::{Builder, LocalKv, machine::MachineChanges, no_kv::NoKv};
 pub struct Node {
     node: coracle_node::Node,
     kv: Arc<dyn Kv>,
+    /// The same store as `kv`, unless the node has a custom state machine.
+    pub(crate) local: Option<Arc<LocalKv>>,
+    pub(crate) space: Arc<Space>,
     /// Sessions of all handles, because the cluster keeps a limited number.
     sessions: Sessions,
     handle: HandleOptions,
@@ -25,6 +28,8 @@ pub(crate) struct KvOptions {
     pub(crate) session_limits: SessionLimits,
     /// Options of the handles that [`Node::db`] returns.
     pub(crate) handle: HandleOptions,
+    /// Disk reserve in bytes, or `None` for the default.
+    pub(crate) disk_reserve: Option<u64>,
 }
 
 impl KvOptions {
@@ -46,11 +51,7 @@ impl KvOptions {
     /// Returns the options that apply. A command timeout also limits each operation of a handle.
     pub(crate) fn resolve(self, command_timeout: Option<Duration>) -> KvOptions {
         let deadline = command_timeout.unwrap_or(self.handle.deadline);
-        KvOptions {
-            limits: self.limits.clamped(),
-            session_limits: self.session_limits,
-            handle: HandleOptions { deadline, ..self.handle },
-        }
+        KvOptions { limits: self.limits.clamped(), handle: HandleOptions { deadline, ..self.handle }, ..self }
     }
 }
 
@@ -60,16 +61,22 @@ impl Node {
         Builder::new()
     }
 
-    pub(crate) fn new(node: coracle_node::Node, changes: MachineChanges, options: KvOptions) -> Node {
-        let KvOptions { limits, session_limits, handle } = options;
-        let kv: Arc<dyn Kv> = match changes {
-            Some((changes, users, backups)) => {
-                let kv = LocalKv::new(node.clone(), limits, session_limits);
-                Arc::new(kv.with_changes(changes).with_users(users).with_backups(backups))
-            }
+    pub(crate) fn new(
+        node: coracle_node::Node,
+        changes: MachineChanges,
+        options: KvOptions,
+        space: Arc<Space>,
+    ) -> Node {
+        let KvOptions { limits, session_limits, handle, .. } = options;
+        let local = changes.map(|(changes, users, backups)| {
+            let kv = LocalKv::new(node.clone(), limits, session_limits);
+            Arc::new(kv.with_changes(changes).with_users(users).with_backups(backups))
+        });
+        let kv: Arc<dyn Kv> = match &local {
+            Some(local) => local.clone(),
             None => Arc::new(NoKv),
         };
-        Node { node, sessions: Sessions::new(kv.clone()), kv, handle }
+        Node { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle }
     }
 
     /// Returns a handle of the replicated key-value store, with the options of [`Builder::handle_options`]. All handles of a node share a few sessions for their writes.

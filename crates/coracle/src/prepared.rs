@@ -7,7 +7,7 @@ use coracle_node::{FoundingMode, NodeOptions, NodeRuntime, StartOptions};
 use coracle_storage::Store;
 use coracle_transport::Transport;
 
-use crate::{BuildError, Node, StorageUrl, machine::Machine, node::KvOptions};
+use crate::{BuildError, Node, StorageUrl, machine::Machine, node::KvOptions, space::Space};
 
 /// A node with an open store, which no other node can reach yet. [`Builder::prepare`](crate::Builder::prepare) returns one.
 ///
@@ -37,16 +37,17 @@ impl PreparedNode {
     /// # Errors
     /// Returns an error if the node cannot listen, or does not start.
     pub async fn listen(self) -> Result<Node, BuildError> {
-        let PreparedNode { id: _, options, start, runtime, store, transport, machine, kv, new_store } = self;
+        let PreparedNode { id: _, options, mut start, runtime, store, transport, machine, kv, new_store } = self;
         let is_alone = options.founding == FoundingMode::Alone;
-        let Machine { machine, changes } = machine;
+        let space = Space::new(&store, options.group, &machine, kv.disk_reserve, &mut start);
+        let Machine { machine, changes, .. } = machine;
         let node = coracle_node::Node::start_on(&runtime, options, start, store, transport, machine).await?;
         if let (true, Some(url)) = (is_alone, new_store) {
             tracing::warn!(
                 "bootstrapped a new cluster of this node alone in {url}; to join an existing one instead, start the node with --join (Builder::join) and another --storage"
             );
         }
-        Ok(Node::new(node, changes, kv))
+        Ok(Node::new(node, changes, kv, space))
     }
 }
 

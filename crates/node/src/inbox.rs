@@ -92,6 +92,13 @@ pub(crate) enum Item {
     Control(Control),
     /// Options with other timeouts.
     Timeouts(Box<Config>),
+    /// Free space beyond the disk reserve, once the entries up to `applied` are stored.
+    DiskRoom {
+        bytes: u64,
+        applied: coracle_core::Index,
+    },
+    /// The coming snapshot request of this name only wants space back.
+    Reclaim(RequestId),
     /// Result of a step of a refresh.
     Refresh(Box<RefreshStep>),
     /// An external state has returned an error for a query.

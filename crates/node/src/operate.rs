@@ -6,7 +6,7 @@ use coracle_core::{Event, Index, MembershipChange, NodeId};
 use coracle_replica::{Input, RequestError};
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::{MemberStatus, Node, NodeEvent};
+use crate::{MemberStatus, Node, NodeEvent, inbox::Item};
 
 /// Longest wait for the next leader. A transfer gives each voter that it asks the maximum election timeout.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(30);
@@ -60,6 +60,16 @@ impl Node {
     pub async fn snapshot(&self) -> Result<Index, RequestError> {
         let reply = self.submit(|request| Input::TakeSnapshot { request }).await?;
         Ok(reply.index)
+    }
+
+    /// Compacts the log down to a short tail, to return its disk space. Unlike [`Node::snapshot`], this takes a snapshot only if the state needs one, or an old one is oversized.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Node::snapshot`].
+    pub async fn shrink_log(&self) -> Result<(), RequestError> {
+        let request = self.next_request();
+        self.shared.inbox.push([Item::Reclaim(request)]);
+        self.submit_as(request, Input::TakeSnapshot { request }).await.map(drop)
     }
 
     /// Makes the node avoid leadership for `duration`: a leader transfers it, and a follower campaigns only after others. Zero ends this.

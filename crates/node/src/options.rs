@@ -220,6 +220,8 @@ pub struct StartOptions {
     /// Kind of the state machine that wrote the existing data, for a store without [a record](crate::recorded_machine).
     /// The node checks and records it. Default: unknown, so that such data is opened unchecked and stays without a record.
     pub inferred_machine: Option<MachineKind>,
+    /// Disk reserve of the node. Default: none.
+    pub disk_reserve: Option<crate::DiskReserve>,
 }
 
 impl StartOptions {

@@ -216,6 +216,8 @@ impl EventLoop {
             Item::Control(Control::Copied) => return self.emit(NodeEvent::Copied),
             Item::Control(Control::StateFailing) => return self.report_state_failure(),
             Item::Control(Control::StateQuestioned) => return self.answer_state_questions(),
+            Item::DiskRoom { bytes, applied } => return self.replica.set_disk_room(now, bytes, applied),
+            Item::Reclaim(request) => return self.replica.reclaim_with(request),
             Item::Refresh(step) => return self.continue_refresh(now, *step),
             Item::QueryFailed { request, error } => return self.fail_query(now, request, error),
         };

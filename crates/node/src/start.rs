@@ -151,6 +151,9 @@ impl Starting {
         let storage = Storage::new(&resources.threads, options.group, snapshots, machine, inbox.clone())
             .map_err(|source| StartError::Environment { what: "cannot start a thread", source })?;
         replica.set_state_time(storage.state_time.clone());
+        if let Some(reserve) = &self.start.disk_reserve {
+            replica.set_growth_check(reserve.may_grow);
+        }
         state.set_external(storage.refresh.external.clone());
         Ok((replica, storage))
     }
@@ -208,7 +211,7 @@ impl Starting {
             inbox: inbox.clone(),
             status: status.clone(),
         };
-        background.spawn_tasks(&options);
+        background.spawn_tasks(&options, start.disk_reserve);
         let shared = Shared {
             inbox: inbox.clone(),
             state: state.clone(),

@@ -59,6 +59,7 @@ pub(crate) fn from_store(error: &Error) -> Reply {
         Error::NotLeader { .. } | Error::Unavailable(_) | Error::Closed => "CLUSTERDOWN",
         Error::Busy { .. } | Error::Conflict => "TRYAGAIN",
         Error::NoSpace(_) => "MISCONF",
+        Error::QuotaExceeded { .. } | Error::LowSpace => "OOM",
         Error::Unauthenticated(_) => "NOAUTH",
         Error::PermissionDenied(_) => "NOPERM",
         Error::NotAnInteger { .. } => return Reply::error(NOT_AN_INTEGER),
@@ -82,6 +83,8 @@ mod tests {
         assert_eq!(code(Error::Unavailable(text())), "CLUSTERDOWN");
         assert_eq!(code(Error::Busy { retry_after: std::time::Duration::ZERO }), "TRYAGAIN");
         assert_eq!(code(Error::NoSpace(text())), "MISCONF");
+        assert_eq!(code(Error::QuotaExceeded { quota: 1, size: 2 }), "OOM");
+        assert_eq!(code(Error::LowSpace), "OOM");
         assert_eq!(code(Error::Unauthenticated(text())), "NOAUTH");
         assert_eq!(code(Error::PermissionDenied(text())), "NOPERM");
         assert_eq!(code(Error::Unsupported(text())), "ERR");

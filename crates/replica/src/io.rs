@@ -316,4 +316,7 @@ pub enum RequestError {
     /// The application's state machine returned this error for the query, which had no effect.
     #[error("{0}")]
     Query(String),
+    /// The command may grow the state, and no majority has disk space left beyond its reserve. It had no effect.
+    #[error("too many nodes are down to their disk reserve")]
+    LowSpace,
 }

@@ -41,7 +41,7 @@ pub(crate) enum Code {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) code: Code,
-    message: String,
+    pub(crate) message: String,
     /// Next step for the user.
     hint: Option<String>,
 }
@@ -119,6 +119,12 @@ impl From<Error> for Failure {
             Error::Unauthenticated(_) => failure.hint(
                 "--credentials names a file with a token or USER:PASSWORD, --tls-ca the CA for connections with TLS, and --tls-cert the certificate of a user. `coracle user recover` is for operators who have lost all credentials.",
             ),
+            Error::QuotaExceeded { .. } => {
+                failure.hint("The write had no effect. Delete keys, or raise the quota with `coracle quota set`.")
+            }
+            Error::LowSpace => failure.hint(
+                "The write had no effect. Delete keys or add disk space; `coracle status` shows the nodes that are low.",
+            ),
             Error::PermissionDenied(_) => failure.hint("An admin can add roles with `coracle user change`."),
             Error::Unsupported(_) => failure.hint(
                 "`coracle status` shows the cluster's format. Once all members run this version, the switch takes some seconds: repeat the command then.",
@@ -184,6 +190,8 @@ pub(crate) fn code(error: &Error) -> Code {
     match error {
         Error::LimitExceeded { .. }
         | Error::NotAnInteger { .. }
+        | Error::QuotaExceeded { .. }
+        | Error::LowSpace
         | Error::Unsupported(_)
         | Error::Unauthenticated(_)
         | Error::PermissionDenied(_) => Code::Refused,
@@ -262,6 +270,8 @@ mod tests {
             (Error::Unavailable("down".to_owned()), 69),
             (Error::Busy { retry_after: Duration::ZERO }, 69),
             (Error::NoSpace("no space in /data: 7 bytes are needed".to_owned()), 69),
+            (Error::QuotaExceeded { quota: 1, size: 2 }, 77),
+            (Error::LowSpace, 77),
             (Error::Closed, 69),
             (Error::Protocol("odd".to_owned()), 70),
             (Error::Unsupported("the cluster has format 1".to_owned()), 77),

@@ -173,6 +173,14 @@ impl Store for FileStore {
         self.shared.durability
     }
 
+    fn directory(&self) -> Option<&Path> {
+        Some(&self.shared.path)
+    }
+
+    fn unflushed_bytes(&self) -> u64 {
+        self.shared.kv.unflushed_bytes()
+    }
+
     fn identity(&self) -> Result<Option<Identity>> {
         layout::read(&self.shared.path)
     }

@@ -148,6 +148,10 @@ impl Store for SledStore {
         self.shared.durability
     }
 
+    fn directory(&self) -> Option<&Path> {
+        Some(&self.shared.path)
+    }
+
     fn identity(&self) -> Result<Option<Identity>> {
         identity::read(&self.shared.path)
     }

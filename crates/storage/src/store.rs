@@ -1,6 +1,6 @@
 //! The store of a node, and its identity.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, path::Path, sync::Arc};
 
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
@@ -154,6 +154,16 @@ pub trait Store: Send + Sync {
     /// # Errors
     /// Fails if the data cannot be opened.
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
+
+    /// Returns the local directory that holds the store, if there is one. A node keeps a reserve of free space on its disk.
+    fn directory(&self) -> Option<&Path> {
+        None
+    }
+
+    /// Estimates the disk space that the store needs for data that it has accepted and not written yet.
+    fn unflushed_bytes(&self) -> u64 {
+        0
+    }
 
     /// Returns whether this process still owns the store. If it does not, the node sends nothing to its peers.
     /// This method is called often and must not block.

@@ -34,6 +34,7 @@ const INTERFACES: [Interface; 2] = [
             "coracle/v1/users.proto",
             "coracle/v1/maintenance.proto",
             "coracle/v1/monitoring.proto",
+            "coracle/v1/space.proto",
         ],
         open: &["coracle/v1/store.proto"],
         connects: true,

@@ -21,6 +21,9 @@ const VALUE_BYTES: usize = 1 << 20;
 /// Number of such values that fit into a transaction.
 const PUTS: usize = 3;
 
+/// With a reserve, the leader would refuse the writes that use up the preallocated log.
+const NO_RESERVE: &[&str] = &["--disk-reserve", "0"];
+
 /// Queries of the storage URL: key-value data in redb, which is the default, and in memory.
 const IN_REDB: &str = "";
 const IN_MEMORY: &str = "?state=memory";
@@ -35,7 +38,7 @@ fn on_small_disks(query: &str) -> Option<(Cluster, Vec<SmallDisk>)> {
             return None;
         }
     };
-    let cluster = Cluster::configured(3, &[], |nodes| {
+    let cluster = Cluster::configured(3, NO_RESERVE, |nodes| {
         for (node, disk) in nodes.iter_mut().zip(&disks) {
             node.store_in_files(disk.folder().join("data"), query);
         }
@@ -43,7 +46,7 @@ fn on_small_disks(query: &str) -> Option<(Cluster, Vec<SmallDisk>)> {
     Some((cluster, disks))
 }
 
-fn print_skipped(test: &str, missing: &str) {
+pub(crate) fn print_skipped(test: &str, missing: &str) {
     // The test harness captures the output of `eprintln`, and hides it when the test passes.
     let _ = writeln!(io::stderr(), "skipped: {test} ({missing})");
 }
@@ -120,6 +123,8 @@ fn command_reports_that_all_disks_are_full(query: &str) {
         if is_reported && (0..3).all(is_full) { Ok(output.stderr) } else { Err(format!("{output:?}")) }
     });
     assert!(message.contains("bytes are needed"), "{message}");
+    let status = cluster.cli(&["status"]).expect(0).stdout;
+    assert!(status.contains("no space in") && !status.contains("Start the missing nodes"), "{status}");
     disks.iter().for_each(SmallDisk::free);
     eventually("the cluster accepts writes without a restart", || {
         let output = cluster.cli(&["--timeout", "5s", "put", "small", "value"]);
@@ -143,7 +148,7 @@ fn node_on_btrfs_waits_for_space(query: &str) {
         Ok(disk) => disk,
         Err(missing) => return print_skipped("a full disk with btrfs", &missing),
     };
-    let mut cluster = Cluster::configured(1, &[], |nodes| {
+    let mut cluster = Cluster::configured(1, NO_RESERVE, |nodes| {
         nodes[0].store_in_files(disk.folder().join("data"), query);
     });
     assert_eq!(cluster.nodes[0].log().matches("cannot reserve space").count(), 1);

@@ -300,7 +300,10 @@ pub(crate) struct Background {
 }
 
 impl Background {
-    pub(crate) fn spawn_tasks(self, options: &GroupOptions) {
+    pub(crate) fn spawn_tasks(self, options: &GroupOptions, reserve: Option<crate::DiskReserve>) {
+        if let Some(reserve) = reserve {
+            tokio::spawn(self.clone().measure_disk(reserve).in_current_span());
+        }
         let founding = &options.founding;
         if let FoundingMode::Join(_) | FoundingMode::Discover(_) = founding {
             tokio::spawn(self.clone().keep_joining(founding.clone(), options.join_role).in_current_span());
@@ -309,7 +312,7 @@ impl Background {
     }
 
     /// Waits for `duration`. Returns false as soon as the event loop has ended.
-    async fn wait(&mut self, duration: Duration) -> bool {
+    pub(crate) async fn wait(&mut self, duration: Duration) -> bool {
         let ended = async { while self.status.changed().await.is_ok() {} };
         tokio::time::timeout(duration, ended).await.is_err()
     }

@@ -12,6 +12,8 @@ pub(super) struct SnapshotRequests {
     next: Vec<RequestId>,
     /// Requests that wait for the snapshot that is being taken.
     current: Vec<RequestId>,
+    /// Request that only wants space back.
+    reclaiming: Option<RequestId>,
 }
 
 impl SnapshotRequests {
@@ -55,6 +57,26 @@ impl Replica {
         }
         self.compaction.requests.next.push(request);
         self.compaction.mark_due();
+    }
+
+    /// Marks the coming [`Input::TakeSnapshot`](crate::Input::TakeSnapshot) named `request` as a request to return space.
+    ///
+    /// It compacts the log further than usual. A durable state is only flushed, because its snapshot would take as much space again.
+    pub fn reclaim_with(&mut self, request: RequestId) {
+        self.compaction.requests.reclaiming = Some(request);
+    }
+
+    /// Starts the work for the waiting requests.
+    pub(super) fn serve_snapshot_requests(&mut self) {
+        let requests = &self.compaction.requests;
+        let is_reclaiming = requests.reclaiming.is_some_and(|request| requests.next.contains(&request));
+        if is_reclaiming && requests.next.len() == 1 && self.compaction.is_durable && !self.is_snapshot_oversized() {
+            self.compaction.requests.begin();
+            self.flush_state();
+        } else {
+            self.take_snapshot();
+        }
+        self.compaction.is_shrinking = is_reclaiming && !self.compaction.is_idle() && self.options.compaction.is_none();
     }
 
     /// Replies to the requests whose snapshot is stored. The snapshot covers `index`.

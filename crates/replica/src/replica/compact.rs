@@ -129,7 +129,7 @@ impl Replica {
             return;
         }
         if !self.compaction.requests.is_empty() {
-            return self.take_snapshot();
+            return self.serve_snapshot_requests();
         }
         self.compaction.is_due = false;
         if self.compaction.lacks_snapshot() {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use coracle_core::{Body, Forwarded, NodeId, RejectReason, Term, Time};
+use coracle_core::{Body, Forwarded, Index, NodeId, RejectReason, Term, Time};
 
 use super::{Leadership, Replica, proposals::Waiting};
 use crate::{
@@ -146,6 +146,9 @@ impl Replica {
             let Some(sent) = self.forwarding.take(sequence) else { continue };
             match outcome {
                 Forwarded::NotLeader => returned.push_back(sent),
+                Forwarded::Applied { index: Index::ZERO, .. } => {
+                    self.complete_forward(&sent, Err(RequestError::LowSpace))
+                }
                 Forwarded::Applied { index, reply } => self.complete_forward(&sent, Ok(Reply { data: reply, index })),
                 Forwarded::Busy => self.complete_forward(&sent, Err(RequestError::Rejected(RejectReason::Busy))),
                 Forwarded::Unknown => self.complete_forward(&sent, Err(RequestError::Unknown)),

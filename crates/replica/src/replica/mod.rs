@@ -8,6 +8,7 @@
 //! | `proposals.rs` | Commands of clients and peers, from arrival to outcome |
 //! | `delay.rs` | Commands that wait on the leader for further ones |
 //! | `forward.rs` | Commands that are forwarded to the leader |
+//! | `reserve.rs` | Commands that the leader refuses while disks are low on space |
 //! | `apply.rs` | Entries that the state machine applies, and the replies |
 //! | `reads.rs` | Queries |
 //! | `compact.rs` | Log compaction, and snapshots of this replica's state |
@@ -30,6 +31,7 @@ mod log_time;
 mod proposals;
 mod reads;
 mod receive;
+mod reserve;
 mod send;
 mod shrink;
 #[cfg(test)]
@@ -89,6 +91,7 @@ pub struct Replica {
     receiving: Receiving,
     formats: Formats,
     times: LogTimes,
+    reserve: reserve::Reserve,
 }
 
 /// State of a core without outputs.
@@ -152,6 +155,7 @@ impl Replica {
             receiving: Receiving::default(),
             formats: Formats::new(options.format_max),
             times,
+            reserve: reserve::Reserve::default(),
             options,
         })
     }
@@ -262,6 +266,7 @@ impl Replica {
         }
         self.forwarding.on_message_from(from, term);
         self.on_time_message(term, &message.body);
+        self.on_room_message(from, term, &message.body);
         // The core gets these messages without their payload, since it has to learn their terms.
         let with_body = |body| RaftInput::Message(Message { from, to, term, body });
         match message.body {
@@ -328,6 +333,7 @@ impl Replica {
         self.detect_leader_change();
         self.start_log_clock();
         self.consider_format();
+        self.consider_room_report();
         self.dispatch_commands();
         self.dispatch_reads();
         self.start_transfers();
@@ -343,6 +349,7 @@ impl Replica {
         self.leadership = leadership;
         self.term_start = self.raft.last_index();
         self.times.note_leader_change(self.now);
+        self.reset_rooms();
         self.abort_outdated_forwards();
         self.reads.retry_now();
         if !self.raft.is_leader() {

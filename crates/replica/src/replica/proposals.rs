@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use coracle_core::{Bug, Forwarded, Index, Input as RaftInput, NodeId, Outcome, ProposalId, RejectReason, Term, Time};
 
-use super::Replica;
+use super::{Replica, reserve};
 use crate::{
     Effect, ReplicaOptions, Reply, RequestError, RequestId,
     forwarded::ForwardedCommand,
@@ -164,6 +164,9 @@ impl Replica {
     }
 
     fn propose(&mut self, batch: &mut Batch, origin: Origin, command: Bytes) {
+        if let Err(error) = self.admit_to_disk(&command) {
+            return self.complete(origin, Err(error));
+        }
         if batch.bytes.saturating_add(command.len()) > batch.bytes_max {
             self.send_batch(batch);
         }
@@ -233,6 +236,11 @@ impl Replica {
                     // `Busy` means that the command was not appended and may be retried.
                     Err(RequestError::Rejected(RejectReason::Busy | RejectReason::NoSpace)) => Forwarded::Busy,
                     Err(RequestError::Rejected(_)) => Forwarded::NotLeader,
+                    // `Forwarded` cannot gain a variant. No command has index 0, so that stands for the refusal.
+                    Err(RequestError::LowSpace) if self.raft.format_at(self.raft.commit_index()) >= reserve::FORMAT => {
+                        Forwarded::Applied { index: Index::ZERO, reply: Bytes::new() }
+                    }
+                    Err(RequestError::LowSpace) => Forwarded::Busy,
                     Err(_) => Forwarded::Unknown,
                 },
             ),

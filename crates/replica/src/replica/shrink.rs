@@ -59,7 +59,7 @@ impl Replica {
         is_large && self.options.compaction.is_none() && self.state_size().is_some_and(|state| state < disk_bytes / 2)
     }
 
-    fn is_snapshot_oversized(&self) -> bool {
+    pub(super) fn is_snapshot_oversized(&self) -> bool {
         let (Some(newest), Some(state)) = (&self.compaction.newest, self.state_size()) else { return false };
         // A snapshot of the same state would be no smaller.
         let is_outdated = newest.last_included_index < self.applying.applied.applied;

@@ -17,6 +17,7 @@ mod forward;
 mod loaded_states;
 mod log_time;
 mod reads;
+mod reserve;
 mod transfers;
 
 const SECOND: Duration = Duration::from_secs(1);

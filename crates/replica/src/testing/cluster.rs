@@ -207,7 +207,7 @@ impl Cluster {
     }
 
     /// Calls a method of a replica, and lets the node run afterwards.
-    pub(crate) fn call(&mut self, id: NodeId, method: fn(&mut Replica)) {
+    pub(crate) fn call(&mut self, id: NodeId, method: impl FnOnce(&mut Replica)) {
         let running = self.nodes.get_mut(&id).unwrap().running.as_mut().unwrap();
         running.replica.handle(self.now.plus(running.clock_offset), Input::Time);
         method(&mut running.replica);

@@ -50,6 +50,12 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     fn log_end(&self) -> (Term, Index);
     /// Replaces the filter of the log that this program writes.
     fn set_log_level(&self, filter: &str) -> OperatorResult<()>;
+    /// Returns the data size, the quota, and the node's disk space.
+    async fn space_usage(&self, linearizable: bool) -> Result<pb::UsageResponse, Error>;
+    /// Sets or removes the cluster's quota.
+    async fn set_quota(&self, bytes: Option<u64>) -> Result<(), Error>;
+    /// Returns the node's unused space to the file system.
+    async fn defragment(&self) -> Result<pb::DefragmentResponse, Error>;
 }
 
 /// gRPC service for operators.

@@ -6,7 +6,10 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use coracle::{
-    client::pb::{cluster_server::ClusterServer, maintenance_server::MaintenanceServer, users_server::UsersServer},
+    client::pb::{
+        cluster_server::ClusterServer, maintenance_server::MaintenanceServer, space_server::SpaceServer,
+        users_server::UsersServer,
+    },
     level::Result,
 };
 use tonic::codegen::http::{HeaderValue, Request, header::AUTHORIZATION};
@@ -16,6 +19,7 @@ use super::{
     kv::after_login,
     maintenance::MaintenanceService,
     service::{Api, STATUS, is_of},
+    space::SpaceService,
     users::UsersService,
 };
 use crate::{
@@ -26,12 +30,14 @@ use crate::{
 /// Beginning of the paths of all calls that need a login.
 const OWN_SERVICES: &str = "/coracle.";
 const MEMBERS: &str = "/coracle.v1.Cluster/Members";
+const USAGE: &str = "/coracle.v1.Space/Usage";
 /// Calls that control one node, and need no leader.
-const NODE_CALLS: [&str; 4] = [
+const NODE_CALLS: [&str; 5] = [
     "/coracle.v1.Cluster/Weaken",
     "/coracle.v1.Cluster/Snapshot",
     "/coracle.v1.Maintenance/LogEnd",
     "/coracle.v1.Maintenance/SetLogLevel",
+    "/coracle.v1.Space/Defragment",
 ];
 
 /// Right that a call needs. The store checks the roles for keys.
@@ -53,10 +59,11 @@ impl Right {
     fn of(path: &str) -> Right {
         match path {
             path if !path.starts_with(OWN_SERVICES) => Right::Anyone,
-            STATUS | MEMBERS => Right::User,
+            STATUS | MEMBERS | USAGE => Right::User,
             path if NODE_CALLS.contains(&path) => Right::Node,
             path if is_of::<ClusterServer<ClusterService>>(path) => Right::Cluster,
             path if is_of::<MaintenanceServer<MaintenanceService>>(path) => Right::Cluster,
+            path if is_of::<SpaceServer<SpaceService>>(path) => Right::Cluster,
             path if is_of::<UsersServer<UsersService>>(path) => Right::Users,
             _ => Right::User,
         }
@@ -248,6 +255,9 @@ mod tests {
             ("/coracle.v1.Cluster/Snapshot", Right::Node),
             ("/coracle.v1.Maintenance/LogEnd", Right::Node),
             ("/coracle.v1.Maintenance/Backup", Right::Cluster),
+            ("/coracle.v1.Space/Usage", Right::User),
+            ("/coracle.v1.Space/SetQuota", Right::Cluster),
+            ("/coracle.v1.Space/Defragment", Right::Node),
             ("/coracle.v1.Users/List", Right::Users),
         ] {
             assert_eq!(Right::of(path), expected, "{path}");

@@ -23,6 +23,7 @@ mod exchange;
 mod kv;
 mod maintenance;
 mod not_ready;
+mod space;
 mod standard;
 mod store;
 mod users;

@@ -19,6 +19,7 @@ use coracle::{
             maintenance_server::MaintenanceServer,
             metadata_server::MetadataServer,
             monitoring_server::MonitoringServer,
+            space_server::SpaceServer,
             store_server::{Store as _, StoreServer},
             users_server::UsersServer,
         },
@@ -46,6 +47,7 @@ use super::{
     kv::Answer,
     maintenance::MaintenanceService,
     metered::{Activity, BodyKind, ByteBudget, MeteredBody, Reservation},
+    space::SpaceService,
     standard::{self, StandardServices},
     unary::{self, Effect},
     users::{self, UsersService},
@@ -128,6 +130,7 @@ pub(crate) async fn serve(
         metadata_server: MetadataServer::new(MetadataService(Arc::clone(&node))).max_decoding_message_size(max),
         maintenance_server: MaintenanceServer::new(maintenance).max_decoding_message_size(max),
         monitoring_server: MonitoringServer::new(MonitoringService(Arc::clone(&node))).max_decoding_message_size(max),
+        space_server: SpaceServer::new(SpaceService(Arc::clone(&node))).max_decoding_message_size(max),
         standard: Arc::new(StandardServices::new(Arc::clone(&node), limits.streams_max)),
         cluster_server: ClusterServer::new(ClusterService::new(node)).max_decoding_message_size(max),
         budget: Arc::clone(&budget),
@@ -184,6 +187,7 @@ pub(super) struct Api {
     monitoring_server: MonitoringServer<MonitoringService>,
     users_server: UsersServer<UsersService>,
     maintenance_server: MaintenanceServer<MaintenanceService>,
+    space_server: SpaceServer<SpaceService>,
     standard: Arc<StandardServices>,
     budget: Arc<ByteBudget>,
 }
@@ -346,6 +350,7 @@ impl Api {
                 path if is_of::<MonitoringServer<MonitoringService>>(path) => {
                     self.monitoring_server.clone().call(request).await
                 }
+                path if is_of::<SpaceServer<SpaceService>>(path) => self.space_server.clone().call(request).await,
                 path if is_of::<UsersServer<UsersService>>(path) => self.users_server.clone().call(request).await,
                 path if is_of::<MaintenanceServer<MaintenanceService>>(path) => {
                     self.maintenance_server.clone().call(request).await
@@ -374,6 +379,7 @@ pub(super) fn is_known(path: &str) -> bool {
         || is_of::<ClusterServer<ClusterService>>(path)
         || is_of::<MetadataServer<MetadataService>>(path)
         || is_of::<MonitoringServer<MonitoringService>>(path)
+        || is_of::<SpaceServer<SpaceService>>(path)
         || is_of::<UsersServer<UsersService>>(path)
         || is_of::<MaintenanceServer<MaintenanceService>>(path)
 }

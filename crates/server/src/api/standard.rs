@@ -3,8 +3,8 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use coracle::client::pb::{
-    self, Role, cluster_server, kv_server, maintenance_server, metadata_server, monitoring_server, store_server,
-    users_server,
+    self, Role, cluster_server, kv_server, maintenance_server, metadata_server, monitoring_server, space_server,
+    store_server, users_server,
 };
 use futures_util::{future::BoxFuture, stream};
 use hyper::body::Incoming;
@@ -93,6 +93,7 @@ fn descriptors() -> Builder<'static> {
         metadata_server::SERVICE_NAME,
         monitoring_server::SERVICE_NAME,
         users_server::SERVICE_NAME,
+        space_server::SERVICE_NAME,
         maintenance_server::SERVICE_NAME,
         health_server::SERVICE_NAME,
     ];
@@ -128,6 +129,7 @@ impl HealthService {
             "leader" => is_running && node.is_some_and(|node| node.role() == Role::Leader),
             cluster_server::SERVICE_NAME
             | metadata_server::SERVICE_NAME
+            | space_server::SERVICE_NAME
             | maintenance_server::SERVICE_NAME
             | monitoring_server::SERVICE_NAME => is_running && node.is_some(),
             "" | "ready" | kv_server::SERVICE_NAME | store_server::SERVICE_NAME | users_server::SERVICE_NAME => {

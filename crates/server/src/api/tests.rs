@@ -79,6 +79,18 @@ impl NodeControl for FakeNode {
 
     fn weaken(&self, _: Duration) {}
 
+    async fn space_usage(&self, _: bool) -> Result<pb::UsageResponse, Error> {
+        Ok(pb::UsageResponse::default())
+    }
+
+    async fn set_quota(&self, _: Option<u64>) -> Result<(), Error> {
+        Ok(())
+    }
+
+    async fn defragment(&self) -> Result<pb::DefragmentResponse, Error> {
+        Ok(pb::DefragmentResponse::default())
+    }
+
     async fn snapshot(&self) -> OperatorResult<Index> {
         Ok(Index(77))
     }

@@ -30,6 +30,7 @@ use crate::{
         records::{DumpArgs, LoadArgs},
         recovery::{BackupArgs, DoctorArgs, RecoverArgs, RestoreArgs},
         scan::ScanArgs,
+        space::{DefragArgs, QuotaArgs},
         txn::TxnArgs,
         user::User,
         watch::WatchArgs,
@@ -164,6 +165,10 @@ pub(crate) enum Command {
     Weaken(WeakenArgs),
     /// Make a node take a snapshot and compact its log
     Snapshot(SnapshotArgs),
+    /// Show, set or remove the quota on the data size
+    Quota(QuotaArgs),
+    /// Return unused disk space to the file system, one node at a time
+    Defrag(DefragArgs),
     /// Change the log level of running nodes
     LogLevel(LogLevelArgs),
     /// Write all data to a file, with leases and users

@@ -17,6 +17,7 @@ mod progress;
 pub(crate) mod records;
 pub(crate) mod recovery;
 pub(crate) mod scan;
+pub(crate) mod space;
 pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod txn;
@@ -58,6 +59,8 @@ pub(crate) async fn run(cli: Cli) -> Outcome {
         Command::Transfer(args) => members::transfer(&cluster, args).await,
         Command::Weaken(args) => members::weaken(&cluster, args).await,
         Command::Snapshot(args) => members::snapshot(&cluster, args).await,
+        Command::Quota(args) => space::quota(&cluster, args).await,
+        Command::Defrag(args) => space::defrag(&cluster, args).await,
         Command::LogLevel(args) => members::log_level(&cluster, args).await,
         Command::Backup(args) => recovery::backup(&cluster, args).await,
         Command::Restore(args) => recovery::restore(&cluster, args).await,

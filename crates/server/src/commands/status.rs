@@ -3,13 +3,15 @@
 use coracle::{
     client::{
         Client, NodeView,
-        pb::{Role, StatusResponse},
+        pb::{DiskUsage, Role, StatusResponse, UsageResponse},
     },
     level::Error,
 };
 use futures_util::future::join_all;
+use indicatif::HumanBytes;
 use serde_json::{Value as Json, json};
 
+use super::space;
 use crate::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
@@ -20,9 +22,9 @@ use crate::{
 pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     let client = connect::client(cluster)?;
     let views = client.statuses().await;
-    let formats = formats(&client, &views).await;
-    let nodes = views.iter().zip(&formats).map(|(view, format)| as_json(view, *format)).collect();
-    out::result(cluster, nodes, table(&views, &formats))?;
+    let details = join_all(views.iter().map(|view| Details::of(&client, view))).await;
+    let nodes = views.iter().zip(&details).map(|(view, details)| as_json(view, details)).collect();
+    out::result(cluster, nodes, table(&views, &details))?;
     if views.iter().any(|view| view.status.is_ok()) {
         return Ok(());
     }
@@ -38,21 +40,32 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     Err(failure.hint("Start the nodes with `coracle serve`, or set their client addresses with --endpoints."))
 }
 
-/// Returns the cluster format of each node. It is `None` if the node does not respond, or has a version that does not report the format.
-async fn formats(client: &Client, views: &[NodeView]) -> Vec<Option<u32>> {
-    let requests = views.iter().map(|view| async move {
+/// Facts that a node reports outside of its status. They are absent if it does not respond, or runs an older version.
+#[derive(Default)]
+struct Details {
+    format: Option<u32>,
+    space: UsageResponse,
+}
+
+impl Details {
+    async fn of(client: &Client, view: &NodeView) -> Details {
         if view.status.is_err() {
-            return None;
+            return Details::default();
         }
-        let measured = client.measure(&view.endpoint).await.ok()?;
-        Some(measured.format).filter(|format| *format > 0)
-    });
-    join_all(requests).await
+        let (measured, space) = tokio::join!(client.measure(&view.endpoint), client.space_usage(&view.endpoint));
+        let format = measured.ok().map(|measured| measured.format).filter(|format| *format > 0);
+        Details { format, space: space.unwrap_or_default() }
+    }
+
+    /// Returns the node's disk if it is down to its reserve.
+    fn low_disk(&self) -> Option<DiskUsage> {
+        self.space.disk.filter(|disk| disk.reserve_bytes > 0 && disk.room_bytes == 0)
+    }
 }
 
 const HEAD: [&str; 9] = ["ENDPOINT", "ID", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "STORAGE", "DURABILITY"];
 
-fn table(views: &[NodeView], formats: &[Option<u32>]) -> String {
+fn table(views: &[NodeView], details: &[Details]) -> String {
     let mut rows = vec![HEAD.map(str::to_owned)];
     rows.extend(views.iter().map(row));
     let mut lines = vec![text::columns(&rows)];
@@ -62,11 +75,31 @@ fn table(views: &[NodeView], formats: &[Option<u32>]) -> String {
             Ok(status) => lines.extend(problem(status).map(|problem| format!("{}: {problem}", view.endpoint))),
         }
     }
+    lines.extend(low_disks(views, details));
     lines.extend(different_clusters(views));
-    lines.extend(missing_leader(views).map(str::to_owned));
+    lines.extend(missing_leader(views).into_iter().map(str::to_owned));
+    let applied = |view: &NodeView| view.status.as_ref().map_or(0, |status| status.applied_index);
+    let sizes = views.iter().zip(details).filter_map(|(view, details)| Some((applied(view), details.space.data?)));
+    lines.extend(sizes.max_by_key(|(applied, _)| *applied).map(|(_, data)| space::describe(&data)));
     // A node that is behind may not have the latest format yet.
-    lines.extend(formats.iter().flatten().max().map(|format| format!("Cluster format: {format}")));
+    lines.extend(
+        details.iter().filter_map(|details| details.format).max().map(|format| format!("Cluster format: {format}")),
+    );
     lines.join("\n")
+}
+
+/// Returns a line for each node that is down to its disk reserve, and one with the consequence.
+fn low_disks(views: &[NodeView], details: &[Details]) -> Vec<String> {
+    let line = |(view, details): (&NodeView, &Details)| {
+        let disk = details.low_disk()?;
+        let (free, reserve) = (HumanBytes(disk.free_bytes), HumanBytes(disk.reserve_bytes));
+        Some(format!("{}: low on disk space: {free} free, with a reserve of {reserve}", view.endpoint))
+    };
+    let mut lines: Vec<String> = views.iter().zip(details).filter_map(line).collect();
+    if !lines.is_empty() {
+        lines.push("Writes that add data are refused while no majority has room. Delete keys and run `coracle defrag`, or add disk space.".to_owned());
+    }
+    lines
 }
 
 /// Returns a line with each node's cluster if the nodes belong to different ones.
@@ -84,14 +117,25 @@ fn different_clusters(views: &[NodeView]) -> Option<String> {
     ))
 }
 
-/// Returns a line with the next step if no member has a leader.
-fn missing_leader(views: &[NodeView]) -> Option<&'static str> {
+/// Returns lines with the next steps if no member has a leader.
+fn missing_leader(views: &[NodeView]) -> Vec<&'static str> {
     let is_member = |status: &&StatusResponse| status.stopped.is_empty() && status.role() != Role::Removed;
     let members: Vec<_> = views.iter().filter_map(|view| view.status.as_ref().ok()).filter(is_member).collect();
-    let is_missing = !members.is_empty() && members.iter().all(|member| member.leader_id.is_none());
-    is_missing.then_some(
+    if members.is_empty() || members.iter().any(|member| member.leader_id.is_some()) {
+        return Vec::new();
+    }
+    let is_any_full = members.iter().any(|member| !member.no_space.is_empty());
+    let reaches_majority = |status: &&StatusResponse| {
+        let voters = || status.members.iter().filter(|member| member.role == "voter");
+        2 * voters().filter(|voter| voter.connected).count() > voters().count()
+    };
+    let full = is_any_full.then_some(
+        "These nodes have no leader, and a node with a full disk cannot elect one. Free some space on the full disks, or enlarge them: the cluster then recovers by itself. Never delete files in a node's directory.",
+    );
+    let missing = (!is_any_full || !members.iter().any(reaches_majority)).then_some(
         "These nodes have no leader, so they reject writes. Start the missing nodes: a majority of the voters must be up and connected. If too many are lost, `coracle recover --help` has the next steps.",
-    )
+    );
+    full.into_iter().chain(missing).collect()
 }
 
 fn row(view: &NodeView) -> [String; HEAD.len()] {
@@ -115,11 +159,12 @@ fn row(view: &NodeView) -> [String; HEAD.len()] {
     ]
 }
 
-fn as_json(view: &NodeView, format: Option<u32>) -> Json {
+fn as_json(view: &NodeView, details: &Details) -> Json {
     let status = match &view.status {
         Ok(status) => status,
         Err(error) => return json!({ "endpoint": view.endpoint, "up": false, "error": error.to_string() }),
     };
+    let UsageResponse { data, disk } = details.space;
     json!({
         "endpoint": view.endpoint,
         "up": true,
@@ -144,7 +189,13 @@ fn as_json(view: &NodeView, format: Option<u32>) -> Json {
         "storage": status.engine,
         "durability": status.durability,
         "version": status.version,
-        "format": format,
+        "format": details.format,
+        "data_bytes": data.map(|data| data.bytes),
+        "data_counting": data.map(|data| data.is_counting),
+        "quota_bytes": data.and_then(|data| data.quota_bytes),
+        "disk_free_bytes": disk.map(|disk| disk.free_bytes),
+        "disk_reserve_bytes": disk.map(|disk| disk.reserve_bytes),
+        "disk_low": details.low_disk().is_some(),
         "stopped": (!status.stopped.is_empty()).then_some(&status.stopped),
         "members": status.members.iter().map(member).collect::<Vec<_>>(),
     })
@@ -199,6 +250,21 @@ mod tests {
     }
 
     #[test]
+    fn c18_status_blames_full_disks_for_a_missing_leader_if_the_nodes_are_up() {
+        let [mut view, _] = views();
+        for (connected, is_start_advised) in [([true, true, false], false), ([true, false, false], true)] {
+            let status = view.status.as_mut().unwrap();
+            (status.leader_id, status.no_space) = (None, "no space in /data".to_owned());
+            status.members = connected
+                .map(|connected| pb::Member { role: "voter".to_owned(), connected, ..Default::default() })
+                .into();
+            let table = table(&[view.clone()], &[]);
+            assert!(table.contains("Free some space"), "{table}");
+            assert_eq!(table.contains("Start the missing nodes"), is_start_advised, "{table}");
+        }
+    }
+
+    #[test]
     fn status_reports_nodes_of_different_clusters() {
         let [one, mut waiting] = views();
         waiting.is_waiting = true;
@@ -221,7 +287,7 @@ mod tests {
         let full = pb::StatusResponse { no_space: lacks.to_owned(), ..slow.clone() };
         let views =
             [slow, full].map(|status| NodeView { endpoint: endpoint.clone(), is_waiting: false, status: Ok(status) });
-        let json = views.each_ref().map(|view| as_json(view, None));
+        let json = views.each_ref().map(|view| as_json(view, &Details::default()));
         assert_eq!((&json[0]["no_space"], &json[0]["disk_slow"]), (&Json::Null, &json!(true)));
         assert_eq!(json[1]["no_space"], lacks);
         let table = table(&views, &[]);
@@ -233,7 +299,10 @@ mod tests {
         let [NodeView { endpoint, status, .. }, _] = views();
         let status = pb::StatusResponse { damaged_entries: 3, ..status.unwrap() };
         let view = NodeView { endpoint, is_waiting: false, status: Ok(status) };
-        assert_eq!((&as_json(&view, None)["role"], &as_json(&view, None)["damaged"]), (&json!("repairing"), &json!(3)));
+        assert_eq!(
+            (&as_json(&view, &Details::default())["role"], &as_json(&view, &Details::default())["damaged"]),
+            (&json!("repairing"), &json!(3))
+        );
         let table = table(&[view], &[]);
         assert!(table.contains("repairing") && table.contains("3 damaged entries are left"), "{table}");
     }
@@ -245,7 +314,7 @@ mod tests {
         let lost = pb::StatusResponse { damaged_entries: 3, lost_entry: Some(7), ..behind.clone() };
         let views =
             [behind, lost].map(|status| NodeView { endpoint: endpoint.clone(), is_waiting: false, status: Ok(status) });
-        let json = views.each_ref().map(|view| as_json(view, None));
+        let json = views.each_ref().map(|view| as_json(view, &Details::default()));
         assert_eq!((&json[0]["state_behind"], &json[0]["lost"]), (&json!(true), &Json::Null));
         assert_eq!(json[1]["lost"], 7);
         let table = table(&views, &[]);
@@ -255,14 +324,15 @@ mod tests {
     #[test]
     fn status_shows_the_cluster_format() {
         let views = views();
-        let table = table(&views, &[Some(2), None]);
+        let details = [Some(2), None].map(|format| Details { format, ..Details::default() });
+        let table = table(&views, &details);
         assert!(table.ends_with("\nCluster format: 2"), "{table}");
-        assert_eq!(as_json(&views[0], Some(2))["format"], 2);
+        assert_eq!(as_json(&views[0], &details[0])["format"], 2);
     }
 
     #[test]
     fn status_json_has_an_object_for_each_endpoint() {
-        let [up, down] = views().map(|view| as_json(&view, None));
+        let [up, down] = views().map(|view| as_json(&view, &Details::default()));
         assert_eq!((&up["up"], &up["role"], &up["commit"]), (&json!(true), &json!("leader"), &json!(12)));
         assert_eq!((&down["up"], &down["endpoint"]), (&json!(false), &json!("127.0.0.1:9591")));
     }

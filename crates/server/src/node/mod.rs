@@ -12,7 +12,7 @@ use coracle::{
         pb::{self, Member, MemberMetadata, MembersResponse, MetadataResponse, Role, StatusResponse},
     },
     core::{CallOff, CalledOff, Index, NodeId, RejectReason, Term},
-    level::Error,
+    level::{Error, ReadAt},
     storage::Durability,
     transport::Address,
 };
@@ -101,6 +101,32 @@ impl NodeControl for LocalNode {
 
     async fn snapshot(&self) -> OperatorResult<Index> {
         self.node.snapshot().await.map_err(|error| self.failed(&error))
+    }
+
+    async fn space_usage(&self, linearizable: bool) -> Result<pb::UsageResponse, Error> {
+        if linearizable {
+            self.node.kv().get_many(ReadAt::Linearizable, Vec::new()).await?;
+        }
+        let data = self.node.data_size().map(|data| pb::DataUsage {
+            bytes: data.bytes,
+            is_counting: data.is_counting,
+            quota_bytes: data.quota,
+        });
+        let disk = self.node.disk_usage().map(|disk| pb::DiskUsage {
+            free_bytes: disk.free_bytes,
+            reserve_bytes: disk.reserve_bytes,
+            room_bytes: disk.room_bytes,
+        });
+        Ok(pb::UsageResponse { data, disk })
+    }
+
+    async fn set_quota(&self, bytes: Option<u64>) -> Result<(), Error> {
+        self.node.set_quota(bytes).await
+    }
+
+    async fn defragment(&self) -> Result<pb::DefragmentResponse, Error> {
+        let coracle::Defragmented { before_bytes, after_bytes, .. } = self.node.defragment().await?;
+        Ok(pb::DefragmentResponse { node_id: self.node.id().0, before_bytes, after_bytes })
     }
 
     fn log_end(&self) -> (Term, Index) {

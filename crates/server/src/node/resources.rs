@@ -10,6 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coracle::storage::files;
+
 /// Time after which the values are read again.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
@@ -62,33 +64,16 @@ impl ResourceMonitor {
 
 impl Resources {
     fn read(directory: Option<&Path>) -> Resources {
-        let (disk_free_bytes, disk_size_bytes) = directory.and_then(disk_space).unwrap_or_default();
+        let disk = directory.and_then(|directory| files::disk_space(directory).ok()).unwrap_or_default();
         Resources {
             memory_bytes: fs::read_to_string("/proc/self/status").map(|status| memory_in(&status)).unwrap_or_default(),
             cpu_seconds: fs::read_to_string("/proc/self/stat").map(|stat| cpu_in(&stat)).unwrap_or_default(),
             open_files: fs::read_dir("/proc/self/fd").map(|files| files.count() as u64).unwrap_or_default(),
-            disk_used_bytes: directory.map(size_of).unwrap_or_default(),
-            disk_free_bytes,
-            disk_size_bytes,
+            disk_used_bytes: directory.map(files::directory_bytes).unwrap_or_default(),
+            disk_free_bytes: disk.free_bytes,
+            disk_size_bytes: disk.size_bytes,
         }
     }
-}
-
-/// Returns the free space and the size of a directory's disk in bytes.
-pub(crate) fn disk_space(directory: &Path) -> Option<(u64, u64)> {
-    let found = rustix::fs::statvfs(directory).ok()?;
-    Some((found.f_bavail.saturating_mul(found.f_frsize), found.f_blocks.saturating_mul(found.f_frsize)))
-}
-
-/// Returns the size of all files in a directory. Files that disappear meanwhile do not count.
-fn size_of(directory: &Path) -> u64 {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => size_of(&entry.path()),
-        Ok(metadata) => metadata.len(),
-        Err(_) => 0,
-    });
-    sizes.sum()
 }
 
 /// Returns the resident memory in bytes, from the text of `/proc/self/status`.

@@ -72,6 +72,9 @@ pub(crate) struct ServeArgs {
     /// Memory for the page cache and write buffers of file: storage, for example 2GiB. It is only allocated as the data needs it. Default: an eighth of the machine's or container's memory
     #[arg(long, value_name = "SIZE", value_parser = parse::memory_budget)]
     pub(crate) memory_budget: Option<u64>,
+    /// Free disk space to keep for elections, deletes and compaction, for example 500MiB. While no majority has more, writes that add data are refused. 0 disables it. Default: 5% of the volume, from 32MiB to 1GiB
+    #[arg(long, value_name = "SIZE", value_parser = parse::size)]
+    pub(crate) disk_reserve: Option<u64>,
     /// Address to listen on for clients
     #[arg(long, value_name = "IP:PORT", value_parser = parse::socket, default_value = "127.0.0.1:9590")]
     pub(crate) api: SocketAddr,

@@ -198,6 +198,9 @@ async fn start(
     if let Some(storage) = &args.storage {
         builder = builder.storage_url(storage.clone());
     }
+    if let Some(bytes) = args.disk_reserve {
+        builder = builder.disk_reserve(bytes);
+    }
     if let Some(metadata) = &args.metadata {
         builder = builder.metadata(metadata.clone());
     }

@@ -1,6 +1,6 @@
 //! Properties of the device and the file system of a directory.
 
-use std::{io, path::Path};
+use std::{fs, io, os::unix::fs::MetadataExt, path::Path};
 
 use crate::{Durability, Result};
 
@@ -24,6 +24,38 @@ pub fn can_reserve(dir: &Path) -> Result<bool> {
     const ZFS: u32 = 0x2fc1_2fc1;
     const BCACHEFS: u32 = 0xca45_1a4e;
     Ok(file_system(dir)?.is_none_or(|kind| ![BTRFS, ZFS, BCACHEFS].contains(&kind)))
+}
+
+/// Size and free space of a file system.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// Total size in bytes.
+    pub size_bytes: u64,
+    /// Bytes that an unprivileged process can still write.
+    pub free_bytes: u64,
+}
+
+/// Returns the size and the free space of the file system that holds `path`. May wait for the device.
+///
+/// # Errors
+/// Fails if the system does not report them.
+pub fn disk_space(path: &Path) -> Result<DiskSpace> {
+    let found = rustix::io::retry_on_intr(|| rustix::fs::statvfs(path));
+    let found = found.map_err(|error| super::io("look up the free space of", path)(error.into()))?;
+    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+    Ok(DiskSpace { size_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
+}
+
+/// Returns the size of all files in a directory, without the holes of sparse files. Files that disappear meanwhile do not count.
+pub fn directory_bytes(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let sizes = entries.map(|entry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => directory_bytes(&entry.path()),
+        // Some file systems allocate blocks late, so a small file may have none yet.
+        Ok(metadata) => metadata.len().min(metadata.blocks().max(1).saturating_mul(512)),
+        Err(_) => 0,
+    });
+    sizes.sum()
 }
 
 /// Returns Linux's number for the kind of a file system. Other systems have no such numbers: `None`.

@@ -20,7 +20,6 @@ use super::{
 use crate::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
-    node::resources::disk_space,
     out,
     shell::{quote, rename},
     text::count,
@@ -68,7 +67,7 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
         error => with_steps(Failure::from(error), path),
     })?;
     let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())).map_err(RecoveryError::from));
-    let free = disk_space(path).map(|(free, _)| free);
+    let free = coracle::storage::files::disk_space(path).ok().map(|disk| disk.free_bytes);
     let mut problems = problems(&Known { node: &node, url: &url, path }, data.as_ref().err());
     if let Some(free) = free.filter(|free| *free < FREE_BYTES_MIN) {
         problems.push(Problem {

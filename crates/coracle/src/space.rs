@@ -1,0 +1,225 @@
+//! The space that a node's data takes: its size and quota, the disk reserve, and defragmentation.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError, Weak},
+    thread,
+    time::Duration,
+};
+
+use coracle_core::{GroupId, RejectReason};
+use coracle_level::{DataSize, Error, Kv, ReadAt, Result, SizeFeed, decode_administered, encode_quota, may_grow};
+use coracle_node::{DiskReserve, RequestError, StartOptions};
+use coracle_storage::{Store, files};
+
+use crate::{Metric, Node, machine::Machine};
+
+/// Usual minimum of the default reserve: a new log segment, and as much again for the pages that deletes rewrite.
+const RESERVE_BYTES_MIN: u64 = 32 << 20;
+/// Maximum of the default reserve. A large volume may be shared, and nearly full for other reasons.
+const RESERVE_BYTES_MAX: u64 = 1 << 30;
+/// Time for a store to delete obsolete files in the background, before a directory is measured.
+const SETTLE_TIME: Duration = Duration::from_millis(200);
+
+/// Space on the disk that holds a node's directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskUsage {
+    /// Free space in bytes.
+    pub free_bytes: u64,
+    /// Space that the node keeps free for elections, deletes and compaction; 0 if the reserve is disabled.
+    pub reserve_bytes: u64,
+    /// Free space beyond the reserve and the data that is not on disk yet. Once no majority has any, writes that add data fail with [`Error::LowSpace`].
+    pub room_bytes: u64,
+}
+
+/// Size of a node's directory around a call of [`Node::defragment`]. Both are 0 if the node has no directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Defragmented {
+    /// Size before the call, in bytes.
+    pub before_bytes: u64,
+    /// Size after the call, in bytes.
+    pub after_bytes: u64,
+}
+
+/// Access to a node's disk. It does not keep the store open.
+pub(crate) struct Space {
+    store: Weak<dyn Store>,
+    directory: Option<PathBuf>,
+    group: GroupId,
+    /// `None` for a custom state machine.
+    size: Option<SizeFeed>,
+    /// Whether the state is only in memory, so that compacting the log takes the space of a snapshot.
+    needs_snapshot: bool,
+    /// The configured reserve, or `None` for the default.
+    reserve_bytes: Option<u64>,
+    latest: Mutex<Option<DiskUsage>>,
+    defragmenting: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Space {
+    /// Creates the access, and adds the disk reserve to `start`. Only the key-value store has one, because only its commands can be told apart.
+    pub(crate) fn new(
+        store: &Arc<dyn Store>,
+        group: GroupId,
+        machine: &Machine,
+        reserve_bytes: Option<u64>,
+        start: &mut StartOptions,
+    ) -> Arc<Space> {
+        let space = Arc::new(Space {
+            store: Arc::downgrade(store),
+            directory: store.directory().map(Path::to_owned),
+            group,
+            size: machine.size.clone(),
+            needs_snapshot: !machine.machine.is_durable(),
+            reserve_bytes,
+            latest: Mutex::default(),
+            defragmenting: Arc::default(),
+        });
+        if space.size.is_some() && space.directory.is_some() {
+            let space = space.clone();
+            let room = move || space.measure().filter(|disk| disk.reserve_bytes > 0).map(|disk| disk.room_bytes);
+            start.disk_reserve = Some(DiskReserve::new(room, may_grow));
+        }
+        space
+    }
+
+    fn data_size(&self) -> Option<DataSize> {
+        self.size.as_ref()?.get()
+    }
+
+    /// Measures the disk, and logs when the node reaches its reserve or recovers. May wait for the device.
+    fn measure(&self) -> Option<DiskUsage> {
+        // Read before the free space: a flush in between then counts twice, instead of not at all.
+        let unflushed = self.store.upgrade()?.unflushed_bytes();
+        let snapshot = self.data_size().filter(|_| self.needs_snapshot).map_or(0, |size| size.bytes);
+        // Some network and user-space file systems report no size.
+        let disk = files::disk_space(self.directory.as_ref()?).ok().filter(|disk| disk.size_bytes > 0)?;
+        let (free_bytes, reserve_bytes) =
+            (disk.free_bytes, self.reserve_bytes.unwrap_or(default_reserve(disk.size_bytes)));
+        let room_bytes = [reserve_bytes, unflushed, snapshot].into_iter().fold(free_bytes, u64::saturating_sub);
+        let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes };
+        let last = self.latest.lock().unwrap_or_else(PoisonError::into_inner).replace(usage);
+        match (last.is_some_and(|last| last.is_low()), usage.is_low()) {
+            (false, true) => tracing::warn!(
+                free_bytes,
+                reserve_bytes,
+                "reached the disk reserve: writes that add data are refused once no majority has room"
+            ),
+            (true, false) => tracing::info!(free_bytes, reserve_bytes, "the disk has room beyond its reserve again"),
+            _ => {}
+        }
+        Some(usage)
+    }
+
+    fn directory_bytes(&self) -> u64 {
+        self.directory.as_deref().map_or(0, files::directory_bytes)
+    }
+
+    /// Shrinks the key-value data, and returns the directory's new size.
+    fn defragment(&self) -> Result<u64> {
+        if self.size.is_some() {
+            let kv = self.store.upgrade().ok_or(Error::Closed)?.kv(self.group);
+            kv.and_then(|kv| kv.defragment())
+                .map_err(|error| Error::Unavailable(format!("cannot defragment: {error}")))?;
+        }
+        thread::sleep(SETTLE_TIME);
+        Ok(self.directory_bytes())
+    }
+}
+
+/// Returns the default reserve on a volume of this size.
+fn default_reserve(volume_bytes: u64) -> u64 {
+    (volume_bytes / 20).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX).min(volume_bytes / 3)
+}
+
+impl DiskUsage {
+    fn is_low(&self) -> bool {
+        self.reserve_bytes > 0 && self.room_bytes == 0
+    }
+}
+
+impl Node {
+    /// Returns the size of the data that this node has applied, and the quota. Returns `None` before cluster format 5, and for a custom state machine.
+    pub fn data_size(&self) -> Option<DataSize> {
+        self.space.data_size()
+    }
+
+    /// Returns the latest measurement of the node's disk, which is about a second old at most. Returns `None` unless the node keeps a key-value store in a directory.
+    pub fn disk_usage(&self) -> Option<DiskUsage> {
+        *self.space.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the cluster's quota on the total length of all keys and values, or removes it. Any node can do this.
+    ///
+    /// A write that would grow the data beyond the quota fails with [`Error::QuotaExceeded`]. A quota below the current size deletes nothing.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] before cluster format 5, and for a custom state machine. Otherwise as for a write.
+    pub async fn set_quota(&self, bytes: Option<u64>) -> Result<()> {
+        let unsupported = |why: &str| Error::Unsupported(format!("a quota needs {why}"));
+        let kv = self.local.as_ref().ok_or_else(|| unsupported("the key-value store"))?;
+        // A linearizable read waits until this node has applied a format switch that is already committed.
+        kv.get_many(ReadAt::Linearizable, Vec::new()).await?;
+        while self.data_size().is_none() {
+            kv.wait_for_switch(unsupported("cluster format 5, which starts once all members support it")).await?;
+        }
+        decode_administered(&kv.written(self.propose(encode_quota(bytes)).await)?)
+    }
+
+    /// Compacts the log, and returns this node's unused space to the file system. The node keeps serving, and needs no leader.
+    ///
+    /// Nodes also do this by themselves after large deletes. The call can take minutes.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if another call is still running, or the store fails, for example for lack of space.
+    pub async fn defragment(&self) -> Result<Defragmented> {
+        let running = self.space.defragmenting.clone().try_lock_owned();
+        let running = running.map_err(|_| Error::Unavailable("the node is already defragmenting".to_owned()))?;
+        let space = self.space.clone();
+        let before_bytes = blocking(move || Ok(space.directory_bytes())).await?;
+        // The log may be impossible to compact, for example without space for a snapshot. The data can shrink anyway.
+        if let Err(RequestError::Rejected(RejectReason::Stopped)) = self.shrink_log().await {
+            return Err(Error::Closed);
+        }
+        let space = self.space.clone();
+        let after_bytes = blocking(move || {
+            let _running = running;
+            space.defragment()
+        });
+        Ok(Defragmented { before_bytes, after_bytes: after_bytes.await? })
+    }
+
+    /// Returns the gauges for the data size and the disk reserve, as far as they apply to this node.
+    pub(crate) fn space_metrics(&self) -> impl Iterator<Item = Metric> {
+        let (data, disk) = (self.data_size(), self.disk_usage());
+        [
+            ("coracle_data_bytes", "Total length of all keys and values.", data.map(|data| data.bytes)),
+            ("coracle_quota_bytes", "Quota on the data size.", data.and_then(|data| data.quota)),
+            ("coracle_disk_reserve_bytes", "Disk space that the node keeps free.", disk.map(|disk| disk.reserve_bytes)),
+            (
+                "coracle_disk_room_bytes",
+                "Free space beyond the reserve and unflushed data.",
+                disk.map(|disk| disk.room_bytes),
+            ),
+        ]
+        .into_iter()
+        .filter_map(|(name, help, bytes)| Some(Metric::gauge(name, help, bytes? as f64)))
+    }
+}
+
+async fn blocking(work: impl FnOnce() -> Result<u64> + Send + 'static) -> Result<u64> {
+    tokio::task::spawn_blocking(work).await.unwrap_or(Err(Error::Closed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_reserve_scales_with_the_volume() {
+        let reserves = [48, 96, 600, 10_240, 1 << 20].map(|mib: u64| default_reserve(mib << 20) >> 20);
+        assert_eq!(reserves, [16, 32, 32, 512, 1024]);
+    }
+}

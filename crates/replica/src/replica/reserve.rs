@@ -1,0 +1,177 @@
+//! The disk reserve (C30): a leader refuses growing commands while no majority of the voters has room for them.
+//!
+//! Each node reports its room, the free space beyond its reserve, together with the applied index at which it measured.
+//! The leader charges all later entries against that room, so a burst of writes cannot outrun the reports.
+//!
+//! `Body` cannot gain a variant, so a report travels as a `ProposeResponse` without outcomes. Its nonce exceeds every term,
+//! which makes older versions ignore it as an invalid [clock reading](crate::clock_reading).
+
+use std::{collections::BTreeMap, time::Duration};
+
+use coracle_core::{Body, Index, NodeId, RejectReason, Term, Time};
+
+use super::Replica;
+use crate::RequestError;
+
+/// Disk space that a byte of a command can take: once in the log, and twice in a store that rounds its pages up.
+const COST: u64 = 3;
+/// Part of the reserve that the last admitted command may use.
+const OVERDRAFT_BYTES: u64 = 4 << 20;
+/// Marks the nonce of a report. The other bits hold the applied index.
+const REPORT: u64 = 1 << 63;
+/// Minimum time between two reports of a room that has barely changed.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// Time after which a report is forgotten, for example because its node was restarted without a reserve.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
+/// Time after which the leader checks again which voters are active.
+const QUORUM_AGE_MAX: Duration = Duration::from_millis(100);
+/// Size below which a tight disk does not lower the log's limit. A slightly slow follower would need a snapshot otherwise.
+const LOG_BYTES_MIN: u64 = 8 << 20;
+/// First cluster format in which all members understand the refusal of a forwarded command.
+pub(super) const FORMAT: u32 = 5;
+
+/// This replica's knowledge of the members' disks.
+#[derive(Debug, Default)]
+pub(super) struct Reserve {
+    /// Returns whether a command may grow the state. Without it, no command is refused.
+    may_grow: Option<fn(&[u8]) -> bool>,
+    /// This node's latest room, and the applied index at which it was measured.
+    own: Option<(u64, Index)>,
+    /// This node's last report to the current leader, and its time.
+    reported: Option<(Room, Time)>,
+    /// Latest room of each member that has a reserve, and when it arrived.
+    rooms: BTreeMap<NodeId, (Room, Time)>,
+    /// Room of the best majority, and when it was computed.
+    quorum: Option<(Room, Time)>,
+    /// Total size of the entries appended or proposed so far, on the scale of `LogSize::appended`.
+    position: u64,
+    /// Time until which a new leader expects the first reports.
+    awaited_until: Time,
+    /// The log's size limit before a tight disk lowered it.
+    log_bytes_max: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Room {
+    bytes: u64,
+    /// Position at which later entries may have used up `bytes`.
+    limit: u64,
+}
+
+const UNLIMITED: Room = Room { bytes: u64::MAX, limit: u64::MAX };
+
+impl Replica {
+    /// Enables the disk reserve: as a leader, this replica refuses commands for which `may_grow` returns true while no majority has room.
+    pub fn set_growth_check(&mut self, may_grow: fn(&[u8]) -> bool) {
+        self.reserve.may_grow = Some(may_grow);
+    }
+
+    /// Records how many bytes this node can still write before it reaches its disk reserve. All entries up to `applied` must be accounted for.
+    ///
+    /// Call this every second, or more often if the room is small.
+    pub fn set_disk_room(&mut self, now: Time, bytes: u64, applied: Index) {
+        self.now = self.now.max(now);
+        self.is_drained = false;
+        self.reserve.own = Some((bytes, applied));
+        self.note_room(self.options.raft.id, bytes, applied);
+        // The log is the only thing that can give way, so it gets at most half of what it could grow to.
+        let configured = *self.reserve.log_bytes_max.get_or_insert(self.options.log_bytes_max);
+        let share = bytes.saturating_add(self.compaction.log.bytes()) / 2;
+        self.options.log_bytes_max = share.max(LOG_BYTES_MIN).min(configured);
+        self.compaction.mark_due();
+        self.report_room();
+    }
+
+    fn note_room(&mut self, node: NodeId, bytes: u64, applied: Index) {
+        let log = &self.compaction.log;
+        let limit = log.appended().saturating_sub(log.bytes_after(applied)).saturating_add(bytes / COST);
+        self.reserve.rooms.insert(node, (Room { bytes, limit }, self.now));
+        self.reserve.quorum = None;
+    }
+
+    /// Forgets the reports of the last term when the term or the leader changes.
+    pub(super) fn reset_rooms(&mut self) {
+        let (reserve, own) = (&mut self.reserve, self.options.raft.id);
+        reserve.rooms.retain(|node, _| *node == own);
+        (reserve.reported, reserve.quorum, reserve.position) = (None, None, 0);
+        reserve.awaited_until = self.now.plus(self.options.raft.election_timeout_max);
+    }
+
+    /// Sends the first report to a new leader.
+    pub(super) fn consider_room_report(&mut self) {
+        if self.reserve.reported.is_none() {
+            self.report_room();
+        }
+    }
+
+    fn report_room(&mut self) {
+        let (own, term) = (self.options.raft.id, self.raft.term());
+        let Some((bytes, applied)) = self.reserve.own else { return };
+        // A message may leave only after its term is durable (C5).
+        let leader = self.raft.leader().filter(|leader| *leader != own && self.durable_term.term == term);
+        let (Some(leader), Some(&(room, _))) = (leader, self.reserve.rooms.get(&own)) else { return };
+        let is_current = |(last, at): (Room, Time)| {
+            let change = last.bytes.abs_diff(bytes).max(last.limit.abs_diff(room.limit).saturating_mul(COST));
+            self.now.since(at) < REPORT_INTERVAL && change <= last.bytes / 8
+        };
+        if !self.is_stopped && !self.reserve.reported.is_some_and(is_current) {
+            self.reserve.reported = Some((room, self.now));
+            let report = Body::ProposeResponse { nonce: REPORT | applied.0, sequence: bytes, outcomes: Vec::new() };
+            self.effects.send_early(leader, term, report);
+        }
+    }
+
+    /// Records a follower's room if the message is a report.
+    pub(super) fn on_room_message(&mut self, from: NodeId, term: Term, body: &Body) {
+        if let Body::ProposeResponse { nonce, sequence, outcomes } = body
+            && outcomes.is_empty()
+            && nonce & REPORT != 0
+            && term == self.raft.term()
+            && self.raft.is_leader()
+            && self.raft.membership_at(Index::MAX).1.node(from).is_some()
+        {
+            self.note_room(from, *sequence, Index(nonce & !REPORT));
+        }
+    }
+
+    /// Checks that a majority has room for a command that this leader is about to append, and charges the command.
+    pub(super) fn admit_to_disk(&mut self, command: &[u8]) -> Result<(), RequestError> {
+        let Some(may_grow) = self.reserve.may_grow.filter(|_| !self.reserve.rooms.is_empty()) else { return Ok(()) };
+        let (room, bytes) = (self.quorum_room(), command.len() as u64);
+        let position = self.reserve.position.max(self.compaction.log.appended());
+        let is_low = room.bytes == 0 || bytes * COST > room.bytes.saturating_add(OVERDRAFT_BYTES);
+        if (is_low || position > room.limit) && may_grow(command) {
+            // If only recent entries may have used up the room, the next reports decide.
+            return Err(if is_low { RequestError::LowSpace } else { RequestError::Rejected(RejectReason::Busy) });
+        }
+        self.reserve.position = position + bytes;
+        Ok(())
+    }
+
+    fn quorum_room(&mut self) -> Room {
+        if let Some((room, _)) = self.reserve.quorum.filter(|(_, at)| self.now.since(*at) < QUORUM_AGE_MAX) {
+            return room;
+        }
+        let (now, status, reserve) = (self.now, self.raft.status(), &mut self.reserve);
+        reserve.rooms.retain(|_, (_, at)| now.since(*at) < REPORT_AGE_MAX);
+        // Disks tend to fill up together, so a new leader does not outrun its own room before it has the reports.
+        let own = reserve.rooms.get(&status.id).filter(|_| now < reserve.awaited_until);
+        let unreported = own.map_or(UNLIMITED, |(own, _)| Room { bytes: u64::MAX, ..*own });
+        let room_of = |voter: &NodeId| reserve.rooms.get(voter).map_or(unreported, |(room, _)| *room);
+        let mut voters: Vec<NodeId> = status.membership.voters().collect();
+        let majority = voters.len() / 2 + 1;
+        // A silent voter's room commits nothing. Without an active majority, however, space is not the problem.
+        let is_active = |voter: &NodeId| status.peers.iter().all(|peer| peer.id != *voter || peer.is_active);
+        if voters.iter().filter(|voter| is_active(voter)).count() >= majority {
+            voters.retain(is_active);
+        }
+        let of_majority = |field: fn(Room) -> u64| {
+            let mut values: Vec<u64> = voters.iter().map(room_of).map(field).collect();
+            values.sort_unstable_by(|a, b| b.cmp(a));
+            values.get(majority - 1).copied().unwrap_or(u64::MAX)
+        };
+        let room = Room { bytes: of_majority(|room| room.bytes), limit: of_majority(|room| room.limit) };
+        reserve.quorum = Some((room, now));
+        room
+    }
+}

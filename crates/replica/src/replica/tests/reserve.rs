@@ -1,0 +1,115 @@
+//! The disk reserve. Commands longer than 8 bytes count as growing.
+
+use super::*;
+use crate::{Reply, clock_reading::ClockReading};
+
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+const AMPLE: u64 = 1 << 40;
+
+/// Starts a cluster, and returns it with its leader and the two followers.
+fn cluster(format: u32) -> (Cluster, [NodeId; 3]) {
+    let mut cluster = Cluster::new(3, true, 1, defaults);
+    for id in NODES {
+        cluster.call(id, |replica| replica.set_growth_check(|command| command.len() > 8));
+        NODES.into_iter().filter(|peer| *peer != id).for_each(|peer| cluster.set_peer_format(id, peer, format));
+    }
+    let leader = cluster.elect();
+    cluster.run_for(2 * SECOND);
+    let mut nodes = NODES;
+    nodes.sort_by_key(|id| *id != leader);
+    (cluster, nodes)
+}
+
+impl Cluster {
+    fn set_rooms(&mut self, rooms: &[(NodeId, u64)]) {
+        for &(id, bytes) in rooms {
+            let (now, applied) = (self.now, self.replica(id).status().applied_index);
+            self.call(id, |replica| replica.set_disk_room(now, bytes, applied));
+        }
+        self.run_for(SECOND / 10);
+    }
+
+    fn write(&mut self, id: NodeId, bytes: usize) -> Result<Reply, RequestError> {
+        let request = RequestId((1 << 32) + self.replies().len() as u64);
+        self.input(id, Input::Propose { request, command: vec![0; bytes].into() });
+        self.wait_for(&[request]);
+        self.reply(request).unwrap().clone()
+    }
+}
+
+#[test]
+fn c30_leader_refuses_growth_only_while_no_majority_has_room() {
+    let (mut cluster, [leader, a, b]) = cluster(5);
+    for full in [leader, a] {
+        cluster.set_rooms(&[(leader, AMPLE), (a, AMPLE), (b, AMPLE), (full, 0)]);
+        assert!(cluster.write(a, 100).is_ok(), "one full node stops nothing");
+    }
+    cluster.set_rooms(&[(b, 0)]);
+    let last = cluster.replica(leader).status().last_index;
+    assert_eq!([leader, a].map(|id| cluster.write(id, 100)), [const { Err(RequestError::LowSpace) }; 2]);
+    assert_eq!(cluster.replica(leader).status().last_index, last, "nothing was appended");
+    assert!(cluster.write(a, 8).is_ok());
+
+    cluster.input(leader, Input::Transfer { to: Some(a) });
+    assert!(cluster.run_until(SECOND, |cluster| cluster.leader() == Some(a)));
+    assert_eq!(cluster.write(a, 100), Err(RequestError::LowSpace), "a new leader gets reports at once");
+    cluster.set_rooms(&[(b, AMPLE)]);
+    assert!(cluster.write(b, 100).is_ok());
+}
+
+#[test]
+fn c30_room_of_a_silent_voter_does_not_count() {
+    let (mut cluster, [leader, a, b]) = cluster(5);
+    cluster.set_rooms(&[(leader, AMPLE), (a, 0), (b, AMPLE)]);
+    cluster.stop(b);
+    cluster.run_for(3 * SECOND);
+    assert_eq!(cluster.write(leader, 100), Err(RequestError::LowSpace));
+}
+
+#[test]
+fn c30_writes_cannot_outrun_the_reports() {
+    let (mut cluster, nodes @ [leader, ..]) = cluster(5);
+    let rooms = nodes.map(|id| (id, 30_000));
+    cluster.set_rooms(&rooms);
+    assert_eq!(cluster.write(leader, 2 << 20), Err(RequestError::LowSpace));
+    let results: Vec<_> = (0..5).map(|_| cluster.write(leader, 4000).map(drop)).collect();
+    let busy = || Err(RequestError::Rejected(RejectReason::Busy));
+    assert_eq!(results, [Ok(()), Ok(()), Ok(()), busy(), busy()]);
+    cluster.run_for(SECOND);
+    cluster.set_rooms(&rooms);
+    assert!(cluster.write(leader, 4000).is_ok());
+}
+
+#[test]
+fn c30_tight_disk_compacts_the_log_early() {
+    let (mut cluster, [leader, ..]) = cluster(5);
+    (0..10).for_each(|_| drop(cluster.write(leader, 1 << 20).unwrap()));
+    cluster.set_rooms(&[(leader, AMPLE)]);
+    assert_eq!(cluster.replica(leader).status().base_index, Index::ZERO);
+    cluster.set_rooms(&[(leader, 0)]);
+    assert!(cluster.replica(leader).compaction.log.bytes() <= 4 << 20);
+}
+
+#[test]
+fn c26_reserve_sends_nothing_that_an_older_version_would_misread() {
+    let (mut cluster, nodes @ [leader, a, _]) = cluster(4);
+    cluster.delivered.clear();
+    cluster.set_rooms(&nodes.map(|id| (id, 0)));
+    // Older versions ignore a reading from a term that has not begun.
+    let readings = cluster.delivered.iter().filter_map(|message| ClockReading::from_body(&message.body));
+    assert_eq!(readings.map(|reading| reading.term > Term::MAX).collect::<Vec<_>>(), [true; 2]);
+    assert_eq!(cluster.write(leader, 100), Err(RequestError::LowSpace));
+    assert_eq!(cluster.write(a, 100), Err(RequestError::Rejected(RejectReason::Busy)));
+}
+
+#[test]
+fn reclaiming_compacts_the_log_of_a_durable_state_without_a_snapshot() {
+    let mut cluster = Cluster::new(1, true, 1, small_log);
+    let (id, request) = (cluster.elect(), RequestId(1));
+    (0..10).for_each(|_| drop(cluster.write(id, 8).unwrap()));
+    cluster.call(id, |replica| replica.reclaim_with(request));
+    cluster.input(id, Input::TakeSnapshot { request });
+    cluster.wait_for(&[request]);
+    let replica = cluster.replica(id);
+    assert!(replica.status().base_index > Index::ZERO && replica.compaction.newest.is_none());
+}
