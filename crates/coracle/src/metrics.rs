@@ -100,12 +100,16 @@ fn state(status: &NodeStatus) -> [Metric; 12] {
         ("coracle_damaged_entries", "Damaged log entries that are not repaired yet.", status.damaged_entries as f64),
         ("coracle_no_space", "1 while the log waits for space on the disk.", flag(status.no_space.is_some())),
         ("coracle_disk_slow", "1 while a write to the log exceeds its time limit.", flag(status.is_disk_slow)),
-        ("coracle_state_behind", "1 while the node waits for a snapshot.", flag(status.is_state_behind)),
+        (
+            "coracle_state_behind",
+            "1 while the node waits for a snapshot or rebuilds its state.",
+            flag(status.is_state_behind),
+        ),
     ]
     .map(|(name, help, value)| Metric::gauge(name, help, value))
 }
 
-fn events(status: &NodeStatus, measured: &NodeMeasurements) -> [Metric; 5] {
+fn events(status: &NodeStatus, measured: &NodeMeasurements) -> [Metric; 6] {
     let counters = |label: &'static str, counts: &[(&str, u64)]| {
         Samples::Counter(
             counts.iter().map(|(value, count)| (vec![(label, (*value).to_owned())], *count as f64)).collect(),
@@ -138,6 +142,11 @@ fn events(status: &NodeStatus, measured: &NodeMeasurements) -> [Metric; 5] {
             samples: failures,
         },
         Metric { name: "coracle_snapshots_total", help: "Snapshots of the state.", samples: snapshots },
+        Metric::counter(
+            "coracle_state_rebuilds_total",
+            "Rebuilds that this node has started because its state was damaged.",
+            measured.state_rebuilds as f64,
+        ),
     ]
 }
 

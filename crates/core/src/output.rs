@@ -293,6 +293,13 @@ pub enum Event {
     },
     /// The log has no damaged entries any more.
     Repaired,
+    /// The state is damaged. This node sets it aside and serves no reads until it is rebuilt, but still votes.
+    StateDamaged,
+    /// The damaged state has been rebuilt, and this node serves reads again.
+    StateRebuilt {
+        /// Applied index of the new state.
+        index: Index,
+    },
     /// A log write takes longer than its limit.
     DiskSlow,
     /// The slow log write has finished.
@@ -331,6 +338,9 @@ pub enum Fatal {
         /// Last index of the log.
         last_index: Index,
     },
+    /// The state is damaged, and there is nothing to rebuild it from, or the damage keeps returning.
+    #[error("cannot rebuild the damaged state")]
+    StateDamaged,
 }
 
 #[cfg(all(test, target_pointer_width = "64"))]

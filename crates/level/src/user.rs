@@ -6,7 +6,7 @@ use std::{
     ops::Bound,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
 
@@ -348,6 +348,8 @@ pub struct UserFeed(Arc<Published>);
 
 #[derive(Debug, Default)]
 struct Published {
+    /// Whether the state is being rebuilt. The last complete table and format stay published meanwhile.
+    is_paused: AtomicBool,
     format: AtomicU32,
     version: AtomicU64,
     table: Mutex<Arc<UserTable>>,
@@ -387,11 +389,20 @@ impl UserFeed {
         self.0.format.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.0.is_paused.store(is_paused, Ordering::Relaxed);
+    }
+
     pub(crate) fn set_format(&self, format: u32) {
-        self.0.format.store(format, Ordering::Relaxed);
+        if !self.0.is_paused.load(Ordering::Relaxed) {
+            self.0.format.store(format, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn publish(&self, table: Arc<UserTable>) {
+        if self.0.is_paused.load(Ordering::Relaxed) {
+            return;
+        }
         *self.0.table.lock().unwrap_or_else(PoisonError::into_inner) = table;
         self.0.version.fetch_add(1, Ordering::Release);
         self.0.changed.notify_waiters();

@@ -38,6 +38,7 @@ mod pipeline;
 mod pool;
 mod process;
 mod reads;
+mod rebuild;
 mod refresh;
 mod report;
 mod round_trip;

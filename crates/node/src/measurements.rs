@@ -114,6 +114,8 @@ pub struct NodeMeasurements {
     pub snapshots_sent: u64,
     /// Number of snapshots from a leader that have replaced this node's state.
     pub snapshots_installed: u64,
+    /// Number of times that this node has found its state damaged and started to rebuild it.
+    pub state_rebuilds: u64,
 }
 
 impl Node {
@@ -170,6 +172,7 @@ pub(crate) struct Meter {
     pub(crate) snapshots_taken: AtomicU64,
     pub(crate) snapshots_sent: AtomicU64,
     pub(crate) snapshots_installed: AtomicU64,
+    pub(crate) state_rebuilds: AtomicU64,
 }
 
 impl Meter {
@@ -194,6 +197,7 @@ impl Meter {
             snapshots_taken: self.snapshots_taken.load(Relaxed),
             snapshots_sent: self.snapshots_sent.load(Relaxed),
             snapshots_installed: self.snapshots_installed.load(Relaxed),
+            state_rebuilds: self.state_rebuilds.load(Relaxed),
         }
     }
 }

@@ -73,6 +73,11 @@ impl SharedReads {
         !self.running.is_empty() && self.running.contains_key(&request)
     }
 
+    /// Removes the queries that a thread of the state machine has.
+    pub(crate) fn take_running(&mut self) -> Vec<PendingRequest> {
+        self.running.drain().map(|(_, (pending, _))| pending).collect()
+    }
+
     /// Ends all queries. Those that the replica has seen have an unknown outcome.
     pub(crate) fn clear(&mut self) {
         for Query { pending, .. } in self.arrived.drain(..) {
@@ -138,20 +143,19 @@ impl EventLoop {
     pub(crate) fn answer_reads(&mut self, now: Time, barrier: RequestId, outcome: Outcome) {
         let Some(mut queries) = self.reads.waiting.remove(&barrier) else { return };
         let confirmed = outcome.map(|reply| reply.index);
-        let stopped: Outcome = Err(RequestError::Rejected(RejectReason::Stopped));
         for Query { request, query, pending } in queries.drain(..) {
             self.reads.release(&query);
             let outcome = match confirmed.clone() {
                 Err(error) => Err(error),
                 Ok(_) if pending.waiter.is_abandoned() => continue,
                 // The state machine may have failed after the barrier, in the middle of an entry.
-                Ok(_) if self.failure.is_some() => stopped.clone(),
+                Ok(_) if self.failure.is_some() || self.replica.state_damage().is_some() => self.refusal(),
                 Ok(index) => match self.storage.run_state(StateEffect::Query { request, query }) {
                     Some(Completion::Answered { answer, .. }) => Ok(Reply { data: answer, index }),
-                    // The state machine has failed, which stops the replica.
+                    // The state machine has failed, which stops the replica or starts a rebuild.
                     Some(failed) => {
                         self.complete(now, failed);
-                        stopped.clone()
+                        self.refusal()
                     }
                     None => {
                         self.reads.running.insert(request, (pending, index));
@@ -165,6 +169,12 @@ impl EventLoop {
             // This saves an allocation.
             self.reads.arrived = queries;
         }
+    }
+
+    /// Returns the outcome of a query after the state machine has failed.
+    fn refusal(&self) -> Outcome {
+        let reason = if self.failure.is_some() { RejectReason::Stopped } else { self.replica.redirection() };
+        Err(RequestError::Rejected(reason))
     }
 
     /// Takes an answer from a thread of the state machine.

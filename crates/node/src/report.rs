@@ -186,6 +186,7 @@ fn observation(event: &NodeEvent) -> Observation {
             Event::ChangeCalledOff(_)
             | Event::TransferAborted { .. }
             | Event::Damaged { .. }
+            | Event::StateDamaged
             | Event::DiskSlow
             | Event::DiskFull
             | Event::PeerFault { .. },

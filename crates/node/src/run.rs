@@ -70,6 +70,8 @@ pub(crate) struct EventLoop {
     pub(crate) published_at: Time,
     /// Whether the status may have changed since.
     pub(crate) is_changed: bool,
+    /// Time of the last poll for damage in the state.
+    pub(crate) state_checked_at: Time,
     /// Description of the first storage failure, and whether damaged data caused it. The replica's reason to stop lacks both.
     pub(crate) failure: Option<(String, bool)>,
     /// Whether a snapshot was abandoned for lack of space, and none has succeeded since.
@@ -144,6 +146,7 @@ impl EventLoop {
             self.process(now, item);
         }
         self.confirm_reads(now);
+        self.poll_state_health(now);
         self.replica.handle(now, Input::Time);
         if self.known_peers.is_hint_outdated(self.replica.raft().commit_index()) {
             self.sync_peers(now);
@@ -262,7 +265,7 @@ impl EventLoop {
                 let index = applied.applied;
                 self.state.observers.publish(Detail::Traffic, || Observation::Applied { index });
             }
-            Completion::Failed { what, is_damage, .. } => {
+            Completion::Failed { what, is_damage, .. } if !self.replica.survives(&completion) => {
                 self.failure.get_or_insert_with(|| (what.clone(), *is_damage));
             }
             Completion::NoSpace(what) => {
@@ -387,6 +390,8 @@ impl EventLoop {
                 tracing::error!(%at, "no other member has the damaged entry: this ends when a leader that was elected without this node writes another entry at its index; without a majority for that, only a copy of this node's disk can bring the entry back");
             }
             Event::Repaired => tracing::info!("the log is repaired"),
+            Event::StateDamaged => self.report_state_damage(now),
+            Event::StateRebuilt { index } => tracing::info!(%index, "rebuilt the damaged state: serving reads again"),
             Event::DiskSlow => tracing::warn!("a write to the log takes longer than its limit"),
             // The completion that caused this event was logged, with the missing space.
             Event::DiskFull => {}
@@ -530,7 +535,7 @@ fn stop_reason(reason: Option<Fatal>, what: String, failure: Option<(String, boo
         _ => what,
     };
     match reason {
-        Some(Fatal::Damaged { .. } | Fatal::LostLog { .. }) => StopReason::Damaged(what),
+        Some(Fatal::Damaged { .. } | Fatal::LostLog { .. } | Fatal::StateDamaged) => StopReason::Damaged(what),
         Some(Fatal::PersistFailed) | None if is_damage => StopReason::Damaged(what),
         Some(Fatal::PersistFailed) | None => StopReason::Storage(what),
         Some(_) => StopReason::Internal(what),

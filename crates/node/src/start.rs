@@ -154,6 +154,11 @@ impl Starting {
         if let Some(reserve) = &self.start.disk_reserve {
             replica.set_growth_check(reserve.may_grow);
         }
+        replica.set_state_health(storage.state_health.clone());
+        // A log that never blocks is in memory, and has no device to scrub.
+        if storage.log_blocks() {
+            replica.start_scrub();
+        }
         state.set_external(storage.refresh.external.clone());
         Ok((replica, storage))
     }
@@ -196,6 +201,7 @@ impl Starting {
             unreachable: BTreeSet::new(),
             published_at: Time::ZERO,
             is_changed: true,
+            state_checked_at: Time::ZERO,
             failure: None,
             has_abandoned_snapshot: false,
             fatal: None,

@@ -44,7 +44,7 @@ pub struct NodeStatus {
     pub damaged_entries: usize,
     /// A damaged entry that no other member has. It remains until a leader that was elected without this node writes another entry at its index.
     pub lost_entry: Option<Index>,
-    /// Whether the node's state is older than the start of its log. The node then waits for a snapshot from the leader.
+    /// Whether the node's state is older than the start of its log, or is being rebuilt after damage. The node serves no reads until it has caught up.
     pub is_state_behind: bool,
     /// Description of the missing space while the log waits for some. The node rejects commands and does not campaign meanwhile.
     pub no_space: Option<String>,

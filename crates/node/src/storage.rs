@@ -12,7 +12,7 @@ use std::{
 };
 
 use coracle_core::{GroupId, Persist, Run};
-use coracle_replica::{Completion, LogWorker, SnapshotWorker, StateEffect, StateTime, StateWorker};
+use coracle_replica::{Completion, LogWorker, SnapshotWorker, StateEffect, StateHealth, StateTime, StateWorker};
 use coracle_storage::{LogStore, SnapshotStore, StateMachine};
 use tokio::time::Instant;
 
@@ -61,6 +61,7 @@ pub(crate) struct Storage {
     snapshots: SerialQueue<SnapshotWork>,
     /// Time of the state machine, for the replica.
     pub(crate) state_time: StateTime,
+    pub(crate) state_health: Option<StateHealth>,
     pub(crate) refresh: Refresh,
     tracker: TaskTracker,
 }
@@ -116,7 +117,8 @@ impl InlineState {
         let now = Instant::now();
         let has_time = now - *self.first_effect_at.get_or_insert(now) < INLINE_TIME_MAX;
         // The thread holds the lock while it works, so these conditions come before the lock.
-        if has_time && !self.is_offloaded && !matches!(effect, StateEffect::InstallSnapshot { .. }) {
+        let replaces_state = matches!(effect, StateEffect::InstallSnapshot { .. }) || StateHealth::is_reset(&effect);
+        if has_time && !self.is_offloaded && !replaces_state {
             let mut runner = lock(&self.runner);
             let machine = runner.worker.machine();
             if machine.is_quick(entry_bytes(&effect)) && (self.is_clock_paused || is_cheap(machine, &effect)) {
@@ -214,7 +216,7 @@ impl Storage {
         let is_quick = machine.is_quick(0);
         let external = ExternalLink::of(&mut *machine);
         let worker = StateWorker::new(machine, snapshots);
-        let state_time = worker.time();
+        let (state_time, state_health) = (worker.time(), worker.health().cloned());
         let runner = StateRunner {
             worker,
             snapshots: threads.snapshots.clone(),
@@ -240,7 +242,15 @@ impl Storage {
                 LogAccess::Threads { group, inbox, token, writes, reads }
             }
         };
-        Ok(Storage { log, state, snapshots: snapshot_queue, state_time, refresh: Refresh::new(external), tracker })
+        Ok(Storage {
+            log,
+            state,
+            snapshots: snapshot_queue,
+            state_time,
+            state_health,
+            refresh: Refresh::new(external),
+            tracker,
+        })
     }
 
     /// Returns whether a write to the log waits for a device.

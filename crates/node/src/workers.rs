@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_core::{Index, InstallSnapshot, NodeId, Term};
-use coracle_replica::{Completion, LogWorker, RequestId, SnapshotWorker, StateEffect, StateWorker, Work};
+use coracle_replica::{Completion, LogWorker, RequestId, SnapshotWorker, StateEffect, StateHealth, StateWorker, Work};
 
 use crate::{
     applied::is_barrier,
@@ -64,7 +64,7 @@ impl StateRunner {
         }
         match self.worker.run(effect) {
             Work::Done(completion) => {
-                self.has_failed |= matches!(completion, Completion::Failed { .. });
+                self.has_failed |= matches!(completion, Completion::Failed { .. }) && !self.is_damaged();
                 Some(completion)
             }
             Work::Snapshot(job) => {
@@ -72,6 +72,11 @@ impl StateRunner {
                 None
             }
         }
+    }
+
+    /// Returns whether the state waits to be rebuilt. The worker refuses all other work meanwhile.
+    fn is_damaged(&self) -> bool {
+        self.worker.health().is_some_and(StateHealth::is_damaged)
     }
 
     /// Passes a query to a state outside of the store. An error there is for the caller only, because the query has changed nothing.
@@ -100,8 +105,9 @@ impl Worker<StateEffect> for StateRunner {
 
     /// Makes the state durable, so that the next start has fewer entries to apply.
     fn finish(&mut self) {
+        let is_unusable = self.has_failed || self.is_damaged();
         let machine = self.worker.machine();
-        if self.has_failed || !machine.is_durable() {
+        if is_unusable || !machine.is_durable() {
             return;
         }
         if let Err(error) = machine.flush() {

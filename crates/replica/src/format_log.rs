@@ -46,6 +46,10 @@ impl LogStore for FormatLog {
         self.log.read(group, from, to, bytes_max)
     }
 
+    fn evict(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) {
+        self.log.evict(group, from, to, bytes_max);
+    }
+
     fn never_blocks(&self) -> bool {
         self.log.never_blocks()
     }

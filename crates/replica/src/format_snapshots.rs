@@ -47,6 +47,10 @@ impl SnapshotStore for FormatSnapshots {
         self.snapshots.read(content, offset, len)
     }
 
+    fn evict(&self, content: u64) {
+        self.snapshots.evict(content);
+    }
+
     fn keep_only(&self, content: u64) -> Result<(), StorageError> {
         self.snapshots.keep_only(content)
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_core::{GroupId, Index, LogRead, Persist, Ticket};
 use coracle_storage::{LogBatch, LogStore, StorageError};
 
-use crate::Completion;
+use crate::{Completion, replica::SCRUB_READ};
 
 /// Writes and reads the log of one group. A read may run beside a write.
 #[derive(Clone)]
@@ -30,6 +30,9 @@ impl LogWorker {
 
     /// Reads the entries `from..=to`: at most `bytes_max`, but at least one entry.
     pub fn read(&self, request: u64, from: Index, to: Index, bytes_max: usize) -> Completion {
+        if request == SCRUB_READ {
+            self.log.evict(self.group, from, to, bytes_max);
+        }
         match self.log.read(self.group, from, to, bytes_max) {
             Ok(result) => Completion::LogRead { request, result },
             // The log was truncated after this read was requested. The core checks whether that is possible, and asks again if it still needs the entries (C9).

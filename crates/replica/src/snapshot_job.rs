@@ -4,12 +4,13 @@ use coracle_storage::{Applied, FlushJob};
 
 use crate::{
     Completion,
+    state_health::JobGuard,
     state_worker::{SnapshotWrite, failed},
 };
 
 /// Writes a snapshot, or flushes the state. Call [`run`](SnapshotJob::run) on a thread of its own, or [`step`](SnapshotJob::step) repeatedly.
 #[derive(Debug)]
-pub struct SnapshotJob(Task);
+pub struct SnapshotJob(Task, Option<JobGuard>);
 
 enum Task {
     Snapshot(SnapshotWrite),
@@ -19,11 +20,15 @@ enum Task {
 
 impl SnapshotJob {
     pub(crate) fn snapshot(writing: SnapshotWrite) -> SnapshotJob {
-        SnapshotJob(Task::Snapshot(writing))
+        SnapshotJob(Task::Snapshot(writing), None)
     }
 
     pub(crate) fn flush(job: FlushJob) -> SnapshotJob {
-        SnapshotJob(Task::Flush(Some(job)))
+        SnapshotJob(Task::Flush(Some(job)), None)
+    }
+
+    pub(crate) fn set_guard(&mut self, guard: JobGuard) {
+        self.1 = Some(guard);
     }
 
     /// Does all of the work.
@@ -37,7 +42,16 @@ impl SnapshotJob {
 
     /// Does the next part of the work. The last part returns the completion, and `step` must not be called again.
     pub fn step(&mut self) -> Option<Completion> {
-        match &mut self.0 {
+        match &self.1 {
+            Some(guard) => guard.step(|| self.0.step()),
+            None => self.0.step(),
+        }
+    }
+}
+
+impl Task {
+    fn step(&mut self) -> Option<Completion> {
+        match self {
             Task::Snapshot(writing) => writing.step(),
             Task::Flush(job) => Some(match job.take()?() {
                 Ok(flushed) => Completion::Flushed { applied: Applied { applied: flushed, flushed } },

@@ -8,6 +8,7 @@ use coracle_storage::{SnapshotStore, SnapshotWriter, StorageError};
 
 use crate::{
     Completion,
+    replica::SCRUB_PEER,
     state_worker::{damaged, failed, is_no_space},
 };
 
@@ -52,6 +53,9 @@ impl SnapshotWorker {
     /// Reads up to `len` bytes at `offset` of the snapshot `content`.
     /// Verifies the snapshot before it returns the last chunk, so that no peer gets all of a damaged snapshot.
     pub fn read(&mut self, peer: NodeId, content: u64, offset: u64, len: usize) -> Completion {
+        if peer == SCRUB_PEER && offset == 0 {
+            self.store.evict(content);
+        }
         let read = self.store.read(content, offset, len).and_then(|data| {
             if let Some(data) = &data {
                 self.check(peer, content, offset, data)?;

@@ -6,7 +6,7 @@ use bytes::{Buf, Bytes};
 use coracle_core::{EntryKind, Run, SnapshotMeta};
 use coracle_storage::{Applied, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine, StorageError};
 
-use crate::{Completion, SnapshotJob, StateEffect, StateTime};
+use crate::{Completion, SnapshotJob, StateEffect, StateHealth, StateTime, state_health::StateGuard};
 
 /// Number of bytes that are read or written at once.
 const PIECE_BYTES: usize = 1 << 20;
@@ -18,6 +18,7 @@ pub struct StateWorker {
     machine: Box<dyn StateMachine>,
     snapshots: Arc<dyn SnapshotStore>,
     time: StateTime,
+    guard: StateGuard,
 }
 
 /// Result of a [`StateEffect`].
@@ -43,12 +44,17 @@ impl StateWorker {
     /// Creates a worker for `machine`, which stores its snapshots in `snapshots`.
     pub fn new(machine: Box<dyn StateMachine>, snapshots: Arc<dyn SnapshotStore>) -> StateWorker {
         let time = StateTime::of(&*machine);
-        StateWorker { machine, snapshots, time }
+        StateWorker { guard: StateGuard::new(&*machine), machine, snapshots, time }
     }
 
     /// Returns the time of the state machine, for [`Replica::set_state_time`](crate::Replica::set_state_time).
     pub fn time(&self) -> StateTime {
         self.time.clone()
+    }
+
+    /// Returns the health of the state machine, for [`Replica::set_state_health`](crate::Replica::set_state_health), or `None` if it does not support rebuilds.
+    pub fn health(&self) -> Option<&StateHealth> {
+        self.guard.health()
     }
 
     /// Returns the state machine.
@@ -58,6 +64,18 @@ impl StateWorker {
 
     /// Carries out an effect. Errors are returned as [`Completion::Failed`].
     pub fn run(&mut self, effect: StateEffect) -> Work {
+        if let Some(completion) = self.guard.intercept(&effect, &mut *self.machine, &*self.snapshots) {
+            if StateHealth::is_reset(&effect) {
+                self.time.update(&*self.machine);
+            }
+            return Work::Done(completion);
+        }
+        let mut work = self.carry_out(effect);
+        self.guard.watch(&mut work);
+        work
+    }
+
+    fn carry_out(&mut self, effect: StateEffect) -> Work {
         let done = match effect {
             StateEffect::Apply { entries } => self.apply(&entries),
             StateEffect::Query { request, query } => {

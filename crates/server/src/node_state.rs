@@ -42,7 +42,7 @@ pub(crate) fn problem(status: &StatusResponse) -> Option<String> {
                 .to_owned(),
         ),
         ("", 0) if status.is_state_behind => Some(
-            "the node's state ends before its log begins; the node waits for a snapshot from the leader".to_owned(),
+            "the node's state was damaged or ends before its log begins; the node serves no reads while it replays its log or waits for a snapshot from the leader".to_owned(),
         ),
         ("", 0) => None,
         ("", missing) => Some(match status.lost_entry {

@@ -15,6 +15,7 @@ use coracle_replica::{FormatLog, FormatSnapshots};
 use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
 
 pub(crate) use injector::{DiskOp, FaultInjector};
+pub(crate) use kv::KvDamage;
 pub(crate) use log::{LogState, SimLog};
 
 use self::{kv::SimKv, snapshots::SimSnapshots};
@@ -111,6 +112,14 @@ impl Disk {
 
     pub(crate) fn kv_store(&self, group: GroupId) -> Arc<dyn KvStore> {
         self.with_group(group, |group| group.kv.clone())
+    }
+
+    pub(crate) fn damage_kv(&self, group: GroupId, damage: KvDamage) {
+        self.with_group(group, |group| group.kv.damage(damage));
+    }
+
+    pub(crate) fn is_kv_damaged(&self, group: GroupId) -> bool {
+        self.with_group(group, |group| group.kv.is_damaged())
     }
 
     pub(crate) fn snapshot_store(&self, group: GroupId) -> Arc<dyn SnapshotStore> {

@@ -155,6 +155,7 @@ impl Shape {
             has_moves,
             has_refreshes,
             has_delays,
+            has_damage,
             has_lulls,
             state_latency,
         } = self;
@@ -174,6 +175,7 @@ impl Shape {
         settings.add("shape.is_state_rebuilt", is_state_rebuilt).add("shape.is_upgraded", is_upgraded);
         settings.add("shape.has_moves", has_moves).add("shape.has_refreshes", has_refreshes);
         settings.add("shape.has_delays", has_delays).add("shape.has_lulls", has_lulls);
+        settings.add("shape.has_damage", has_damage);
         settings.add("shape.promotion_timeout", promotion_timeout).add("shape.state_latency", state_latency);
     }
 }

@@ -10,6 +10,7 @@ mod nemesis;
 mod node;
 mod operator;
 mod pace;
+mod rebuild;
 mod refresh;
 
 use std::time::Duration;
@@ -93,6 +94,8 @@ pub(crate) struct Shape {
     pub(crate) has_refreshes: bool,
     /// Whether leaders delay commands during a write, as real nodes do. No seed draws it, for the same reason.
     pub(crate) has_delays: bool,
+    /// Whether key-value data gets damaged at run time, and nodes scrub their logs. No seed draws it, for the same reason.
+    pub(crate) has_damage: bool,
     /// Whether clients regularly go quiet, so that deadlines pass in an idle group.
     pub(crate) has_lulls: bool,
     /// Mean duration of a step of a state machine.
@@ -338,6 +341,7 @@ impl Shape {
             has_moves: false,
             has_refreshes: false,
             has_delays: false,
+            has_damage: false,
             has_lulls: false,
             state_latency: if rng.chance(0.5) {
                 Duration::ZERO

@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_storage::files::{is_unreadable, private_file};
+use coracle_storage::files::{evict_pages, is_unreadable, private_file};
 use rustix::{
     fs::{FallocateFlags, fallocate},
     io::retry_on_intr,
@@ -77,6 +77,9 @@ pub(crate) trait DiskFile: Send + Sync {
 
     /// Makes all earlier writes durable.
     fn sync(&self) -> io::Result<()>;
+
+    /// Drops cached copies of `len` bytes at `offset`, if there is a cache.
+    fn evict(&self, _offset: u64, _len: u64) {}
 }
 
 /// A directory of the operating system's file system.
@@ -160,6 +163,10 @@ fn write_zeros(file: &dyn DiskFile, bytes: u64, zeros: ZeroFill) -> io::Result<(
 }
 
 impl DiskFile for File {
+    fn evict(&self, offset: u64, len: u64) {
+        evict_pages(self, offset, len);
+    }
+
     fn bytes(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }

@@ -237,4 +237,8 @@ impl LogStore for LockedLog {
     ) -> Result<coracle_core::LogRead> {
         self.log.read(group, from, to, bytes_max)
     }
+
+    fn evict(&self, group: GroupId, from: coracle_core::Index, to: coracle_core::Index, bytes_max: usize) {
+        self.log.evict(group, from, to, bytes_max);
+    }
 }

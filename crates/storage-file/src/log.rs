@@ -226,6 +226,14 @@ impl LogStore for FileLog {
         let (runs, _) = self.read_entries(group, &locations)?;
         Ok(if runs.is_empty() { LogRead::Damaged { at: from } } else { LogRead::Entries(runs) })
     }
+
+    fn evict(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) {
+        let locations = self.groups().get(&group).and_then(|log| {
+            let to = log.check_read(from, to).ok()?.ok()?;
+            Some(log.locations(from, to, bytes_max))
+        });
+        read::evict(&locations.unwrap_or_default());
+    }
 }
 
 impl FileLog {

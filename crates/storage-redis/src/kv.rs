@@ -27,6 +27,9 @@ const PAGE_BYTES: usize = 1 << 20;
 /// Maximum number of rows that one request reads or adds.
 const PAGE_ROWS: usize = 4_096;
 
+/// Maximum number of copies of a group's data that are set aside at a time.
+const ASIDE_MAX: usize = 4;
+
 /// Key-value data of one group. A batch is one script. When `write` returns, it is as durable as the server's settings say.
 pub(crate) struct RedisKv {
     server: Arc<Server>,
@@ -89,6 +92,27 @@ impl RedisKv {
     /// Returns the error for a key that exists in only one of the two structures: something else deleted it from the other.
     fn inconsistent(&self, key: &[u8], problem: &str) -> StorageError {
         StorageError::damaged(&self.server.place, format!("the key \"{}\" {problem}", key.escape_ascii()))
+    }
+
+    /// Returns which of the sorted set and the hash exist under `prefix`, by suffix.
+    fn existing(&self, prefix: &str) -> Result<Vec<(&'static str, KeyType)>> {
+        let parts = [("keys", KeyType::SortedSet), ("values", KeyType::Hash)];
+        let mut commands = Commands::default();
+        parts.iter().for_each(|(suffix, kind)| commands.push("EXISTS", &format!("{prefix}:{suffix}"), *kind, []));
+        let found = parts.into_iter().zip(self.server.read(commands)?);
+        Ok(found.filter(|(_, reply)| *reply == Value::Int(1)).map(|(part, _)| part).collect())
+    }
+
+    /// Returns an unused prefix for data that is set aside.
+    fn aside_prefix(&self) -> Result<String> {
+        for number in 1..=ASIDE_MAX {
+            let prefix = format!("{}:aside:{number}", self.meta_key);
+            if self.existing(&prefix)?.is_empty() {
+                return Ok(prefix);
+            }
+        }
+        let what = format!("{ASIDE_MAX} copies of damaged data are kept already: delete {}:aside:*", self.meta_key);
+        Err(StorageError::Invalid(what))
     }
 
     /// Reads one page of a scan. `bounds` are the lower and the upper bound in the server's notation.
@@ -228,6 +252,19 @@ impl KvStore for RedisKv {
         self.server.write(&self.lane, commands)?;
         *state = State { applied, is_replacing: false };
         Ok(())
+    }
+
+    fn set_aside(&self, reason: &str) -> Result<bool> {
+        let mut state = lock(&self.state);
+        let (kept, mut commands) = (self.aside_prefix()?, Commands::default());
+        for (suffix, kind) in self.existing(&self.meta_key)? {
+            commands.rename(&format!("{}:{suffix}", self.meta_key), &format!("{kept}:{suffix}"), kind);
+        }
+        commands.push("HDEL", &self.meta_key, KeyType::Hash, [APPLIED.into(), REPLACING.into()]);
+        self.server.write(&self.lane, commands)?;
+        *state = State::default();
+        tracing::warn!(reason, kept, "set the key-value data aside");
+        Ok(true)
     }
 }
 

@@ -319,6 +319,12 @@ impl Commands {
         self.push("HSET", key, KeyType::Hash, [field.into(), value.into()]);
     }
 
+    /// Renames a key, which must exist.
+    pub(crate) fn rename(&mut self, from: &str, to: &str, kind: KeyType) {
+        self.key(to, kind);
+        self.push("RENAME", from, kind, [to.into()]);
+    }
+
     /// Deletes a key. The server frees the memory in the background.
     pub(crate) fn unlink(&mut self, key: &str, kind: KeyType) {
         self.push("UNLINK", key, kind, []);

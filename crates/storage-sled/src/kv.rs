@@ -29,6 +29,11 @@ const SLICE_ROWS: usize = 1000;
 /// Prefix in the names of trees with key-value data, before the group's number.
 const TREE: &str = "kv/";
 
+/// Prefix in the names of trees with data that was set aside, before the original name and a number.
+const ASIDE: &str = "aside/";
+/// Maximum number of times that a group's data is set aside.
+const ASIDE_MAX: usize = 4;
+
 /// Returns the group of a tree, or `None` if the tree has no key-value data.
 pub(crate) fn group_of(tree: &[u8]) -> Option<GroupId> {
     std::str::from_utf8(tree).ok()?.strip_prefix(TREE)?.parse().ok().map(GroupId)
@@ -191,6 +196,20 @@ impl SledKv {
         self.engine.sync()
     }
 
+    /// Durably copies all rows into a new tree, and returns its name. The rows are not checked, because they may be damaged.
+    fn copy_aside(&self) -> Result<String> {
+        let own = self.tree.name();
+        let mut names = (1..=ASIDE_MAX).map(|number| format!("{ASIDE}{}/{number}", own.escape_ascii()));
+        let name = names.find(|name| self.engine.tree_names().all(|taken| taken != name.as_bytes()));
+        let name =
+            name.ok_or_else(|| StorageError::Invalid(format!("{} was set aside {ASIDE_MAX} times", self.place)))?;
+        let copy = self.engine.tree(&name)?;
+        let copy_row = |row: sled::Result<(IVec, IVec)>| row.and_then(|(key, value)| copy.insert(key, value).map(drop));
+        self.engine.run("copy the data", || self.tree.iter().try_for_each(copy_row))?;
+        self.engine.sync()?;
+        Ok(name)
+    }
+
     fn delete_all(&self) -> Result<()> {
         loop {
             let some = || self.tree.range(rows::DATA_START..).keys().take(SLICE_ROWS).collect::<sled::Result<Vec<_>>>();
@@ -306,6 +325,15 @@ impl KvStore for SledKv {
     fn replace_end(&self, applied: Index) -> Result<()> {
         let mut memory = self.memory_mut(true)?;
         self.set_state(&mut memory, State { applied: Some(applied) })
+    }
+
+    fn set_aside(&self, reason: &str) -> Result<bool> {
+        // Pending changes may touch damaged rows. They are still in the log, so the copy can do without them.
+        let _ = self.write_pending(&mut self.memory.write().unwrap_or_else(PoisonError::into_inner));
+        let tree = self.copy_aside()?;
+        tracing::warn!(reason, tree, "set {} aside", self.place);
+        self.replace_begin()?;
+        self.replace_end(Index::ZERO).map(|()| true)
     }
 }
 

@@ -35,7 +35,7 @@ pub use external::{LoadedState, StatePosition};
 pub use in_memory::{EntryContext, InMemory, Machine};
 pub use kv::{FlushJob, KvBatch, KvEngine, KvOp, KvStore, MakeValue, Page, ScanRange};
 pub use log::{LogBatch, LogStore, RecoveredLog};
-pub use machine::{Applied, SnapshotReader, SnapshotSource, StateMachine};
+pub use machine::{Applied, Rebuild, SnapshotReader, SnapshotSource, StateMachine};
 pub use machine_id::{MachineId, MachineKind};
 #[cfg(feature = "rows")]
 pub use rows::Rows;

@@ -94,6 +94,9 @@ pub trait LogStore: Send + Sync {
     /// Fails if the store cannot be read, or if the log ends before `from`.
     fn read(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) -> Result<LogRead>;
 
+    /// Drops cached copies of the entries that [`LogStore::read`] would return, so that a scrub reads them from the device. This is only a hint.
+    fn evict(&self, _group: GroupId, _from: Index, _to: Index, _bytes_max: usize) {}
+
     /// Returns whether `write` never waits for a device.
     /// The caller may then write on its own thread, and the store is never [full](crate::StorageError::Full).
     fn never_blocks(&self) -> bool {

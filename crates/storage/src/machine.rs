@@ -5,7 +5,7 @@ use std::io::Read;
 use bytes::Bytes;
 use coracle_core::{Index, LogTime, Run};
 
-use crate::{ExternalMachine, FlushJob, MachineKind, Result};
+use crate::{ExternalMachine, FlushJob, MachineKind, Result, StorageError};
 
 /// Progress of a state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -16,11 +16,24 @@ pub struct Applied {
     pub flushed: Index,
 }
 
+/// Whether a running replica can rebuild a damaged state, and from which data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Rebuild {
+    /// Damage stops the replica.
+    Unsupported,
+    /// The damage was detected before it could reach a snapshot, so the replica may use the snapshots that it has stored.
+    WithOwnSnapshots,
+    /// The state may have been wrong for a while. The replica discards its stored snapshots, unless they are its only source.
+    WithoutOwnSnapshots,
+}
+
 /// A replicated state machine.
 ///
 /// Every replica applies the same entries in the same order.
 /// Therefore `apply` must depend on the state and the entries only: no clock, no randomness, no environment.
 /// An invalid command gets a reply that says so, the same on every replica. An `Err` means that this replica's storage failed, and stops the replica.
+/// The exception is [damage](StorageError::is_damage) in a state machine that supports a [rebuild](StateMachine::rebuild).
 pub trait StateMachine: Send {
     /// Returns the progress of the state machine. After a start, that is the recovered state.
     fn applied(&self) -> Applied;
@@ -133,6 +146,34 @@ pub trait StateMachine: Send {
     fn is_quick_apply(&self, entries: &[Run]) -> bool {
         let _ = entries;
         true
+    }
+
+    /// Returns whether the replica rebuilds the state after a call has reported [damage](StorageError::is_damage), instead of stopping.
+    ///
+    /// The replica asks at its start whether rebuilds are supported, and after damage which snapshots it can trust.
+    /// To opt in, also implement [`set_aside`](StateMachine::set_aside). A wrapper around the key-value store forwards both, and [`check_health`](StateMachine::check_health).
+    fn rebuild(&self) -> Rebuild {
+        Rebuild::Unsupported
+    }
+
+    /// Reports damage that was found in the background. Called about once a second if rebuilds are supported, and must not block.
+    ///
+    /// # Errors
+    /// Fails with the damage.
+    fn check_health(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Moves the damaged state out of the way without deleting it, and continues with the empty state at index 0.
+    ///
+    /// The replica then installs a snapshot or replays the log, and sends no queries until `required` is applied.
+    /// A state machine that also publishes its state in other ways must hide it until then.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be set aside. The replica then stops.
+    fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
+        let _ = required;
+        Err(StorageError::Invalid(format!("the state machine does not support rebuilds after {reason}")))
     }
 
     /// Returns the further methods of a state machine whose state is outside of the node's store.

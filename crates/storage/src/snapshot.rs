@@ -34,6 +34,9 @@ pub trait SnapshotStore: Send + Sync {
     /// Fails if the snapshot cannot be read.
     fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>>;
 
+    /// Drops cached copies of the snapshot `content`, so that a scrub reads it from the device. This is only a hint.
+    fn evict(&self, _content: u64) {}
+
     /// Deletes all complete snapshots except `content`, and all damaged ones.
     ///
     /// # Errors

@@ -37,6 +37,7 @@ mod resilience;
 mod restored_disk;
 mod rolling_upgrade;
 mod scripts;
+mod self_repair;
 mod service;
 mod state_in_memory;
 mod sync_faults;

@@ -19,6 +19,8 @@ pub(super) struct Applying {
     pub(super) outstanding_bytes: usize,
     /// Number of the pending request for the next entries from the log.
     pub(super) log_request: Option<u64>,
+    /// Index that a rebuilt state must reach before it serves again. [`Index::MAX`] while there is no state to apply to (C31).
+    pub(super) required: Index,
 }
 
 impl Applying {
@@ -30,6 +32,7 @@ impl Applying {
             outstanding: VecDeque::new(),
             outstanding_bytes: 0,
             log_request: None,
+            required: Index::ZERO,
         }
     }
 
@@ -39,14 +42,18 @@ impl Applying {
 
     /// Restarts after a snapshot has replaced the state. It covers everything that was passed on before.
     pub(super) fn restart_at(&mut self, index: Index) {
-        *self = Applying::new(index.max(self.applied));
+        *self = Applying { required: self.required, ..Applying::new(index.max(self.applied)) };
     }
 }
 
 impl Raft {
     /// Passes committed, durable entries to the state machine, up to the limit for unapplied entries.
     pub(super) fn advance_apply(&mut self) {
-        let limit = self.last_index_to_apply();
+        let mut limit = self.last_index_to_apply();
+        if self.applying.applied < self.applying.required {
+            // A rebuild ends exactly where the damaged state did, so that watches can continue without a gap.
+            limit = if self.is_state_abandoned() { Index::ZERO } else { limit.min(self.applying.required) };
+        }
         let is_blocked = self.installing.is_some() || self.applying.sent < self.log.base().index;
         while !is_blocked
             && self.applying.sent < limit
@@ -63,7 +70,9 @@ impl Raft {
 
     /// Returns whether progress of the state machine can lead to further outputs. It only matters for entries to apply.
     pub(super) fn has_more_to_apply(&self) -> bool {
-        self.applying.sent < self.commit_index || self.installing.is_some()
+        self.applying.sent < self.commit_index
+            || self.installing.is_some()
+            || self.applying.applied < self.applying.required
     }
 
     #[inline(always)]

@@ -399,10 +399,10 @@ impl Write {
 
 impl Applying {
     fn canonical(&self, last_log_request: u64) -> impl Form {
-        let Applying { applied, flushed, sent, outstanding, outstanding_bytes, log_request } = self;
+        let Applying { applied, flushed, sent, outstanding, outstanding_bytes, log_request, required } = self;
         let outstanding: Vec<_> = outstanding.iter().copied().collect();
         let request = log_request.map(|request| last_log_request - request);
-        (*applied, *flushed, *sent, outstanding, *outstanding_bytes, request)
+        (*applied, *flushed, *sent, outstanding, *outstanding_bytes, request, (*required).max(*applied))
     }
 }
 

@@ -20,9 +20,9 @@ pub(super) struct CaretakerLeader {
 }
 
 impl Raft {
-    /// Returns whether the state is behind the start of the log.
+    /// Returns whether the state is behind the start of the log, or is being rebuilt.
     pub(super) fn is_state_behind(&self) -> bool {
-        self.applying.applied < self.log.base().index
+        self.applying.applied < self.log.base().index.max(self.applying.required)
     }
 
     /// Returns whether this node leads without the state for its log, only to transfer leadership.

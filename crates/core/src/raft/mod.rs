@@ -20,6 +20,7 @@
 //! | `promotion.rs` | Progress of new voters; reasons to abort a change |
 //! | `snapshot.rs` | Snapshots from a leader |
 //! | `repair.rs` | Damaged entries, and their repair from peers |
+//! | `rebuild.rs` | Replacing a damaged state |
 //! | `caretaker.rs` | Leadership without a state, only to hand over |
 //! | `status.rs` | Public view of a replica |
 //! | `rules.rs` | Safety rules, which the simulator can break |
@@ -43,6 +44,7 @@ mod promotion;
 mod proposals;
 mod queue;
 mod reads;
+mod rebuild;
 mod repair;
 mod replication;
 mod rules;

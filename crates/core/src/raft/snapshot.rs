@@ -28,7 +28,7 @@ impl SnapshotMeta {
 impl Raft {
     /// Returns whether the state is behind the start of the log, and no snapshot is being installed.
     pub(super) fn needs_snapshot(&self) -> bool {
-        self.applying.applied < self.log.base().index && self.installing.is_none()
+        self.applying.applied < self.log.base().index && self.installing.is_none() && !self.is_state_abandoned()
     }
 
     /// Returns whether the log holds the last entry that the snapshot covers.
@@ -63,6 +63,10 @@ impl Raft {
         if self.contradicts_committed(meta.last_included_index, meta.last_included_term) {
             return self.report_fault(from, "a snapshot that contradicts committed entries");
         }
+        if self.is_state_abandoned() {
+            // The leader sends the piece again.
+            return;
+        }
         if self.installing.is_none() && self.needs(&piece.meta) {
             return self.outputs.results.push(Output::StoreSnapshot { from, term, piece });
         }
@@ -93,7 +97,8 @@ impl Raft {
     pub(super) fn on_snapshot_received(&mut self, meta: Box<SnapshotMeta>) {
         // More entries may have been committed since the first piece arrived.
         let is_contradicted = self.contradicts_committed(meta.last_included_index, meta.last_included_term);
-        if self.is_leader() || self.installing.is_some() || !self.needs(&meta) || is_contradicted {
+        let is_busy = self.installing.is_some() || self.is_state_abandoned();
+        if self.is_leader() || is_busy || !self.needs(&meta) || is_contradicted {
             return self.request_ack();
         }
         if !self.keeps_log(&meta) {

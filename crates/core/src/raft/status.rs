@@ -54,7 +54,7 @@ pub struct Status {
     pub damaged_entries: usize,
     /// Damaged entry of which no other member has an undamaged copy ([`Event::Irreparable`](crate::Event::Irreparable)).
     pub lost_entry: Option<Index>,
-    /// Whether the state is behind the start of the log. If so, the node waits for a snapshot, and becomes a leader only to transfer leadership.
+    /// Whether the state is behind the start of the log, or is being rebuilt after damage. If so, the node serves no reads, and becomes a leader only to transfer leadership.
     pub is_state_behind: bool,
     /// Whether a log write takes longer than its limit. Until it ends, the node does not campaign.
     pub is_disk_slow: bool,

@@ -48,7 +48,14 @@ enum Condition {
     /// The cluster has format 1, in which there are no watches.
     Unsupported,
     Running,
+    /// The state was damaged, and is being rebuilt.
+    Rebuilding,
     Closed,
+}
+
+/// Returns the error that sends a watch to another node during a rebuild.
+fn rebuilding() -> Error {
+    Error::Unavailable("the node is rebuilding its damaged data".to_owned())
 }
 
 impl ChangeFeed {
@@ -73,6 +80,7 @@ impl ChangeFeed {
         let error = match state.condition {
             Condition::Closed => Some(Error::Closed),
             Condition::Unsupported => Some(crate::command::unsupported()),
+            Condition::Rebuilding => Some(rebuilding()),
             Condition::Running => state.check_start(position).err(),
         };
         if let Some(error) = error {
@@ -140,22 +148,51 @@ impl ChangeRecorder {
         self.feed.clone()
     }
 
-    /// Returns whether changes are recorded.
+    /// Returns whether changes are recorded. That differs between replicas, so the effect of an entry must not depend on it.
     pub(crate) fn is_on(&self) -> bool {
         self.is_on
     }
 
     /// Begins to record after `revision`. Watches that need earlier changes end.
     pub(crate) fn start(&mut self, revision: u64) {
+        let mut state = self.feed.lock();
+        if state.condition == Condition::Rebuilding {
+            return;
+        }
         self.is_on = true;
         self.blocks.clear();
-        let mut state = self.feed.lock();
         state.condition = Condition::Running;
         state.newest = revision;
         state.history.restart(revision);
         let woken = state.watchers.restart(revision);
         drop(state);
         woken.into_iter().for_each(Waker::wake);
+    }
+
+    /// Ends all watches and stops recording, because the state is about to go back in time.
+    pub(crate) fn pause(&mut self) {
+        (self.is_on, self.effects) = (false, Effects::default());
+        self.blocks.clear();
+        let mut state = self.feed.lock();
+        state.condition = Condition::Rebuilding;
+        let newest = state.newest;
+        let woken = state.watchers.restart(newest);
+        drop(state);
+        woken.into_iter().for_each(Waker::wake);
+    }
+
+    /// Ends a pause at `revision`, or with `None` in a format without watches. The history can only be kept if it ends there.
+    pub(crate) fn resume(&mut self, revision: Option<u64>, keeps_history: bool) {
+        let mut state = self.feed.lock();
+        state.condition = if revision.is_some() { Condition::Running } else { Condition::Unsupported };
+        self.is_on = revision.is_some();
+        if let Some(revision) = revision.filter(|revision| !keeps_history || *revision != state.newest) {
+            state.newest = revision;
+            state.history.restart(revision);
+            let woken = state.watchers.restart(revision);
+            drop(state);
+            woken.into_iter().for_each(Waker::wake);
+        }
     }
 
     /// Records that the current entry is a put with this result.

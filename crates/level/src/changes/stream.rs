@@ -138,6 +138,9 @@ impl Watch {
         let Registration { place, number, .. } = &self.registration;
         let mut state = self.feed.lock();
         let State { history, watchers, newest, condition, .. } = &mut *state;
+        if *condition == Condition::Rebuilding {
+            return Next::End(super::rebuilding());
+        }
         let Some(group) = watchers.group_mut(place).filter(|_| *condition != Condition::Closed) else {
             return Next::End(Error::Closed);
         };

@@ -47,9 +47,9 @@ impl LevelMachine {
                     Some((head, _)) if cause == Cause::Put => self.changes.put(head.created, head.version),
                     _ => seen.push(seen_change(&row, after.as_ref(), cause)),
                 }
-                if after.is_none() {
-                    self.deletions.add(index, row.slice(1..), &mut self.batch);
-                }
+            }
+            if after.is_none() && self.format >= super::format::UPDATES {
+                self.deletions.add(index, row.slice(1..), &mut self.batch);
             }
             self.batch.set(row, after.map(|(_, bytes)| bytes));
         }

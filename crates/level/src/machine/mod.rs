@@ -19,6 +19,7 @@ mod pins;
 mod put;
 mod queries;
 mod read;
+mod rebuild;
 mod recognize;
 mod replies;
 mod sessions;
@@ -37,7 +38,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_core::{EntryKind, Index, LogTime, Run};
 use coracle_storage::{
-    Applied, FlushJob, KvStore, Page, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError,
+    Applied, FlushJob, KvStore, Page, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError,
 };
 
 pub use self::backup::{
@@ -119,6 +120,7 @@ pub struct LevelMachine {
     actor: Actor,
     changes: ChangeRecorder,
     backups: BackupFeed,
+    health: rebuild::Health,
     batch: Batch,
     sweep: Sweep,
     /// Reusable buffer for the key of a row.
@@ -154,6 +156,7 @@ impl LevelMachine {
             actor: Actor::Anyone,
             changes: ChangeRecorder::new(flushed.0),
             backups: BackupFeed::default(),
+            health: rebuild::Health::default(),
             format: 1,
             options: LevelOptions { limits: options.limits.clamped(), ..options },
             pins: Arc::new(pins),
@@ -350,6 +353,7 @@ impl StateMachine for LevelMachine {
         self.users.publish();
         self.publish_size();
         self.changes.publish(self.applied.0);
+        self.publish_if_rebuilt();
         Ok(())
     }
 
@@ -423,6 +427,7 @@ impl StateMachine for LevelMachine {
         self.applied = index;
         self.flushed = index;
         self.restore_format(format, index.0);
+        self.publish_if_rebuilt();
         Ok(())
     }
 
@@ -432,6 +437,18 @@ impl StateMachine for LevelMachine {
 
     fn state_hash(&mut self) -> Option<u64> {
         hash::state(self).ok()
+    }
+
+    fn rebuild(&self) -> Rebuild {
+        self.rebuild_source()
+    }
+
+    fn check_health(&self) -> Result<()> {
+        self.find_damage()
+    }
+
+    fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
+        self.start_rebuild(reason, required)
     }
 
     fn kind(&self) -> coracle_storage::MachineKind {

@@ -48,7 +48,7 @@ impl LevelMachine {
     pub(super) fn answer(&self, query: &[u8]) -> Result<Bytes> {
         if let Some(receiver) = self.backups.take(query) {
             // An error means that the caller has given up.
-            let _ = receiver.send(Box::new(self.source()));
+            let _ = receiver.send(self.backup());
             return Ok(Bytes::new());
         }
         let (user, query) = command::split_user(query);

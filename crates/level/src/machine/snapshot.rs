@@ -28,7 +28,7 @@ use crate::KeyRange;
 
 pub(super) const MAGIC: &[u8; 4] = b"CLVL";
 /// Version of the snapshots in a cluster of format 1.
-const FIRST_VERSION: u8 = 2;
+pub(super) const FIRST_VERSION: u8 = 2;
 /// Version of the snapshots in clusters of later formats.
 const VERSION: u8 = 3;
 const ROWS: u8 = 1;

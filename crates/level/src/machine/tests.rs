@@ -5,6 +5,7 @@ mod limits;
 mod model;
 mod order;
 mod owners;
+mod rebuild;
 mod size;
 mod support;
 mod updates;

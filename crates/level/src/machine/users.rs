@@ -119,6 +119,12 @@ impl Users {
         }
     }
 
+    /// Publishes the users after the feed was paused.
+    pub(super) fn publish_again(&mut self) {
+        self.is_changed = true;
+        self.publish();
+    }
+
     /// Executes a command about users. Returns the ID of the user that it has changed or removed.
     fn administer(&mut self, index: u64, command: UserCommand, batch: &mut Batch) -> crate::Result<Option<UserId>> {
         let (name, user) = match command {

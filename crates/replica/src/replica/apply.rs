@@ -62,8 +62,8 @@ impl Replica {
         self.compaction.mark_due();
     }
 
-    /// Returns whether the state lacks entries that were compacted (C7).
+    /// Returns whether the state lacks entries that were compacted (C7), or is being rebuilt (C31).
     pub(super) fn is_behind_log(&self) -> bool {
-        self.receiving.is_installing() || self.submitted_index() < self.compaction.base_index
+        self.receiving.is_installing() || self.is_rebuilding() || self.submitted_index() < self.compaction.base_index
     }
 }

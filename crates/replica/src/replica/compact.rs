@@ -106,6 +106,12 @@ impl Compaction {
         }
     }
 
+    /// Forgets the work on a state that was abandoned. The new state comes from `snapshot`, if any.
+    pub(super) fn restart(&mut self, snapshot: Option<SnapshotMeta>) {
+        (self.newest, self.activity, self.is_shrinking) = (snapshot, Activity::Nothing, false);
+        (self.last_attempt, self.last_wanted) = ((Index::ZERO, 0), Index::ZERO);
+    }
+
     /// Records that a snapshot is no longer stored.
     pub(super) fn remove(&mut self, content: u64) {
         self.newest = self.newest.take().filter(|newest| newest.content != content);
@@ -299,6 +305,15 @@ impl Replica {
     pub(super) fn flush_state(&mut self) {
         self.compaction.activity = Activity::Flushing;
         self.effects.late.push_back(Effect::State(StateEffect::Flush));
+    }
+
+    /// Flushes the state, or takes a snapshot of a state in memory, unless other work is in progress.
+    pub(super) fn make_state_durable(&mut self) {
+        if !self.compaction.is_durable {
+            self.take_snapshot();
+        } else if self.compaction.activity == Activity::Nothing && !self.is_behind_log() {
+            self.flush_state();
+        }
     }
 
     fn finish_requested_snapshot(&mut self) {

@@ -19,7 +19,7 @@ pub(super) struct LogTimes {
     /// No command in the state, or proposed by this node, has a later term.
     command_term: Term,
     /// When the term or the leader last changed.
-    leader_changed_at: Time,
+    pub(super) leader_changed_at: Time,
     /// Time entry that a node waits for before it shuts down.
     saving: Option<Saving>,
 }

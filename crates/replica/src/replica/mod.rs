@@ -14,6 +14,8 @@
 //! | `compact.rs` | Log compaction, and snapshots of this replica's state |
 //! | `send.rs` | Snapshots that are sent to peers |
 //! | `receive.rs` | Snapshots that are received from the leader |
+//! | `rebuild.rs` | Replacing a damaged state |
+//! | `scrub.rs` | Background checks of the stored log and snapshot |
 //! | `change.rs` | Requests of operators: membership changes, and snapshots |
 //! | `format.rs` | Upgrade of the group to a later cluster format |
 //! | `log_time.rs` | Time entries and clock readings |
@@ -30,8 +32,10 @@ mod forward;
 mod log_time;
 mod proposals;
 mod reads;
+mod rebuild;
 mod receive;
 mod reserve;
+mod scrub;
 mod send;
 mod shrink;
 #[cfg(test)]
@@ -45,9 +49,10 @@ use coracle_core::{
     Ticket, Time,
 };
 
+pub(crate) use self::scrub::{SCRUB_PEER, SCRUB_READ};
 use self::{
     apply::Applying, compact::Compaction, format::Formats, forward::Forwarding, log_time::LogTimes,
-    proposals::Proposals, reads::Reads, receive::Receiving, send::Sending,
+    proposals::Proposals, reads::Reads, rebuild::Rebuilding, receive::Receiving, scrub::Scrub, send::Sending,
 };
 use crate::{
     Completion, Effect, Input, ReplicaOptions, Reply, RequestError, RequestId, Start,
@@ -92,6 +97,8 @@ pub struct Replica {
     formats: Formats,
     times: LogTimes,
     reserve: reserve::Reserve,
+    rebuilding: Rebuilding,
+    scrub: Scrub,
 }
 
 /// State of a core without outputs.
@@ -156,6 +163,8 @@ impl Replica {
             formats: Formats::new(options.format_max),
             times,
             reserve: reserve::Reserve::default(),
+            rebuilding: Rebuilding::default(),
+            scrub: Scrub::default(),
             options,
         })
     }
@@ -287,6 +296,9 @@ impl Replica {
     }
 
     fn on_completion(&mut self, completion: Completion) {
+        if self.on_rebuild_completion(&completion) || self.on_scrub_completion(&completion) {
+            return;
+        }
         match completion {
             Completion::Written { ticket } => {
                 self.durable_term.written(ticket);
@@ -331,6 +343,7 @@ impl Replica {
             return;
         }
         self.detect_leader_change();
+        self.advance_rebuild();
         self.start_log_clock();
         self.consider_format();
         self.consider_room_report();
@@ -431,7 +444,7 @@ impl Replica {
         self.effects.late.retain(|effect| matches!(effect, Effect::Reply { .. } | Effect::Event(_)));
         self.stop_proposals();
         self.abort_forwards();
-        self.stop_reads();
+        self.reject_reads(RejectReason::Stopped);
         self.reject_snapshot_requests(RejectReason::Stopped);
         // A stopped replica sends nothing to its peers.
         self.forward_responses = ForwardResponses::default();

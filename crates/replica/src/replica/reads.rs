@@ -70,6 +70,11 @@ impl Replica {
             return;
         }
         match consistency {
+            // A rebuild may take long, and another node can answer at once (C31).
+            _ if self.is_rebuilding() => {
+                self.requests.release(query.len());
+                self.reply(request, Err(RequestError::Rejected(self.redirection())));
+            }
             Consistency::Linearizable => self.queue_read(request, query, false),
             Consistency::Lease => self.queue_read(request, query, true),
             Consistency::Bounded { max_age } if self.is_fresh(max_age) => self.run_query(request, query),
@@ -221,15 +226,15 @@ impl Replica {
     }
 
     /// Rejects all queries. A query never has an effect, so none has an unknown outcome.
-    pub(super) fn stop_reads(&mut self) {
+    pub(super) fn reject_reads(&mut self, reason: RejectReason) {
         while let Some(query) = self.reads.waiting.pop_front().or_else(|| self.reads.in_core.pop_front()) {
-            self.fail_query(query, RejectReason::Stopped);
+            self.fail_query(query, reason);
         }
         for query in std::mem::take(&mut self.reads.ready).into_values().flatten() {
-            self.fail_query(query, RejectReason::Stopped);
+            self.fail_query(query, reason);
         }
         while let Some((request, _)) = self.reads.running.pop_front() {
-            self.reply(request, Err(RequestError::Rejected(RejectReason::Stopped)));
+            self.reply(request, Err(RequestError::Rejected(reason)));
         }
     }
 }

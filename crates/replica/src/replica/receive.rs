@@ -23,6 +23,15 @@ impl Receiving {
         self.installing.is_some()
     }
 
+    pub(super) fn is_storing(&self) -> bool {
+        self.storing > 0
+    }
+
+    /// Forgets the installation in progress, because the state was abandoned.
+    pub(super) fn abort_install(&mut self) {
+        self.installing = None;
+    }
+
     /// Records that a chunk was stored or dropped.
     pub(super) fn chunk_done(&mut self) {
         self.storing = self.storing.saturating_sub(1);

@@ -17,7 +17,9 @@ mod forward;
 mod loaded_states;
 mod log_time;
 mod reads;
+mod rebuild;
 mod reserve;
+mod scrub;
 mod transfers;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -14,6 +14,8 @@ impl Replica {
         self.retry_snapshot();
         self.on_shrink_timer();
         self.on_log_timers();
+        self.advance_scrub();
+        self.check_rebuild();
     }
 
     /// Returns the next time at which the core or the replica has something to do.
@@ -33,6 +35,8 @@ impl Replica {
             self.compaction.next_retry(),
             self.compaction.shrink_at,
             self.next_log_timer(),
+            self.rebuild_deadline(),
+            self.scrub.next_at,
         ]
         .into_iter()
         .flatten()

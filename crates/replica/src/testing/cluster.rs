@@ -140,6 +140,7 @@ impl Cluster {
         let mut replica = Replica::new(options, start, self.now.plus(clock_offset)).unwrap();
         let state = StateWorker::new(machine, node.snapshots.clone());
         replica.set_state_time(state.time());
+        replica.set_state_health(state.health().cloned());
         node.running = Some(Running {
             replica,
             log: LogWorker::new(node.log.clone(), GROUP),

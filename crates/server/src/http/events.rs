@@ -41,6 +41,7 @@ fn replica_event(event: &Event) -> Option<(&'static str, String)> {
         }
         Event::DiskRecovered => ("disk", "has a fast disk again".to_owned()),
         Event::SpaceFound => ("disk", "has space on its disk again".to_owned()),
+        Event::StateRebuilt { .. } => ("disk", "has rebuilt its state".to_owned()),
         Event::Repaired => ("disk", "has repaired its log".to_owned()),
         _ => return None,
     })
@@ -51,6 +52,7 @@ fn problem(event: &NodeEvent) -> String {
         NodeEvent::Replica(Event::DiskFull) => "has no space for its log, and rejects writes".to_owned(),
         NodeEvent::Replica(Event::DiskSlow) => "has a slow disk, and does not campaign".to_owned(),
         NodeEvent::Replica(Event::Damaged { at }) => format!("repairs its log from entry {at} on"),
+        NodeEvent::Replica(Event::StateDamaged) => "has found damaged data, and is rebuilding its state".to_owned(),
         NodeEvent::Replica(Event::Irreparable { at }) => format!("finds no copy of the damaged entry {at}"),
         NodeEvent::Replica(Event::ChangeCalledOff(CalledOff { reason, .. })) => {
             format!("has aborted a membership change: {reason}")

@@ -118,7 +118,7 @@ fn unready(node: &StatusResponse) -> Option<&'static str> {
     }
     Some(match node.role() {
         Role::Removed => "this node was removed from the cluster",
-        _ if node.is_state_behind => "this node waits for a snapshot from the leader",
+        _ if node.is_state_behind => "this node is rebuilding its state, or waits for a snapshot from the leader",
         _ => "this node has no leader",
     })
 }

@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr};
 
 use coracle::{
-    BuildError, Configuration, StartError, StopReason,
+    BuildError, Configuration, NodeStatus, StartError, StopReason,
     core::{ConfigError, Fatal, Index},
 };
 
@@ -63,7 +63,7 @@ pub(super) fn from_listen_error(
 }
 
 /// Returns the failure for a node that has stopped. `replacement` returns the steps for a node whose data is older than what it has acknowledged.
-pub(crate) fn from_stop_reason(reason: &StopReason, args: &ServeArgs, replacement: impl FnOnce() -> Steps) -> Outcome {
+fn from_stop_reason(reason: &StopReason, args: &ServeArgs, replacement: impl FnOnce() -> Steps) -> Outcome {
     let code = match reason {
         StopReason::Shutdown => return Ok(()),
         StopReason::Storage(_) => Code::Io,
@@ -93,6 +93,15 @@ pub(crate) fn from_stop_reason(reason: &StopReason, args: &ServeArgs, replacemen
         _ => ("Start the node again:".to_owned(), vec![again]),
     };
     Err(Failure::new(code, format!("the node has stopped: {reason}")).steps(&text, commands))
+}
+
+/// Returns the failure for a node that has stopped, given its last status.
+pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, status: &NodeStatus) -> Outcome {
+    if matches!(reason, StopReason::Damaged(_)) && status.is_state_behind && status.damaged_entries == 0 {
+        let (text, commands) = next_steps::after_failed_rebuild(args, status);
+        return Err(Failure::new(Code::Damaged, format!("the node has stopped: {reason}")).steps(&text, commands));
+    }
+    from_stop_reason(reason, args, || next_steps::replace_restored(args, status))
 }
 
 /// Returns whether a node stopped because of this error, with any indices. The cause is only available as text.

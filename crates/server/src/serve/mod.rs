@@ -99,7 +99,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs) -> Outcome {
     if let Some(discovery) = discovery {
         discovery.stop().await;
     }
-    failure::from_stop_reason(&node.shutdown().await, &args, || next_steps::replace_restored(&args, &node.status()))?;
+    failure::from_stopped_node(&node.shutdown().await, &args, &node.status())?;
     ended
 }
 
@@ -358,9 +358,7 @@ async fn wait_for_end(
             tracing::info!(source, "shutting down");
             Ok(())
         }
-        reason = node.stopped() => {
-            failure::from_stop_reason(&reason, args, || next_steps::replace_restored(args, &node.status()))
-        }
+        reason = node.stopped() => failure::from_stopped_node(&reason, args, &node.status()),
         reason = serving.ended() => Err(Failure::new(Code::Internal, format!("the client API ended: {reason}"))),
     }
 }

@@ -177,6 +177,30 @@ fn replace(args: &ServeArgs, member: NodeId, endpoints: Option<&str>, join: &str
 
 /// Returns the steps that replace a node whose data is older than what it has acknowledged.
 pub(super) fn replace_restored(args: &ServeArgs, status: &NodeStatus) -> Steps {
+    let (place, commands) = replace_member(args, status);
+    let text = format!(
+        "The node's data is older than that, for example because its disk was restored from a backup. The data cannot be used any more, and a restart would fail again. Replace the node{place}:"
+    );
+    (text, commands)
+}
+
+/// Returns the next steps after a node could not rebuild its damaged key-value data.
+pub(super) fn after_failed_rebuild(args: &ServeArgs, status: &NodeStatus) -> Steps {
+    if status.members.len() < 2 {
+        let text = "The damaged data was kept. Check what is left of it, and restore a backup into a new directory:";
+        let restore = "coracle restore --help".to_owned();
+        return (text.to_owned(), args.directory().map(doctor).into_iter().chain([restore]).collect());
+    }
+    let (place, commands) = replace_member(args, status);
+    let text = format!(
+        "The damaged data was kept. If the other members were only unreachable, start this node again. \
+         If none of them has the data, use `coracle restore`. Otherwise replace the node{place}:"
+    );
+    (text, commands)
+}
+
+/// Returns a clause on where to run them, and the commands that replace this member.
+fn replace_member(args: &ServeArgs, status: &NodeStatus) -> (&'static str, Vec<String>) {
     let (own, others): (Vec<_>, Vec<_>) = status.members.iter().partition(|member| member.is_self);
     // By default, all members have the client address 127.0.0.1:9590, which is a different node on each machine.
     let is_here = |address: &&str| own.iter().any(|own| own.client_address == *address);
@@ -188,10 +212,7 @@ pub(super) fn replace_restored(args: &ServeArgs, status: &NodeStatus) -> Steps {
         ("", Some(&endpoints[..]))
     };
     let peers: Vec<&str> = others.iter().filter_map(|member| member.addresses.first()).map(String::as_str).collect();
-    let text = format!(
-        "The node's data is older than that, for example because its disk was restored from a backup. The data cannot be used any more, and a restart would fail again. Replace the node{place}:"
-    );
-    (text, replace(args, status.id, endpoints, &peers.join(",")))
+    (place, replace(args, status.id, endpoints, &peers.join(",")))
 }
 
 fn other_engine(args: &ServeArgs) -> Steps {

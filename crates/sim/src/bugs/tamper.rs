@@ -13,7 +13,7 @@ use coracle_level::{
     encode_query, encode_update,
 };
 use coracle_storage::{
-    Applied, KvBatch, KvStore, Page, Result, ScanRange, SnapshotReader, SnapshotSource, StateMachine,
+    Applied, KvBatch, KvStore, Page, Rebuild, Result, ScanRange, SnapshotReader, SnapshotSource, StateMachine,
 };
 use futures_core::Stream;
 
@@ -109,6 +109,18 @@ impl StateMachine for Tampered {
 
     fn state_hash(&mut self) -> Option<u64> {
         self.machine.state_hash()
+    }
+
+    fn rebuild(&self) -> Rebuild {
+        self.machine.rebuild()
+    }
+
+    fn check_health(&self) -> Result<()> {
+        self.machine.check_health()
+    }
+
+    fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
+        self.machine.set_aside(reason, required)
     }
 
     fn never_blocks(&self) -> bool {
@@ -247,6 +259,14 @@ impl KvStore for Faulty {
 
     fn replace_end(&self, applied: Index) -> Result<()> {
         self.kv.replace_end(applied)
+    }
+
+    fn set_aside(&self, reason: &str) -> Result<bool> {
+        self.kv.set_aside(reason)
+    }
+
+    fn check_health(&self) -> Result<()> {
+        self.kv.check_health()
     }
 
     fn is_durable(&self) -> bool {

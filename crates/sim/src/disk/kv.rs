@@ -26,6 +26,16 @@ pub(super) struct SimKv {
     state: Mutex<State>,
     injector: Arc<FaultInjector>,
     is_rebuilt: bool,
+    damage: Mutex<Option<KvDamage>>,
+}
+
+/// Damage to the map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KvDamage {
+    /// A checksum fails, which stops the store until its data is set aside.
+    Storage,
+    /// The next access finds a wrong row, although the store considers itself healthy.
+    Row,
 }
 
 #[derive(Clone, Debug)]
@@ -86,7 +96,23 @@ impl State {
 
 impl SimKv {
     pub(super) fn new(injector: Arc<FaultInjector>, is_rebuilt: bool) -> SimKv {
-        SimKv { state: Mutex::default(), injector, is_rebuilt }
+        SimKv { state: Mutex::default(), injector, is_rebuilt, damage: Mutex::default() }
+    }
+
+    pub(super) fn damage(&self, damage: KvDamage) {
+        lock(&self.damage).get_or_insert(damage);
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        lock(&self.damage).is_some()
+    }
+
+    /// Returns the injected damage or error of an operation, if there is one.
+    fn operate(&self, op: DiskOp) -> Result<()> {
+        if lock(&self.damage).take_if(|damage| *damage == KvDamage::Row).is_some() {
+            return Err(StorageError::damaged("the simulated map", "a row is wrong"));
+        }
+        self.check_health().and_then(|()| self.injector.operate(op))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -100,7 +126,8 @@ impl SimKv {
 
     pub(super) fn crash(&self, rng: &mut Rng) {
         let mut state = self.state();
-        if self.is_rebuilt {
+        // A start sets damaged data aside.
+        if lock(&self.damage).take() == Some(KvDamage::Storage) || self.is_rebuilt {
             *state = State::default();
             return;
         }
@@ -121,7 +148,7 @@ impl KvStore for SimKv {
     }
 
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
-        self.injector.operate(DiskOp::MapWrite)?;
+        self.operate(DiskOp::MapWrite)?;
         let mut state = self.state();
         let Some(before) = state.seen.applied else {
             return Err(StorageError::Invalid("a batch while all data is being replaced".into()));
@@ -160,12 +187,12 @@ impl KvStore for SimKv {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.injector.operate(DiskOp::MapRead)?;
+        self.operate(DiskOp::MapRead)?;
         Ok(self.state().seen.rows.get(key).cloned())
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
-        self.injector.operate(DiskOp::MapRead)?;
+        self.operate(DiskOp::MapRead)?;
         let state = self.state();
         if is_empty(range) {
             return Ok(Page::new());
@@ -186,6 +213,7 @@ impl KvStore for SimKv {
     }
 
     fn flush(&self) -> Result<Index> {
+        self.check_health()?;
         let mut state = self.state();
         let all = state.journal.len();
         state.sync(all);
@@ -218,6 +246,18 @@ impl KvStore for SimKv {
         state.durable = state.seen.clone();
         (state.is_replaced, state.installed) = (true, applied);
         Ok(())
+    }
+
+    fn set_aside(&self, _: &str) -> Result<bool> {
+        (*self.state(), *lock(&self.damage)) = (State::default(), None);
+        Ok(true)
+    }
+
+    fn check_health(&self) -> Result<()> {
+        match *lock(&self.damage) {
+            Some(KvDamage::Storage) => Err(StorageError::damaged("the simulated map", "a checksum is wrong")),
+            _ => Ok(()),
+        }
     }
 
     fn is_durable(&self) -> bool {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coracle_core::{EntryKind, Index, LogTime, Run};
 use coracle_level::{ChangeFeed, LevelMachine, LevelOptions, Query, ScanSpec, decode_answer, encode_query};
 use coracle_replica::Reply;
-use coracle_storage::{Applied, FlushJob, KvStore, Result, SnapshotReader, SnapshotSource, StateMachine};
+use coracle_storage::{Applied, FlushJob, KvStore, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine};
 
 use super::{
     model::{Model, compare},
@@ -40,6 +40,8 @@ pub(super) struct Replica {
 struct Audited {
     machine: Box<dyn StateMachine>,
     replica: Replica,
+    /// Index that the state must reach after a rebuild before it is visible again.
+    required: Index,
     audit: Arc<Mutex<Audit>>,
 }
 
@@ -113,7 +115,15 @@ pub(super) fn open(kv: Arc<dyn KvStore>, audit: &Arc<Mutex<Audit>>, bug: Option<
     drop(opened);
     let replica = Replica { number, changes: machine.changes(), start: machine.applied().applied.0 };
     let machine = bugs::wrap_level(Box::new(machine), bug, number);
-    Ok(Box::new(Audited { machine, replica, audit: audit.clone() }))
+    Ok(Box::new(Audited { machine, replica, required: Index::ZERO, audit: audit.clone() }))
+}
+
+impl Audited {
+    fn checked_query(&mut self, query: &[u8]) -> Result<Bytes> {
+        let answer = self.machine.query(query)?;
+        lock(&self.audit).check_answer(self.machine.applied().applied, query, &answer);
+        Ok(answer)
+    }
 }
 
 impl StateMachine for Audited {
@@ -128,7 +138,9 @@ impl StateMachine for Audited {
         self.machine.apply(entries, replies)?;
         let mut audit = lock(&self.audit);
         audit.check_replies(entries, &replies[before..]);
-        audit.read_watches(&self.replica, self.machine.applied().applied);
+        if self.machine.applied().applied >= self.required {
+            audit.read_watches(&self.replica, self.machine.applied().applied);
+        }
         Ok(())
     }
 
@@ -141,9 +153,12 @@ impl StateMachine for Audited {
     }
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
-        let answer = self.machine.query(query)?;
-        lock(&self.audit).check_answer(self.machine.applied().applied, query, &answer);
-        Ok(answer)
+        let (applied, required) = (self.machine.applied().applied, self.required);
+        if applied < required {
+            lock(&self.audit)
+                .note(Err(format!("a query reads the state at {applied}, but it was at {required} before")));
+        }
+        self.checked_query(query)
     }
 
     fn flush(&mut self) -> Result<Index> {
@@ -164,8 +179,10 @@ impl StateMachine for Audited {
 
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
         self.machine.install(index, snapshot)?;
-        self.replica.start = index.0;
-        lock(&self.audit).read_watches(&self.replica, index);
+        if index >= self.required {
+            self.replica.start = index.0;
+            lock(&self.audit).read_watches(&self.replica, index);
+        }
         Ok(())
     }
 
@@ -175,9 +192,28 @@ impl StateMachine for Audited {
         for at in pinned.into_iter().chain([None]) {
             let (from, to) = (Bound::Unbounded, Bound::Unbounded);
             let scan = ScanSpec { from, to, reverse: false, limit: 10_000, values: true };
-            self.query(&encode_query(&Query::Page { at, scan })).ok()?;
+            self.checked_query(&encode_query(&Query::Page { at, scan })).ok()?;
         }
         self.machine.state_hash()
+    }
+
+    fn rebuild(&self) -> Rebuild {
+        self.machine.rebuild()
+    }
+
+    fn check_health(&self) -> Result<()> {
+        self.machine.check_health()
+    }
+
+    fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
+        self.machine.set_aside(reason, required)?;
+        (self.required, self.replica.start) = (required, required.0);
+        if required > Index::ZERO {
+            let audit = &mut *lock(&self.audit);
+            let ended = audit.watchers.replica_rebuilds(&audit.model, self.replica.number);
+            audit.note(ended);
+        }
+        Ok(())
     }
 
     fn never_blocks(&self) -> bool {

@@ -78,6 +78,18 @@ impl Watchers {
         connections.filter(|it| it.replica == number).for_each(|it| it.has_stopped = true);
     }
 
+    /// Checks that the watches of a replica that has set its state aside are sent to another one.
+    pub(super) fn replica_rebuilds(&mut self, model: &Model, number: u64) -> Result<(), String> {
+        let is_affected = |watcher: &&mut Watcher| watcher.connection.as_ref().is_some_and(|it| it.replica == number);
+        for watcher in self.watchers.iter_mut().filter(is_affected) {
+            match watcher.read(model, &self.woken)? {
+                Some(Error::Unavailable(_)) => watcher.connection = None,
+                end => return Err(format!("a watch of a state that was set aside ends with {end:?}")),
+            }
+        }
+        Ok(())
+    }
+
     /// Reads all watches of a replica that has applied the log up to `applied`, and those that have ended.
     /// Returns a description of the first change that is wrong, missing or repeated.
     pub(super) fn read(&mut self, model: &Model, replica: &Replica, applied: u64) -> Result<(), String> {

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use coracle_core::{
-    AppendResult, Body, Event as RaftEvent, InstallSnapshot, Message, NodeId, Persist, Role, Term, Time,
+    AppendResult, Body, Event as RaftEvent, Fatal, InstallSnapshot, Message, NodeId, Persist, Role, Term, Time,
 };
 use coracle_replica::{Completion, Effect, GroupWrites, Input, StateEffect, Work};
 
-use super::{Checked, Done, Event, World, pace::Witness};
+use super::{Checked, Done, Event, World, node::Running, pace::Witness};
 use crate::{Bug, Invariant, Violation, bugs, check, coverage::Milestone, disk::GROUP, faults::exponential};
 
 /// Time after which a write that found no space is retried.
@@ -43,6 +43,8 @@ impl World {
             Effect::StoreSnapshot { from, term, piece } => self.store_snapshot(node, from, term, piece),
             Effect::Reply { request, result } => self.reply(node, request, result),
             Effect::Event(event) => self.event(node, event),
+            // A long partition or repeated damage ends a rebuild. The process is then started again.
+            Effect::Fatal { reason: Some(Fatal::StateDamaged), .. } if self.shape.has_damage => self.crash(node),
             Effect::Fatal { reason, what } => self.fatal(node, &format!("{what} ({reason:?})")),
             Effect::Wake { .. } => Ok(()),
         }
@@ -300,7 +302,9 @@ impl World {
         let this = &mut self.nodes[node];
         let Some(running) = &mut this.running else { return Ok(()) };
         self.trace.line(self.now, || format!("n{node} state: {}", describe(&effect)));
-        if let StateEffect::Apply { entries } = &effect {
+        if let StateEffect::Apply { entries } = &effect
+            && !running.is_state_damaged()
+        {
             let mut applied = running.state.machine().applied().applied;
             for run in entries {
                 this.disk.log.durable(|log| self.ghost.check_apply(this.key, applied, run, log))?;
@@ -334,7 +338,8 @@ impl World {
     }
 
     fn state_done(&mut self, node: usize, completion: Option<Completion>) -> Checked {
-        if let Some(failed @ Completion::Failed { .. }) = completion {
+        let is_damaged = self.nodes[node].running.as_ref().is_some_and(Running::is_state_damaged);
+        if !is_damaged && let Some(failed @ Completion::Failed { .. }) = completion {
             // The worker has stopped, so all later work is dropped.
             self.input(node, Input::Done(failed));
             return Ok(());
@@ -357,7 +362,7 @@ impl World {
     /// Checks I17 for the state of a node.
     fn check_state_time(&mut self, node: usize) -> Checked {
         let this = &mut self.nodes[node];
-        let Some(running) = &mut this.running else { return Ok(()) };
+        let Some(running) = this.running.as_mut().filter(|running| !running.is_state_damaged()) else { return Ok(()) };
         let machine = running.state.machine();
         match machine.log_time() {
             Some(time) => self.ghost.check_time(this.key, machine.applied().applied, time),
@@ -368,7 +373,7 @@ impl World {
     /// Checks I4: equal applied indexes mean equal states.
     pub(super) fn observe_state(&mut self, node: usize) -> Checked {
         let this = &mut self.nodes[node];
-        let Some(running) = &mut this.running else { return Ok(()) };
+        let Some(running) = this.running.as_mut().filter(|running| !running.is_state_damaged()) else { return Ok(()) };
         let machine = running.state.machine();
         let applied = machine.applied().applied;
         // The check must not use up an injected fault.
@@ -438,6 +443,7 @@ impl World {
         self.trace.line(self.now, || format!("n{node} event: {event:?}"));
         match event {
             RaftEvent::Damaged { .. } => self.reach(Milestone::DamageFound),
+            RaftEvent::StateRebuilt { .. } => self.report.milestones.count("a damaged state was rebuilt"),
             RaftEvent::Repaired => self.reach(Milestone::DamageRepaired),
             RaftEvent::Role { role: Role::Leader, term, .. } => {
                 self.report.elections += 1;

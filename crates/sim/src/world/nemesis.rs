@@ -62,6 +62,7 @@ impl World {
             self.trace.line(self.now, || format!("injected at n{node}"));
             self.report.faults.count(fault.kind.name());
         }
+        self.damage_state(rng, node);
         Ok(())
     }
 

@@ -49,6 +49,8 @@ pub(super) struct Node {
     pub(super) slow_until: Time,
     /// Whether the node has installed a snapshot.
     pub(super) has_installed: bool,
+    /// Whether the node's state was damaged and is not rebuilt yet.
+    pub(super) has_lost_state: bool,
     /// Latest vote hold that the node gave to a leader. It survives a crash.
     pub(super) vote_hold: Option<VoteHold>,
 }
@@ -106,6 +108,7 @@ impl Node {
             rate: Rate::EVEN,
             slow_until: Time::ZERO,
             has_installed: false,
+            has_lost_state: false,
             vote_hold: None,
         }
     }
@@ -122,7 +125,7 @@ impl Node {
     pub(super) fn begin_with(&mut self, start: &Recovered) {
         self.disk = Disk::founded(self.id, start, self.disk.is_state_rebuilt);
         self.issued = self.disk.log.durable(LogState::clone);
-        self.has_installed = false;
+        (self.has_installed, self.has_lost_state) = (false, false);
     }
 }
 
@@ -179,7 +182,10 @@ impl World {
         let clock = Clock::new(self.now, self.now.plus(offset), this.rate);
         let term = start.recovered.hard_state.term;
         let options = self.replica_options(node, nonce);
-        let replica = Replica::new(options, start, clock.read(self.now)).map_err(|error| broken(node, &error))?;
+        let mut replica = Replica::new(options, start, clock.read(self.now)).map_err(|error| broken(node, &error))?;
+        if self.shape.has_damage {
+            replica.start_scrub();
+        }
         self.trace.line(self.now, || format!("n{node} starts in term {term}"));
         let running = Running::new(replica, machine, &self.nodes[node].disk.log, self.snapshots(node), clock, term);
         self.nodes[node].running = Some(running);
@@ -323,6 +329,7 @@ impl World {
                 return Err(Violation::new(Invariant::Handover, what));
             }
         }
+        self.note_rebuild(node);
         self.observe_usage(node)?;
         self.observe(node)?;
         self.observe_pace(node)
@@ -469,6 +476,7 @@ impl Running {
     ) -> Running {
         let state = StateWorker::new(machine, snapshots.clone());
         replica.set_state_time(state.time());
+        replica.set_state_health(state.health().cloned());
         Running {
             replica,
             log: LogWorker::new(log.clone(), GROUP),

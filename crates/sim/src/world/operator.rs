@@ -81,6 +81,10 @@ impl World {
 
     /// Sends one or two membership changes, mostly to the leader, otherwise to any node. Returns whether there was one to send.
     pub(super) fn change_members(&mut self, rng: &mut Rng) -> bool {
+        if self.members().iter().any(|slot| self.nodes[*slot].has_lost_state) {
+            // The group must not shrink until it depends on a node without a state.
+            return false;
+        }
         let requests = if rng.chance(0.2) { 2 } else { 1 };
         let mut has_asked = false;
         for _ in 0..requests {
@@ -316,9 +320,9 @@ impl World {
     }
 
     /// Returns whether the group can lose the disk of `slot`: a majority of each half of every possible membership keeps its disk.
-    fn can_lose_disk(&self, slot: usize) -> bool {
+    pub(super) fn can_lose_disk(&self, slot: usize) -> bool {
         let id = self.nodes[slot].id;
-        let is_whole = |node: &Node| node.disk.log.damaged().is_empty();
+        let is_whole = |node: &Node| node.disk.log.damaged().is_empty() && !node.has_lost_state;
         let has_disk = |voter: &NodeId| {
             *voter != id
                 && self.slot_of(*voter).is_some_and(|slot| is_whole(&self.nodes[slot]))

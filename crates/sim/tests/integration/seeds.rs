@@ -29,8 +29,10 @@ fn forty_seeds_hold_every_invariant() {
 /// Runs seeds with a setting that no seed draws. All must pass, and one must reach the milestone.
 fn check_setting(setting: &str, milestone: &str) {
     let mut sum = Report::default();
-    for seed in 0..20 {
-        let drawn = Plan::draw(seed, &options(Nodes::Exactly(3))).to_string();
+    let factor = std::env::var("CORACLE_TEST_FACTOR").map_or(1, |factor| factor.parse().unwrap());
+    for seed in 0..20 * factor {
+        let nodes = if seed < 20 { Nodes::Exactly(3) } else { Nodes::Mixed };
+        let drawn = Plan::draw(seed, &options(nodes)).to_string();
         let changed = drawn.replace(&format!("{setting} = false"), &format!("{setting} = true"));
         assert_ne!(changed, drawn);
         match changed.parse::<Plan>().unwrap().run() {
@@ -54,6 +56,11 @@ fn c08_states_from_other_places_hold_every_invariant() {
 #[test]
 fn delayed_commands_hold_every_invariant() {
     check_setting("shape.has_delays", "commands have waited for a write");
+}
+
+#[test]
+fn c31_states_that_are_damaged_at_run_time_hold_every_invariant() {
+    check_setting("shape.has_damage", "a damaged state was rebuilt");
 }
 
 /// Seeds that have found a bug. They stop reproducing it when a random number is drawn differently.

@@ -86,6 +86,16 @@ impl FileLog {
     }
 }
 
+/// Drops the cached pages of these entries. The rest of a segment stays cached: appends to an uncached page would have to read it first.
+pub(super) fn evict(mut locations: &[EntryLocation]) {
+    while let Some(first) = locations.first() {
+        let (span, rest) = locations.split_at(span_len(locations));
+        let end = span.last().map_or(first.offset, |last| last.offset + u64::from(last.size));
+        first.segment.file.evict(first.offset, end - first.offset);
+        locations = rest;
+    }
+}
+
 /// Returns how many of the locations are close enough together to be read at once.
 fn span_len(locations: &[EntryLocation]) -> usize {
     let begin = locations.first().map_or(0, |first| first.offset);

@@ -23,6 +23,7 @@ pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     groups_have_separate_data(factory());
     interrupted_replacement_leaves_no_partial_data(factory());
     replacement_deletes_old_keys(factory());
+    data_that_is_set_aside_gives_way_to_empty_data(factory());
 }
 
 type Rows = BTreeMap<Bytes, Bytes>;
@@ -462,4 +463,21 @@ fn replacement_deletes_old_keys<S: Subject>(subject: S) {
     data.0.replace_end(Index(9)).expect("KvStore::replace_end failed");
     data.check_rows(&Rows::new());
     check_eq("KvStore::flush after a replacement", data.flush(), Index(9));
+}
+
+/// A store may also decline, and must then keep the data as it is.
+fn data_that_is_set_aside_gives_way_to_empty_data<S: Subject>(subject: S) {
+    let data = Data::open(&subject);
+    for round in 1..=2 {
+        data.write(vec![put("old", "value")], round);
+        if !data.0.set_aside("a conformance check").expect("KvStore::set_aside failed") {
+            return data.check_rows(&rows([("old", "value")]));
+        }
+        data.check_applied(0);
+        data.check_rows(&Rows::new());
+    }
+    data.write(vec![put("new", "value")], 1);
+    data.flush();
+    drop(data);
+    Data::open(&reopened(subject)).check_rows(&rows([("new", "value")]));
 }

@@ -71,6 +71,20 @@ fn file_system(_: &Path) -> Result<Option<u32>> {
     Ok(None)
 }
 
+/// Asks the system to drop the cached pages that hold `len` bytes at `offset`, so that the next read reaches the device.
+/// Failures are ignored, because reads then merely come from the cache.
+pub fn evict_pages(file: &fs::File, offset: u64, len: u64) {
+    #[cfg(target_os = "linux")]
+    {
+        // Linux keeps pages that the range covers only in part.
+        const PAGE: u64 = 4096;
+        let (start, end) = (offset - offset % PAGE, (offset + len).next_multiple_of(PAGE));
+        let _ = rustix::fs::fadvise(file, start, (end - start).try_into().ok(), rustix::fs::Advice::DontNeed);
+    }
+    #[cfg(not(target_os = "linux"))]
+    let _ = (file, offset, len);
+}
+
 /// Returns whether a read failed because the device cannot return the data (EIO).
 /// The cause is a bad sector, or a wrong checksum in the file system. The data counts as damaged, as with a wrong checksum of our own.
 pub fn is_unreadable(error: &io::Error) -> bool {

@@ -6,7 +6,9 @@ pub mod identity;
 mod private;
 mod snapshot;
 
-pub use device::{DiskSpace, can_reserve, directory_bytes, disk_space, durability, is_full, is_unreadable};
+pub use device::{
+    DiskSpace, can_reserve, directory_bytes, disk_space, durability, evict_pages, is_full, is_unreadable,
+};
 pub use private::{ensure_store_dir, make_private, private_file};
 pub use snapshot::FileSnapshots;
 

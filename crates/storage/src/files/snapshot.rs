@@ -239,6 +239,12 @@ impl SnapshotStore for FileSnapshots {
         }
     }
 
+    fn evict(&self, content: u64) {
+        if let Ok(file) = File::open(self.dir.file(content, DATA)) {
+            files::evict_pages(&file, 0, file.metadata().map_or(0, |metadata| metadata.len()));
+        }
+    }
+
     fn keep_only(&self, content: u64) -> Result<()> {
         let _unchanged = self.dir.lock();
         self.dir.delete_all_but(content, 0)?;

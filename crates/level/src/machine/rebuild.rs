@@ -1,0 +1,100 @@
+//! Setting a damaged state aside, so that the replica can rebuild it (C31).
+//!
+//! The replica sends no queries during a rebuild. Watches, users and backups bypass it, so this module hides the incomplete state from them.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::{Buf, Bytes, BytesMut};
+use coracle_core::Index;
+use coracle_storage::{Rebuild, Result, SnapshotSource, StateMachine, StorageError};
+
+use super::{LevelMachine, format, snapshot};
+
+/// Damage in the current state, and the progress of its rebuild.
+#[derive(Default)]
+pub(super) struct Health {
+    /// Place and description of the first damage. Backups of the current state share it.
+    damage: Arc<OnceLock<(String, String)>>,
+    /// Index that a rebuild must reach before the state is published again.
+    hidden_until: Option<Index>,
+    /// Whether the changes that were published before the rebuild may be wrong.
+    is_history_suspect: bool,
+}
+
+fn check(damage: &OnceLock<(String, String)>) -> Result<()> {
+    damage.get().map_or(Ok(()), |(place, what)| Err(StorageError::damaged(place, what)))
+}
+
+/// Backup that reports damage to its state machine, and fails if the state turns out to be damaged before it ends.
+struct Backup {
+    /// `None` after an error, so that a retry cannot mistake the gap for the end.
+    source: Option<snapshot::Source>,
+    damage: Arc<OnceLock<(String, String)>>,
+}
+
+impl SnapshotSource for Backup {
+    fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>> {
+        check(&self.damage)?;
+        let mut source = self.source.take().ok_or_else(|| StorageError::Stopped("the backup has failed".to_owned()))?;
+        let piece = source.read(bytes_max).inspect_err(|error| {
+            if let StorageError::Damaged { place, what } = error {
+                self.damage.get_or_init(|| (place.clone(), what.clone()));
+            }
+        })?;
+        self.source = Some(source);
+        Ok(piece)
+    }
+}
+
+impl LevelMachine {
+    /// Returns a backup of the present state.
+    pub(super) fn backup(&self) -> Box<dyn SnapshotSource> {
+        Box::new(Backup { source: Some(self.source()), damage: self.health.damage.clone() })
+    }
+
+    pub(super) fn find_damage(&self) -> Result<()> {
+        self.kv.check_health().and_then(|()| check(&self.health.damage))
+    }
+
+    /// Damage that the store detected never reached a snapshot. If the store is fine, the rows themselves are wrong, perhaps for a long time.
+    pub(super) fn rebuild_source(&self) -> Rebuild {
+        if self.kv.check_health().is_err() { Rebuild::WithOwnSnapshots } else { Rebuild::WithoutOwnSnapshots }
+    }
+
+    /// Sets the data aside and continues with an empty state, which stays hidden until it has reached `required`.
+    pub(super) fn start_rebuild(&mut self, reason: &str, required: Index) -> Result<()> {
+        self.health.is_history_suspect |= self.rebuild_source() == Rebuild::WithoutOwnSnapshots;
+        self.health.hidden_until = Some(Index::MAX);
+        std::mem::take(&mut self.health.damage).get_or_init(|| ("the state".to_owned(), reason.to_owned()));
+        self.changes.pause();
+        // An empty user table would admit anonymous clients.
+        self.users.feed().set_paused(true);
+        // Readers on other threads check their pin after each read, so they never use the empty store.
+        self.pins.clear();
+        if !self.kv.set_aside(reason)? && self.kv.is_durable() {
+            let what = "this storage engine cannot keep a copy of damaged data, and the only copy is never deleted";
+            return Err(StorageError::Invalid(what.to_owned()));
+        }
+        // Installing an empty snapshot resets every table, and keeps the feeds.
+        let (mut writer, mut empty) = (snapshot::Writer::default(), BytesMut::new());
+        writer.write_header(snapshot::FIRST_VERSION, 0, &mut empty);
+        writer.write_end(&mut empty);
+        self.install(Index::ZERO, &mut empty.reader())?;
+        self.health.hidden_until = Some(required);
+        self.publish_if_rebuilt();
+        Ok(())
+    }
+
+    /// Publishes the state again once a rebuild has caught up.
+    pub(super) fn publish_if_rebuilt(&mut self) {
+        if self.health.hidden_until.take_if(|required| self.applied >= *required).is_none() {
+            return;
+        }
+        let feed = self.users.feed();
+        feed.set_paused(false);
+        feed.set_format(self.format);
+        self.users.publish_again();
+        let keeps_history = !std::mem::take(&mut self.health.is_history_suspect);
+        self.changes.resume((self.format >= format::UPDATES).then_some(self.applied.0), keeps_history);
+    }
+}

@@ -1,0 +1,32 @@
+//! The event loop's part in rebuilding a damaged state (C31): polling for damage, and reporting the rebuild.
+
+use std::time::Duration;
+
+use coracle_core::Time;
+use coracle_replica::RequestError;
+
+use crate::{measurements::count, run::EventLoop};
+
+/// Interval between polls for damage that the state machine found in the background.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl EventLoop {
+    /// Polls the state machine if that is due, so that an idle node repairs itself too. Heartbeat timers keep the loop turning.
+    pub(crate) fn poll_state_health(&mut self, now: Time) {
+        if now.since(self.state_checked_at) >= CHECK_INTERVAL {
+            self.state_checked_at = now;
+            self.replica.check_state();
+        }
+    }
+
+    /// Logs the start of a rebuild, and rejects the queries that the damaged state will never answer.
+    pub(crate) fn report_state_damage(&mut self, now: Time) {
+        let damage = self.replica.state_damage().unwrap_or_default();
+        tracing::error!(damage, "the state is damaged: setting it aside, and serving no reads until it is rebuilt");
+        count(&self.state.meter.state_rebuilds);
+        let rejection = RequestError::Rejected(self.replica.redirection());
+        for pending in self.reads.take_running() {
+            self.finish(now, pending, Err(rejection.clone()));
+        }
+    }
+}

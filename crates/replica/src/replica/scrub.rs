@@ -1,0 +1,133 @@
+//! Background scrub of the log and the newest snapshot, so that damage is repaired while peers still have a copy (C19).
+
+use std::time::Duration;
+
+use coracle_core::{Index, LogRead, NodeId, Run, Time};
+
+use super::Replica;
+use crate::{Completion, Effect};
+
+/// Number of the scrub's log reads. The core's counter never gets this far.
+pub(crate) const SCRUB_READ: u64 = u64::MAX;
+/// Stands in for the peer in the scrub's snapshot reads.
+pub(crate) const SCRUB_PEER: NodeId = NodeId(u64::MAX);
+
+/// Size of one read.
+const STEP_BYTES: usize = 1 << 20;
+/// Pause after each read, which limits the rate to 4 MiB/s.
+const STEP_PAUSE: Duration = Duration::from_millis(250);
+/// Minimum pause between passes.
+const PASS_PAUSE_MIN: Duration = Duration::from_secs(60);
+/// The pause after a pass is this many times as long as the pass, which limits the average rate.
+const PASS_PAUSE_FACTOR: u32 = 19;
+
+/// Progress of the scrub.
+#[derive(Debug, Default)]
+pub(super) struct Scrub {
+    /// Time of the next read. `None` while a read is in flight, or if the scrub is off.
+    pub(super) next_at: Option<Time>,
+    position: Position,
+    started_at: Time,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum Position {
+    #[default]
+    BetweenPasses,
+    /// The pass ends at `last`, so that it does not chase a growing log.
+    Log {
+        next: Index,
+        last: Index,
+    },
+    Snapshot {
+        content: u64,
+        offset: u64,
+        size: u64,
+    },
+}
+
+impl Replica {
+    /// Starts to verify the stored log and the newest snapshot in the background, at a limited rate.
+    /// Damaged entries are then repaired, and a damaged snapshot is replaced, before they are needed.
+    pub fn start_scrub(&mut self) {
+        if matches!(self.scrub.position, Position::BetweenPasses) {
+            self.scrub.next_at = Some(self.now.plus(PASS_PAUSE_MIN));
+        }
+    }
+
+    /// Starts the next read if it is due.
+    pub(super) fn advance_scrub(&mut self) {
+        if self.scrub.next_at.take_if(|at| *at <= self.now).is_none() {
+            return;
+        }
+        let first = self.raft.base_index().next();
+        if matches!(self.scrub.position, Position::BetweenPasses) {
+            // Only committed entries are read: they are never truncated, so a result cannot be outdated (C9).
+            self.scrub.position = Position::Log { next: first, last: self.raft.applicable_index() };
+            self.scrub.started_at = self.now;
+        }
+        if let Position::Log { next, last } = self.scrub.position {
+            let from = next.max(first);
+            if from <= last {
+                let read = Effect::ReadLog { request: SCRUB_READ, from, to: last, bytes_max: STEP_BYTES };
+                return self.effects.late.push_back(read);
+            }
+            let Some(meta) = &self.compaction.newest else { return self.end_pass() };
+            self.scrub.position = Position::Snapshot { content: meta.content, offset: 0, size: meta.size };
+        }
+        match self.scrub.position {
+            // An installation reads the snapshot itself, and must not find it discarded.
+            Position::Snapshot { content, offset, size } if offset < size && !self.is_behind_log() => {
+                let read = Effect::ReadSnapshot { peer: SCRUB_PEER, content, offset, len: STEP_BYTES };
+                self.effects.late.push_back(read);
+            }
+            _ => self.end_pass(),
+        }
+    }
+
+    /// Handles the results of the scrub's reads. Returns whether it consumed the completion.
+    pub(super) fn on_scrub_completion(&mut self, completion: &Completion) -> bool {
+        match (completion, self.scrub.position) {
+            (Completion::LogRead { request: SCRUB_READ, result }, Position::Log { next, last }) => {
+                let next = match result {
+                    LogRead::Entries(entries) => entries.last().map_or(last, Run::last).next(),
+                    LogRead::Compacted => next,
+                    LogRead::Damaged { at } => self.on_scrubbed_damage(*at),
+                };
+                self.scrub.position = Position::Log { next, last };
+            }
+            (Completion::SnapshotRead { peer: SCRUB_PEER, data, .. }, Position::Snapshot { content, offset, size }) => {
+                // Without data, a newer snapshot has replaced this one.
+                let read = data.as_ref().filter(|data| !data.is_empty());
+                let offset = read.map_or(size, |data| offset + data.len() as u64);
+                self.scrub.position = Position::Snapshot { content, offset, size };
+            }
+            (Completion::SnapshotDamaged { content: damaged, .. }, Position::Snapshot { content, .. }) => {
+                if *damaged == content {
+                    self.end_pass();
+                }
+                return false;
+            }
+            _ => return false,
+        }
+        self.scrub.next_at = Some(self.now.plus(STEP_PAUSE));
+        true
+    }
+
+    /// Starts the repair of a damaged entry. Returns the index at which the scrub continues.
+    fn on_scrubbed_damage(&mut self, at: Index) -> Index {
+        if at > self.applying.applied.flushed && !self.has_other_voters() {
+            // There may be no other copy, so a repair would stop the node. Once the state is durable, the entry can be compacted instead.
+            self.make_state_durable();
+            return at;
+        }
+        self.raft.report_damaged_entry(self.now, at);
+        self.core_idle = None;
+        at.next()
+    }
+
+    fn end_pass(&mut self) {
+        let pause = self.now.since(self.scrub.started_at).saturating_mul(PASS_PAUSE_FACTOR).max(PASS_PAUSE_MIN);
+        (self.scrub.position, self.scrub.next_at) = (Position::BetweenPasses, Some(self.now.plus(pause)));
+    }
+}

@@ -1,0 +1,237 @@
+//! The worker's half of a rebuild (C31): it notices damage, fences off all work on the damaged state, and replaces that state.
+//!
+//! [`StateEffect`] and [`Completion`] cannot get new variants, so checks and resets travel as queries with reserved IDs. That also orders them with the other work. Their arguments and results are in [`StateHealth`].
+
+use std::{
+    ops::RangeInclusive,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use coracle_core::{Index, SnapshotMeta};
+use coracle_storage::{Applied, Rebuild, SnapshotStore, StateMachine, StorageError};
+
+use crate::{
+    Completion, RequestId, StateEffect, Work,
+    state_worker::{VerifyingReader, failed},
+};
+
+/// Query that polls the state machine for damage.
+pub(crate) const CHECK: RequestId = RequestId(1 << 59 | 0xc0);
+/// Query that carries out the pending [`Reset`].
+pub(crate) const RESET: RequestId = RequestId(1 << 59 | 0xc1);
+
+/// Health of a state machine, shared by its worker and the replica.
+///
+/// [`StateWorker::health`](crate::StateWorker::health) returns it, and [`Replica::set_state_health`](crate::Replica::set_state_health) takes it.
+#[derive(Clone, Debug, Default)]
+pub struct StateHealth(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// Mirrors `Exchange::damage`, so that the check before each effect takes no lock.
+    is_damaged: AtomicBool,
+    exchange: Mutex<Exchange>,
+}
+
+#[derive(Debug, Default)]
+struct Exchange {
+    /// Description of the first damage in the current state.
+    damage: Option<String>,
+    reset: Option<Reset>,
+    outcome: Option<ResetOutcome>,
+}
+
+/// Request to replace the damaged state.
+#[derive(Debug)]
+pub(crate) struct Reset {
+    /// Applied indexes from which the local log can continue.
+    pub(crate) continuable: RangeInclusive<Index>,
+    /// Whether another voter exists, which could send a snapshot.
+    pub(crate) has_peers: bool,
+}
+
+#[derive(Debug)]
+pub(crate) enum ResetOutcome {
+    /// A background job still uses the damaged state.
+    Busy,
+    /// The new state is empty, or was restored from `snapshot`. The damaged state had reached `required`.
+    Done { applied: Applied, snapshot: Option<SnapshotMeta>, required: Index },
+    /// The damaged state was left in place, for this reason.
+    Refused(String),
+}
+
+impl StateHealth {
+    /// Returns whether this effect replaces a damaged state. That may wait for a disk, whatever the state machine estimates for a query.
+    pub fn is_reset(effect: &StateEffect) -> bool {
+        matches!(effect, StateEffect::Query { request: RESET, .. })
+    }
+
+    /// Returns whether the state machine has reported damage that it can be rebuilt from, and was not reset since.
+    pub fn is_damaged(&self) -> bool {
+        self.0.is_damaged.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn damage(&self) -> Option<String> {
+        self.lock().damage.clone()
+    }
+
+    pub(crate) fn request_reset(&self, reset: Reset) -> StateEffect {
+        self.lock().reset = Some(reset);
+        StateEffect::Query { request: RESET, query: Bytes::new() }
+    }
+
+    pub(crate) fn take_outcome(&self) -> Option<ResetOutcome> {
+        self.lock().outcome.take()
+    }
+
+    /// Records the damage if the completion reports any.
+    fn note(&self, completion: &Completion) {
+        if let Completion::Failed { what, is_damage: true, .. } = completion {
+            let mut exchange = self.lock();
+            exchange.damage.get_or_insert_with(|| what.clone());
+            self.0.is_damaged.store(true, Ordering::Release);
+        }
+    }
+
+    /// Returns the completion for work that is refused because the state is damaged.
+    fn refusal(&self) -> Option<Completion> {
+        let refuse = || Completion::Failed { what: self.damage().unwrap_or_default(), is_log: false, is_damage: true };
+        self.is_damaged().then(refuse)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Exchange> {
+        // Nothing panics under this lock.
+        self.0.exchange.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Held by a background job, so that it ends at the first damage and the state is not replaced under it.
+#[derive(Debug)]
+pub(crate) struct JobGuard(Arc<StateHealth>);
+
+impl JobGuard {
+    /// Runs a step of the job, unless the state is damaged. In particular, a snapshot is never completed after that.
+    pub(crate) fn step(&self, step: impl FnOnce() -> Option<Completion>) -> Option<Completion> {
+        self.0.refusal().or_else(step).inspect(|completion| self.0.note(completion))
+    }
+}
+
+/// Stands between the replica and a state machine that supports rebuilds.
+#[derive(Debug)]
+pub(crate) struct StateGuard {
+    /// Each background job holds another reference.
+    health: Arc<StateHealth>,
+    is_supported: bool,
+    /// Highest index at which the state was complete, and so visible to clients.
+    served: Index,
+}
+
+impl StateGuard {
+    pub(crate) fn new(machine: &dyn StateMachine) -> StateGuard {
+        let is_supported = machine.rebuild() != Rebuild::Unsupported;
+        StateGuard { health: Arc::default(), is_supported, served: machine.applied().applied }
+    }
+
+    pub(crate) fn health(&self) -> Option<&StateHealth> {
+        self.is_supported.then_some(&*self.health)
+    }
+
+    /// Completes checks and resets, and refuses all other work on a damaged state. Returns `None` if the worker should carry out the effect.
+    pub(crate) fn intercept(
+        &mut self,
+        effect: &StateEffect,
+        machine: &mut dyn StateMachine,
+        snapshots: &dyn SnapshotStore,
+    ) -> Option<Completion> {
+        if !self.is_supported {
+            return None;
+        }
+        let answered = |request| Completion::Answered { request, answer: Bytes::new() };
+        match effect {
+            StateEffect::Query { request: RESET, .. } => {
+                self.answer_reset(machine, snapshots);
+                Some(answered(RESET))
+            }
+            StateEffect::Query { request: CHECK, .. } if !self.health.is_damaged() => {
+                let checked = machine.check_health();
+                let completion = checked.map_or_else(|error| failed("the state machine", &error), |()| answered(CHECK));
+                self.health.note(&completion);
+                Some(completion)
+            }
+            _ => self.health.refusal(),
+        }
+    }
+
+    /// Looks for damage in the result of an effect.
+    pub(crate) fn watch(&mut self, work: &mut Work) {
+        match work {
+            _ if !self.is_supported => {}
+            Work::Done(Completion::Applied { applied, .. } | Completion::SnapshotInstalled { applied }) => {
+                self.served = self.served.max(applied.applied);
+            }
+            Work::Done(completion) => self.health.note(completion),
+            Work::Snapshot(job) => job.set_guard(JobGuard(self.health.clone())),
+        }
+    }
+
+    fn answer_reset(&mut self, machine: &mut dyn StateMachine, snapshots: &dyn SnapshotStore) {
+        let Some(reset) = self.health.lock().reset.take() else { return };
+        let outcome = if Arc::strong_count(&self.health) > 1 {
+            ResetOutcome::Busy
+        } else {
+            let refused = |error| ResetOutcome::Refused(format!("it cannot be replaced: {error}"));
+            self.reset(&reset, machine, snapshots).unwrap_or_else(refused)
+        };
+        let mut exchange = self.health.lock();
+        if matches!(outcome, ResetOutcome::Done { .. }) {
+            exchange.damage = None;
+            self.health.0.is_damaged.store(false, Ordering::Release);
+        }
+        exchange.outcome = Some(outcome);
+    }
+
+    fn reset(
+        &self,
+        reset: &Reset,
+        machine: &mut dyn StateMachine,
+        snapshots: &dyn SnapshotStore,
+    ) -> Result<ResetOutcome, StorageError> {
+        let has_whole_log = *reset.continuable.start() == Index::ZERO;
+        if machine.rebuild() == Rebuild::WithoutOwnSnapshots && (reset.has_peers || has_whole_log) {
+            // This comes first: after a crash, an empty state would be restored from them.
+            while let Some(meta) = snapshots.latest()? {
+                snapshots.discard(meta.content)?;
+            }
+        }
+        let snapshot = verified_snapshot(snapshots, &reset.continuable)?;
+        if snapshot.is_none() && !has_whole_log && !reset.has_peers {
+            let why =
+                "the log is compacted, no stored snapshot replaces the missing entries, and there is no other voter";
+            return Ok(ResetOutcome::Refused(why.to_owned()));
+        }
+        machine.set_aside(&self.health.damage().unwrap_or_default(), self.served)?;
+        if let Some(meta) = &snapshot {
+            VerifyingReader::install(snapshots, meta, machine)?;
+        }
+        Ok(ResetOutcome::Done { applied: machine.applied(), snapshot, required: self.served })
+    }
+}
+
+/// Returns the newest undamaged snapshot if the log continues it. Discards damaged ones.
+fn verified_snapshot(
+    snapshots: &dyn SnapshotStore,
+    continuable: &RangeInclusive<Index>,
+) -> Result<Option<SnapshotMeta>, StorageError> {
+    while let Some(meta) = snapshots.latest()?.filter(|meta| continuable.contains(&meta.last_included_index)) {
+        match VerifyingReader::check(snapshots, &meta) {
+            Ok(()) => return Ok(Some(meta)),
+            Err(error) if error.is_damage() => snapshots.discard(meta.content)?,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
