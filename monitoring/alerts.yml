@@ -24,6 +24,13 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, or nearly so"
           description: "Free some space. A node without space rejects writes, and continues by itself as soon as there is some."
+      - alert: CoracleDiskReserve
+        expr: coracle_disk_room_bytes < coracle_disk_reserve_bytes
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is close to its disk reserve"
+          description: "Delete keys or add disk space. Writes that add data are refused once no majority has room."
       - alert: CoracleDiskSlow
         expr: coracle_disk_slow == 1
         for: 1m
