@@ -44,8 +44,6 @@ pub(crate) type Failure = Box<dyn Error + Send + Sync>;
 
 /// Number of nodes in a system.
 const NODES: usize = 3;
-/// Number of keys.
-const KEYS: u64 = 10_000;
 /// Pause between two runs, in which the systems can finish background work.
 const PAUSE: Duration = Duration::from_millis(300);
 /// Duration of each measurement of the floor in a round.
@@ -70,6 +68,9 @@ pub struct Options {
     /// Number of rounds [default: 5, or 1 with --quick].
     #[arg(long, value_parser = crate::number::<ROUNDS_MAX>)]
     rounds: Option<usize>,
+    /// Number of keys [default: 1000000, or 10000 with --quick].
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
+    keys: Option<u64>,
     #[command(flatten)]
     systems: Systems,
     /// Storage of Coracle, where DIR stands for the directory of a node; can be repeated to start several clusters.
@@ -116,6 +117,7 @@ impl From<Peer> for Kind {
 struct Plan {
     rows: Vec<Row>,
     rounds: usize,
+    keys: u64,
     timing: Timing,
     /// All systems. Coracle is the first.
     kinds: Vec<Kind>,
@@ -125,11 +127,12 @@ struct Plan {
 
 impl From<Options> for Plan {
     fn from(options: Options) -> Plan {
-        let Options { quick, only, rounds, systems, storage } = options;
+        let Options { quick, only, rounds, keys, systems, storage } = options;
         let (usual_rounds, warm_up, window) = if quick { (1, 300, 1000) } else { (5, 700, 3000) };
         Plan {
             rows: if only.is_empty() { ROWS.to_vec() } else { only },
             rounds: rounds.unwrap_or(usual_rounds),
+            keys: keys.unwrap_or(if quick { 10_000 } else { 1_000_000 }),
             timing: Timing { warm_up: Duration::from_millis(warm_up), window: Duration::from_millis(window) },
             kinds: systems.kinds(&storage),
             dir: systems.dir,
@@ -172,7 +175,8 @@ async fn measure(plan: &Plan) -> Result<(), Failure> {
     for kind in &plan.kinds {
         progress.show(&format!("starting {}", kind.name()))?;
         let system = System::start(kind, NODES, &plan.dir).await?;
-        load::fill(&system, Filling::once(KEYS, ENTRY_BYTES), |_| Ok(())).await?;
+        let report = |done| Ok(progress.show(&format!("{}: {done} of {} keys", kind.name(), plan.keys))?);
+        load::fill(&system, Filling::once(plan.keys, ENTRY_BYTES), report).await?;
         systems.push(system);
     }
     progress.clear()?;
@@ -199,7 +203,8 @@ fn print_method(plan: &Plan) -> io::Result<()> {
     let mut out = io::stdout();
     writeln!(
         out,
-        "Three processes on loopback, TCP, values of {ENTRY_BYTES} bytes, {KEYS} keys; each client sends a request, waits for the response, and repeats."
+        "Three processes on loopback, TCP, values of {ENTRY_BYTES} bytes, {} keys; each client sends a request, waits for the response, and repeats.",
+        plan.keys
     )?;
     writeln!(
         out,
@@ -210,6 +215,9 @@ fn print_method(plan: &Plan) -> io::Result<()> {
         "{}. etcd uses fsync, and Redis `appendfsync always`. All data is durable unless the storage is `memory:`.",
         build()
     )?;
+    if plan.kinds.contains(&Kind::Etcd) {
+        writeln!(out, "{}.", Kind::Etcd.version().map_err(io::Error::other)?)?;
+    }
     let file_system = machine::file_system(&plan.dir).unwrap_or_else(|| "an unknown file system".to_owned());
     writeln!(out, "{}, {file_system}.", machine::describe())?;
     if plan.rows.iter().any(|row| matches!(row.task, Task::Watch(_))) {
@@ -219,7 +227,10 @@ fn print_method(plan: &Plan) -> io::Result<()> {
         writeln!(out, "{}", leases::METHOD)?;
     }
     let Plan { rounds, timing: Timing { window, .. }, .. } = plan;
-    writeln!(out, "{rounds} alternating rounds of {window:?} each; medians over rounds.")?;
+    writeln!(
+        out,
+        "{rounds} alternating rounds of {window:?} each; medians over rounds, but means of CPU time, which includes the work that a server defers until after a round."
+    )?;
     writeln!(out, "Load average at the start: {}.\n", load_average())?;
     out.write_all(table::HEAD.as_bytes())
 }
@@ -256,7 +267,7 @@ async fn measure_row(plan: &Plan, row: Row, systems: &[System], progress: &Progr
             }
             progress.show(&format!("{}: round {} of {}, {}", row.title, round + 1, plan.rounds, system.kind.name()))?;
             time::sleep(PAUSE).await;
-            samples.push(run_row(system, row, plan.timing).await?);
+            samples.push(run_row(system, row, plan.keys, plan.timing).await?);
         }
     }
     let systems = systems.iter().map(|system| system.kind.clone()).zip(samples);
@@ -264,18 +275,18 @@ async fn measure_row(plan: &Plan, row: Row, systems: &[System], progress: &Progr
 }
 
 /// Runs the load of all rows once, without a result. The watches and leases only run for a moment: they do so much in a second that little else would count.
-pub(crate) async fn run_all(system: &System, timing: Timing) -> Result<(), Failure> {
+pub(crate) async fn run_all(system: &System, keys: u64, timing: Timing) -> Result<(), Failure> {
     let moment = Timing { warm_up: Duration::ZERO, window: Duration::from_millis(50) };
     for row in ROWS {
-        run_row(system, row, if matches!(row.task, Task::Repeat(_)) { timing } else { moment }).await?;
+        run_row(system, row, keys, if matches!(row.task, Task::Repeat(_)) { timing } else { moment }).await?;
     }
     Ok(())
 }
 
-async fn run_row(system: &System, row: Row, timing: Timing) -> Result<Sample, Failure> {
+async fn run_row(system: &System, row: Row, keys: u64, timing: Timing) -> Result<Sample, Failure> {
     match row.task {
         Task::Repeat(work) => {
-            let load = Load { work, clients: row.clients, keys: KEYS, value_bytes: ENTRY_BYTES };
+            let load = Load { work, clients: row.clients, keys, value_bytes: ENTRY_BYTES };
             load::run(system, load, timing).await
         }
         Task::Watch(ranges) => watchers::run(system, row.clients, ranges, timing).await,
@@ -319,7 +330,7 @@ mod tests {
         assert_eq!((some.rounds, some.rows.len(), some.rows[0].clients), (7, 1, 64));
         assert_eq!(some.kinds, [Kind::Coracle { storage: "file:DIR".to_owned() }, Kind::Etcd]);
         let all = plan("").unwrap();
-        assert_eq!((all.rows.len(), all.kinds.len()), (ROWS.len(), STORAGES.len()));
+        assert_eq!((all.rows.len(), all.kinds.len(), all.keys), (ROWS.len(), STORAGES.len(), 1_000_000));
         for wrong in ["--rounds 0", "--only put-65", "--against zookeeper", "--storage file:/data"] {
             assert!(plan(wrong).is_err(), "{wrong}");
         }

@@ -2,6 +2,7 @@
 
 mod memory;
 mod recovery;
+mod restart;
 mod series;
 mod snapshot;
 
@@ -30,10 +31,11 @@ enum Part {
     Memory,
     Snapshot,
     Recovery,
+    Restart,
 }
 
 /// All parts with their names for `--only`.
-const PARTS: [(&str, Part); 7] = [
+const PARTS: [(&str, Part); 8] = [
     ("clients", Part::Series(Dimension::Clients)),
     ("values", Part::Series(Dimension::Values)),
     ("keys", Part::Series(Dimension::Keys)),
@@ -41,6 +43,7 @@ const PARTS: [(&str, Part); 7] = [
     ("memory", Part::Memory),
     ("snapshot", Part::Snapshot),
     ("recovery", Part::Recovery),
+    ("restart", Part::Restart),
 ];
 
 /// Measure how throughput and memory change with more clients, larger values, more keys and more nodes, then memory after many puts, snapshots and recovery. Plots are written to target/bench. This takes long.
@@ -49,7 +52,7 @@ pub struct Options {
     /// Run for about two minutes, to check that the benchmark works; the figures are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only this part: clients, values, keys, nodes, memory, snapshot or recovery; can be repeated. Snapshots and recovery are measured only for Coracle.
+    /// Measure only this part: clients, values, keys, nodes, memory, snapshot, recovery or restart; can be repeated. The last three are measured only for Coracle.
     #[arg(long, value_name = "PART", value_parser = part)]
     only: Vec<Part>,
     /// Number of rounds for each step [default: 3, or 1 with --quick].
@@ -60,7 +63,7 @@ pub struct Options {
     /// Storage of Coracle, where DIR stands for the directory of a node.
     #[arg(long, value_name = "URL", default_value = cluster::STORAGE, value_parser = cluster::storage)]
     storage: String,
-    /// Maximum number of keys in the part `keys` [default: 10000000, or 10000 with --quick].
+    /// Maximum number of keys in the part `keys`, and their number in `restart` [default: 10000000, or 10000 with --quick].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..))]
     keys_max: Option<u64>,
     /// Number of keys in the parts `memory` and `snapshot` [default: 1000000, or 20000 with --quick].
@@ -80,7 +83,7 @@ struct Plan {
     is_quick: bool,
     rounds: usize,
     timing: Timing,
-    /// Maximum number of keys in the part `keys`.
+    /// Maximum number of keys in the part `keys`, and their number in `restart`.
     keys_max: u64,
     /// Number of keys in the parts `memory` and `snapshot`.
     keys: u64,
@@ -151,6 +154,7 @@ async fn measure(plan: &Plan) -> Result<(), Failure> {
             Part::Memory => memory::measure(plan, &progress).await?,
             Part::Snapshot => snapshot::measure(plan, &progress).await?,
             Part::Recovery => recovery::measure(plan, &progress).await?,
+            Part::Restart => restart::measure(plan, &progress).await?,
         }
     }
     Ok(())

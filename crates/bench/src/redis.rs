@@ -24,7 +24,7 @@ use crate::{
 
 /// Number of Coracle's and etcd's processes.
 const NODES: usize = 3;
-const KEYS: u64 = 10_000;
+pub(crate) const KEYS: u64 = 10_000;
 /// Pause between two runs, in which the systems can finish background work.
 const PAUSE: Duration = Duration::from_millis(300);
 /// Maximum time until a node prints its addresses.

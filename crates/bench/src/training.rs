@@ -20,7 +20,7 @@ pub fn run() -> io::Result<()> {
     cluster::until_interrupted(async {
         let system = redis::start(&env::temp_dir()).await?;
         redis::run_all(&system, REDIS_TIMING).await?;
-        cluster::run_all(&system, TIMING).await?;
+        cluster::run_all(&system, redis::KEYS, TIMING).await?;
         system.shut_down().await
     })
 }

@@ -47,7 +47,7 @@ pub(crate) struct Load {
 struct Shared {
     load: Load,
     data: Data,
-    next: Cell<u64>,
+    next: Rc<Cell<u64>>,
     recorder: Recorder,
 }
 
@@ -83,7 +83,10 @@ impl Data {
 
 /// Runs a load on the leader.
 pub(crate) async fn run(system: &System, load: Load, timing: Timing) -> Result<Sample, Failure> {
-    Ok(run_during(system, load, timing.warm_up, timing.wait_for_window()).await?.0)
+    let (mut sample, ()) = run_during(system, load, timing.warm_up, timing.wait_for_window()).await?;
+    let operations = sample.per_second * timing.window.as_secs_f64();
+    sample.cpu += meter::deferred_cpu(system).await?.as_secs_f64() / operations;
+    Ok(sample)
 }
 
 /// Runs a load on the leader. After the warm-up, measures it until `what` ends.
@@ -99,8 +102,12 @@ pub(crate) async fn run_during<T>(
         Work::StreamPut => system.stream_clients(leader, load.clients, connections).await?,
         _ => system.clients(leader, load.clients, connections).await?,
     };
-    let shared =
-        Rc::new(Shared { load, data: Data::new(load.value_bytes), next: Cell::new(0), recorder: Recorder::new()? });
+    let shared = Rc::new(Shared {
+        load,
+        data: Data::new(load.value_bytes),
+        next: system.next_operation.clone(),
+        recorder: Recorder::new()?,
+    });
     let mut tasks = JoinSet::new();
     for client in clients {
         tasks.spawn_local(run_client(client, Rc::clone(&shared)));

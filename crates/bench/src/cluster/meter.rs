@@ -108,6 +108,23 @@ pub(crate) async fn measure<T>(
     Ok((metered.sample(&recorder.latencies.borrow(), system.memory(leader)?)?, done?))
 }
 
+/// Waits until the servers are idle after a load, and returns the CPU time that they used meanwhile, for example to finish a flush.
+pub(crate) async fn deferred_cpu(system: &System) -> Result<Duration, Failure> {
+    const STEP: Duration = Duration::from_millis(200);
+    const STEPS_MAX: usize = 150;
+    let (mut deferred, mut before) = (Duration::ZERO, system.usage()?);
+    for _ in 0..STEPS_MAX {
+        time::sleep(STEP).await;
+        let now = system.usage()?;
+        let used = now.since(std::mem::replace(&mut before, now)).cpu;
+        if used <= STEP / 5 {
+            break;
+        }
+        deferred += used;
+    }
+    Ok(deferred)
+}
+
 /// Counters at the start of a measurement.
 struct Meter {
     begun: Instant,

@@ -1,9 +1,11 @@
 //! A system to measure: its processes, and clients for it.
 
 use std::{
+    cell::Cell,
     ffi::OsString,
     io,
     path::{Path, PathBuf},
+    rc::Rc,
     time::Duration,
 };
 
@@ -53,6 +55,12 @@ impl Kind {
         matches!(self, Kind::Coracle { .. })
     }
 
+    /// Returns the first line of the program's `--version`.
+    pub(crate) fn version(&self) -> Result<String, Failure> {
+        let output = std::process::Command::new(self.program()?).arg("--version").output()?;
+        Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned())
+    }
+
     /// Returns the path of the program, which `cargo xtask bench` passes in an environment variable.
     fn program(&self) -> Result<PathBuf, Failure> {
         let variable = match self {
@@ -77,6 +85,8 @@ pub(crate) struct System {
     arguments: Vec<Vec<String>>,
     /// Leases that clients keep alive, once they are granted.
     pub(super) leases: OnceCell<Vec<u64>>,
+    /// Number of the next operation. It continues across runs, so that they do not repeat keys that are still in a cache or a write buffer.
+    pub(super) next_operation: Rc<Cell<u64>>,
     /// Directory with all data. Dropped last, which deletes it.
     dir: TempDir,
 }
@@ -118,7 +128,7 @@ impl System {
         arguments.iter_mut().for_each(|arguments| arguments.extend_from_slice(options));
         let endpoints = clients.iter().take(arguments.len()).map(|port| format!("127.0.0.1:{port}")).collect();
         let (kind, servers, leases) = (kind.clone(), Vec::new(), OnceCell::new());
-        let mut system = System { kind, servers, endpoints, arguments, leases, dir };
+        let mut system = System { kind, servers, endpoints, arguments, leases, next_operation: Rc::default(), dir };
         for node in 0..system.arguments.len() {
             let server = system.spawn_node(node)?;
             system.servers.push(server);

@@ -50,10 +50,10 @@ impl Measured {
             per_second.max,
             of(|sample| sample.p50 * 1e3).median,
             of(|sample| sample.p99 * 1e3).median,
-            cpu.median,
+            mean_cpu(samples) * 1e6,
             cpu.min,
             cpu.max,
-            ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{:.2}", ratio.median)),
+            ratio.map_or_else(|| "-".to_owned(), |(ratio, _)| format!("{ratio:.2}")),
             memory.join(", "),
             of(|sample| sample.switches).median,
             of(|sample| sample.writes).median,
@@ -62,10 +62,11 @@ impl Measured {
         )
     }
 
-    /// Returns the operations for each second of CPU time as a multiple of etcd's. Compares the rounds in pairs.
-    fn of_etcd(&self, samples: &[Sample]) -> Option<Spread> {
+    /// Returns the operations for each second of CPU time as a multiple of etcd's. Compares all rounds together, and in pairs.
+    fn of_etcd(&self, samples: &[Sample]) -> Option<(f64, Spread)> {
         let (_, etcd) = self.systems.iter().find(|(kind, _)| *kind == Kind::Etcd)?;
-        Some(Spread::new(etcd.iter().zip(samples).map(|(etcd, ours)| etcd.cpu / ours.cpu)))
+        let pairs = Spread::new(etcd.iter().zip(samples).map(|(etcd, ours)| etcd.cpu / ours.cpu));
+        Some((mean_cpu(etcd) / mean_cpu(samples), pairs))
     }
 
     /// Returns the median latency as a multiple of etcd's. Compares the rounds in pairs.
@@ -98,24 +99,29 @@ impl Measured {
     fn aim_line(&self, kind: &Kind, samples: &[Sample]) -> String {
         let (aim, measured, is_reached) = match self.row.aim {
             Aim::Median(times) => {
-                let measured = self.of_etcds_median(samples);
+                let measured = self.of_etcds_median(samples).map(|pairs| (pairs.median, pairs));
                 let aim = format!("p50 at most {times} times etcd's");
-                (aim, measured, measured.is_some_and(|measured| measured.median <= times))
+                (aim, measured, measured.is_some_and(|(ratio, _)| ratio <= times))
             }
             Aim::Etcd(times) => {
                 let measured = self.of_etcd(samples);
                 let aim = format!("{times} times etcd's ops per CPU second");
-                (aim, measured, measured.is_some_and(|measured| measured.median >= times))
+                (aim, measured, measured.is_some_and(|(ratio, _)| ratio >= times))
             }
         };
         let (shown, reached) = match measured {
-            Some(Spread { min, median, max }) => {
-                (format!("{median:.2} ({min:.2} to {max:.2})"), if is_reached { "yes" } else { "no" })
+            Some((ratio, Spread { min, max, .. })) => {
+                (format!("{ratio:.2} ({min:.2} to {max:.2})"), if is_reached { "yes" } else { "no" })
             }
             None => ("-".to_owned(), "not measured without --against etcd"),
         };
         format!("| {} | {} | {aim} | {shown} | {reached} |\n", self.row.title, kind.name())
     }
+}
+
+/// Returns the mean CPU time of an operation. A median would hide background work that only some rounds contain.
+fn mean_cpu(samples: &[Sample]) -> f64 {
+    samples.iter().map(|sample| sample.cpu).sum::<f64>() / samples.len() as f64
 }
 
 fn mebibytes(bytes: u64) -> String {

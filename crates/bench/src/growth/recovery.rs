@@ -43,7 +43,7 @@ pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Fail
         progress.show(&format!("start {round} of {}", plan.rounds))?;
         let begun = Instant::now();
         system.restart(0)?;
-        wait_for_response(&system).await?;
+        wait_for_response(&system, KEYS, VALUE_BYTES).await?;
         let took = begun.elapsed();
         progress.clear()?;
         let reached = if took <= AIM { "yes" } else { "no" };
@@ -53,11 +53,12 @@ pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Fail
     Ok(())
 }
 
-async fn wait_for_response(system: &System) -> Result<(), Failure> {
+/// Waits until the node serves the last of `keys`.
+pub(super) async fn wait_for_response(system: &System, keys: u64, value_bytes: usize) -> Result<(), Failure> {
     let deadline = Instant::now() + ANSWER_WAIT;
     loop {
         system.check()?;
-        match get_last_key(system).await {
+        match get_last_key(system, keys, value_bytes).await {
             Ok(()) => return Ok(()),
             Err(error) if Instant::now() > deadline => return Err(error),
             Err(_) => time::sleep(PAUSE).await,
@@ -66,12 +67,12 @@ async fn wait_for_response(system: &System) -> Result<(), Failure> {
 }
 
 /// Sends a linearizable get of the last key that was set.
-async fn get_last_key(system: &System) -> Result<(), Failure> {
+async fn get_last_key(system: &System, keys: u64, value_bytes: usize) -> Result<(), Failure> {
     let mut clients = system.clients(0, 1, 1).await?;
     let client: &mut Client = clients.first_mut().ok_or("there is no client")?;
-    let key = crate::cluster::key(KEYS - 1);
+    let key = crate::cluster::key(keys - 1);
     match client.get(key, false).await? {
-        Some(VALUE_BYTES) => Ok(()),
-        other => Err(format!("the value has length {other:?}, expected {VALUE_BYTES}").into()),
+        Some(length) if length == value_bytes => Ok(()),
+        other => Err(format!("the value has length {other:?}, expected {value_bytes}").into()),
     }
 }
