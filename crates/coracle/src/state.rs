@@ -164,7 +164,7 @@ fn open_kept(path: &Path) -> Result<Arc<dyn KvEngine>> {
     if Layout::of(path)? == Some(Layout::Store) && is_sled(&old)? {
         return Ok(Arc::new(SledData(open_old(&old)?)));
     }
-    Ok(Arc::new(RedbEngine::open(&path.join(NEW), RedbOptions::default())?))
+    Ok(Arc::new(RedbEngine::open_verified(&path.join(NEW), RedbOptions::default())?))
 }
 
 /// Returns whether a folder has a sled database, which may lack a file. A folder of the same name may belong to another program.

@@ -43,6 +43,11 @@ pub(crate) fn keep_diverged(path: &Path, reason: &str) -> Result<()> {
     Ok(())
 }
 
+/// Deletes the numbered damaged databases. The first and the newest stay.
+pub(crate) fn delete_superseded(path: &Path) -> Result<()> {
+    numbered(path, "aside").try_for_each(|old| files::remove(&old))
+}
+
 fn numbered(path: &Path, kind: &str) -> impl Iterator<Item = PathBuf> {
     (1..=NUMBERED_MAX).map(move |number| path.with_extension(format!("{kind}.{number}")))
 }

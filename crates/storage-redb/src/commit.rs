@@ -40,11 +40,19 @@ pub(crate) struct Pacing {
     pub(crate) merge_rows: usize,
     /// Size of the rows after which a transaction of a merge ends.
     pub(crate) merge_bytes: usize,
+    /// Size of the rows that a rewrite copies between two commits.
+    pub(crate) copy_bytes: u64,
 }
 
 impl Default for Pacing {
     fn default() -> Pacing {
-        Pacing { freeze_bytes: 16 << 20, unjournaled_bytes: 4 << 20, merge_rows: 8192, merge_bytes: 4 << 20 }
+        Pacing {
+            freeze_bytes: 16 << 20,
+            unjournaled_bytes: 4 << 20,
+            merge_rows: 8192,
+            merge_bytes: 4 << 20,
+            copy_bytes: 4 << 20,
+        }
     }
 }
 

@@ -1,38 +1,58 @@
 //! Access to redb. It converts redb's errors and panics to [`StorageError`].
 
 use std::{
-    fs::{File, OpenOptions, TryLockError},
-    io::{self, ErrorKind},
+    cell::RefCell,
+    io, mem,
+    ops::Deref,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
-    sync::Arc,
-    thread,
-    time::{Duration, Instant},
+    sync::{Arc, Mutex, MutexGuard, atomic::AtomicBool},
 };
 
 use coracle_core::{GroupId, Index};
-use coracle_storage::{Result, StorageError, files};
+use coracle_storage::{Result, StorageError};
 use redb::{
     AccessGuard, Database as Redb, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition,
     TableError, WriteTransaction,
 };
 
-use crate::device::{DataFile, Device, Space};
+use crate::{
+    checksums::Checksummed,
+    copy::Copy,
+    device::{Backing, Device, Space, is_damage},
+    disk::{Disk, with_suffix},
+    engine::lock,
+    reader::Commit,
+    rewrite::COPY_SUFFIX,
+    usage::{Usage, row_bytes},
+};
 
 /// Applied index of each group, with a checksum.
-const GROUPS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("groups");
+pub(crate) const GROUPS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("groups");
 /// Version of the tables and rows, under the key `format`.
 const METADATA: TableDefinition<'_, &str, u64> = TableDefinition::new("coracle");
 const FORMAT: u64 = 1;
 /// Size of the CRC-32 of key and value at the end of a row.
 const CHECKSUM_BYTES: usize = 4;
-/// Maximum time to wait for an engine that another owner is closing.
-const CLOSING_MAX: Duration = Duration::from_secs(5);
-/// Time between two attempts to lock a file.
-const LOCK_INTERVAL: Duration = Duration::from_millis(5);
+/// Number of changes that are passed to a copy of the database at once.
+const REPEATED_ROWS: usize = 256;
+/// A file without page checksums is verified in full at each start, up to this size.
+const VERIFIED_BYTES_MAX: u64 = 256 << 20;
 
 /// Committed rows of a group, as they were after one commit.
-pub(crate) type Table = ReadOnlyTable<&'static [u8], &'static [u8]>;
+pub(crate) struct Table {
+    rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    _file: Arc<OpenFile>,
+}
+
+impl Deref for Table {
+    type Target = ReadOnlyTable<&'static [u8], &'static [u8]>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.rows
+    }
+}
+
 /// Key or value in a page of the database.
 pub(crate) type Row<'a> = AccessGuard<'a, &'static [u8]>;
 
@@ -57,41 +77,93 @@ impl Part {
     }
 }
 
-/// An open database.
+/// Ways to open a database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// A new file is one that older versions can open.
+    Plain,
+    /// A new file has page checksums.
+    Checksums,
+    /// Verifies every page that is in use, and never rewrites the file.
+    Inspect,
+}
+
+/// An open database. Its file may be replaced with a copy while it is open.
 pub(crate) struct Database {
     place: String,
-    db: Redb,
+    cache_bytes: usize,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) space: Arc<Space>,
+    file: Mutex<Arc<OpenFile>>,
+    /// Replaced files that readers still use.
+    replaced: Mutex<Vec<Arc<OpenFile>>>,
+    /// Held by the thread that gets `writer` next. Without it, a thread that writes in a loop would starve the others.
+    turnstile: Mutex<()>,
+    writer: Mutex<Writer>,
+}
+
+/// State that is locked during each transaction.
+#[derive(Default)]
+pub(crate) struct Writer {
+    pub(crate) usage: Usage,
+    /// The copy that is being filled, if any.
+    pub(crate) copy: Option<Copy>,
+}
+
+/// An instance of redb. Views and tables keep it open.
+struct OpenFile {
+    /// `None` only while this is dropped.
+    db: Option<Redb>,
+    backing: Arc<Backing>,
+}
+
+impl OpenFile {
+    /// Opens the database in a file, which may be empty.
+    fn new(backing: Arc<Backing>, place: &str, space: &Arc<Space>, builder: &redb::Builder) -> Result<Arc<OpenFile>> {
+        let device = Device::new(backing.clone(), place, space.clone());
+        let db = catch_panic(place, "open the database", || Ok(builder.create_with_backend(device)?))?;
+        Ok(Arc::new(OpenFile { db: Some(db), backing }))
+    }
+
+    fn db(&self) -> std::result::Result<&Redb, redb::Error> {
+        self.db.as_ref().ok_or(redb::Error::DatabaseClosed)
+    }
+}
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        // Closing commits once more, which may panic after damage. The next start reports any problem.
+        let db = self.db.take();
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(db)));
+    }
 }
 
 impl Database {
     /// Opens the database at `path`, or creates it.
-    pub(crate) fn open(path: &Path, cache_bytes: usize, space: Arc<Space>) -> Result<Database> {
-        if !files::exists(path)? {
-            // Create the database under another name. After a power cut, a file with the final name is always complete.
-            let mut new = path.as_os_str().to_owned();
-            new.push(".new");
-            let new = Path::new(&new);
-            files::private_file().truncate(true).open(new).map_err(files::io("create", new))?;
-            Database::from_file(Box::new(open_locked(new)?), new, cache_bytes, space.clone())?;
-            files::rename(new, path)?;
-        }
-        Database::from_file(Box::new(open_locked(path)?), path, cache_bytes, space)
-    }
-
-    /// Opens the database in a file, which may be empty.
-    pub(crate) fn from_file(
-        file: Box<dyn DataFile>,
-        path: &Path,
-        cache_bytes: usize,
-        space: Arc<Space>,
-    ) -> Result<Database> {
+    pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, cache_bytes: usize, mode: Mode) -> Result<Database> {
         let place = path.display().to_string();
-        let device = Device::new(file, place.clone(), space);
-        let db = catch_panic(&place, "open the database", || {
-            Ok(Redb::builder().set_cache_size(cache_bytes).create_with_backend(device)?)
-        })?;
-        let database = Database { place, db };
-        database.check_format()?;
+        let found = disk.find(path)?;
+        if found.is_none() {
+            // Create the database under another name. After a power cut, a file with the final name is always complete.
+            let new = with_suffix(path, ".new");
+            Copy::create(Backing::new(disk.create(&new)?, mode == Mode::Checksums), new.display().to_string())?
+                .close()?;
+            disk.rename(&new, path)?;
+        }
+        let file = disk.open(path)?;
+        disk.remove(&with_suffix(found.as_deref().unwrap_or(path), COPY_SUFFIX))?;
+        let has_checksums = catch_panic(&place, "open the database", || Ok(Checksummed::is_layout_of(&*file)?))?;
+        let len = catch_panic(&place, "open the database", || Ok(file.len()?))?;
+        let is_verified = mode == Mode::Inspect || (found.is_some() && !has_checksums && len <= VERIFIED_BYTES_MAX);
+        let (space, mut builder) = (Arc::default(), Redb::builder());
+        builder.set_cache_size(cache_bytes).set_check_integrity_on_open(is_verified);
+        let file = Mutex::new(OpenFile::new(Backing::new(file, has_checksums), &place, &space, &builder)?);
+        let (replaced, turnstile, writer) = Default::default();
+        let database = Database { place, cache_bytes, disk, space, file, replaced, turnstile, writer };
+        database
+            .check_format()
+            .and_then(|()| database.load_usage(&mut database.writer()))
+            .inspect_err(|_| database.detach())?;
         Ok(database)
     }
 
@@ -99,9 +171,17 @@ impl Database {
         &self.place
     }
 
+    fn file(&self) -> Arc<OpenFile> {
+        lock(&self.file).clone()
+    }
+
+    pub(crate) fn has_checksums(&self) -> bool {
+        self.file().backing.has_checksums()
+    }
+
     fn check_format(&self) -> Result<()> {
         let view = self.view()?;
-        let found = self.read("read the format", || match view.0.open_table(METADATA) {
+        let found = self.read("read the format", || match view.transaction.open_table(METADATA) {
             Ok(metadata) => Ok(metadata.get("format")?.map(|version| version.value())),
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
             Err(error) => Err(error.into()),
@@ -113,12 +193,20 @@ impl Database {
                 found: format!("version {other} of the key-value data"),
                 expected: format!("version {FORMAT}"),
             }),
-            None => self.transact("create the tables", |transaction| {
-                transaction.0.open_table(GROUPS)?;
-                transaction.0.open_table(METADATA)?.insert("format", FORMAT)?;
-                Ok(())
-            }),
+            None => self.transact("create the tables", |transaction| create_tables(&transaction.inner)),
         }
+    }
+
+    fn load_usage(&self, writer: &mut Writer) -> Result<()> {
+        let view = self.view()?;
+        writer.usage = self.read("read the table sizes", || Usage::load(&view.transaction))?;
+        Ok(())
+    }
+
+    /// Waits until no transaction runs, and keeps others from starting.
+    pub(crate) fn writer(&self) -> MutexGuard<'_, Writer> {
+        let _next = lock(&self.turnstile);
+        lock(&self.writer)
     }
 
     /// Commits changes. They are durable when this returns. After an error, the database must not be used any more.
@@ -127,19 +215,51 @@ impl Database {
         operation: &str,
         change: impl FnOnce(&Transaction) -> std::result::Result<(), redb::Error>,
     ) -> Result<()> {
-        catch_panic(&self.place, operation, || {
-            let mut transaction = self.db.begin_write()?;
+        let mut writer = self.writer();
+        let file = self.file();
+        self.read(operation, || {
+            let mut inner = file.db()?.begin_write()?;
             // With this, opening after a crash reads a few pages instead of the whole file.
-            transaction.set_quick_repair(true);
-            let transaction = Transaction(transaction);
+            // It also makes the commit two-phase, which the page checksums depend on.
+            inner.set_quick_repair(true);
+            let transaction = Transaction { inner, writer: RefCell::new(mem::take(&mut *writer)) };
             change(&transaction)?;
-            Ok(transaction.0.commit()?)
+            let mut changed = transaction.writer.into_inner();
+            changed.usage.save(&transaction.inner)?;
+            transaction.inner.commit()?;
+            *writer = changed;
+            Ok(())
         })
     }
 
     /// Returns a view of the state after the last commit.
     pub(crate) fn view(&self) -> Result<View> {
-        Ok(View(self.read("read", || Ok(self.db.begin_read()?))?))
+        let file = self.file();
+        Ok(View { transaction: self.read("read", || Ok(file.db()?.begin_read()?))?, file })
+    }
+
+    /// Returns the last commit, for reading it from the file. Long reads fail once `is_closing` is set.
+    pub(crate) fn last_commit(&self, _: &Writer, is_closing: Arc<AtomicBool>) -> Result<Commit> {
+        let view = self.view()?;
+        self.read("read the header", || Ok(Commit::new(view.file.backing.pages(), view, is_closing)?))
+    }
+
+    /// Stops all writes to the present file.
+    pub(crate) fn detach(&self) {
+        self.file().backing.detach();
+    }
+
+    /// Continues in a complete copy. Existing views keep reading the old file.
+    pub(crate) fn switch(&self, writer: &mut Writer, copy: Arc<Backing>) -> Result<()> {
+        let new = OpenFile::new(copy, &self.place, &self.space, Redb::builder().set_cache_size(self.cache_bytes))?;
+        let old = mem::replace(&mut *lock(&self.file), new);
+        lock(&self.replaced).push(old);
+        self.load_usage(writer)
+    }
+
+    /// Closes the replaced files that nobody reads any more. Freeing their space takes too long to leave it to the last reader.
+    pub(crate) fn close_replaced(&self) {
+        lock(&self.replaced).retain(|file| Arc::strong_count(file) > 1);
     }
 
     /// Returns the error for a row that does not match its checksum.
@@ -148,40 +268,30 @@ impl Database {
         StorageError::damaged(&*self.place, what)
     }
 
-    /// Runs a read operation of redb.
+    /// Runs an operation of redb.
     pub(crate) fn read<T>(
         &self,
         operation: &str,
         call: impl FnOnce() -> std::result::Result<T, redb::Error>,
     ) -> Result<T> {
-        catch_panic(&self.place, operation, call)
-    }
-}
-
-/// Opens and locks a file. The caller keeps other processes out, but an earlier engine in this process may still be committing.
-fn open_locked(path: &Path) -> Result<File> {
-    let file = OpenOptions::new().read(true).write(true).open(path).map_err(files::io("open", path))?;
-    let deadline = Instant::now() + CLOSING_MAX;
-    loop {
-        match file.try_lock() {
-            Ok(()) => return Ok(file),
-            Err(TryLockError::Error(error)) => return Err(files::io("lock", path)(error)),
-            Err(TryLockError::WouldBlock) if Instant::now() >= deadline => {
-                return Err(StorageError::Locked { place: path.display().to_string() });
-            }
-            Err(TryLockError::WouldBlock) => thread::sleep(LOCK_INTERVAL),
-        }
+        catch_panic(&self.place, operation, call).map_err(|error| match self.file().backing.damage() {
+            Some(what) if !error.is_damage() => StorageError::damaged(&*self.place, what),
+            _ => error,
+        })
     }
 }
 
 /// A consistent view of the data of all groups.
-pub(crate) struct View(ReadTransaction);
+pub(crate) struct View {
+    transaction: ReadTransaction,
+    file: Arc<OpenFile>,
+}
 
 impl View {
     /// Returns the rows of a group, or `None` if it has no rows yet.
     pub(crate) fn table(&self, group: GroupId, part: Part) -> std::result::Result<Option<Table>, redb::Error> {
-        match self.0.open_table(TableDefinition::new(&part.name(group))) {
-            Ok(table) => Ok(Some(table)),
+        match self.transaction.open_table(TableDefinition::new(&part.name(group))) {
+            Ok(rows) => Ok(Some(Table { rows, _file: self.file.clone() })),
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -189,7 +299,7 @@ impl View {
 
     /// Returns the applied index of a group, or `None` if the group was never written.
     pub(crate) fn applied(&self, group: GroupId) -> std::result::Result<Option<Index>, redb::Error> {
-        let groups = self.0.open_table(GROUPS)?;
+        let groups = self.transaction.open_table(GROUPS)?;
         let Some(found) = groups.get(group.0)? else { return Ok(None) };
         let index = check(&group.0.to_le_bytes(), found.value()).and_then(|index| index.try_into().ok());
         let index = index.ok_or_else(|| redb::Error::Corrupted(format!("the applied index of group {group}")))?;
@@ -198,7 +308,10 @@ impl View {
 }
 
 /// A transaction, whose changes are committed together.
-pub(crate) struct Transaction(WriteTransaction);
+pub(crate) struct Transaction {
+    inner: WriteTransaction,
+    writer: RefCell<Writer>,
+}
 
 impl Transaction {
     /// Sets and deletes rows.
@@ -208,16 +321,24 @@ impl Transaction {
         part: Part,
         rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
     ) -> std::result::Result<(), redb::Error> {
-        let mut table = self.0.open_table(TableDefinition::<&[u8], &[u8]>::new(&part.name(group)))?;
-        let mut row = Vec::new();
+        let (name, Writer { usage, copy }) = (part.name(group), &mut *self.writer.borrow_mut());
+        let (mut table, bytes) = (self.inner.open_table(TableDefinition::new(&name))?, usage.table(&name));
+        let (mut encoded, mut repeated) = (Vec::new(), Vec::new());
         for (key, value) in rows {
-            match value {
-                Some(value) => {
-                    encode_row(key, value, &mut row);
-                    table.insert(key, &row[..])?;
+            let row = value.map(|value| {
+                encode_row(key, value, &mut encoded);
+                &encoded[..]
+            });
+            write_row(&mut table, bytes, key, row)?;
+            if let Some(copy) = copy.as_mut().filter(|copy| copy.position.covers(&name, key)) {
+                repeated.push((key.to_vec(), row.map(<[u8]>::to_vec)));
+                if repeated.len() == REPEATED_ROWS {
+                    copy.change(&name, &mem::take(&mut repeated));
                 }
-                None => drop(table.remove(key)?),
             }
+        }
+        if let Some(copy) = copy {
+            copy.change(&name, &repeated);
         }
         Ok(())
     }
@@ -226,13 +347,18 @@ impl Transaction {
     pub(crate) fn set_applied(&self, group: GroupId, applied: Index) -> std::result::Result<(), redb::Error> {
         let mut row = Vec::new();
         encode_row(&group.0.to_le_bytes(), &applied.0.to_le_bytes(), &mut row);
-        self.0.open_table(GROUPS)?.insert(group.0, &row[..])?;
+        self.inner.open_table(GROUPS)?.insert(group.0, &row[..])?;
         Ok(())
     }
 
     /// Deletes all rows of one table of a group.
     pub(crate) fn clear(&self, group: GroupId, part: Part) -> std::result::Result<(), redb::Error> {
-        self.0.delete_table(TableDefinition::<&[u8], &[u8]>::new(&part.name(group)))?;
+        let (name, Writer { usage, copy }) = (part.name(group), &mut *self.writer.borrow_mut());
+        self.inner.delete_table(TableDefinition::<&[u8], &[u8]>::new(&name))?;
+        *usage.table(&name) = 0;
+        if let Some(copy) = copy {
+            copy.clear(&name);
+        }
         Ok(())
     }
 
@@ -241,13 +367,41 @@ impl Transaction {
         let (incoming, rows) = (Part::Incoming.name(group), Part::Rows.name(group));
         self.clear(group, Part::Rows)?;
         // Create the table if the snapshot had no rows.
-        drop(self.0.open_table(TableDefinition::<&[u8], &[u8]>::new(&incoming))?);
-        self.0.rename_table(
+        drop(self.inner.open_table(TableDefinition::<&[u8], &[u8]>::new(&incoming))?);
+        self.inner.rename_table(
             TableDefinition::<&[u8], &[u8]>::new(&incoming),
             TableDefinition::<&[u8], &[u8]>::new(&rows),
         )?;
+        let Writer { usage, copy } = &mut *self.writer.borrow_mut();
+        *usage.table(&rows) = mem::take(usage.table(&incoming));
+        if let Some(copy) = copy {
+            copy.is_outdated = true;
+        }
         Ok(())
     }
+}
+
+/// Creates the tables that every database has.
+pub(crate) fn create_tables(transaction: &WriteTransaction) -> std::result::Result<(), redb::Error> {
+    transaction.open_table(GROUPS)?;
+    transaction.open_table(METADATA)?.insert("format", FORMAT)?;
+    Ok(())
+}
+
+/// Sets or deletes an encoded row, and updates the size of its table.
+pub(crate) fn write_row(
+    table: &mut redb::Table<'_, &'static [u8], &'static [u8]>,
+    table_bytes: &mut u64,
+    key: &[u8],
+    row: Option<&[u8]>,
+) -> std::result::Result<(), redb::Error> {
+    let old = match row {
+        Some(row) => table.insert(key, row)?,
+        None => table.remove(key)?,
+    };
+    let (added, removed) = (row.map_or(0, |row| row_bytes(key, row)), old.map_or(0, |old| row_bytes(key, old.value())));
+    *table_bytes = table_bytes.saturating_add(added).saturating_sub(removed);
+    Ok(())
 }
 
 /// Encodes a row: the value, then the checksum of key and value.
@@ -255,6 +409,11 @@ fn encode_row(key: &[u8], value: &[u8], row: &mut Vec<u8>) {
     row.clear();
     row.extend_from_slice(value);
     row.extend_from_slice(&checksum(key, value).to_le_bytes());
+}
+
+/// Checks the bounds of a key or row within its page. In a damaged page this panics, so call it inside [`Database::read`].
+pub(crate) fn check_bounds(row: &Row<'_>) {
+    let _ = row.value();
 }
 
 /// Returns the value in a row, or `None` if the row is damaged.
@@ -271,7 +430,7 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
 }
 
 /// Runs a redb operation. redb may panic if its file is damaged, and that is reported as damage.
-fn catch_panic<T>(
+pub(crate) fn catch_panic<T>(
     place: &str,
     operation: &str,
     call: impl FnOnce() -> std::result::Result<T, redb::Error>,
@@ -291,12 +450,14 @@ fn convert_error(place: &str, operation: &str, error: redb::Error) -> StorageErr
     let what = || format!("{operation} in {place}");
     match error {
         redb::Error::Io(source) => {
-            if matches!(source.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) {
+            if is_damage(&source) {
                 return StorageError::damaged(place, source.to_string());
             }
             StorageError::io(what(), source)
         }
         redb::Error::Corrupted(what) => StorageError::damaged(place, what),
+        // No release wrote an older format of redb.
+        redb::Error::UpgradeRequired(_) => StorageError::damaged(place, "the header is invalid"),
         redb::Error::PreviousIo | redb::Error::DatabaseClosed => StorageError::Stopped(what()),
         other => StorageError::io(what(), io::Error::other(other)),
     }

@@ -7,14 +7,19 @@ use std::{
     ops::Bound,
     os::unix::fs::FileExt,
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use coracle_storage::files;
 use redb::{BackendError, StorageBackend};
+
+use crate::{
+    checksums::{Checksummed, PAGE},
+    engine::lock,
+};
 
 /// Time between two attempts to write while there is no space.
 const RETRY: Duration = Duration::from_millis(200);
@@ -25,6 +30,10 @@ pub(crate) trait DataFile: Send + Sync {
     fn set_len(&self, len: u64) -> io::Result<()>;
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    /// Writes what must be part of the next sync. Unlike the sync, this may be repeated after an error.
+    fn write_pending(&self) -> io::Result<()> {
+        Ok(())
+    }
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -50,13 +59,74 @@ impl DataFile for File {
     }
 }
 
+/// Reads from a file, and reports an unreadable sector as damage.
+pub(crate) fn read_or_damage(file: &dyn DataFile, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    let damaged = |error: io::Error| {
+        if files::is_unreadable(&error) { io::Error::new(io::ErrorKind::InvalidData, error) } else { error }
+    };
+    file.read_at(buffer, offset).map_err(damaged)
+}
+
+/// Returns whether a read failed because of the file's content.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+}
+
+/// The file behind one instance of redb.
+pub(crate) struct Backing {
+    file: Arc<dyn DataFile>,
+    has_checksums: bool,
+    is_detached: AtomicBool,
+    /// The first damage that a read found. redb answers all later calls with an unspecific error.
+    damage: OnceLock<String>,
+}
+
+impl Backing {
+    pub(crate) fn new(file: Arc<dyn DataFile>, has_checksums: bool) -> Arc<Backing> {
+        Arc::new(Backing { file, has_checksums, is_detached: AtomicBool::new(false), damage: OnceLock::new() })
+    }
+
+    /// Returns the same file for another instance of redb.
+    pub(crate) fn reopened(&self) -> Arc<Backing> {
+        Backing::new(self.file.clone(), self.has_checksums)
+    }
+
+    /// Returns the file as redb sees it. Each call reads the checksums from the disk anew.
+    pub(crate) fn pages(&self) -> Arc<dyn DataFile> {
+        if self.has_checksums { Arc::new(Checksummed::new(self.file.clone())) } else { self.file.clone() }
+    }
+
+    pub(crate) fn has_checksums(&self) -> bool {
+        self.has_checksums
+    }
+
+    /// Makes all further writes fail, including those of redb when it closes. Reads continue.
+    pub(crate) fn detach(&self) {
+        self.is_detached.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn is_detached(&self) -> bool {
+        self.is_detached.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn damage(&self) -> Option<&str> {
+        self.damage.get().map(String::as_str)
+    }
+
+    fn check_attached(&self) -> io::Result<()> {
+        if self.is_detached() { Err(io::Error::other("the file is no longer in use")) } else { Ok(()) }
+    }
+}
+
 /// Size of the file, and state of a write that waits for space.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Space {
     /// Size of the file.
     len: AtomicU64,
     state: Mutex<State>,
     changed: Condvar,
+    /// An incomplete copy of the database, which is given up before a write waits.
+    spare: Mutex<Option<Arc<Backing>>>,
 }
 
 #[derive(Debug, Default)]
@@ -93,12 +163,29 @@ impl Space {
         self.changed.notify_all();
     }
 
+    /// Sets the file that is emptied when the disk is full.
+    pub(crate) fn set_spare(&self, spare: Option<Arc<Backing>>) {
+        *lock(&self.spare) = spare;
+    }
+
+    /// Empties the spare file. Returns whether there was one.
+    fn free_spare(&self) -> bool {
+        let mut spare = lock(&self.spare);
+        spare.take().is_some_and(|spare| {
+            spare.detach();
+            spare.file.set_len(0).is_ok()
+        })
+    }
+
     /// Repeats a write until there is space for it.
     /// Repeating is safe: redb writes only pages that no committed state refers to, and always whole pages.
     fn wait(&self, bytes: u64, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
         loop {
             let result = write();
             let is_full = result.as_ref().is_err_and(files::is_full);
+            if is_full && self.free_spare() {
+                continue;
+            }
             let mut state = self.lock();
             if !is_full || !state.is_waiting {
                 if state.missing.take().is_some() && result.is_ok() {
@@ -116,52 +203,63 @@ impl Space {
 
 /// Implements the storage interface of redb on a file.
 pub(crate) struct Device {
-    file: Box<dyn DataFile>,
+    file: Arc<dyn DataFile>,
+    backing: Arc<Backing>,
     /// Path of the file, for error messages.
     place: String,
     space: Arc<Space>,
 }
 
 impl Device {
-    pub(crate) fn new(file: Box<dyn DataFile>, place: String, space: Arc<Space>) -> Device {
-        Device { file, place, space }
+    pub(crate) fn new(backing: Arc<Backing>, place: &str, space: Arc<Space>) -> Device {
+        Device { file: backing.pages(), backing, place: place.to_owned(), space }
+    }
+
+    /// Runs a write, and repeats it until there is space.
+    fn change(&self, bytes: u64, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        self.backing.check_attached()?;
+        self.space.wait(bytes, write).inspect_err(|error| self.note_damage(error))
+    }
+
+    fn note_damage(&self, error: &io::Error) {
+        if is_damage(error) {
+            self.backing.damage.get_or_init(|| error.to_string());
+        }
     }
 }
 
 impl fmt::Debug for Device {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Device").field("space", &self.space).finish_non_exhaustive()
+        f.debug_struct("Device").field("place", &self.place).finish_non_exhaustive()
     }
 }
 
 impl StorageBackend for Device {
     fn len(&self) -> Result<u64, BackendError> {
+        self.backing.check_attached()?;
         let len = self.file.len()?;
         self.space.len.store(len, Ordering::Relaxed);
         Ok(len)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        // Report an unreadable sector as damage.
-        let damaged = |error: io::Error| {
-            if files::is_unreadable(&error) { io::Error::new(io::ErrorKind::InvalidData, error) } else { error }
-        };
-        Ok(self.file.read_at(out, offset).map_err(damaged)?)
+        Ok(read_or_damage(&*self.file, out, offset).inspect_err(|error| self.note_damage(error))?)
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        self.space.wait(len, || self.file.set_len(len))?;
+        self.change(len, || self.file.set_len(len))?;
         self.space.len.store(len, Ordering::Relaxed);
         Ok(())
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
+        self.change(PAGE as u64, || self.file.write_pending())?;
         let named = |error: io::Error| io::Error::new(error.kind(), format!("sync {}: {error}", self.place));
         Ok(self.file.sync().map_err(named)?)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        Ok(self.space.wait(data.len() as u64, || self.file.write_at(data, offset))?)
+        Ok(self.change(data.len() as u64, || self.file.write_at(data, offset))?)
     }
 
     /// No range needs a lock, because the store's lock keeps other processes out.

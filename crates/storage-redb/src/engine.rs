@@ -17,30 +17,33 @@ use coracle_storage::{Result, StorageError, files};
 use crate::{
     RedbOptions, aside,
     commit::{Pacing, TICK},
-    database::{Database, Part, View},
+    database::{Database, Mode, Part, View},
     device::Space,
+    disk::{FileSystem, with_suffix},
     group::Group,
     journal,
+    maintenance::Maintenance,
 };
 
 /// Minimum size of a group's buffer.
 const BUFFER_BYTES_MIN: usize = 64 * 1024;
 
-/// The database and its commit thread. Dropping it ends the thread.
+/// The database with its commit and maintenance threads. Dropping it ends them.
 pub(crate) struct Engine {
     pub(crate) shared: Arc<Shared>,
-    thread: Option<JoinHandle<()>>,
+    threads: Vec<JoinHandle<()>>,
 }
 
 /// State that the groups share with the commit thread.
 pub(crate) struct Shared {
     pub(crate) database: Database,
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     options: RedbOptions,
     pub(crate) pacing: Pacing,
     /// Whether buffers may go to the journal. Only for a file that older versions refuse, because they would ignore the journal.
     pub(crate) has_journal: AtomicBool,
-    space: Arc<Space>,
+    pub(crate) space: Arc<Space>,
+    pub(crate) maintenance: Maintenance,
     groups: Mutex<HashMap<GroupId, Arc<Group>>>,
     /// Lets only one group be opened at a time.
     opening: Mutex<()>,
@@ -54,7 +57,7 @@ pub(crate) struct Shared {
     /// The first error. Once it is set, the engine accepts no calls.
     stopped: OnceLock<StorageError>,
     /// Held while the database file is renamed. Only an engine that has not stopped may start that.
-    renaming: Mutex<()>,
+    pub(crate) renaming: Mutex<()>,
 }
 
 #[derive(Default)]
@@ -65,28 +68,32 @@ struct Queue {
 }
 
 impl Engine {
-    pub(crate) fn open(path: &Path, options: RedbOptions) -> Result<Engine> {
+    pub(crate) fn open(path: &Path, options: RedbOptions, mode: Mode) -> Result<Engine> {
         let damaged = damaged_path(path);
         if !files::exists(path)? && files::exists(&damaged)? {
             return Err(StorageError::damaged(damaged.display().to_string(), "damage was found earlier"));
         }
-        let space = Arc::new(Space::default());
-        let database = Database::open(path, options.cache_bytes, space.clone())?;
-        Engine::with_database(database, path.to_owned(), (options, Pacing::default()), space)
+        let database = Database::open(Arc::new(FileSystem), path, options.cache_bytes, mode)?;
+        let mut engine = Engine::with_database(database, path.to_owned(), (options, Pacing::default()))?;
+        if mode != Mode::Inspect {
+            engine.spawn("coracle-scrub", Shared::maintain)?;
+        }
+        Ok(engine)
     }
 
+    /// Starts an engine without maintenance.
     pub(crate) fn with_database(
         database: Database,
         path: PathBuf,
         (options, pacing): (RedbOptions, Pacing),
-        space: Arc<Space>,
     ) -> Result<Engine> {
         let shared = Arc::new(Shared {
+            has_journal: AtomicBool::new(database.has_checksums()),
+            space: database.space.clone(),
+            maintenance: Maintenance::default(),
             database,
             path,
             pacing,
-            has_journal: AtomicBool::new(false),
-            space,
             groups: Mutex::default(),
             opening: Mutex::default(),
             refreshing: Mutex::default(),
@@ -97,13 +104,17 @@ impl Engine {
             stopped: OnceLock::new(),
             renaming: Mutex::default(),
         });
-        let worker = shared.clone();
-        let thread = thread::Builder::new()
-            .name("coracle-commit".to_owned())
-            .spawn(move || worker.run())
-            .map_err(|error| StorageError::io("start a thread", error))?;
         shared.space.enable_waiting();
-        Ok(Engine { shared, thread: Some(thread) })
+        let mut engine = Engine { shared, threads: Vec::new() };
+        engine.spawn("coracle-commit", Shared::run)?;
+        Ok(engine)
+    }
+
+    fn spawn(&mut self, name: &str, run: fn(&Shared)) -> Result<()> {
+        let shared = self.shared.clone();
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(move || run(&shared));
+        self.threads.push(thread.map_err(|error| StorageError::io("start a thread", error))?);
+        Ok(())
     }
 
     /// Opens the data of a group.
@@ -147,10 +158,10 @@ impl Engine {
 impl Drop for Engine {
     /// Commits the buffers that are full. The log contains the changes in the others.
     fn drop(&mut self) {
-        self.shared.space.close();
+        self.shared.close();
         lock(&self.shared.queue).is_closing = true;
         self.shared.wake.notify_all();
-        if let Some(thread) = self.thread.take() {
+        for thread in self.threads.drain(..) {
             // The panic was already reported when it occurred.
             let _ = thread.join();
         }
@@ -250,10 +261,11 @@ impl Shared {
         let renaming = lock(&self.renaming);
         if self.stopped.set(later_error(error)).is_ok() {
             tracing::error!(place = %self.database.place(), %error, "the key-value data accepts no more calls after an error");
-            if error.is_damage()
-                && let Err(error) = files::rename(&self.path, &damaged_path(&self.path))
-            {
-                tracing::warn!(%error, "cannot rename the damaged key-value data");
+            if error.is_damage() {
+                self.database.detach();
+                if let Err(error) = self.database.disk.rename(&self.path, &damaged_path(&self.path)) {
+                    tracing::warn!(%error, "cannot rename the damaged key-value data");
+                }
             }
         }
         drop(renaming);
@@ -273,8 +285,10 @@ impl Shared {
             Err(error) => return Err(error),
         }
         drop(renaming);
-        self.space.close();
+        self.close();
         self.notify_groups();
+        // A rewrite deletes its copy when it ends, and the next engine uses the same name.
+        drop(lock(&self.maintenance.rewriting));
         Ok(())
     }
 
@@ -297,8 +311,9 @@ impl Shared {
         }
     }
 
-    /// Stops waiting for space. A commit that waits fails.
+    /// Ends the maintenance, and stops waiting for space. A commit that waits fails.
     pub(crate) fn close(&self) {
+        self.maintenance.close();
         self.space.close();
     }
 
@@ -319,9 +334,7 @@ fn later_error(error: &StorageError) -> StorageError {
 
 /// Returns the name that the database at `path` gets when damage is found in it.
 pub(crate) fn damaged_path(path: &Path) -> PathBuf {
-    let mut damaged = path.as_os_str().to_owned();
-    damaged.push(".damaged");
-    damaged.into()
+    with_suffix(path, ".damaged")
 }
 
 /// Locks a mutex and ignores its poison: a panic cannot leave this state half changed.

@@ -16,7 +16,8 @@ use coracle_core::{GroupId, Index};
 use coracle_storage::{FlushJob, KvBatch, KvStore, MakeValue, Page, Result, ScanRange};
 
 use crate::{
-    RedbOptions,
+    RedbOptions, aside,
+    database::Mode,
     engine::{Engine, lock},
     kv::RedbKv,
 };
@@ -29,6 +30,8 @@ pub(crate) struct Engines {
     /// The data of each open group. Held while a database is set aside.
     groups: Mutex<HashMap<GroupId, Arc<RwLock<Attached>>>>,
     is_closed: AtomicBool,
+    /// Whether older damaged databases may exist that can be deleted once all groups have data again.
+    has_superseded: AtomicBool,
 }
 
 /// The data of a group, and the engine that it belongs to.
@@ -44,9 +47,15 @@ impl Attached {
 }
 
 impl Engines {
-    pub(crate) fn open(path: &Path, options: RedbOptions) -> Result<Engines> {
-        let current = Mutex::new(Arc::new(Engine::open(path, options.clone())?));
-        Ok(Engines { path: path.to_owned(), options, current, groups: Mutex::default(), is_closed: false.into() })
+    pub(crate) fn open(path: &Path, options: RedbOptions, mode: Mode) -> Result<Engines> {
+        Ok(Engines {
+            path: path.to_owned(),
+            current: Mutex::new(Arc::new(Engine::open(path, options.clone(), mode)?)),
+            options,
+            groups: Mutex::default(),
+            is_closed: AtomicBool::new(false),
+            has_superseded: AtomicBool::new(mode != Mode::Inspect),
+        })
     }
 
     pub(crate) fn current(&self) -> Arc<Engine> {
@@ -66,12 +75,30 @@ impl Engines {
             return Ok(current);
         }
         current.shared.set_aside(reason)?;
-        let new = Arc::new(Engine::open(&self.path, self.options.clone())?);
+        self.has_superseded.store(true, Ordering::Relaxed);
+        let mode = if current.shared.database.has_checksums() { Mode::Checksums } else { Mode::Plain };
+        let new = Arc::new(Engine::open(&self.path, self.options.clone(), mode)?);
         *lock(&self.current) = new.clone();
         if self.is_closed.load(Ordering::SeqCst) {
             new.shared.close();
         }
         Ok(new)
+    }
+
+    /// Deletes the damaged databases between the first and the newest, if every group has durable data in an intact one.
+    fn delete_superseded(&self) {
+        if !self.has_superseded.load(Ordering::Relaxed) {
+            return;
+        }
+        let groups = lock(&self.groups);
+        let shared = &self.current().shared;
+        let restored = shared.groups().iter().filter(|group| group.lock().flushed > Index::ZERO).count();
+        if restored == groups.len() && shared.check().is_ok() {
+            self.has_superseded.store(false, Ordering::Relaxed);
+            if let Err(error) = aside::delete_superseded(&self.path) {
+                tracing::warn!(%error, "cannot delete old damaged key-value data");
+            }
+        }
     }
 }
 
@@ -123,8 +150,10 @@ impl KvStore for Handle {
         let attached = self.read();
         let Some(job) = attached.kv.begin_flush()? else { return Ok(None) };
         let (engine, attached) = (attached.engine.clone(), self.attached.clone());
+        let engines = self.engines.clone();
         Ok(Some(Box::new(move || {
             let flushed = job();
+            engines.delete_superseded();
             // Neither an index nor an error from the old database says anything about the new one.
             if Arc::ptr_eq(&engine, &read(&attached).engine) { flushed } else { Ok(Index::ZERO) }
         })))
@@ -159,7 +188,9 @@ impl KvStore for Handle {
     }
 
     fn flush(&self) -> Result<Index> {
-        self.read().kv.flush()
+        let flushed = self.read().kv.flush()?;
+        self.engines.delete_superseded();
+        Ok(flushed)
     }
 
     fn replace_begin(&self) -> Result<()> {
@@ -171,11 +202,18 @@ impl KvStore for Handle {
     }
 
     fn replace_end(&self, applied: Index) -> Result<()> {
-        self.read().kv.replace_end(applied)
+        self.read().kv.replace_end(applied)?;
+        self.engines.delete_superseded();
+        Ok(())
     }
 
     fn defragment(&self) -> Result<()> {
-        self.read().kv.defragment()
+        let engine = self.read().engine.clone();
+        engine.shared.defragment()
+    }
+
+    fn enable_checksums(&self) {
+        self.read().engine.shared.maintenance.enable_checksums();
     }
 
     fn never_blocks(&self) -> bool {

@@ -12,7 +12,7 @@ use redb::ReadableTable;
 
 use crate::{
     changes::Changes,
-    database::{Part, Table, check},
+    database::{Part, Table, check, check_bounds},
     engine::Engine,
     gaps,
     group::{Frozen, Group, Layers},
@@ -127,7 +127,9 @@ impl RedbKv {
     fn committed<T>(&self, table: Option<&Table>, key: &[u8], see: impl FnOnce(Option<&[u8]>) -> T) -> Result<T> {
         let Some(table) = table else { return Ok(see(None)) };
         let database = &self.engine.shared.database;
-        let Some(row) = database.read("read the data", || Ok(table.get(key)?))? else { return Ok(see(None)) };
+        let Some(row) = database.read("read the data", || Ok(table.get(key)?.inspect(check_bounds)))? else {
+            return Ok(see(None));
+        };
         let value = check(key, row.value()).ok_or_else(|| database.damaged_row(key))?;
         Ok(see(Some(value)))
     }

@@ -8,9 +8,12 @@
 //! |---|---|
 //! | `NAME` | The database |
 //! | `NAME.new` | A database whose creation was interrupted |
+//! | `NAME.copy` | A copy that replaces the database when it is complete |
 //! | `NAME.damaged` | A database in which damage was found while it was open |
+//! | `STEM.aside*`, `STEM.diverged.*` | Databases that were [set aside](KvStore::set_aside) |
 //!
-//! Each row has a checksum.
+//! Each row has a checksum, and after [`KvStore::enable_checksums`] each page has one too.
+//! A background thread scrubs the file, and shrinks it after deletes.
 //! If the disk is full, a commit waits for space, and [`KvEngine::check_space`] returns an error in the meantime.
 //! After any other failed write or sync, the engine accepts no more calls.
 //!
@@ -30,18 +33,25 @@
 
 mod aside;
 mod changes;
+mod checksums;
 mod commit;
+mod copy;
 mod database;
 mod device;
+mod disk;
 mod engine;
 mod gaps;
 mod group;
 mod handle;
 mod journal;
 mod kv;
+mod maintenance;
+mod reader;
+mod rewrite;
 mod scan;
 #[cfg(test)]
 mod tests;
+mod usage;
 mod warm;
 
 use std::{
@@ -53,7 +63,10 @@ use std::{
 use coracle_core::GroupId;
 use coracle_storage::{Durability, KvEngine, KvStore, Result};
 
-use crate::handle::{Engines, Handle};
+use crate::{
+    database::Mode,
+    handle::{Engines, Handle},
+};
 
 /// Memory limits of a [`RedbEngine`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +108,15 @@ impl RedbEngine {
     /// - [`StorageError::Locked`](coracle_storage::StorageError::Locked): another engine still has the database open.
     /// - [`StorageError::Io`](coracle_storage::StorageError::Io): any other failure.
     pub fn open(path: &Path, options: RedbOptions) -> Result<RedbEngine> {
-        Ok(RedbEngine { engines: Arc::new(Engines::open(path, options)?) })
+        Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Plain)?) })
+    }
+
+    /// Opens the database of a stopped node, and verifies every page that is in use. The file is not scrubbed, shrunk or migrated in the background.
+    ///
+    /// # Errors
+    /// As for [`RedbEngine::open`].
+    pub fn open_verified(path: &Path, options: RedbOptions) -> Result<RedbEngine> {
+        Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Inspect)?) })
     }
 
     /// Returns the name that the database at `path` gets when damage is found while it is open. Move that file away to start again with an empty database.

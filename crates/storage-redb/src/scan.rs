@@ -8,7 +8,7 @@ use redb::{Range, ReadableTable};
 
 use crate::{
     changes::Changes,
-    database::{Database, Row, Table, check},
+    database::{Database, Row, Table, check, check_bounds},
     group::Frozen,
 };
 
@@ -98,7 +98,10 @@ impl<'a> Layer<'a> {
         self.next = match &mut self.source {
             Source::Changed(rows) => rows.next().map(|(key, value)| Item::Changed(key, value)),
             Source::Committed(rows) => database
-                .read("read the data", || Ok(if is_reverse { rows.next_back() } else { rows.next() }.transpose()?))?
+                .read("read the data", || {
+                    let next = if is_reverse { rows.next_back() } else { rows.next() }.transpose()?;
+                    Ok(next.inspect(|(key, row)| [key, row].into_iter().for_each(check_bounds)))
+                })?
                 .map(|(key, value)| Item::Committed(key, value)),
         };
         Ok(())

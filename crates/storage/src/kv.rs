@@ -185,6 +185,10 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
+    /// Allows the store to add page checksums to its files, in the background. Versions before cluster format 5 cannot open them afterwards.
+    /// A state machine calls this whenever it finds that it has applied that format or a later one.
+    fn enable_checksums(&self) {}
+
     /// Keeps the present data under another name, and continues through the same handles with empty data at applied index 0.
     /// Works after damage has stopped the store, and on a healthy store whose replica has diverged. `reason` is logged.
     /// Returns `false` and changes nothing if the store cannot keep its data elsewhere.

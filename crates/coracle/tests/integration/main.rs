@@ -13,6 +13,7 @@ mod memory;
 mod migrating;
 mod observing;
 mod options;
+mod page_checksums;
 mod pins;
 mod reads;
 mod recovery;

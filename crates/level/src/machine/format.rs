@@ -22,6 +22,8 @@ pub(super) const ORDER: u32 = 4;
 pub(super) const OWNERS: u32 = 4;
 /// First format with the data size and its quota.
 pub(super) const QUOTA: u32 = 5;
+/// First format in which the store may keep page checksums.
+const CHECKSUMS: u32 = 5;
 /// Key of the row, and its kind.
 pub(super) const ROW: u8 = b'f';
 
@@ -85,6 +87,9 @@ impl LevelMachine {
             self.size.start_empty();
         }
         self.publish_size();
+        if format >= CHECKSUMS {
+            self.kv.enable_checksums();
+        }
     }
 
     /// Applies the cluster format of the membership entry at `index`.
@@ -104,6 +109,10 @@ impl LevelMachine {
         self.users.feed().set_format(format);
         if self.format < OWNERS && format >= OWNERS {
             self.adopt_owners();
+        }
+        // An applied entry is committed, so no member can go back to an older version any more.
+        if format >= CHECKSUMS {
+            self.kv.enable_checksums();
         }
         self.format = format;
         if let Some((row, value)) = row(format) {

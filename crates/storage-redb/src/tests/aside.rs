@@ -61,7 +61,7 @@ fn engine_is_not_replaced_after_a_failed_write() {
 }
 
 #[test]
-fn setting_aside_deletes_nothing_and_has_a_limit() {
+fn damaged_data_is_kept_within_a_limit_until_a_replacement_is_installed() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let names = ["aside", "aside.1", "aside.2", "aside.3", "aside.4", "aside.newest", "redb"];
@@ -70,4 +70,13 @@ fn setting_aside_deletes_nothing_and_has_a_limit() {
         assert_eq!(RedbEngine::set_aside(&path, &path, "a test").is_ok(), name != "redb");
     }
     assert_eq!(names.map(|name| fs::read_to_string(path.with_extension(name)).unwrap()), names);
+
+    fs::remove_file(&path).unwrap();
+    let kv = RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap();
+    let kept = || names.into_iter().filter(|name| path.with_extension(name).exists()).collect::<Vec<_>>();
+    kv.flush().unwrap();
+    assert_eq!(kept(), names);
+    kv.replace_begin().unwrap();
+    kv.replace_end(Index(7)).unwrap();
+    assert_eq!(kept(), ["aside", "aside.newest", "redb"]);
 }

@@ -1,227 +1,148 @@
-//! Power cuts at random moments, on a simulated file that loses random parts of the unsynced data.
+//! Power cuts that tear and reorder writes: during commits, merges, snapshots, the migration, shrinking, closing and recovery.
 
 use std::{
-    collections::BTreeMap,
-    io, mem,
-    path::Path,
-    sync::{Arc, Mutex, MutexGuard},
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    mem,
 };
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvOp, KvStore, Result, ScanRange};
+use coracle_storage::{KvOp, KvStore, ScanRange};
 
-use super::GROUP;
-use crate::{
-    RedbOptions,
-    commit::Pacing,
-    database::Database,
-    device::{DataFile, Space},
-    engine::Engine,
-    kv::RedbKv,
+use super::{
+    disk::{Cut, Dice, Image, SimDisk},
+    test_factor,
 };
+use crate::{database::Mode, kv::RedbKv, reader::Position, rewrite::Rewrite};
 
-/// Size of a sector, which a device writes completely or not at all.
-const SECTOR: usize = 512;
-const SEEDS: u64 = 20;
+const SEEDS: u64 = 5;
 /// Number of consecutive power cuts for each file.
-const CUTS: u64 = 4;
-const BATCHES: u64 = 60;
+const ROUNDS: u64 = 4;
+/// The power is cut before one in this many syncs.
+const CUT_ODDS: u64 = 4;
+const CACHE_BYTES: usize = 1 << 20;
 
 type Rows = BTreeMap<Bytes, Bytes>;
+type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-#[derive(Clone, Default)]
-struct SimFile(Arc<Mutex<SimDevice>>);
-
-#[derive(Default)]
-struct SimDevice {
-    /// Content that is on the device.
-    durable: Vec<u8>,
-    /// Content that reads return.
-    cached: Vec<u8>,
-    /// Sectors that were written since the last sync, by number.
-    dirty: BTreeMap<usize, Vec<u8>>,
-    /// Shortest length since the last sync. The bytes after it have changed.
-    shortest: usize,
-    dice: u64,
-    /// Number of operations until the power cut.
-    left: u64,
-    /// Applied index that the last flush returned.
-    flushed: Index,
-    /// Content of the device after the power cut, and `flushed` at that time.
-    after_cut: Option<(Vec<u8>, Index)>,
-    ignores_syncs: bool,
+/// Random batches, and the rows after each.
+struct History {
+    dice: Dice,
+    batches: Vec<(Vec<KvOp>, Rows)>,
 }
 
-impl SimDevice {
-    fn draw(&mut self, end: u64) -> u64 {
-        self.dice = self.dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.dice >> 33) % end
+impl History {
+    fn at(&mut self, index: Index) -> &(Vec<KvOp>, Rows) {
+        while self.batches.len() as u64 <= index.0 {
+            let (mut rows, mut batch) = (self.batches.last().unwrap().1.clone(), Vec::new());
+            for _ in 0..=self.dice.draw(16) {
+                let key = Bytes::from(format!("{:03}", self.dice.draw(150)));
+                if self.dice.draw(4) == 0 {
+                    rows.remove(&key);
+                    batch.push(KvOp::Delete(key));
+                } else {
+                    let value = Bytes::from(vec![self.batches.len() as u8; self.dice.draw(5000) as usize]);
+                    rows.insert(key.clone(), value.clone());
+                    batch.push(KvOp::Put(key, value));
+                }
+            }
+            self.batches.push((batch, rows));
+        }
+        &self.batches[index.0 as usize]
     }
 
-    /// Counts an operation. At the power cut, each unsynced sector is randomly kept or lost.
-    fn step(&mut self) {
-        self.left = self.left.saturating_sub(1);
-        if self.left > 0 || self.after_cut.is_some() {
-            return;
-        }
-        let mut device = self.durable.clone();
-        // The new length is randomly kept or lost, too.
-        if self.draw(2) == 0 {
-            device.resize(self.cached.len(), 0);
-        }
-        for (sector, bytes) in self.dirty.clone() {
-            let at = sector * SECTOR;
-            if self.draw(2) == 0 && at + bytes.len() <= device.len() {
-                device[at..at + bytes.len()].copy_from_slice(&bytes);
+    /// Writes the next batches, and sometimes installs one as a snapshot.
+    fn advance(&mut self, disk: &SimDisk, kv: &RedbKv, count: u64) -> Outcome {
+        for _ in 0..count {
+            let index = kv.applied()?.unwrap().next();
+            let choice = disk.lock().dice.draw(40);
+            let (batch, rows) = self.at(index).clone();
+            if choice == 0 {
+                kv.replace_begin()?;
+                kv.replace_add(rows.into_iter().collect())?;
+                kv.replace_end(index)?;
+            } else {
+                kv.write(batch, index)?;
+            }
+            if choice < 10 {
+                let flushed = kv.flush()?;
+                disk.lock().flushed = flushed;
             }
         }
-        self.after_cut = Some((device, self.flushed));
-    }
-}
-
-impl SimFile {
-    fn new(device: Vec<u8>, seed: u64, left: u64) -> SimFile {
-        let (cached, shortest) = (device.clone(), device.len());
-        let sim = SimDevice { cached, durable: device, shortest, dice: seed, left, ..SimDevice::default() };
-        SimFile(Arc::new(Mutex::new(sim)))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SimDevice> {
-        self.0.lock().unwrap()
-    }
-}
-
-impl DataFile for SimFile {
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.lock().cached.len() as u64)
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut sim = self.lock();
-        sim.step();
-        sim.cached.resize(len as usize, 0);
-        sim.shortest = sim.shortest.min(len as usize);
-        sim.dirty.retain(|sector, _| sector * SECTOR < len as usize);
         Ok(())
     }
 
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let sim = self.lock();
-        let from = offset as usize;
-        let bytes = sim.cached.get(from..from + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-        buffer.copy_from_slice(bytes);
-        Ok(())
-    }
-
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let mut sim = self.lock();
-        sim.step();
-        let (from, end) = (offset as usize, offset as usize + bytes.len());
-        if sim.cached.len() < end {
-            sim.cached.resize(end, 0);
+    /// Checks that a cut has left a prefix of the batches, and nothing that looks like damage.
+    fn check(&mut self, cut: &Cut, mode: Mode) -> Outcome {
+        let (engine, kv) = SimDisk::new(cut.image.clone()).start(mode, CACHE_BYTES)?;
+        let applied = kv.applied()?.unwrap();
+        if applied < cut.flushed {
+            return Err(format!("recovered to index {applied}, although {} was flushed", cut.flushed).into());
         }
-        sim.cached[from..end].copy_from_slice(bytes);
-        for sector in from / SECTOR..end.div_ceil(SECTOR) {
-            let to = ((sector + 1) * SECTOR).min(sim.cached.len());
-            let content = sim.cached[sector * SECTOR..to].to_vec();
-            sim.dirty.insert(sector, content);
+        if !kv.scan(&ScanRange::all(), usize::MAX, usize::MAX)?.into_iter().eq(self.at(applied).1.clone()) {
+            return Err(format!("the data differs from the state at index {applied}").into());
         }
-        Ok(())
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        let mut sim = self.lock();
-        sim.step();
-        if sim.ignores_syncs {
-            return Ok(());
-        }
-        // Copying the whole file instead would take most of the time of this test.
-        let SimDevice { durable, cached, dirty, shortest, .. } = &mut *sim;
-        durable.truncate(*shortest);
-        durable.resize(cached.len(), 0);
-        for sector in mem::take(dirty).into_keys() {
-            let range = sector * SECTOR..cached.len().min((sector + 1) * SECTOR);
-            durable[range.clone()].copy_from_slice(&cached[range]);
-        }
-        *shortest = cached.len();
+        assert!(engine.shared.scrub(&mut Position::default(), u64::MAX)?);
         Ok(())
     }
 }
 
-fn open(file: &SimFile) -> Result<RedbKv> {
-    let (space, path) = (Arc::new(Space::default()), Path::new("/nowhere/simulated"));
-    let options = RedbOptions { cache_bytes: 1 << 20, buffer_bytes: 0 };
-    let database = Database::from_file(Box::new(file.clone()), path, options.cache_bytes, space.clone())?;
-    let engine = Arc::new(Engine::with_database(database, path.to_owned(), (options, Pacing::default()), space)?);
-    let group = engine.group(GROUP)?;
-    Ok(RedbKv::new(engine, group))
-}
-
-/// Returns the changes of a batch. They depend only on index and seed.
-fn batch(index: u64, seed: u64) -> Vec<KvOp> {
-    let mut sim = SimDevice { dice: seed ^ (index << 20), ..SimDevice::default() };
-    let count = sim.draw(12) + 1;
-    let ops = (0..count).map(|_| {
-        let key = Bytes::from(format!("{:03}", sim.draw(150)));
-        match sim.draw(4) {
-            0 => KvOp::Delete(key),
-            _ => KvOp::Put(key, vec![index as u8; sim.draw(5000) as usize].into()),
-        }
-    });
-    ops.collect()
-}
-
-fn rows_after(applied: Index, seed: u64) -> Rows {
-    let mut rows = Rows::new();
-    for op in (1..=applied.0).flat_map(|index| batch(index, seed)) {
-        match op {
-            KvOp::Put(key, value) => drop(rows.insert(key, value)),
-            KvOp::Delete(key) => drop(rows.remove(&key)),
-        }
+/// Starts, writes, rewrites the file beside more writes, and closes.
+fn work(disk: &SimDisk, history: &mut History, is_migrating: bool) -> Outcome {
+    disk.lock().phase = "recovery";
+    let (engine, kv) = disk.start(Mode::Plain, CACHE_BYTES)?;
+    let has_checksums = engine.shared.database.has_checksums();
+    disk.lock().phase = if has_checksums { "commits with checksums" } else { "plain commits" };
+    history.advance(disk, &kv, 20)?;
+    disk.lock().phase = if is_migrating && !has_checksums { "migration" } else { "shrinking" };
+    if is_migrating {
+        engine.shared.maintenance.enable_checksums();
     }
-    rows
-}
-
-/// Cuts the power several times, and checks the data after each cut. Returns a message if they are wrong.
-fn run(seed: u64, ignores_syncs: bool) -> std::result::Result<(), String> {
-    let mut device = Vec::new();
-    let mut flushed = Index::ZERO;
-    for cut in 0..CUTS {
-        let mut dice = SimDevice { dice: seed * CUTS + cut, ..SimDevice::default() };
-        let file = SimFile::new(device, dice.draw(u64::MAX >> 33), dice.draw(400) + if cut == 0 { 60 } else { 1 });
-        file.lock().ignores_syncs = ignores_syncs;
-        file.lock().flushed = flushed;
-        let kv = open(&file).map_err(|error| format!("cut {cut}: {error}"))?;
-        let applied = kv.applied().map_err(|error| error.to_string())?.unwrap_or_default();
-        if applied < flushed {
-            return Err(format!("cut {cut}: recovered to index {applied}, although {flushed} was flushed"));
-        }
-        let found = kv.scan(&ScanRange::all(), usize::MAX, usize::MAX).map_err(|error| error.to_string())?;
-        if !found.into_iter().eq(rows_after(applied, seed)) {
-            return Err(format!("cut {cut}: the data differs from the state at index {applied}"));
-        }
-        for index in applied.0 + 1..=applied.0 + BATCHES {
-            kv.write(batch(index, seed), Index(index)).map_err(|error| error.to_string())?;
-            if dice.draw(8) == 0 {
-                let durable = kv.flush().map_err(|error| error.to_string())?;
-                file.lock().flushed = durable;
-            }
-        }
-        drop(kv);
-        let mut sim = file.lock();
-        sim.left = 1;
-        sim.step();
-        (device, flushed) = sim.after_cut.take().unwrap();
+    let mut rewrite = Rewrite::begin(&engine.shared)?;
+    while !rewrite.step()? {
+        history.advance(disk, &kv, 1)?;
     }
+    drop(rewrite);
+    assert_eq!(engine.shared.database.has_checksums(), is_migrating || has_checksums);
+    history.advance(disk, &kv, 5)?;
+    disk.lock().phase = "closing";
     Ok(())
+}
+
+/// Returns the phases in which the power was cut.
+fn run(seed: u64, ignores_syncs: bool) -> Outcome<BTreeSet<&'static str>> {
+    let mut history = History { dice: Dice(seed), batches: vec![Default::default()] };
+    let (mut image, mut flushed, mut phases) = (Image::new(), Index::ZERO, BTreeSet::new());
+    for round in 0..ROUNDS {
+        let disk = SimDisk::new(image);
+        {
+            let mut state = disk.lock();
+            (state.dice, state.cut_odds) = (Dice(seed * ROUNDS + round), Some(CUT_ODDS));
+            (state.flushed, state.ignores_syncs) = (flushed, ignores_syncs && round > 0);
+        }
+        work(&disk, &mut history, seed % 2 + round > 0)?;
+        let mut state = disk.lock();
+        state.cut();
+        let mut cuts = mem::take(&mut state.cuts);
+        for (cut, mode) in cuts.iter().zip([Mode::Plain, Mode::Inspect].into_iter().cycle()) {
+            history.check(cut, mode).map_err(|error| format!("round {round}, {}: {error}", cut.phase))?;
+            phases.insert(cut.phase);
+        }
+        let later_half = cuts.len() - 1 - state.dice.draw(cuts.len().div_ceil(2) as u64) as usize;
+        Cut { image, flushed, .. } = cuts.swap_remove(later_half);
+    }
+    Ok(phases)
 }
 
 #[test]
 fn p01_flushed_data_survives_simulated_power_cuts() {
-    for seed in 0..SEEDS {
-        run(seed, false).unwrap_or_else(|what| panic!("seed {seed}: {what}"));
+    let mut phases = BTreeSet::new();
+    for seed in 0..SEEDS * test_factor() {
+        phases.extend(run(seed, false).unwrap_or_else(|what| panic!("seed {seed}: {what}")));
     }
+    let expected = ["closing", "commits with checksums", "migration", "plain commits", "recovery", "shrinking"];
+    assert_eq!(phases, expected.into());
 }
 
 /// Shows that the simulation can find missing syncs.

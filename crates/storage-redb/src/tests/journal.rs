@@ -1,12 +1,6 @@
 //! The journal, merges in several transactions, and gaps, compared with a map.
 
-use std::{
-    collections::BTreeMap,
-    ops::Bound,
-    path::Path,
-    sync::{Arc, atomic::Ordering},
-    time::Instant,
-};
+use std::{collections::BTreeMap, ops::Bound, path::Path, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use coracle_core::Index;
@@ -17,8 +11,8 @@ use super::{GROUP, TIME_MAX, put};
 use crate::{
     RedbOptions,
     commit::Pacing,
-    database::{Database, Part},
-    device::Space,
+    database::{Database, Mode, Part},
+    disk::FileSystem,
     engine::Engine,
     group::Group,
     kv::RedbKv,
@@ -32,11 +26,10 @@ struct Store {
 
 impl Store {
     fn open(directory: &Path) -> Store {
-        let (path, space) = (directory.join("state"), Arc::new(Space::default()));
-        let database = Database::open(&path, 1 << 20, space.clone()).unwrap();
+        let path = directory.join("state");
+        let database = Database::open(Arc::new(FileSystem), &path, 1 << 20, Mode::Checksums).unwrap();
         let pacing = Pacing { freeze_bytes: 4000, merge_rows: 16, ..Pacing::default() };
-        let engine = Arc::new(Engine::with_database(database, path, (RedbOptions::default(), pacing), space).unwrap());
-        engine.shared.has_journal.store(true, Ordering::Relaxed);
+        let engine = Arc::new(Engine::with_database(database, path, (RedbOptions::default(), pacing)).unwrap());
         let group = engine.group(GROUP).unwrap();
         Store { kv: RedbKv::new(engine.clone(), group.clone()), group, engine }
     }

@@ -1,6 +1,9 @@
 mod aside;
 mod crash;
+mod disk;
+mod flips;
 mod journal;
+mod rewrite;
 
 use std::{
     path::PathBuf,
@@ -93,6 +96,10 @@ fn conforms_with_buffers_that_are_always_full() {
     conformance::kv_store(|| Directory::new(RedbOptions { cache_bytes: 0, buffer_bytes: 0 }));
 }
 
+fn test_factor() -> u64 {
+    std::env::var("CORACLE_TEST_FACTOR").map_or(1, |factor| factor.parse().expect("CORACLE_TEST_FACTOR is a number"))
+}
+
 fn put(key: impl Into<bytes::Bytes>, value: impl Into<bytes::Bytes>) -> KvOp {
     KvOp::Put(key.into(), value.into())
 }
@@ -145,8 +152,9 @@ fn damaged_row_is_reported_and_the_database_is_only_opened_again_once_it_is_repl
     let places: Vec<usize> = places.into_iter().map(|(at, _)| at).collect();
     assert!(!places.is_empty());
     places.into_iter().for_each(|at| file[at] ^= 1);
-    std::fs::write(&path, file).unwrap();
-    let engine = RedbEngine::open(&path, RedbOptions::default()).unwrap();
+    let engine = RedbEngine::open(&path, RedbOptions { cache_bytes: 0, ..RedbOptions::default() }).unwrap();
+    let damaged = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&damaged, &file[4096..], 4096).unwrap();
     let kv = engine.kv(GROUP).unwrap();
     let found = kv.get(b"a");
     assert!(matches!(found, Err(StorageError::Damaged { .. })), "{found:?}");

@@ -66,6 +66,10 @@ impl KvStore for FaultyKv {
         self.faults.operate(Op::KvWrite, 0, || self.inner.replace_end(applied))
     }
 
+    fn enable_checksums(&self) {
+        self.inner.enable_checksums();
+    }
+
     fn set_aside(&self, reason: &str) -> Result<bool> {
         self.inner.set_aside(reason)
     }

@@ -1,0 +1,88 @@
+//! The directory operations that the engine needs. Tests simulate them.
+
+use std::{
+    fs::{self, OpenOptions, TryLockError},
+    path::{Path, PathBuf},
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use coracle_storage::{Result, StorageError, files};
+
+use crate::device::DataFile;
+
+/// Maximum time to wait for an engine that another owner is closing.
+const CLOSING_MAX: Duration = Duration::from_secs(5);
+/// Time between two attempts to lock a file.
+const LOCK_INTERVAL: Duration = Duration::from_millis(5);
+
+pub(crate) trait Disk: Send + Sync {
+    /// Returns the path of the file itself, which differs if `path` is a link, or `None` if there is no file.
+    fn find(&self, path: &Path) -> Result<Option<PathBuf>>;
+    /// Opens and locks a file.
+    fn open(&self, path: &Path) -> Result<Arc<dyn DataFile>>;
+    /// Creates and locks an empty file.
+    fn create(&self, path: &Path) -> Result<Arc<dyn DataFile>>;
+    /// Renames a file durably.
+    fn rename(&self, from: &Path, to: &Path) -> Result<()>;
+    /// Deletes a file if it exists.
+    fn remove(&self, path: &Path) -> Result<()>;
+    /// Returns the free space on the volume of a file.
+    fn available_bytes(&self, path: &Path) -> Result<u64>;
+}
+
+pub(crate) struct FileSystem;
+
+impl Disk for FileSystem {
+    fn find(&self, path: &Path) -> Result<Option<PathBuf>> {
+        if path.is_symlink() {
+            return fs::canonicalize(path).map(Some).map_err(files::io("find", path));
+        }
+        Ok(files::exists(path)?.then(|| path.to_owned()))
+    }
+
+    /// The caller keeps other processes out, but an earlier engine in this process may still be committing.
+    fn open(&self, path: &Path) -> Result<Arc<dyn DataFile>> {
+        let deadline = Instant::now() + CLOSING_MAX;
+        loop {
+            // Open the file each time: the earlier engine may replace it with a copy.
+            let file = OpenOptions::new().read(true).write(true).open(path).map_err(files::io("open", path))?;
+            match file.try_lock() {
+                Ok(()) => return Ok(Arc::new(file)),
+                Err(TryLockError::Error(error)) => return Err(files::io("lock", path)(error)),
+                Err(TryLockError::WouldBlock) if Instant::now() >= deadline => {
+                    return Err(StorageError::Locked { place: path.display().to_string() });
+                }
+                Err(TryLockError::WouldBlock) => thread::sleep(LOCK_INTERVAL),
+            }
+        }
+    }
+
+    fn create(&self, path: &Path) -> Result<Arc<dyn DataFile>> {
+        files::private_file().truncate(true).open(path).map_err(files::io("create", path))?;
+        self.open(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        files::rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> Result<()> {
+        files::remove(path)
+    }
+
+    fn available_bytes(&self, path: &Path) -> Result<u64> {
+        let volume = rustix::io::retry_on_intr(|| rustix::fs::statvfs(path));
+        let volume = volume.map_err(|error| files::io("look up the free space for", path)(error.into()))?;
+        // Some file systems report no size at all.
+        Ok(if volume.f_blocks == 0 { u64::MAX } else { volume.f_bavail.saturating_mul(volume.f_frsize) })
+    }
+}
+
+/// Appends a suffix to a file name.
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}

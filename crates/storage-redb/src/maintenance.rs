@@ -1,0 +1,194 @@
+//! The background thread that scrubs the database, shrinks its file, and migrates it to page checksums.
+
+use std::{
+    sync::{
+        Arc, Condvar, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use coracle_storage::{Result, StorageError};
+
+use crate::{
+    database::Writer,
+    engine::{Shared, lock},
+    group::Group,
+    reader::{Commit, Position},
+};
+
+/// Interval of the checks while there is nothing to do.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Size of the rows that one step of the scrub reads.
+const SCRUB_BYTES: u64 = 1 << 20;
+/// Pause between two steps, which limits the scrub to 8 MiB of rows per second.
+const SCRUB_INTERVAL: Duration = Duration::from_millis(125);
+/// Minimum pause before each pass of the scrub.
+const SCRUB_PAUSE_MIN: Duration = Duration::from_secs(10);
+/// The pause after a scrub pass or a failed rewrite is this many times as long as that work took.
+const PAUSE_FACTOR: u32 = 10;
+/// Minimum pause after a failed rewrite.
+const RETRY_MIN: Duration = Duration::from_secs(5);
+/// Time for which a file must be wasteful before it is shrunk. A queue that refills sooner keeps its space.
+const SHRINK_DELAY: Duration = Duration::from_secs(2);
+/// Files below this size are not shrunk automatically.
+const SHRINK_BYTES_MIN: u64 = 16 << 20;
+/// Free space that an explicit request to defragment tolerates, in addition to a quarter of the data.
+const DEFRAGMENT_SLACK: u64 = 2 << 20;
+
+/// State that the maintenance thread shares with the engine.
+#[derive(Default)]
+pub(crate) struct Maintenance {
+    pub(crate) wants_checksums: AtomicBool,
+    /// Held during a rewrite.
+    pub(crate) rewriting: Mutex<()>,
+    is_closing: Arc<AtomicBool>,
+    is_woken: Mutex<bool>,
+    wake: Condvar,
+}
+
+impl Maintenance {
+    /// Requests the migration to page checksums.
+    pub(crate) fn enable_checksums(&self) {
+        if !self.wants_checksums.swap(true, Ordering::SeqCst) {
+            self.wake();
+        }
+    }
+
+    /// Ends the thread, and any rewrite that is not about to complete.
+    pub(crate) fn close(&self) {
+        self.is_closing.store(true, Ordering::SeqCst);
+        self.wake();
+    }
+
+    fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::SeqCst)
+    }
+
+    fn wake(&self) {
+        *lock(&self.is_woken) = true;
+        self.wake.notify_all();
+    }
+
+    fn sleep(&self, time: Duration) {
+        let waited = self.wake.wait_timeout_while(lock(&self.is_woken), time, |is_woken| !*is_woken);
+        *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
+    }
+}
+
+/// Decides when to rewrite the file.
+struct Rewrites {
+    wasteful_since: Option<Instant>,
+    not_before: Instant,
+    has_failed: bool,
+}
+
+impl Shared {
+    /// Runs the maintenance thread, until the engine stops or closes.
+    pub(crate) fn maintain(&self) {
+        let mut rewrites = Rewrites { wasteful_since: None, not_before: Instant::now(), has_failed: false };
+        let (mut position, mut pass_start) = (Position::default(), Instant::now() + SCRUB_PAUSE_MIN);
+        while self.check().is_ok() {
+            // A node that stops right after the format switch still migrates a small file.
+            let is_closing = self.maintenance.is_closing();
+            self.rewrite_if_due(&mut rewrites);
+            if is_closing {
+                return;
+            }
+            self.database.close_replaced();
+            // An error has stopped the engine.
+            if Instant::now() >= pass_start && self.scrub(&mut position, SCRUB_BYTES).unwrap_or(false) {
+                tracing::debug!(place = self.database.place(), "scrubbed the key-value data");
+                pass_start = Instant::now() + SCRUB_PAUSE_MIN.max(pass_start.elapsed() * PAUSE_FACTOR);
+            }
+            self.maintenance.sleep(if Instant::now() >= pass_start { SCRUB_INTERVAL } else { IDLE_INTERVAL });
+        }
+    }
+
+    fn rewrite_if_due(&self, rewrites: &mut Rewrites) {
+        let begun = Instant::now();
+        let is_wasteful = !self.maintenance.is_closing() && self.is_wasteful();
+        rewrites.wasteful_since = is_wasteful.then(|| rewrites.wasteful_since.unwrap_or(begun));
+        let is_shrink_due = rewrites.wasteful_since.is_some_and(|since| since.elapsed() >= SHRINK_DELAY);
+        let is_migration_due =
+            self.maintenance.wants_checksums.load(Ordering::SeqCst) && !self.database.has_checksums();
+        if begun < rewrites.not_before || !(is_shrink_due || is_migration_due) {
+            return;
+        }
+        let result = self.rewrite();
+        if let Err(error) = &result {
+            rewrites.not_before = Instant::now() + RETRY_MIN.max(begun.elapsed() * PAUSE_FACTOR);
+            if !rewrites.has_failed && self.check_open().is_ok() {
+                let goal = if is_migration_due { "add page checksums to" } else { "shrink" };
+                tracing::warn!(%error, "cannot {goal} the key-value data yet; will keep trying");
+            }
+        }
+        (rewrites.has_failed, rewrites.wasteful_since) = (result.is_err(), None);
+    }
+
+    /// Returns whether the file should be shrunk.
+    pub(crate) fn is_wasteful(&self) -> bool {
+        self.database.writer().usage.is_wasteful(self.file_bytes(), SHRINK_BYTES_MIN)
+    }
+
+    /// Verifies the next rows in the file, and the pages that lead to them. Returns whether that has completed a pass. An error stops the engine.
+    pub(crate) fn scrub(&self, position: &mut Position, bytes_max: u64) -> Result<bool> {
+        let commit = self.last_commit(&self.database.writer())?;
+        self.read_file(|| {
+            let (reader, mut bytes) = (commit.open(false)?, 0);
+            while bytes < bytes_max {
+                let Some(slice) = reader.next(position, bytes_max - bytes)? else {
+                    *position = Position::default();
+                    return reader.groups().map(|_| true);
+                };
+                bytes += slice.bytes;
+            }
+            Ok(false)
+        })
+    }
+
+    /// Merges the changes of all groups, and rewrites the file unless it is already tight.
+    pub(crate) fn defragment(&self) -> Result<()> {
+        self.groups().iter().try_for_each(|group| self.merge_all(group))?;
+        let live = self.database.writer().usage.live_bytes();
+        if live.is_some_and(|live| self.file_bytes() <= live.saturating_add(live / 4 + DEFRAGMENT_SLACK)) {
+            return Ok(());
+        }
+        self.rewrite()
+    }
+
+    /// Waits until the changes that a group has written so far are merged into its rows.
+    pub(crate) fn merge_all(&self, group: &Arc<Group>) -> Result<()> {
+        let mut layers = group.lock();
+        let target = layers.written;
+        self.request_merge(group, &mut layers);
+        while !layers.is_replacing
+            && (layers.is_unfrozen(target) || layers.frozen.front().is_some_and(|(_, batch)| *batch <= target))
+        {
+            self.check_open()?;
+            self.check_space()?;
+            layers = group.wait(layers);
+        }
+        self.check_open()
+    }
+
+    /// Returns an error if the engine has stopped or is closing.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.check()?;
+        if self.maintenance.is_closing() { Err(StorageError::Stopped("it was closed".into())) } else { Ok(()) }
+    }
+
+    /// Returns the last commit, for reading it from the file. An error stops the engine.
+    pub(crate) fn last_commit(&self, writer: &Writer) -> Result<Commit> {
+        self.database.last_commit(writer, self.maintenance.is_closing.clone()).inspect_err(|error| self.stop(error))
+    }
+
+    /// Reads from a [`Commit`]. An error stops the engine, unless closing the engine has caused it.
+    pub(crate) fn read_file<T>(&self, call: impl FnOnce() -> std::result::Result<T, redb::Error>) -> Result<T> {
+        self.database.read("verify the data", call).inspect_err(|error| {
+            if error.is_damage() || !self.maintenance.is_closing() {
+                self.stop(error);
+            }
+        })
+    }
+}

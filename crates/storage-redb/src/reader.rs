@@ -1,0 +1,188 @@
+//! Reads one commit from the file itself, past the page cache of the open database.
+//!
+//! This is a second, read-only instance of redb. It follows the trees from a copy of the header, so it never touches a free page or one that is being written.
+
+use std::{
+    collections::BTreeSet,
+    fmt, io,
+    ops::Bound,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use redb::{
+    BackendError, ConcurrencyMode, ReadOnlyDatabase, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend,
+    TableDefinition, TableHandle,
+};
+
+use crate::{
+    checksums::HEADER_BYTES,
+    database::{GROUPS, View, check},
+    device::{DataFile, read_or_damage},
+    usage::row_bytes,
+};
+
+/// Position of the flags in redb's header.
+const FLAGS_AT: usize = 9;
+/// Flag that is set while a writer has the file open.
+const RECOVERY_REQUIRED: u8 = 2;
+/// A reader that has read this much fails when the engine closes. Smaller jobs are completed.
+const UNINTERRUPTED_BYTES: u64 = 16 << 20;
+
+/// A key and its encoded row, or `None` to delete the key.
+pub(crate) type Change = (Vec<u8>, Option<Vec<u8>>);
+
+/// Progress of a walk through all rows, in the order of table names and keys.
+#[derive(Debug, Default)]
+pub(crate) struct Position {
+    table: String,
+    /// Last key that was read from this table.
+    key: Option<Vec<u8>>,
+}
+
+impl Position {
+    /// Returns whether the walk has passed a key.
+    pub(crate) fn covers(&self, table: &str, key: &[u8]) -> bool {
+        (table, Some(key)) <= (&self.table[..], self.key.as_deref())
+    }
+}
+
+/// Consecutive rows of a table.
+pub(crate) struct Slice {
+    pub(crate) table: String,
+    pub(crate) rows: Vec<Change>,
+    pub(crate) bytes: u64,
+}
+
+/// A commit in the file. Its pages are not reused while this exists.
+pub(crate) struct Commit {
+    file: Arc<dyn DataFile>,
+    header: [u8; HEADER_BYTES],
+    read_bytes: AtomicU64,
+    is_closing: Arc<AtomicBool>,
+    _pin: View,
+}
+
+impl Commit {
+    /// Takes the last commit. No transaction may have run since `pin` was taken, or run during this call.
+    pub(crate) fn new(file: Arc<dyn DataFile>, pin: View, is_closing: Arc<AtomicBool>) -> io::Result<Commit> {
+        let mut header = [0; HEADER_BYTES];
+        read_or_damage(&*file, &mut header, 0)?;
+        header[FLAGS_AT] &= !RECOVERY_REQUIRED;
+        Ok(Commit { file, header, read_bytes: AtomicU64::new(0), is_closing, _pin: pin })
+    }
+
+    /// Opens the commit. With `is_verified`, first checks all its tables against redb's own checksums, which redb does not do on reads.
+    pub(crate) fn open(self, is_verified: bool) -> Result<Reader, redb::Error> {
+        let mut builder = redb::Builder::new();
+        // Beside a writer, redb reads none of its own bookkeeping, whose pages a view does not protect.
+        builder.set_concurrency_mode(ConcurrencyMode::SingleWriter);
+        let db =
+            builder.set_cache_size(0).set_check_integrity_on_open(is_verified).open_read_only_with_backend(self)?;
+        let transaction = db.begin_read()?;
+        let names = transaction.list_tables()?.map(|table| table.name().to_owned());
+        // Only the tables of groups have a slash in their names.
+        let tables = names.filter(|name| name.contains('/')).collect();
+        Ok(Reader { transaction, tables, _db: db })
+    }
+}
+
+/// The tables of a [`Commit`].
+pub(crate) struct Reader {
+    transaction: ReadTransaction,
+    tables: BTreeSet<String>,
+    _db: ReadOnlyDatabase,
+}
+
+impl Reader {
+    /// Reads and verifies the next rows of one table, until they reach `bytes_max`. Returns `None` after the last table.
+    pub(crate) fn next(&self, position: &mut Position, bytes_max: u64) -> Result<Option<Slice>, redb::Error> {
+        let Some(name) = self.tables.range(position.table.clone()..).next().cloned() else { return Ok(None) };
+        let table = self.transaction.open_table(TableDefinition::<&[u8], &[u8]>::new(&name))?;
+        let after = position.key.take().filter(|_| name == position.table);
+        let mut slice = Slice { table: name.clone(), rows: Vec::new(), bytes: 0 };
+        for found in table.range((after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))? {
+            let (key, row) = found?;
+            let (key, row) = (key.value(), row.value());
+            check(key, row).ok_or_else(|| damaged_row(&name))?;
+            slice.rows.push((key.to_vec(), Some(row.to_vec())));
+            slice.bytes += row_bytes(key, row);
+            if slice.bytes >= bytes_max {
+                *position = Position { table: name, key: Some(key.to_vec()) };
+                return Ok(Some(slice));
+            }
+        }
+        *position = Position { table: name + "\0", key: None };
+        Ok(Some(slice))
+    }
+
+    /// Reads and verifies the rows with the groups' applied indexes.
+    pub(crate) fn groups(&self) -> Result<Vec<(u64, Vec<u8>)>, redb::Error> {
+        let mut groups = Vec::new();
+        for found in self.transaction.open_table(GROUPS)?.iter()? {
+            let (group, row) = found?;
+            check(&group.value().to_le_bytes(), row.value()).ok_or_else(|| damaged_row("groups"))?;
+            groups.push((group.value(), row.value().to_vec()));
+        }
+        Ok(groups)
+    }
+}
+
+fn damaged_row(table: &str) -> redb::Error {
+    redb::Error::Corrupted(format!("a row in table {table} does not match its checksum"))
+}
+
+impl fmt::Debug for Commit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Commit").finish_non_exhaustive()
+    }
+}
+
+/// All locks succeed, because the view already protects the commit.
+impl StorageBackend for Commit {
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.file.len()?)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        if offset == 0 && out.len() <= HEADER_BYTES {
+            out.copy_from_slice(&self.header[..out.len()]);
+            return Ok(());
+        }
+        let read_bytes = self.read_bytes.fetch_add(out.len() as u64, Ordering::Relaxed);
+        if read_bytes > UNINTERRUPTED_BYTES && self.is_closing.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the engine is closing").into());
+        }
+        Ok(read_or_damage(&*self.file, out, offset)?)
+    }
+
+    fn set_len(&self, _: u64) -> Result<(), BackendError> {
+        Err(BackendError::Unsupported)
+    }
+
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Err(BackendError::Unsupported)
+    }
+
+    fn write(&self, _: u64, _: &[u8]) -> Result<(), BackendError> {
+        Err(BackendError::Unsupported)
+    }
+
+    fn try_lock_shared_range(&self, _: Bound<u64>, _: Bound<u64>) -> Result<bool, BackendError> {
+        Ok(true)
+    }
+
+    fn lock_shared_range(&self, _: Bound<u64>, _: Bound<u64>) -> Result<(), BackendError> {
+        Ok(())
+    }
+
+    fn unlock_range(&self, _: Bound<u64>, _: Bound<u64>) -> Result<(), BackendError> {
+        Ok(())
+    }
+
+    fn query_lock_range(&self, _: Bound<u64>, _: Bound<u64>) -> Result<bool, BackendError> {
+        Ok(false)
+    }
+}

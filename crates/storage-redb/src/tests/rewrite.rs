@@ -1,0 +1,182 @@
+//! Shrinking and migrating the file while it is in use.
+
+use std::{
+    fs,
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::{Duration, Instant},
+};
+
+use coracle_core::{GroupId, Index};
+use coracle_storage::{KvEngine, KvOp, KvStore, ScanRange, StorageError};
+
+use super::{GROUP, TIME_MAX, disk::SimDisk, new_engine, put};
+use crate::{RedbEngine, RedbOptions, checksums::PAGE, database::Mode, rewrite::Rewrite};
+
+const VALUE_BYTES: usize = 60_000;
+
+fn fill(kv: &dyn KvStore, keys: std::ops::Range<u64>, byte: u8) {
+    let index = kv.applied().unwrap().unwrap().next();
+    kv.write(keys.map(|key| put(format!("{key:04}"), vec![byte; VALUE_BYTES])).collect(), index).unwrap();
+    kv.flush().unwrap();
+}
+
+fn delete(kv: &dyn KvStore, keys: std::ops::Range<u64>) {
+    let index = kv.applied().unwrap().unwrap().next();
+    kv.write(keys.map(|key| KvOp::Delete(format!("{key:04}").into())).collect(), index).unwrap();
+    kv.flush().unwrap();
+}
+
+fn count(kv: &dyn KvStore) -> usize {
+    kv.scan(&ScanRange::all(), usize::MAX, usize::MAX).unwrap().len()
+}
+
+fn len(path: &Path) -> u64 {
+    fs::metadata(path).unwrap().len()
+}
+
+fn eventually(what: &str, is_done: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIME_MAX;
+    while !is_done() {
+        assert!(Instant::now() < deadline, "deadline missed: {what}");
+        thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn file_shrinks_by_itself_after_deletes() {
+    let (_directory, path, engine) = new_engine();
+    let kv = engine.kv(GROUP).unwrap();
+    fill(&*kv, 0..400, 1);
+    // The last row keeps redb from truncating the file.
+    delete(&*kv, 0..399);
+    eventually("the file shrinks", || len(&path) < 3 << 20);
+    assert_eq!(count(&*kv), 1);
+}
+
+#[test]
+fn overwrites_do_not_make_a_file_wasteful() {
+    let (engine, kv) = SimDisk::default().start(Mode::Plain, 1 << 20).unwrap();
+    for byte in 0..3 {
+        fill(&kv, 0..200, byte);
+    }
+    assert!(engine.shared.file_bytes() > 24 << 20 && !engine.shared.is_wasteful());
+    delete(&kv, 0..199);
+    assert!(engine.shared.is_wasteful());
+    engine.shared.rewrite().unwrap();
+    assert!(!engine.shared.is_wasteful());
+}
+
+#[test]
+fn no_call_fails_while_the_file_is_replaced() {
+    let (_directory, path, engine) = new_engine();
+    let (kv, other) = (engine.kv(GROUP).unwrap(), engine.kv(GroupId(2)).unwrap());
+    let is_done = AtomicBool::new(false);
+    fill(&*kv, 0..10, 1);
+    let written = thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                assert_eq!(count(&*kv), 10);
+            }
+        });
+        let rewriter = scope.spawn(|| {
+            for round in 0..6 {
+                engine.engines.current().shared.rewrite().unwrap();
+                if round == 2 {
+                    kv.enable_checksums();
+                }
+            }
+        });
+        let mut written = 0;
+        while !rewriter.is_finished() {
+            written += 1;
+            other.write(vec![put(format!("{written}"), "value")], Index(written)).unwrap();
+            other.flush().unwrap();
+        }
+        is_done.store(true, Ordering::Relaxed);
+        written
+    });
+    drop((kv, other, engine));
+    let other = RedbEngine::open_verified(&path, RedbOptions::default()).unwrap().kv(GroupId(2)).unwrap();
+    assert_eq!((other.applied().unwrap(), count(&*other) as u64), (Some(Index(written)), written));
+}
+
+#[test]
+fn defragment_includes_buffered_deletes_and_keeps_a_link() {
+    let (directory, path, engine) = new_engine();
+    drop(engine);
+    let target = directory.path().join("elsewhere");
+    fs::rename(&path, &target).unwrap();
+    std::os::unix::fs::symlink(&target, &path).unwrap();
+    let kv = RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap();
+    fill(&*kv, 0..100, 1);
+    kv.write((0..99).map(|key| KvOp::Delete(format!("{key:04}").into())).collect(), Index(2)).unwrap();
+    kv.defragment().unwrap();
+    assert!(len(&target) < 1 << 20 && path.is_symlink() && count(&*kv) == 1);
+}
+
+#[test]
+fn plain_redb_opens_the_file_only_until_checksums_are_enabled() {
+    let (_directory, path, engine) = new_engine();
+    let kv = engine.kv(GROUP).unwrap();
+    fill(&*kv, 0..3, 1);
+    engine.engines.current().shared.rewrite().unwrap();
+    drop((kv, engine));
+    redb::Database::open(&path).unwrap();
+
+    RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap().enable_checksums();
+    // Older versions report this error as a failure, and not as damage.
+    assert!(matches!(redb::Database::open(&path), Err(redb::DatabaseError::UpgradeRequired(_))));
+    assert_eq!(count(&*RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap()), 3);
+}
+
+#[test]
+fn shrinking_needs_space_only_for_the_live_data() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, 1 << 20).unwrap();
+    fill(&kv, 0..200, 1);
+    delete(&kv, 0..190);
+    engine.shared.groups().iter().for_each(|group| engine.shared.merge_all(group).unwrap());
+    let occupied = disk.lock().occupied_pages();
+    disk.lock().capacity = Some(occupied + 20);
+    assert!(matches!(engine.shared.defragment(), Err(StorageError::Full { .. })));
+    assert_eq!(disk.lock().image().len(), 1, "the copy is deleted");
+    assert_eq!(count(&kv), 10);
+    disk.lock().capacity = Some(occupied + (4 << 20) / PAGE);
+    engine.shared.defragment().unwrap();
+    assert!(disk.lock().occupied_pages() < occupied / 10 && count(&kv) == 10);
+}
+
+#[test]
+fn commit_takes_the_space_of_an_incomplete_copy() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Plain, 1 << 20).unwrap();
+    fill(&kv, 0..60, 1);
+    let mut rewrite = Rewrite::begin(&engine.shared).unwrap();
+    while disk.lock().occupied_pages() < 90 * VALUE_BYTES / PAGE {
+        assert!(!rewrite.step().unwrap());
+    }
+    let occupied = disk.lock().occupied_pages();
+    disk.lock().capacity = Some(occupied);
+    fill(&kv, 60..70, 1);
+    disk.lock().capacity = None;
+    assert!(matches!(rewrite.step(), Err(StorageError::Full { .. })));
+    drop(rewrite);
+    assert_eq!(disk.lock().image().len(), 1, "the copy is deleted");
+    assert_eq!(count(&kv), 70);
+}
+
+#[test]
+fn commit_waits_for_space_for_its_checksums() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, 1 << 20).unwrap();
+    disk.lock().full_at = Some(PAGE);
+    kv.write(vec![put("a", "1")], Index(1)).unwrap();
+    assert!(matches!(kv.flush(), Err(StorageError::Full { .. })));
+    disk.lock().full_at = None;
+    eventually("the commit continues", || engine.shared.check_space().is_ok());
+    assert_eq!(kv.flush().unwrap(), Index(1));
+    let image = disk.lock().image();
+    assert_eq!(count(&SimDisk::new(image).start(Mode::Inspect, 0).unwrap().1), 1);
+}
