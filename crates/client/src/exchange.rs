@@ -93,7 +93,12 @@ impl Endpoint {
 
     /// Looks up facts.
     pub(crate) async fn lookup(&self, request: &pb::LookupRequest) -> AttemptResult<pb::LookupResponse> {
-        match self.store_exchange.call(request, pb::store_call::Call::Lookup).await? {
+        // A call on the stream cannot be cancelled, and a count must not keep running after its caller is gone.
+        let answer = match request.lookup {
+            Some(pb::lookup_request::Lookup::Count(_)) => None,
+            _ => self.store_exchange.call(request, pb::store_call::Call::Lookup).await?,
+        };
+        match answer {
             Some(pb::store_answer::Answer::Lookup(response)) => self.check_read(response),
             Some(_) => Err(mismatched_answer()),
             None => Ok(self.store.clone().lookup(request.clone()).await.map_err(explain_unsupported)?.into_inner()),

@@ -28,6 +28,9 @@ use crate::{
 /// Number of attempts to read from the node that pins a snapshot.
 const SNAPSHOT_ATTEMPTS: usize = 10;
 
+/// Number of keys above which a read may take long. Nodes answer smaller reads at once.
+const SMALL_READ_KEYS: usize = 256;
+
 /// Maximum length of an encoded integer in a response.
 const INTEGER_BYTES_MAX: usize = 10;
 
@@ -37,7 +40,7 @@ impl Kv for Client {
         let expected = keys.len();
         let request = pb::GetManyRequest { at: Some(wire::read_at_to_wire(at)?), keys };
         self.check_size(request.encoded_len())?;
-        let response = self.read(at, |node| {
+        let response = self.read(at, expected > SMALL_READ_KEYS, |node| {
             let request = &request;
             async move { node.get_many(request).await }
         });
@@ -50,7 +53,7 @@ impl Kv for Client {
         let expected = keys.len();
         let request = pb::ContainsManyRequest { at: Some(wire::read_at_to_wire(at)?), keys };
         self.check_size(request.encoded_len())?;
-        let response = self.read(at, |node| {
+        let response = self.read(at, expected > SMALL_READ_KEYS, |node| {
             let request = &request;
             async move { node.contains_many(request).await }
         });
@@ -63,7 +66,7 @@ impl Kv for Client {
         // In a request, 0 stands for the limit of the node. A page without entries only says whether there are any, which a single entry shows as well.
         let is_empty = scan.limit == 0;
         let request = wire::scan_to_wire(at, ScanSpec { limit: scan.limit.max(1), ..scan })?;
-        let response = self.read(at, |node| {
+        let response = self.read(at, true, |node| {
             let request = request.clone();
             async move { Ok(node.kv().page(request).await?.into_inner()) }
         });
@@ -149,9 +152,13 @@ impl Kv for Client {
         if hold.is_some() {
             self.inner.leases().check_room(Instant::now())?;
         }
+        let is_large = match &lookup {
+            Lookup::TimesToLive(keys) | Lookup::Deadlines(keys) => keys.len() > SMALL_READ_KEYS,
+            _ => true,
+        };
         let request = wire::lookup_to_wire(at, lookup)?;
         self.check_size(request.encoded_len())?;
-        let response = self.read(at, |node| {
+        let response = self.read(at, is_large, |node| {
             let request = &request;
             async move {
                 let response = node.lookup(request).await?;
@@ -172,29 +179,46 @@ impl Kv for Client {
 }
 
 impl Client {
-    /// Sends a read to a node that can serve its consistency.
-    async fn read<T, A, F>(&self, at: ReadAt, attempt: A) -> Result<T>
+    /// Sends a read to a node that can serve its consistency. A large read is not retried while its node is responsive.
+    async fn read<T, A, F>(&self, at: ReadAt, is_large: bool, attempt: A) -> Result<T>
     where
         A: Fn(Arc<Endpoint>) -> F + Send + Sync,
         F: Future<Output = AttemptResult<T>> + Send,
     {
+        let kind = if is_large { RequestKind::SlowRead } else { RequestKind::Read };
+        let attempt = |node: Arc<Endpoint>| {
+            let attempt = &attempt;
+            async move {
+                if is_large {
+                    self.inner.while_responsive(&node, at, attempt(Arc::clone(&node))).await
+                } else {
+                    attempt(node).await
+                }
+            }
+        };
         let target = match at {
             // A node that cannot guarantee the bound returns an error, and the next one gets the read.
             ReadAt::Stale | ReadAt::Bounded(_) => Target::Any,
             ReadAt::Revision(revision) => {
                 let node = self.inner.leases().renew(revision, Instant::now());
                 match node {
-                    Some(node) => return self.read_snapshot(revision, &node, attempt).await,
+                    Some(node) => return self.read_snapshot(kind, revision, &node, attempt).await,
                     None => Target::Leader,
                 }
             }
             _ => Target::Leader,
         };
-        self.inner.call(RequestKind::Read, target, attempt).await
+        self.inner.call(kind, target, attempt).await
     }
 
     /// Reads at a revision from the node that pins it. Without a response for some time, the snapshot is gone, because no other node has it.
-    async fn read_snapshot<T, A, F>(&self, revision: Revision, node: &Arc<Endpoint>, attempt: A) -> Result<T>
+    async fn read_snapshot<T, A, F>(
+        &self,
+        kind: RequestKind,
+        revision: Revision,
+        node: &Arc<Endpoint>,
+        attempt: A,
+    ) -> Result<T>
     where
         A: Fn(Arc<Endpoint>) -> F + Send + Sync,
         F: Future<Output = AttemptResult<T>> + Send,
@@ -205,7 +229,8 @@ impl Client {
             if left.is_zero() {
                 break;
             }
-            match time::timeout(self.inner.options.attempt.min(left), attempt(Arc::clone(node))).await {
+            let timeout = if kind == RequestKind::SlowRead { left } else { self.inner.options.attempt.min(left) };
+            match time::timeout(timeout, attempt(Arc::clone(node))).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(Failure::Error(Error::Closed))) => break,
                 Ok(Err(Failure::Error(error))) => return Err(error),

@@ -13,6 +13,7 @@ pub struct ClientOptions {
     /// Maximum duration of a call, retries included. Default 10 s.
     pub deadline: Duration,
     /// Maximum time to wait for one node, if the request can safely be sent to another one. Default 3 s.
+    /// Counts, scans and other large reads wait longer, as long as the node answers small reads within this time.
     pub attempt: Duration,
     /// Maximum time to establish a connection. Default 1 s.
     pub connect: Duration,

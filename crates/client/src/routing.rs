@@ -1,19 +1,20 @@
 //! Routing of calls: the choice of a node for each attempt, and retries until the deadline.
 
 use std::{
-    future::Future,
+    future::{Future, poll_fn},
     pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    task::Poll,
     time::Duration,
 };
 
-use coracle_level::{Backoff, Error, Result};
+use coracle_level::{Backoff, Error, ReadAt, Result};
 use tokio::time::{self, Instant};
 use tonic::Status;
 
 use crate::{
     ClientOptions, cluster_pin::ClusterPin, endpoint::Endpoint, failure::Failure, leases::SnapshotLeases,
-    members::Members,
+    members::Members, pb, wire,
 };
 
 /// Minimum time between two searches for the leader while another node forwards the requests.
@@ -295,6 +296,37 @@ impl Inner {
                 Err(_) => self.search_leader(),
             }
         }
+    }
+
+    /// Waits for a read that may take long, as long as its node answers small reads at the same consistency.
+    ///
+    /// A retry would only start the same work again, but a node that hangs must still be given up.
+    pub(crate) async fn while_responsive<T>(
+        self: &Arc<Self>,
+        endpoint: &Arc<Endpoint>,
+        at: ReadAt,
+        request: impl Future<Output = AttemptResult<T>>,
+    ) -> AttemptResult<T> {
+        let probe = pb::GetManyRequest { at: wire::read_at_to_wire(at).ok(), keys: Vec::new() };
+        let may_move = !matches!(at, ReadAt::Revision(_));
+        let watchdog = async {
+            loop {
+                time::sleep(SILENCE.min(self.options.attempt)).await;
+                let deadline = Instant::now() + DURATION_MAX;
+                let probed = self.attempt(RequestKind::Read, may_move, deadline, endpoint, endpoint.get_many(&probe));
+                // An error from the node also shows that it is alive. The read gets its own error if it has one.
+                if let Err(Failure::NotSent(reason) | Failure::NoResponse(reason)) = probed.await {
+                    return Failure::NoResponse(reason);
+                }
+            }
+        };
+        // Boxed, so that the probe's state does not enlarge the future of every read.
+        let (mut request, mut watchdog) = (pin!(request), Box::pin(watchdog));
+        poll_fn(|cx| match request.as_mut().poll(cx) {
+            Poll::Pending => watchdog.as_mut().poll(cx).map(Err),
+            response => response,
+        })
+        .await
     }
 
     fn has_other_leader(&self, endpoint: &Arc<Endpoint>) -> bool {

@@ -5,6 +5,7 @@ mod common;
 mod examples;
 mod exchange;
 mod failover;
+mod large_reads;
 mod members;
 mod misconfigured;
 mod operations;

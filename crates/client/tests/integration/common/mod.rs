@@ -16,9 +16,9 @@ use bytes::Bytes;
 use coracle_client::{
     Refusal, RefusalKind,
     pb::{self, answer::Answer, call::Call, cluster_server, kv_server, kv_server::Kv as _, store_server},
-    status,
+    status, wire,
 };
-use coracle_level::{Error, Op, Revision};
+use coracle_level::{Error, Found, Op, Read, Revision};
 use prost::Message;
 use tokio::runtime::{Builder, Runtime};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
@@ -47,7 +47,10 @@ pub(crate) struct State {
     pub(crate) operations: AtomicUsize,
     /// Duration of a snapshot.
     pub(crate) snapshot_time: Mutex<Duration>,
-    /// Releases one commit of the key `slow`.
+    /// Number of lookups that arrived, and that are still running.
+    pub(crate) lookups: AtomicUsize,
+    pub(crate) running_lookups: AtomicUsize,
+    /// Releases one lookup, or one commit of the key `slow`.
     pub(crate) slow: tokio::sync::Notify,
     pub(crate) streams: Mutex<Streams>,
     /// Number of streams that clients opened.
@@ -481,7 +484,17 @@ impl store_server::Store for Fake {
     }
 
     async fn lookup(&self, _: Request<pb::LookupRequest>) -> Result<Response<pb::LookupResponse>, Status> {
-        Err(Status::unimplemented("the fake node does not support this"))
+        struct Running<'a>(&'a AtomicUsize);
+        impl Drop for Running<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Ordering::SeqCst);
+            }
+        }
+        self.0.running_lookups.fetch_add(1, Ordering::SeqCst);
+        let _running = Running(&self.0.running_lookups);
+        self.0.lookups.fetch_add(1, Ordering::SeqCst);
+        self.0.slow.notified().await;
+        Ok(Response::new(wire::found_to_wire(Read { value: Found::Count(5), revision: Revision(1) })))
     }
 
     async fn exchange(
