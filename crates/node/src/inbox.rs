@@ -12,6 +12,7 @@ use coracle_replica::{Input, Reply, RequestError, RequestId};
 use tokio::sync::oneshot;
 
 use crate::{
+    long_queries::QueryStep,
     pipeline::{OutcomeQueue, PipelineWaiter},
     refresh::RefreshStep,
 };
@@ -101,6 +102,8 @@ pub(crate) enum Item {
     Reclaim(RequestId),
     /// Result of a step of a refresh.
     Refresh(Box<RefreshStep>),
+    /// Progress of a query that runs on its own thread.
+    LongQuery(Box<QueryStep>),
     /// An external state has returned an error for a query.
     QueryFailed {
         request: RequestId,

@@ -23,6 +23,7 @@ mod known_peers;
 mod latency;
 mod leadership;
 mod log_thread;
+mod long_queries;
 mod measurements;
 mod member_requests;
 mod message_totals;

@@ -89,6 +89,13 @@ impl Pool {
         schedule(&self.tasks, Arc::new(SnapshotTask { inbox, tasks: self.tasks.clone(), job }));
     }
 
+    /// Runs `work`, which must not panic, after the tasks that are already scheduled. Starts another thread if the limit allows it.
+    pub(crate) fn spawn(&self, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        self.add_thread()?;
+        schedule(&self.tasks, Arc::new(OnceTask(Mutex::new(Some(work)))));
+        Ok(())
+    }
+
     fn add_thread(&self) -> io::Result<()> {
         let mut threads = lock(&self.threads);
         if *threads < self.threads_max {
@@ -207,6 +214,17 @@ impl<T: Send + 'static> Task for Queue<T> {
     }
 }
 
+struct OnceTask<F>(Mutex<Option<F>>);
+
+impl<F: FnOnce() + Send> Task for OnceTask<F> {
+    fn run(self: Arc<Self>) {
+        let work = lock(&self.0).take();
+        if let Some(work) = work {
+            work();
+        }
+    }
+}
+
 /// Writes a snapshot step by step.
 struct SnapshotTask {
     inbox: Arc<Inbox>,
@@ -237,7 +255,7 @@ impl Task for SnapshotTask {
     }
 }
 
-fn panicked(what: &str) -> Completion {
+pub(crate) fn panicked(what: &str) -> Completion {
     Completion::Failed { what: format!("{what} panicked"), is_log: false, is_damage: false }
 }
 

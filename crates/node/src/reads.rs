@@ -78,6 +78,16 @@ impl SharedReads {
         self.running.drain().map(|(_, (pending, _))| pending).collect()
     }
 
+    /// Returns the request of a query that runs on a thread.
+    pub(crate) fn running(&self, request: RequestId) -> Option<&PendingRequest> {
+        self.running.get(&request).map(|(pending, _)| pending)
+    }
+
+    /// Removes a query that runs on a thread, and returns its request.
+    pub(crate) fn remove_running(&mut self, request: RequestId) -> Option<PendingRequest> {
+        self.running.remove(&request).map(|(pending, _)| pending)
+    }
+
     /// Ends all queries. Those that the replica has seen have an unknown outcome.
     pub(crate) fn clear(&mut self) {
         for Query { pending, .. } in self.arrived.drain(..) {

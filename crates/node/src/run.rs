@@ -222,6 +222,7 @@ impl EventLoop {
             Item::DiskRoom { bytes, applied } => return self.replica.set_disk_room(now, bytes, applied),
             Item::Reclaim(request) => return self.replica.reclaim_with(request),
             Item::Refresh(step) => return self.continue_refresh(now, *step),
+            Item::LongQuery(step) => return self.continue_long_queries(now, *step),
             Item::QueryFailed { request, error } => return self.fail_query(now, request, error),
         };
         self.replica.handle(now, input);

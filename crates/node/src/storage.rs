@@ -21,6 +21,7 @@ use crate::{
     external::ExternalLink,
     inbox::Inbox,
     log_thread::{self, GroupWrite},
+    long_queries::LongQueries,
     pool::{Pool, SerialQueue, TaskToken, TaskTracker, Worker},
     refresh::Refresh,
     workers::{LogReader, ReadRange, SnapshotAccess, SnapshotWork, StateRunner},
@@ -28,10 +29,12 @@ use crate::{
 
 /// Maximum number of threads for state machines that may block.
 const STATE_THREADS_MAX: usize = 4;
+/// Maximum number of threads for long queries. They also use at most half of the cores, which leaves the rest to writes.
+const QUERY_THREADS_MAX: usize = 4;
 /// Time after which a turn of the event loop offloads its remaining state effects. A burst of scans would otherwise delay heartbeats.
 const INLINE_TIME_MAX: Duration = Duration::from_millis(25);
 
-/// The storage threads of a process: at most seven, for any number of groups. Stores and external states may have threads of their own.
+/// The storage threads of a process: at most seven for any number of groups, and up to four more after the first long query. Stores and external states may have threads of their own.
 pub(crate) struct StorageThreads {
     log: Arc<dyn LogStore>,
     /// `None` if the log never blocks.
@@ -39,6 +42,7 @@ pub(crate) struct StorageThreads {
     reads: Pool,
     states: Arc<Pool>,
     snapshots: Arc<Pool>,
+    queries: Arc<Pool>,
 }
 
 impl StorageThreads {
@@ -49,8 +53,9 @@ impl StorageThreads {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let reads = Pool::new("coracle-read", 1, token.clone());
         let states = Arc::new(Pool::new("coracle-state", cores.min(STATE_THREADS_MAX), token.clone()));
+        let queries = Arc::new(Pool::new("coracle-query", (cores / 2).clamp(1, QUERY_THREADS_MAX), token.clone()));
         let snapshots = Arc::new(Pool::new("coracle-snapshot", 1, token));
-        Ok((StorageThreads { log, writes, reads, states, snapshots }, tracker))
+        Ok((StorageThreads { log, writes, reads, states, snapshots, queries }, tracker))
     }
 }
 
@@ -63,6 +68,7 @@ pub(crate) struct Storage {
     pub(crate) state_time: StateTime,
     pub(crate) state_health: Option<StateHealth>,
     pub(crate) refresh: Refresh,
+    pub(crate) long_queries: LongQueries,
     tracker: TaskTracker,
 }
 
@@ -95,22 +101,12 @@ struct InlineState {
     /// Queue to the thread, from the first offloaded effect on.
     queue: Option<SerialQueue<StateEffect>>,
     states: Arc<Pool>,
-    /// A test's paused clock jumps to the next timeout while its runtime waits for another thread, so expensive effects stay inline there.
-    is_clock_paused: bool,
 }
 
 impl InlineState {
     fn new(runner: StateRunner, states: Arc<Pool>) -> InlineState {
         let runner = Arc::new(Mutex::new(runner));
-        InlineState {
-            runner,
-            pending: Arc::default(),
-            is_offloaded: false,
-            first_effect_at: None,
-            queue: None,
-            states,
-            is_clock_paused: NodeRuntime::is_clock_paused(),
-        }
+        InlineState { runner, pending: Arc::default(), is_offloaded: false, first_effect_at: None, queue: None, states }
     }
 
     fn run(&mut self, effect: StateEffect) -> Option<Completion> {
@@ -120,8 +116,9 @@ impl InlineState {
         let replaces_state = matches!(effect, StateEffect::InstallSnapshot { .. }) || StateHealth::is_reset(&effect);
         if has_time && !self.is_offloaded && !replaces_state {
             let mut runner = lock(&self.runner);
+            let is_clock_paused = runner.is_clock_paused;
             let machine = runner.worker.machine();
-            if machine.is_quick(entry_bytes(&effect)) && (self.is_clock_paused || is_cheap(machine, &effect)) {
+            if machine.is_quick(entry_bytes(&effect)) && (is_clock_paused || is_cheap(machine, &effect)) {
                 return runner.run(effect);
             }
         }
@@ -223,7 +220,9 @@ impl Storage {
             inbox: inbox.clone(),
             token: token.clone(),
             has_failed: false,
+            is_clock_paused: NodeRuntime::is_clock_paused(),
         };
+        let long_queries = LongQueries::new(threads.queries.clone(), inbox.clone(), token.clone());
         let state = if let Some(external) = &external {
             external.attach(inbox.clone());
             // A call may wait for long, and other groups need the common threads.
@@ -242,15 +241,8 @@ impl Storage {
                 LogAccess::Threads { group, inbox, token, writes, reads }
             }
         };
-        Ok(Storage {
-            log,
-            state,
-            snapshots: snapshot_queue,
-            state_time,
-            state_health,
-            refresh: Refresh::new(external),
-            tracker,
-        })
+        let refresh = Refresh::new(external);
+        Ok(Storage { log, state, snapshots: snapshot_queue, state_time, state_health, refresh, long_queries, tracker })
     }
 
     /// Returns whether a write to the log waits for a device.
@@ -312,7 +304,7 @@ impl Storage {
 
     /// Completes all queued work, and flushes the state. Returns false if that takes longer than `deadline`. The work then continues on its thread.
     pub(crate) async fn close(self, deadline: Duration) -> bool {
-        let Storage { log, state, snapshots, refresh, tracker, .. } = self;
+        let Storage { log, state, snapshots, refresh, long_queries, tracker, .. } = self;
         if let Some(external) = refresh.external {
             external.end();
         }
@@ -321,7 +313,7 @@ impl Storage {
             // The queue's worker flushes the state when it finishes.
             StateAccess::Queue(queue) => drop(queue),
         }
-        drop((log, snapshots));
+        drop((log, snapshots, long_queries));
         let has_ended = tracker.wait(deadline).await;
         if !has_ended {
             tracing::warn!("the storage does not respond: its unfinished work is left behind");

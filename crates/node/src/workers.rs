@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_core::{Index, InstallSnapshot, NodeId, Term};
-use coracle_replica::{Completion, LogWorker, RequestId, SnapshotWorker, StateEffect, StateHealth, StateWorker, Work};
+use coracle_replica::{
+    Completion, LogWorker, QueryWork, RequestId, SnapshotWorker, StateEffect, StateHealth, StateWorker, Work,
+};
 
 use crate::{
     applied::is_barrier,
     inbox::{Inbox, Item},
+    long_queries::QueryStep,
     pool::{Pool, TaskToken, Worker},
     refresh::{REFRESH, RefreshStep},
 };
@@ -41,10 +44,12 @@ pub(crate) struct StateRunner {
     pub(crate) token: TaskToken,
     /// Whether the state machine has failed. A failed one must not be flushed (C18).
     pub(crate) has_failed: bool,
+    /// A test's paused clock jumps to the next timeout while its runtime waits for another thread, so expensive effects do not move there.
+    pub(crate) is_clock_paused: bool,
 }
 
 impl StateRunner {
-    /// Carries out one effect. Returns `None` if a snapshot thread completes it, or if it has no completion.
+    /// Carries out one effect. Returns `None` if another thread completes it, or if it has no completion.
     pub(crate) fn run(&mut self, effect: StateEffect) -> Option<Completion> {
         if let StateEffect::Query { request, .. } = effect
             && is_barrier(request)
@@ -62,7 +67,19 @@ impl StateRunner {
         {
             return self.query_external(*request, query);
         }
-        match self.worker.run(effect) {
+        let work = match effect {
+            StateEffect::Query { request, query } if !self.is_clock_paused => {
+                match self.worker.begin_query(request, query) {
+                    QueryWork::Done(completion) => Work::Done(completion),
+                    QueryWork::Long(query) => {
+                        self.inbox.push([Item::LongQuery(Box::new(QueryStep::Begun(query)))]);
+                        return None;
+                    }
+                }
+            }
+            effect => self.worker.run(effect),
+        };
+        match work {
             Work::Done(completion) => {
                 self.has_failed |= matches!(completion, Completion::Failed { .. }) && !self.is_damaged();
                 Some(completion)

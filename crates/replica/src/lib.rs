@@ -20,6 +20,7 @@ mod loaded_state;
 mod log_clock;
 mod log_size;
 mod log_worker;
+mod long_query;
 mod numbered_queue;
 mod options;
 mod pending_requests;
@@ -50,6 +51,7 @@ pub use joining::{
 };
 pub use loaded_state::{StateAnswer, StateRefusal, snapshot_of};
 pub use log_worker::LogWorker;
+pub use long_query::{LongQuery, QueryWork};
 pub use options::{ReplicaOptions, Start};
 pub use pending_requests::{IdHasher, RequestMap};
 pub use recover::recover;

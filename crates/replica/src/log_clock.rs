@@ -43,9 +43,13 @@ impl LogClock {
     /// Returns when to write the next time entry, given the state machine's next deadline.
     ///
     /// That is at least [`TIME_RESOLUTION`] after the last entry, so that many deadlines share one.
-    /// A state machine with more to do than fits into one entry therefore leaves room for commands.
     pub(crate) fn due_at(&self, deadline: LogTime) -> Time {
         self.reaches(deadline.clamp(self.written.after(TIME_RESOLUTION), self.written.after(CHECKPOINT_INTERVAL)))
+    }
+
+    /// Returns when to write the next time entry if the last one left work: as soon as the time has advanced.
+    pub(crate) fn next_tick(&self) -> Time {
+        self.reaches(self.written.after(Duration::from_millis(1)))
     }
 
     /// Returns the first moment at which the clock reads `time` or later.

@@ -178,6 +178,18 @@ impl StateGuard {
         }
     }
 
+    /// Looks for damage in a completion.
+    pub(crate) fn note(&self, completion: &Completion) {
+        if self.is_supported {
+            self.health.note(completion);
+        }
+    }
+
+    /// Returns the guard for a background job, or `None` if the state machine does not support rebuilds.
+    pub(crate) fn job(&self) -> Option<JobGuard> {
+        self.is_supported.then(|| JobGuard(self.health.clone()))
+    }
+
     fn answer_reset(&mut self, machine: &mut dyn StateMachine, snapshots: &dyn SnapshotStore) {
         let Some(reset) = self.health.lock().reset.take() else { return };
         let outcome = if Arc::strong_count(&self.health) > 1 {

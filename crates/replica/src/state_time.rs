@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use coracle_core::LogTime;
@@ -23,6 +23,7 @@ struct Shared {
     time: AtomicU64,
     deadline: AtomicU64,
     size: AtomicU64,
+    is_overdue: AtomicBool,
     /// Set by the replica, for queries.
     current: AtomicU64,
 }
@@ -31,7 +32,7 @@ impl Default for StateTime {
     /// Returns the times of a state machine that does not use the time.
     fn default() -> StateTime {
         let [time, deadline, size, current] = [NONE; 4].map(AtomicU64::new);
-        StateTime(Arc::new(Shared { time, deadline, size, current }))
+        StateTime(Arc::new(Shared { time, deadline, size, is_overdue: AtomicBool::new(false), current }))
     }
 }
 
@@ -48,6 +49,7 @@ impl StateTime {
         let Some(time) = machine.log_time() else { return };
         self.0.time.store(time.as_millis(), Ordering::Relaxed);
         self.0.deadline.store(machine.next_deadline().map_or(NONE, LogTime::as_millis), Ordering::Relaxed);
+        self.0.is_overdue.store(machine.is_overdue(), Ordering::Relaxed);
     }
 
     /// Returns the time of the last applied time entry, or `None` if the state machine does not use the time.
@@ -63,6 +65,11 @@ impl StateTime {
     /// Returns the value of [`StateMachine::size_hint`].
     pub(crate) fn size(&self) -> Option<u64> {
         Some(self.0.size.load(Ordering::Relaxed)).filter(|size| *size != NONE)
+    }
+
+    /// Returns [`StateMachine::is_overdue`].
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.0.is_overdue.load(Ordering::Relaxed)
     }
 
     pub(crate) fn set_current(&self, time: Option<LogTime>) {

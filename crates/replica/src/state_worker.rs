@@ -4,9 +4,12 @@ use std::{io, sync::Arc};
 
 use bytes::{Buf, Bytes};
 use coracle_core::{EntryKind, Run, SnapshotMeta};
-use coracle_storage::{Applied, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine, StorageError};
+use coracle_storage::{Applied, Queried, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine, StorageError};
 
-use crate::{Completion, SnapshotJob, StateEffect, StateHealth, StateTime, state_health::StateGuard};
+use crate::{
+    Completion, LongQuery, QueryWork, RequestId, SnapshotJob, StateEffect, StateHealth, StateTime,
+    state_health::StateGuard,
+};
 
 /// Number of bytes that are read or written at once.
 const PIECE_BYTES: usize = 1 << 20;
@@ -64,10 +67,7 @@ impl StateWorker {
 
     /// Carries out an effect. Errors are returned as [`Completion::Failed`].
     pub fn run(&mut self, effect: StateEffect) -> Work {
-        if let Some(completion) = self.guard.intercept(&effect, &mut *self.machine, &*self.snapshots) {
-            if StateHealth::is_reset(&effect) {
-                self.time.update(&*self.machine);
-            }
+        if let Some(completion) = self.intercept(&effect) {
             return Work::Done(completion);
         }
         let mut work = self.carry_out(effect);
@@ -94,6 +94,30 @@ impl StateWorker {
             },
         };
         Work::Done(done.unwrap_or_else(|error| failed("the state machine", &error)))
+    }
+
+    /// Carries out a [`StateEffect::Query`], but leaves most of a long query to the caller. Later effects need not wait for it.
+    pub fn begin_query(&mut self, request: RequestId, query: Bytes) -> QueryWork {
+        if let Some(completion) = self.intercept(&StateEffect::Query { request, query: query.clone() }) {
+            return QueryWork::Done(completion);
+        }
+        self.machine.set_current_time(self.time.current());
+        let completion = match self.machine.begin_query(&query) {
+            Ok(Queried::Answer(answer)) => Completion::Answered { request, answer },
+            Ok(Queried::Job(job)) => return QueryWork::Long(LongQuery { request, job, guard: self.guard.job() }),
+            Err(error) => failed("the state machine", &error),
+        };
+        self.guard.note(&completion);
+        QueryWork::Done(completion)
+    }
+
+    /// Returns the completion of an effect that must not reach the state machine.
+    fn intercept(&mut self, effect: &StateEffect) -> Option<Completion> {
+        let completion = self.guard.intercept(effect, &mut *self.machine, &*self.snapshots)?;
+        if StateHealth::is_reset(effect) {
+            self.time.update(&*self.machine);
+        }
+        Some(completion)
     }
 
     fn apply(&mut self, entries: &[Run]) -> Result<Completion, StorageError> {

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{FlushJob, KvBatch, KvStore, MakeValue, Page, Result, ScanRange};
+use coracle_storage::{FlushJob, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, VisitRow};
 
 use crate::{
     RedbOptions, aside,
@@ -185,6 +185,10 @@ impl KvStore for Handle {
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
         self.read().kv.scan(range, count_max, bytes_max)
+    }
+
+    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
+        self.read().kv.visit(range, count_max, bytes_max, visit)
     }
 
     fn flush(&self) -> Result<Index> {

@@ -7,7 +7,9 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{FlushJob, KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError};
+use coracle_storage::{
+    FlushJob, KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError, VisitRow,
+};
 use redb::ReadableTable;
 
 use crate::{
@@ -244,32 +246,44 @@ impl KvStore for RedbKv {
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
+        let (mut buffer, mut lengths) = (Vec::new(), Vec::new());
+        self.visit(range, count_max, bytes_max, &mut |key, value| {
+            buffer.extend_from_slice(key);
+            buffer.extend_from_slice(value);
+            lengths.push((key.len(), value.len()));
+        })?;
+        let mut buffer = Bytes::from(buffer);
+        Ok(lengths.into_iter().map(|(key, value)| (buffer.split_to(key), buffer.split_to(value))).collect())
+    }
+
+    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
         let (mut rest, mut chunk_rows) = (range.clone(), count_max);
         let (mut version, mut skipped) = (None, 0);
-        let page = loop {
+        let first = loop {
             let layers = self.layers()?;
             version.get_or_insert(layers.gaps.version());
             layers.gaps.skip(&mut rest);
             if rest.is_empty() {
-                break Page::new();
+                break None;
             }
             let chunk = Chunk::copy(&layers.changed, &rest, chunk_rows, bytes_max);
             let (frozen, table) = (layers.frozen.clone(), layers.table.clone());
             drop(layers);
             let (database, layers) = (&self.engine.shared.database, (&chunk, &frozen, table.as_deref()));
-            let page = scan::page(database, layers, &chunk.covered(&rest), (count_max, bytes_max), &mut skipped);
-            let page = self.stop_on_error(page)?;
+            let first =
+                scan::visit(database, layers, &chunk.covered(&rest), (count_max, bytes_max), &mut skipped, visit);
+            let first = self.stop_on_error(first)?;
             match chunk.rest(&rest) {
                 // All rows in the covered range are deleted: continue after it.
-                Some(after) if page.is_empty() => rest = after,
-                _ => break page,
+                Some(after) if first.is_none() => rest = after,
+                _ => break first,
             }
             chunk_rows = chunk_rows.saturating_mul(4).clamp(1, TOMBSTONES_MAX).max(count_max);
         };
         if let Some(version) = version.filter(|_| skipped > GAP_ROWS) {
-            self.record_gap(version, range, page.first().map(|(key, _)| key));
+            self.record_gap(version, range, first.as_ref());
         }
-        Ok(page)
+        Ok(())
     }
 
     fn flush(&self) -> Result<Index> {

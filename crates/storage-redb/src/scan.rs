@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coracle_storage::{Page, Result, ScanRange};
+use coracle_storage::{Result, ScanRange, VisitRow};
 use redb::{Range, ReadableTable};
 
 use crate::{
@@ -146,15 +146,16 @@ impl<'a> Merge<'a> {
     }
 }
 
-/// Returns the first rows of a range: at most `count_max`, and none after `bytes_max` is reached. They share one buffer.
+/// Visits the first rows of a range: at most `count_max`, and none after `bytes_max` is reached. Returns the first key.
 /// Adds the number of tombstones before the first row to `skipped`.
-pub(crate) fn page(
+pub(crate) fn visit(
     database: &Database,
     (chunk, frozen, table): (&Chunk, &Frozen, Option<&Table>),
     range: &ScanRange,
     (count_max, bytes_max): (usize, usize),
     skipped: &mut usize,
-) -> Result<Page> {
+    visit: &mut VisitRow<'_>,
+) -> Result<Option<Bytes>> {
     let (from, to) = (slice(&range.from), slice(&range.to));
     let rows = chunk.rows.iter().map(|(key, value)| (&key[..], value.as_deref()));
     let mut sources = vec![Source::Changed(Box::new(rows))];
@@ -167,11 +168,11 @@ pub(crate) fn page(
         sources.push(Source::Committed(Box::new(rows)));
     }
     let mut merge = Merge::new(database, sources, range.reverse)?;
-    let (mut buffer, mut lengths) = (Vec::new(), Vec::new());
+    let (mut first, mut count, mut bytes) = (None, 0, 0);
     while let Some(item) = merge.next()? {
         let value = match &item {
             Item::Changed(_, None) => {
-                *skipped += usize::from(lengths.is_empty());
+                *skipped += usize::from(count == 0);
                 continue;
             }
             Item::Changed(_, Some(value)) => value,
@@ -179,15 +180,14 @@ pub(crate) fn page(
                 check(key.value(), row.value()).ok_or_else(|| database.damaged_row(key.value()))?
             }
         };
-        buffer.extend_from_slice(item.key());
-        buffer.extend_from_slice(value);
-        lengths.push((item.key().len(), value.len()));
-        if lengths.len() >= count_max || buffer.len() >= bytes_max {
+        first.get_or_insert_with(|| Bytes::copy_from_slice(item.key()));
+        visit(item.key(), value);
+        (count, bytes) = (count + 1, bytes + item.key().len() + value.len());
+        if count >= count_max || bytes >= bytes_max {
             break;
         }
     }
-    let mut buffer = Bytes::from(buffer);
-    Ok(lengths.into_iter().map(|(key, value)| (buffer.split_to(key), buffer.split_to(value))).collect())
+    Ok(first)
 }
 
 fn slice(bound: &Bound<Bytes>) -> Bound<&[u8]> {

@@ -53,6 +53,9 @@ pub type Page = Vec<(Bytes, Bytes)>;
 /// Returns `false` to leave the key unchanged.
 pub type MakeValue<'a> = dyn FnMut(Option<&[u8]>, &mut Vec<u8>) -> bool + 'a;
 
+/// Receives the key and the value of a row.
+pub type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) + 'a;
+
 /// Rest of a flush that was started: waits until the data is durable, and returns the applied index of the last batch in it.
 pub type FlushJob = Box<dyn FnOnce() -> Result<Index> + Send>;
 
@@ -142,6 +145,16 @@ pub trait KvStore: Send + Sync {
     /// # Errors
     /// Fails if the data cannot be read.
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page>;
+
+    /// Calls `visit` with each row that [`KvStore::scan`] would return. `visit` must not call the store.
+    /// A store that can lend its values does not copy them.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be read.
+    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
+        self.scan(range, count_max, bytes_max)?.iter().for_each(|(key, value)| visit(key, value));
+        Ok(())
+    }
 
     /// Makes all batches durable and returns the applied index of the last one.
     ///

@@ -33,9 +33,9 @@ pub use error::{Result, StorageError};
 pub use external::ExternalMachine;
 pub use external::{LoadedState, StatePosition};
 pub use in_memory::{EntryContext, InMemory, Machine};
-pub use kv::{FlushJob, KvBatch, KvEngine, KvOp, KvStore, MakeValue, Page, ScanRange};
+pub use kv::{FlushJob, KvBatch, KvEngine, KvOp, KvStore, MakeValue, Page, ScanRange, VisitRow};
 pub use log::{LogBatch, LogStore, RecoveredLog};
-pub use machine::{Applied, Rebuild, SnapshotReader, SnapshotSource, StateMachine};
+pub use machine::{Applied, Queried, QueryJob, Rebuild, SnapshotReader, SnapshotSource, StateMachine};
 pub use machine_id::{MachineId, MachineKind};
 #[cfg(feature = "rows")]
 pub use rows::Rows;

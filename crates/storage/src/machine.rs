@@ -60,6 +60,12 @@ pub trait StateMachine: Send {
         None
     }
 
+    /// Returns whether the last time entry left work for the next one, because the state machine limits the work per entry.
+    /// The leader then writes the next time entry as soon as it has applied the last one, instead of waiting for [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION).
+    fn is_overdue(&self) -> bool {
+        false
+    }
+
     /// Passes the group's current time before a query, or `None` if the replica does not know it.
     ///
     /// [`log_time`](StateMachine::log_time) lags in an idle group, so a query needs the later of the two to report the time until a deadline.
@@ -73,6 +79,15 @@ pub trait StateMachine: Send {
     /// # Errors
     /// Fails if the state cannot be read. The replica then stops.
     fn query(&mut self, query: &[u8]) -> Result<Bytes>;
+
+    /// Answers a query like [`query`](StateMachine::query), or returns a job for one that reads a lot of data.
+    /// The job runs on another thread beside later calls, and must answer from the state at this call.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read. The replica then stops.
+    fn begin_query(&mut self, query: &[u8]) -> Result<Queried> {
+        self.query(query).map(Queried::Answer)
+    }
 
     /// Makes the state durable if possible, and returns the last durable index.
     /// A state machine in memory returns the index of its last snapshot.
@@ -181,6 +196,40 @@ pub trait StateMachine: Send {
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
         None
     }
+}
+
+/// Result of [`StateMachine::begin_query`].
+pub enum Queried {
+    /// The answer.
+    Answer(Bytes),
+    /// The remaining work.
+    Job(Box<dyn QueryJob>),
+}
+
+impl Queried {
+    /// Returns the answer, after doing any remaining work on this thread.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn finish(self) -> Result<Bytes> {
+        match self {
+            Queried::Answer(answer) => Ok(answer),
+            Queried::Job(mut job) => loop {
+                if let Some(answer) = job.step()? {
+                    return Ok(answer);
+                }
+            },
+        }
+    }
+}
+
+/// Remaining work of a query. The node drops the job between two steps if the caller is gone.
+pub trait QueryJob: Send {
+    /// Works for about a millisecond. The last step returns the answer.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read. The replica then stops.
+    fn step(&mut self) -> Result<Option<Bytes>>;
 }
 
 /// Reader of the snapshot to install.

@@ -43,13 +43,15 @@ impl LevelMachine {
             let (was, is) = (expiry(change.before), expiry(after.as_ref().map(|(head, _)| *head)));
             self.expiry.set_key(layout::user_key(&row), was, is, &mut self.batch);
             if self.changes.is_on() {
+                let has_expired = change.before.is_some_and(|head| head.is_expired(self.expiry.expired_at()));
+                let cause = if has_expired && after.is_none() { Cause::Expiry } else { cause };
                 match &after {
                     Some((head, _)) if cause == Cause::Put => self.changes.put(head.created, head.version),
                     _ => seen.push(seen_change(&row, after.as_ref(), cause)),
                 }
             }
             if after.is_none() && self.format >= super::format::UPDATES {
-                self.deletions.add(index, row.slice(1..), &mut self.batch);
+                self.deletions.add(index, row.slice(1..));
             }
             self.batch.set(row, after.map(|(_, bytes)| bytes));
         }

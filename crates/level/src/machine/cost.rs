@@ -8,8 +8,7 @@ use coracle_storage::ScanRange;
 
 use super::{
     LevelMachine,
-    expiry::EXPIRING_KEY,
-    layout::{self, RowScan},
+    layout::{self, FIRST_SCAN_ROWS},
 };
 use crate::{
     Condition, KeyRange, LeaseId, Lookup, Query, Ranked, RankingKeys, Step, Update,
@@ -159,8 +158,7 @@ impl Estimate<'_> {
         }
         self.may_have_deleted = true;
         expiry.leases.expired(time).try_for_each(|(_, keys)| self.charge(1 + keys))?;
-        let end = layout::numbered_key(EXPIRING_KEY, time.as_millis().saturating_add(1), &[]);
-        self.rows(ScanRange { to: std::ops::Bound::Excluded(end), ..layout::all(EXPIRING_KEY) })
+        expiry.due_rows(time).map_or(Some(()), |rows| self.rows(rows))
     }
 
     fn range(&mut self, range: &KeyRange) -> Option<()> {
@@ -169,11 +167,15 @@ impl Estimate<'_> {
 
     fn rows(&mut self, range: ScanRange) -> Option<()> {
         self.charge(READ)?;
-        RowScan::new(&*self.machine.kv, range).enumerate().try_for_each(|(seen, row)| {
-            // The real access reports a storage error.
-            let (key, value) = row.ok().filter(|_| seen < RANGE_ROWS_MAX)?;
-            self.charge(1 + (key.len() + value.len()) / COPIED_BYTES)
-        })
+        let (mut seen, mut is_quick) = (0, true);
+        let kv = &*self.machine.kv;
+        let visited = layout::visit(kv, range, FIRST_SCAN_ROWS, |key, value| {
+            seen += 1;
+            is_quick = seen <= RANGE_ROWS_MAX && self.charge(1 + (key.len() + value.len()) / COPIED_BYTES).is_some();
+            Ok(is_quick)
+        });
+        // The real access reports a storage error.
+        visited.ok().filter(|()| is_quick)
     }
 }
 

@@ -32,6 +32,8 @@ pub(super) struct Deletions {
     forgotten: u64,
     /// Revisions and keys.
     last: VecDeque<(u64, Bytes)>,
+    /// Number of deletions at the end of `last` whose rows the next batch has to write.
+    unwritten: usize,
 }
 
 impl Deletions {
@@ -67,13 +69,20 @@ impl Deletions {
     }
 
     /// Adds the deletion of a key at `revision`.
-    pub(super) fn add(&mut self, revision: u64, key: Bytes, batch: &mut Batch) {
-        let number = self.forgotten + self.last.len() as u64;
-        batch.set_table(|| (row_key(number), Some(encode(number, revision, &key))));
+    pub(super) fn add(&mut self, revision: u64, key: Bytes) {
+        self.unwritten = KEPT.min(self.unwritten + 1);
         self.last.push_back((revision, key));
         if self.last.len() > KEPT {
             self.last.pop_front();
             self.forgotten += 1;
+        }
+    }
+
+    /// Adds the rows of the deletions since the last call to the batch. A large clear goes round the ring many times, but writes each row once.
+    pub(super) fn write(&mut self, batch: &mut Batch) {
+        let first = self.last.len() - std::mem::take(&mut self.unwritten);
+        for (number, (revision, key)) in (self.forgotten + first as u64..).zip(self.last.range(first..)) {
+            batch.set_table(|| (row_key(number), Some(encode(number, *revision, key))));
         }
     }
 
@@ -160,7 +169,7 @@ mod tests {
         let mut batch = Batch::new(true);
         let mut deletions = Deletions::default();
         deletions.begin(2, &mut batch);
-        deletions.add(3, Bytes::from_static(b"k"), &mut batch);
+        deletions.add(3, Bytes::from_static(b"k"));
         let rows = deletions.rows();
         assert_eq!((&rows[0].0[..], &rows[0].1[..]), (&b"g"[..], &b"\x02\0\0\0\0\0\0\0\x02"[..]));
         assert_eq!((&rows[1].0[..], &rows[1].1[..]), (&b"g\0\0"[..], &b"\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x03k"[..]));
@@ -175,16 +184,18 @@ mod tests {
         let (a, b) = (KeyRange::key("a"), KeyRange::key("b"));
         assert!(!deletions.is_none_after(4, &b) && deletions.is_none_after(5, &b));
         for revision in 10..10_010 {
-            deletions.add(revision, Bytes::from_static(b"a"), &mut batch);
+            deletions.add(revision, Bytes::from_static(b"a"));
         }
         assert!(deletions.is_none_after(5, &b) && !deletions.is_none_after(10_008, &a));
         assert!(deletions.is_none_after(10_009, &a));
-        deletions.add(10_010, Bytes::from_static(b"a"), &mut batch);
+        deletions.add(10_010, Bytes::from_static(b"a"));
         assert!(!deletions.is_none_after(9, &b) && deletions.is_none_after(10, &b));
+        deletions.write(&mut batch);
         store.write(batch.take(), Index(10_010)).unwrap();
         let loaded = Deletions::load(&*store).unwrap();
         assert_eq!((loaded.rows(), loaded.forgotten), (deletions.rows(), 0));
-        deletions.add(10_011, Bytes::from_static(b"a"), &mut batch);
+        deletions.add(10_011, Bytes::from_static(b"a"));
+        deletions.write(&mut batch);
         store.write(batch.take(), Index(10_011)).unwrap();
         assert_eq!(Deletions::load(&*store).unwrap().rows(), deletions.rows());
     }

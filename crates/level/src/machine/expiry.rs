@@ -4,24 +4,30 @@
 //! |---|---|---|
 //! | time | `t` | version byte, time of the last time entry |
 //! | expiring key | `e`, deadline, key | version byte |
+//! | summary, from format 5 on | `x` | version byte, number of expiring keys, and during a backlog the number added since the last time entry |
 //!
 //! The header of a value has the expiry of its key. The rows of expiring keys and of the keys of leases only find these keys, so snapshots do not contain them.
+//!
+//! From format 5 on, a time entry deletes few keys, so that commands never wait long. If more are due, there is a backlog:
+//! the leader writes time entries back to back, and the due keys count as absent until their turn comes.
 
 use std::{
     collections::BTreeMap,
+    ops::Bound,
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{Index, LogTime, TIME_RESOLUTION};
-use coracle_storage::{KvStore, Page, Result};
+use coracle_storage::{KvStore, Page, Result, ScanRange};
 
 use super::{
     LevelMachine,
     batch::Batch,
     commit::Cause,
+    format,
     head::{EXPIRING, KeyExpiry, ValueHead},
-    layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
+    layout::{self, FIRST_SCAN_ROWS, VERSION, after_version, damaged, numbered_key, parse_numbered},
     leases::{self, Leases},
     owners::Actor,
     transaction::{Changes, Failure, Transaction},
@@ -32,13 +38,42 @@ use crate::{Error, LeaseId, Revision, limits::within};
 pub(super) const TIME: u8 = b't';
 /// Kind of the rows of keys with a deadline.
 pub(super) const EXPIRING_KEY: u8 = b'e';
+/// Kind of the row with the [`Summary`].
+pub(super) const SUMMARY: u8 = b'x';
 
-/// Maximum number of keys that expire, by a deadline or with a lease.
+/// Maximum number of keys that expire, by a deadline or with a lease, before format 5.
 const EXPIRING_KEYS_MAX: usize = 1_000_000;
 /// Maximum number of keys that a lease owns, which bounds the work of revoking it.
 const LEASED_KEYS_MAX: usize = 100_000;
-/// Maximum number of keys and leases that a time entry deletes. The next time entry continues.
+/// Maximum number of keys and leases that a time entry deletes before format 5, and of one lease's keys from then on.
 const EXPIRED_MAX: usize = 10_000;
+/// Number of keys with a deadline that a time entry deletes from format 5 on. Leases have as much room again.
+pub(super) const EXPIRED_STEP: usize = 1000;
+/// Maximum number of further keys that a time entry deletes to keep up with the writes since the last one.
+const CATCH_UP_MAX: u64 = 100_000;
+
+/// Counters that cluster format 5 stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Summary {
+    /// Number of keys that expire.
+    keys: u64,
+    /// See [`Expiry::backlog`].
+    backlog: Option<u64>,
+}
+
+impl Summary {
+    pub(super) fn row(self) -> (Bytes, Bytes) {
+        let mut value = vec![VERSION];
+        [self.keys].into_iter().chain(self.backlog).for_each(|number| value.put_u64(number));
+        (Bytes::from_static(&[SUMMARY]), value.into())
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Result<Summary> {
+        let mut rest = after_version(&[SUMMARY], value, 8)?;
+        let summary = Summary { keys: rest.get_u64(), backlog: rest.try_get_u64().ok() };
+        if rest.is_empty() { Ok(summary) } else { Err(damaged(&[SUMMARY], "bytes follow the summary")) }
+    }
+}
 
 /// Time of the log, and everything that expires with it.
 #[derive(Debug)]
@@ -51,30 +86,68 @@ pub(super) struct Expiry {
     pub(super) current: Option<LogTime>,
     /// Number of keys that expire.
     pub(super) keys: usize,
-    /// Deadline of the first key that has one, or an earlier time.
-    next_key: Option<LogTime>,
+    /// Deadline and row of the first key that has a deadline, or an earlier position. Scans start here, behind the deleted rows.
+    next_key: Option<(LogTime, Bytes)>,
+    /// Lease whose keys the last time entry deleted in part, and the last of those keys.
+    ending_lease: Option<(u64, Bytes)>,
+    /// Set if the last time entry left due keys or leases: the number of expiring keys added since.
+    /// The next time entry deletes that many more, so clients cannot add keys faster than they are deleted.
+    backlog: Option<u64>,
+    /// Whether cluster format 5 is in force.
+    is_unlimited: bool,
+    /// Summary in the store.
+    written: Option<Summary>,
     pub(super) leases: Leases,
 }
 
 impl Expiry {
     pub(super) fn load(kv: &dyn KvStore) -> Result<Expiry> {
         let time = kv.get(&[TIME])?.map_or(Ok(LogTime::ZERO), |value| decode_time(&value))?;
-        let mut leases = Leases::load(kv)?;
-        let (mut keys, mut next_key) = (0, None);
-        for row in RowScan::new(kv, layout::all(EXPIRING_KEY)) {
-            let deadline = LogTime::from_millis(parse_numbered(&row?.0)?.0);
-            next_key = next_key.or(Some(deadline));
-            keys += 1;
+        let is_unlimited = format::load(kv)? >= format::MASS_EXPIRY;
+        let written = kv.get(&[SUMMARY])?.map(|value| Summary::decode(&value)).transpose()?;
+        if written.is_some() && !is_unlimited {
+            return Err(damaged(&[SUMMARY], "it needs cluster format 5"));
         }
-        for row in RowScan::new(kv, layout::all(leases::LEASED_KEY)) {
-            let (row, _) = row?;
-            let (id, _) = parse_numbered(&row)?;
-            // Nothing has expired at the beginning of the time.
-            leases.live(id, LogTime::ZERO).ok_or_else(|| damaged(&row, "its lease is missing"))?;
-            leases.count_key(id, true);
-            keys += 1;
+        let mut leases = Leases::load(kv, is_unlimited)?;
+        let keys = match written {
+            Some(summary) => usize::try_from(summary.keys).unwrap_or(usize::MAX),
+            None if is_unlimited => 0,
+            None => count_keys(kv, &mut leases)?,
+        };
+        let first = layout::scan(kv, &layout::all(EXPIRING_KEY), 1, 1)?;
+        Ok(Expiry {
+            time,
+            applied_at: Instant::now(),
+            current: None,
+            keys,
+            next_key: first.first().map(|(row, _)| position(row)).transpose()?,
+            ending_lease: None,
+            backlog: written.and_then(|summary| summary.backlog),
+            is_unlimited,
+            written,
+            leases,
+        })
+    }
+
+    /// Sets the cluster format in force, which never falls.
+    pub(super) fn set_format(&mut self, format: u32, batch: &mut Batch) {
+        if format >= format::MASS_EXPIRY && !std::mem::replace(&mut self.is_unlimited, true) {
+            self.leases.store_keys(batch);
         }
-        Ok(Expiry { time, applied_at: Instant::now(), current: None, keys, next_key, leases })
+    }
+
+    /// Returns the summary, or `None` if the state has no row for it.
+    fn summary(&self) -> Option<Summary> {
+        let has_row = self.is_unlimited && (self.keys > 0 || self.backlog.is_some());
+        has_row.then_some(Summary { keys: self.keys as u64, backlog: self.backlog })
+    }
+
+    /// Adds the summary to the batch if it has changed.
+    pub(super) fn write(&mut self, batch: &mut Batch) {
+        let summary = self.summary();
+        if std::mem::replace(&mut self.written, summary) != summary {
+            batch.set_table(|| (Bytes::from_static(&[SUMMARY]), summary.map(|summary| summary.row().1)));
+        }
     }
 
     /// Returns the time of the last time entry.
@@ -96,7 +169,19 @@ impl Expiry {
 
     /// Returns the time at which the first key or lease expires, or an earlier one.
     pub(super) fn next_deadline(&self) -> Option<LogTime> {
-        self.next_key.into_iter().chain(self.leases.next_deadline()).min()
+        self.next_key.iter().map(|(deadline, _)| *deadline).chain(self.leases.next_deadline()).min()
+    }
+
+    /// Returns the time up to which keys have expired, if some of them may not be deleted yet.
+    pub(super) fn expired_at(&self) -> Option<LogTime> {
+        self.backlog.map(|_| self.time)
+    }
+
+    /// Returns the rows of the keys that are due at `time`, unless there are certainly none.
+    pub(super) fn due_rows(&self, time: LogTime) -> Option<ScanRange> {
+        let (_, first) = self.next_key.as_ref().filter(|(deadline, _)| *deadline <= time)?;
+        let end = numbered_key(EXPIRING_KEY, time.as_millis().saturating_add(1), &[]);
+        Some(ScanRange { from: Bound::Included(first.clone()), to: Bound::Excluded(end), reverse: false })
     }
 
     /// Returns the expiry of a key that a transaction writes. `before` returns the expiry that the key has.
@@ -145,8 +230,8 @@ impl Expiry {
             return Ok(());
         }
         // While admins use their reserve, users can still replace their expiring keys, for example to renew a lock.
-        if actor == Actor::Anyone || added > removed {
-            let total = (self.keys + added).saturating_sub(removed);
+        if !self.is_unlimited && (actor == Actor::Anyone || added > removed) {
+            let total = self.keys.saturating_add(added).saturating_sub(removed);
             within("expiring_keys_max", actor.with_reserve(EXPIRING_KEYS_MAX), total)?;
         }
         leased.into_iter().try_for_each(|(id, keys)| {
@@ -160,17 +245,20 @@ impl Expiry {
         if before == after {
             return;
         }
+        if before == KeyExpiry::Never {
+            self.backlog = self.backlog.map(|added| CATCH_UP_MAX.min(added.saturating_add(1)));
+        }
         for (expiry, is_added) in [(before, false), (after, true)] {
             let Some(row) = index_row(key, expiry) else { continue };
-            batch.set(row, is_added.then(|| Bytes::from_static(&[VERSION])));
-            self.keys = if is_added { self.keys + 1 } else { self.keys.saturating_sub(1) };
+            self.keys = if is_added { self.keys.saturating_add(1) } else { self.keys.saturating_sub(1) };
             match expiry {
-                KeyExpiry::Lease(id) => self.leases.count_key(id, is_added),
-                KeyExpiry::At(deadline) if is_added => {
-                    self.next_key = Some(self.next_key.map_or(deadline, |next| next.min(deadline)));
+                KeyExpiry::Lease(id) => self.leases.count_key(id, is_added, batch),
+                KeyExpiry::At(deadline) if is_added && self.next_key.as_ref().is_none_or(|(_, next)| row < *next) => {
+                    self.next_key = Some((deadline, row.clone()));
                 }
                 _ => {}
             }
+            batch.set(row, is_added.then(|| Bytes::from_static(&[VERSION])));
         }
         if self.keys == 0 {
             // The deadline of a deleted key would keep the leader writing time entries.
@@ -181,27 +269,72 @@ impl Expiry {
     /// Returns the keys whose deadline has passed, at most `max`. The caller deletes them.
     fn take_due_keys(&mut self, kv: &dyn KvStore, max: usize) -> Result<Vec<Bytes>> {
         let mut keys = Vec::new();
-        if self.next_key.take_if(|next| *next <= self.time).is_none() {
-            return Ok(keys);
-        }
-        for row in RowScan::new(kv, layout::all(EXPIRING_KEY)) {
-            let (row, _) = row?;
-            let (deadline, key) = parse_numbered(&row)?;
-            let deadline = LogTime::from_millis(deadline);
-            if deadline > self.time || keys.len() == max {
-                self.next_key = Some(deadline);
-                break;
+        let Some((_, first)) = self.next_key.take_if(|(next, _)| *next <= self.time) else { return Ok(keys) };
+        let rows = ScanRange { from: Bound::Included(first), ..layout::all(EXPIRING_KEY) };
+        layout::visit(kv, rows, FIRST_SCAN_ROWS, |row, _| {
+            let (deadline, key) = parse_numbered(row)?;
+            if deadline > self.time.as_millis() || keys.len() == max {
+                self.next_key = Some(position(row)?);
+                return Ok(false);
             }
             keys.push(Bytes::copy_from_slice(key));
-        }
+            Ok(true)
+        })?;
         Ok(keys)
     }
 
-    /// Returns the time and the leases as rows of the store.
+    /// Adds the keys of expired leases to `keys`, until about `room` keys and leases are taken. Returns the leases that have no others.
+    fn take_due_leases(&mut self, kv: &dyn KvStore, mut room: usize, keys: &mut Vec<Bytes>) -> Result<Vec<u64>> {
+        let mut ended = Vec::new();
+        for (id, owned) in self.leases.expired(self.time) {
+            if room == 0 {
+                break;
+            }
+            // The keys of a lease should disappear together, so only very large leases are split.
+            let max = if self.is_unlimited { EXPIRED_MAX } else { room };
+            // An expired lease gets no new keys, so none can precede those that are already deleted.
+            let first = self.ending_lease.take().filter(|(ending, _)| *ending == id).unwrap_or_default().1;
+            for key in leases::keys_from(kv, id, &first).take(max.min(owned)) {
+                keys.push(key?);
+            }
+            if owned <= max {
+                ended.push(id);
+            } else {
+                self.ending_lease = keys.last().map(|last| (id, last.clone()));
+            }
+            room = room.saturating_sub(owned.max(1));
+        }
+        Ok(ended)
+    }
+
+    /// Returns the time, the summary and the leases as rows of the store.
     pub(super) fn rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
         let time = (self.time > LogTime::ZERO).then(|| time_row(self.time));
-        time.into_iter().chain(self.leases.rows())
+        time.into_iter().chain(self.summary().map(Summary::row)).chain(self.leases.rows())
     }
+}
+
+/// Counts the expiring keys in total and for each lease. Only formats that limit their number need this.
+fn count_keys(kv: &dyn KvStore, leases: &mut Leases) -> Result<usize> {
+    let (mut keys, mut unused) = (0, Batch::new(false));
+    layout::visit(kv, layout::all(EXPIRING_KEY), usize::MAX, |_, _| {
+        keys += 1;
+        Ok(true)
+    })?;
+    layout::visit(kv, layout::all(leases::LEASED_KEY), usize::MAX, |row, _| {
+        let (id, _) = parse_numbered(row)?;
+        // Nothing has expired at the beginning of the time.
+        leases.live(id, LogTime::ZERO).ok_or_else(|| damaged(row, "its lease is missing"))?;
+        leases.count_key(id, true, &mut unused);
+        keys += 1;
+        Ok(true)
+    })?;
+    Ok(keys)
+}
+
+/// Returns the deadline in the row of an expiring key, and a copy of the row.
+fn position(row: &[u8]) -> Result<(LogTime, Bytes)> {
+    Ok((LogTime::from_millis(parse_numbered(row)?.0), Bytes::copy_from_slice(row)))
 }
 
 /// Encodes the row of the time.
@@ -253,26 +386,21 @@ impl LevelMachine {
             self.expire(index)?;
         }
         self.count_size(super::size::TIME_STEP)?;
+        // After `expire`, the next deadline is exact if it has passed, so all replicas agree.
+        let is_behind = self.expiry.is_unlimited && self.expiry.next_deadline().is_some_and(|next| next <= time);
+        self.expiry.backlog = is_behind.then_some(0);
+        self.expiry.write(&mut self.batch);
         self.write_time(index, time)
     }
 
     fn expire(&mut self, index: u64) -> Result<()> {
-        let time = self.expiry.time;
-        let mut keys = self.expiry.take_due_keys(&*self.kv, EXPIRED_MAX)?;
-        let mut room = EXPIRED_MAX - keys.len();
-        let mut ended = Vec::new();
-        for (id, owned) in self.expiry.leases.expired(time) {
-            if room == 0 {
-                break;
-            }
-            for key in leases::keys(&*self.kv, id).take(room) {
-                keys.push(key?);
-            }
-            if owned <= room {
-                ended.push(id);
-            }
-            room = room.saturating_sub(owned.max(1));
-        }
+        let expiry = &mut self.expiry;
+        let catch_up = expiry.backlog.unwrap_or(0).min(CATCH_UP_MAX) as usize;
+        let max = if expiry.is_unlimited { EXPIRED_STEP + catch_up } else { EXPIRED_MAX };
+        let mut keys = expiry.take_due_keys(&*self.kv, max)?;
+        // With room of their own, leases and the locks that they own do not wait behind a backlog of keys.
+        let room = if expiry.is_unlimited { EXPIRED_STEP } else { EXPIRED_MAX - keys.len() };
+        let ended = expiry.take_due_leases(&*self.kv, room, &mut keys)?;
         self.delete_expired(index, &keys)?;
         ended.into_iter().for_each(|id| self.expiry.leases.remove(id, &mut self.batch));
         Ok(())
@@ -290,7 +418,7 @@ impl LevelMachine {
     }
 
     fn delete_expired(&mut self, index: u64, keys: &[Bytes]) -> Result<()> {
-        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index));
+        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), None);
         for key in keys {
             transaction.delete(key)?;
         }

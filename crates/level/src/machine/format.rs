@@ -24,6 +24,8 @@ pub(super) const OWNERS: u32 = 4;
 pub(super) const QUOTA: u32 = 5;
 /// First format in which the store may keep page checksums.
 const CHECKSUMS: u32 = 5;
+/// First format without a limit on expiring keys, in which a time entry deletes few keys and hides the rest.
+pub(super) const MASS_EXPIRY: u32 = 5;
 /// Key of the row, and its kind.
 pub(super) const ROW: u8 = b'f';
 
@@ -76,6 +78,7 @@ impl LevelMachine {
     pub(crate) fn restore_format(&mut self, format: u32, revision: u64) {
         self.format = format;
         self.sessions.set_format(format);
+        self.expiry.set_format(format, &mut self.batch);
         self.users.feed().set_format(format);
         if format >= UPDATES {
             self.changes.start(revision);
@@ -114,6 +117,7 @@ impl LevelMachine {
         if format >= CHECKSUMS {
             self.kv.enable_checksums();
         }
+        self.expiry.set_format(format, &mut self.batch);
         self.format = format;
         if let Some((row, value)) = row(format) {
             self.batch.set(row, Some(value));

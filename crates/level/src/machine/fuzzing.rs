@@ -26,20 +26,21 @@ const CHECKSUM: usize = 4;
 pub fn rows(data: &[u8]) {
     let Some((kind, row)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(row);
-    let encoded = match kind % 13 {
+    let encoded = match kind % 14 {
         0 => layout::parse_history(row).map(|(key, revision)| layout::history_key(&key, revision)),
         1 => layout::parse_session(row).map(layout::session_key),
         2 => layout::parse_reply(row).map(|(id, sequence)| layout::reply_key(id, sequence)),
         3 => StoredValue::decode(b"d", bytes).map(|stored| stored.head.encode(&stored.value)),
         4 => SessionRow::decode(b"s", row).map(SessionRow::encode),
         5 => ReplyRow::decode(b"r", bytes).map(|reply| reply.encode()),
-        6 => leases::parse(&leases::row_key(1), row).map(|(_, lease)| lease.encode()),
+        6 => leases::parse(&leases::row_key(1), row).map(|(_, lease)| lease.encode(true)),
         7 => pins::parse(&pins::encode(1, LogTime::ZERO).0, row)
             .map(|(pinned, deadline)| pins::encode(pinned, deadline).1),
         8 => deletions::parse(b"g\0\0", row).map(|(number, revision, key)| deletions::encode(number, revision, key)),
         9 => expiry::decode_time(row).map(|time| expiry::time_row(time).1),
         10 => users::parse_user(b"un", row).map(|(_, user)| users::encode_user(&user)),
         12 => Size::decode(row).map(|size| size.row().1),
+        13 => expiry::Summary::decode(row).map(|summary| summary.row().1),
         _ => replies::decode_shared(b"q", row).map(|replies| {
             let mut value = Vec::new();
             replies.iter().for_each(|kept| replies::append_shared(kept, &mut value));

@@ -24,7 +24,7 @@ const WITH_LEASE: u8 = 1;
 /// Maximum length of an encoded 64-bit integer.
 const NUMBER_BYTES_MAX: usize = 10;
 /// Maximum length of a header: version, three integers, and the expiry.
-const HEAD_BYTES_MAX: usize = 1 + 3 * NUMBER_BYTES_MAX + 1 + NUMBER_BYTES_MAX;
+pub(super) const HEAD_BYTES_MAX: usize = 1 + 3 * NUMBER_BYTES_MAX + 1 + NUMBER_BYTES_MAX;
 
 /// Expiry of a key, as in the header of its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -78,6 +78,11 @@ impl ValueHead {
         let (created, version) =
             before.map_or((revision, 1), |before| (before.created, before.version.saturating_add(1)));
         ValueHead { created, modified: revision, version, expiry, value_len }
+    }
+
+    /// Returns whether the key's deadline is at or before `expired_at`, so that it counts as absent.
+    pub(super) fn is_expired(self, expired_at: Option<LogTime>) -> bool {
+        matches!((self.expiry, expired_at), (KeyExpiry::At(deadline), Some(time)) if deadline <= time)
     }
 
     /// Returns the length of the encoded header.

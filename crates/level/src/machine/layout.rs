@@ -19,7 +19,7 @@ use std::ops::Bound;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_storage::{KvStore, Page, Result, ScanRange, StorageError};
 
-use super::head::ValueHead;
+use super::head::{HEAD_BYTES_MAX, ValueHead};
 use crate::KeyRange;
 
 /// Kind of the rows of current values.
@@ -43,7 +43,7 @@ pub(super) const SCAN_ROWS: usize = 1024;
 /// Maximum size of the rows requested from the store at once.
 pub(super) const SCAN_BYTES: usize = 1 << 20;
 /// Number of rows in the first request of [`RowScan`]. Each following request is larger, because many scans end after a few rows.
-const FIRST_SCAN_ROWS: usize = 16;
+pub(super) const FIRST_SCAN_ROWS: usize = 16;
 
 impl KeyRange {
     pub(super) const ALL: KeyRange = KeyRange { from: Bound::Unbounded, to: Bound::Unbounded };
@@ -108,6 +108,60 @@ pub(super) fn scan(kv: &dyn KvStore, range: &ScanRange, count_max: usize, bytes_
     kv.scan(range, count_max, bytes_max)
 }
 
+/// Scans like [`scan`]. Without `values`, each value is cut shortly after its header, so that large ones are not copied.
+/// The `value_len` of such a header is therefore meaningless. Also returns the full size of the rows.
+pub(super) fn scan_rows(
+    kv: &dyn KvStore,
+    range: &ScanRange,
+    count_max: usize,
+    bytes_max: usize,
+    values: bool,
+) -> Result<(Page, usize)> {
+    if values || range.is_empty() {
+        let page = scan(kv, range, count_max, bytes_max)?;
+        let bytes = page.iter().map(|(row, value)| row.len() + value.len()).sum();
+        return Ok((page, bytes));
+    }
+    let (mut buffer, mut lengths, mut bytes) = (Vec::new(), Vec::new(), 0);
+    kv.visit(range, count_max, bytes_max, &mut |row, value| {
+        let head = &value[..value.len().min(HEAD_BYTES_MAX)];
+        buffer.extend_from_slice(row);
+        buffer.extend_from_slice(head);
+        lengths.push((row.len(), head.len()));
+        bytes += row.len() + value.len();
+    })?;
+    let mut buffer = Bytes::from(buffer);
+    Ok((lengths.into_iter().map(|(row, head)| (buffer.split_to(row), buffer.split_to(head))).collect(), bytes))
+}
+
+/// Calls `each` with the rows in a range until it returns `false`, without copying them. `each` must not call the store.
+///
+/// The first request asks for only `expected` rows, because a store may have to skip many deleted rows to find another one.
+pub(super) fn visit(
+    kv: &dyn KvStore,
+    mut range: ScanRange,
+    expected: usize,
+    mut each: impl FnMut(&[u8], &[u8]) -> Result<bool>,
+) -> Result<()> {
+    let mut rows = expected.clamp(1, SCAN_ROWS);
+    while !range.is_empty() {
+        let (mut last, mut continues) = (Vec::new(), Ok(true));
+        kv.visit(&range, rows, SCAN_BYTES, &mut |row, value| {
+            if matches!(continues, Ok(true)) {
+                continues = each(row, value);
+                row.clone_into(&mut last);
+            }
+        })?;
+        // Stores may return short pages, so only an empty page is the end.
+        if !continues? || last.is_empty() {
+            break;
+        }
+        *if range.reverse { &mut range.to } else { &mut range.from } = Bound::Excluded(last.into());
+        rows = (rows * 4).min(SCAN_ROWS);
+    }
+    Ok(())
+}
+
 /// Iterator over the rows in a range, which reads them from the store page by page.
 /// A key and a value keep the memory of their whole page allocated, so copy those that are needed for long.
 pub(super) struct RowScan<'a> {
@@ -117,15 +171,21 @@ pub(super) struct RowScan<'a> {
     page: std::vec::IntoIter<(Bytes, Bytes)>,
     /// Maximum number of rows in the next page; 0 at the end.
     page_rows: usize,
+    values: bool,
 }
 
 impl<'a> RowScan<'a> {
     pub(super) fn new(kv: &'a dyn KvStore, range: ScanRange) -> RowScan<'a> {
-        RowScan { kv, rest: range, page: Page::new().into_iter(), page_rows: FIRST_SCAN_ROWS }
+        RowScan { kv, rest: range, page: Page::new().into_iter(), page_rows: FIRST_SCAN_ROWS, values: true }
+    }
+
+    /// Sets whether the values are complete, as for [`scan_rows`].
+    pub(super) fn with_values(self, values: bool) -> RowScan<'a> {
+        RowScan { values, ..self }
     }
 
     fn read_page(&mut self) -> Result<()> {
-        let page = scan(self.kv, &self.rest, std::mem::take(&mut self.page_rows), SCAN_BYTES)?;
+        let (page, _) = scan_rows(self.kv, &self.rest, std::mem::take(&mut self.page_rows), SCAN_BYTES, self.values)?;
         // Stores may return short pages, so only an empty page is the end.
         if let Some((last, _)) = page.last() {
             let after = Bound::Excluded(last.clone());

@@ -2,7 +2,7 @@
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | lease | `l`, ID | version byte, time to live in ms, deadline |
+//! | lease | `l`, ID | version byte, time to live in ms, deadline, and from format 5 on the number of keys unless it is 0 |
 //! | key of a lease | `k`, ID, key | version byte |
 
 use std::{
@@ -38,6 +38,8 @@ pub(super) struct Leases {
     by_deadline: BTreeSet<(LogTime, u64)>,
     /// Number of leases of each user that has any.
     counts: BTreeMap<UserId, usize>,
+    /// Whether the rows have the number of keys, so that a start does not have to count them.
+    stores_keys: bool,
 }
 
 /// Lease in the table.
@@ -56,15 +58,26 @@ pub(super) struct Lease {
 }
 
 impl Leases {
-    pub(super) fn load(kv: &dyn KvStore) -> Result<Leases> {
-        let mut leases = Leases::default();
+    pub(super) fn load(kv: &dyn KvStore, stores_keys: bool) -> Result<Leases> {
+        let mut leases = Leases { stores_keys, ..Leases::default() };
         for row in RowScan::new(kv, layout::all(LEASE)) {
             let (row, bytes) = row?;
             let (id, lease) = parse(&row, &bytes)?;
+            if lease.keys > 0 && !stores_keys {
+                return Err(damaged(&row, "a key count needs cluster format 5"));
+            }
             leases.table.insert(id, lease);
             leases.by_deadline.insert((lease.deadline, id));
         }
         Ok(leases)
+    }
+
+    /// Stores the number of keys in the rows from now on.
+    pub(super) fn store_keys(&mut self, batch: &mut Batch) {
+        self.stores_keys = true;
+        for (id, lease) in self.table.iter().filter(|(_, lease)| lease.keys > 0) {
+            batch.set_table(|| (row_key(*id), Some(lease.encode(true))));
+        }
     }
 
     /// Adds a lease. At a limit, returns the error for the client.
@@ -84,7 +97,7 @@ impl Leases {
         if let Some(owner) = lease.owner {
             *self.counts.entry(owner).or_default() += 1;
         }
-        batch.set_table(|| (row_key(id), Some(lease.encode())));
+        batch.set_table(|| (row_key(id), Some(lease.encode(self.stores_keys))));
         owners::write_row(id, lease.owner, batch);
         Ok(())
     }
@@ -135,7 +148,7 @@ impl Leases {
             self.by_deadline.remove(&(lease.deadline, id));
             self.by_deadline.insert((deadline, id));
             lease.deadline = deadline;
-            batch.set_table(|| (row_key(id), Some(lease.encode())));
+            batch.set_table(|| (row_key(id), Some(lease.encode(self.stores_keys))));
         }
     }
 
@@ -154,11 +167,14 @@ impl Leases {
     }
 
     /// Counts a key that a lease owns from now on, or no longer.
-    pub(super) fn count_key(&mut self, id: u64, is_added: bool) {
+    pub(super) fn count_key(&mut self, id: u64, is_added: bool, batch: &mut Batch) {
         if let Some(lease) = self.table.get_mut(&id) {
             lease.keys = if is_added { lease.keys + 1 } else { lease.keys.saturating_sub(1) };
             if !is_added && lease.is_writable == Some(false) {
                 lease.is_writable = None;
+            }
+            if self.stores_keys {
+                batch.set_table(|| (row_key(id), Some(lease.encode(true))));
             }
         }
     }
@@ -176,8 +192,9 @@ impl Leases {
     /// Returns the leases and their owners as rows of the store. The rows are made one by one, because there may be a million.
     pub(super) fn rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
         let leases: Vec<(u64, Lease)> = self.table.iter().map(|(id, lease)| (*id, *lease)).collect();
-        leases.into_iter().flat_map(|(id, lease)| {
-            iter::once((row_key(id), lease.encode())).chain(lease.owner.map(|owner| owners::row(id, owner)))
+        let stores_keys = self.stores_keys;
+        leases.into_iter().flat_map(move |(id, lease)| {
+            iter::once((row_key(id), lease.encode(stores_keys))).chain(lease.owner.map(|owner| owners::row(id, owner)))
         })
     }
 }
@@ -188,11 +205,14 @@ impl Lease {
         Lease { ttl, deadline, keys: 0, owner: None, is_writable: None }
     }
 
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(17);
+    pub(super) fn encode(&self, with_keys: bool) -> Bytes {
+        let mut out = BytesMut::with_capacity(21);
         out.put_u8(VERSION);
         out.put_u64(self.ttl.as_millis() as u64);
         out.put_u64(self.deadline.as_millis());
+        if with_keys && self.keys > 0 {
+            out.put_u32(self.keys as u32);
+        }
         out.freeze()
     }
 }
@@ -201,15 +221,16 @@ pub(super) fn row_key(id: u64) -> Bytes {
     numbered_key(LEASE, id, &[])
 }
 
-/// Decodes the row of a lease: its ID, and the lease without keys.
+/// Decodes the row of a lease: its ID, and the lease without its owner.
 pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, Lease)> {
     let (id, rest) = parse_numbered(row)?;
     let mut bytes = after_version(row, bytes, 16)?;
     let (ttl, deadline) = (Duration::from_millis(bytes.get_u64()), LogTime::from_millis(bytes.get_u64()));
-    if !rest.is_empty() || !bytes.is_empty() {
+    let keys = bytes.try_into().map_or(0, u32::from_be_bytes) as usize;
+    if !rest.is_empty() || (keys == 0 && !bytes.is_empty()) {
         return Err(damaged(row, "bytes follow the lease"));
     }
-    Ok((id, Lease::new(ttl, deadline)))
+    Ok((id, Lease { keys, ..Lease::new(ttl, deadline) }))
 }
 
 /// Returns the row key of a key that a lease owns.
@@ -219,7 +240,16 @@ pub(super) fn leased_key(id: u64, key: &[u8]) -> Bytes {
 
 /// Returns the keys that a lease owns.
 pub(super) fn keys(kv: &dyn KvStore, id: u64) -> impl Iterator<Item = Result<Bytes>> + use<'_> {
-    let (from, to) = (leased_key(id, &[]), leased_key(id + 1, &[]));
+    keys_from(kv, id, &[])
+}
+
+/// Returns the keys that a lease owns, from the key `first` on.
+pub(super) fn keys_from<'a>(
+    kv: &'a dyn KvStore,
+    id: u64,
+    first: &[u8],
+) -> impl Iterator<Item = Result<Bytes>> + use<'a> {
+    let (from, to) = (leased_key(id, first), leased_key(id + 1, &[]));
     let rows = ScanRange { from: std::ops::Bound::Included(from), to: std::ops::Bound::Excluded(to), reverse: false };
     RowScan::new(kv, rows).map(|row| Ok(Bytes::copy_from_slice(parse_numbered(&row?.0)?.1)))
 }
@@ -232,8 +262,11 @@ mod tests {
     fn rows_keep_their_encoding() {
         let lease = Lease::new(Duration::from_secs(1), LogTime::from_millis(2));
         let bytes = b"\x02\0\0\0\0\0\0\x03\xe8\0\0\0\0\0\0\0\x02";
-        assert_eq!((&row_key(1)[..], &lease.encode()[..]), (&b"l\0\0\0\0\0\0\0\x01"[..], &bytes[..]));
+        assert_eq!((&row_key(1)[..], &lease.encode(true)[..]), (&b"l\0\0\0\0\0\0\0\x01"[..], &bytes[..]));
         assert_eq!(parse(b"l\0\0\0\0\0\0\0\x01", bytes).unwrap(), (1, lease));
+        let owning = Lease { keys: 3, ..lease };
+        assert_eq!((&owning.encode(false)[..], &owning.encode(true)[17..]), (&bytes[..], &b"\0\0\0\x03"[..]));
+        assert_eq!(parse(&row_key(1), &owning.encode(true)).unwrap(), (1, owning));
         assert_eq!(leased_key(1, b"a")[..], *b"k\0\0\0\0\0\0\0\x01a");
         assert!(parse(b"l\0", bytes).is_err() && parse(b"l\0\0\0\0\0\0\0\x01", &bytes[..16]).is_err());
     }
@@ -261,7 +294,7 @@ mod tests {
         for (id, deadline) in [(1, 30), (2, 10), (3, 20)] {
             leases.add(id, Duration::from_millis(5), at(deadline), Actor::Anyone, &mut batch).unwrap();
         }
-        leases.count_key(3, true);
+        leases.count_key(3, true, &mut batch);
         leases.renew(2, at(40), &mut batch);
         assert_eq!(leases.next_deadline(), Some(at(20)));
         assert_eq!(leases.expired(at(30)).collect::<Vec<_>>(), [(3, 1), (1, 0)]);

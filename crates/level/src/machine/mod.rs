@@ -14,6 +14,7 @@ mod hash;
 mod head;
 mod layout;
 mod leases;
+mod long_read;
 mod owners;
 mod pins;
 mod put;
@@ -38,7 +39,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_core::{EntryKind, Index, LogTime, Run};
 use coracle_storage::{
-    Applied, FlushJob, KvStore, Page, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError,
+    Applied, FlushJob, KvStore, Page, Queried, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine,
+    StorageError,
 };
 
 pub use self::backup::{
@@ -65,7 +67,7 @@ use crate::{
 };
 
 /// Kinds of the rows of tables that are also in memory.
-const TABLES: [u8; 9] = [
+const TABLES: [u8; 10] = [
     layout::SESSION,
     layout::REPLY,
     pins::PIN,
@@ -73,6 +75,7 @@ const TABLES: [u8; 9] = [
     users::USER,
     owners::OWNER,
     expiry::TIME,
+    expiry::SUMMARY,
     leases::LEASE,
     size::SIZE,
 ];
@@ -278,7 +281,7 @@ impl LevelMachine {
         {
             return Ok(Ok(Committed { revision: Revision(index), integers: Vec::new() }));
         }
-        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index));
+        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
         let integers = match separate(transaction.run(ops))? {
             Ok(integers) => integers,
             Err(error) => return Ok(Err(error)),
@@ -296,6 +299,8 @@ impl LevelMachine {
     fn write(&mut self) -> Result<()> {
         self.sessions.write(&mut self.batch);
         self.size.write(&mut self.batch);
+        self.deletions.write(&mut self.batch);
+        self.expiry.write(&mut self.batch);
         let batch = self.batch.take();
         let _guard = self.pins.lock_write();
         self.kv.write(batch, self.applied)
@@ -366,13 +371,21 @@ impl StateMachine for LevelMachine {
         self.expiry.next_deadline().into_iter().chain(self.pins.next_deadline()).chain(counting).min()
     }
 
+    fn is_overdue(&self) -> bool {
+        self.expiry.expired_at().is_some()
+    }
+
     fn set_current_time(&mut self, time: Option<LogTime>) {
         self.expiry.current = time;
     }
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
+        self.begin_query(query)?.finish()
+    }
+
+    fn begin_query(&mut self, query: &[u8]) -> Result<Queried> {
         match command::read_get(query) {
-            Some(key) => self.get(key),
+            Some(key) => self.get(key).map(Queried::Answer),
             None => self.answer(query),
         }
     }

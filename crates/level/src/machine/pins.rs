@@ -17,7 +17,7 @@ use super::{
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
     owners::{self, Actor},
 };
-use crate::UserId;
+use crate::{Error, Revision, UserId};
 
 /// Kind of the rows of replicated pins.
 pub(super) const PIN: u8 = b'p';
@@ -39,7 +39,9 @@ struct PinTable {
     clients: BTreeMap<u64, u32>,
     /// Pins of each user's clients, which may send more releases than they have pins.
     by_user: BTreeMap<UserId, BTreeMap<u64, u32>>,
-    /// Pins of snapshot readers, separate from `clients` so that no client can release them.
+    /// Time up to which keys had expired without being deleted, for those revisions in `clients` that have such keys.
+    expired_at: BTreeMap<u64, LogTime>,
+    /// Pins of snapshot readers and long reads, separate from `clients` so that no client can release them.
     snapshots: BTreeMap<u64, u32>,
     /// Deadlines of replicated pins.
     replicated: BTreeMap<u64, LogTime>,
@@ -51,31 +53,40 @@ struct PinTable {
     released: bool,
 }
 
+impl PinTable {
+    /// Adds a pin for a client of `user`, within the actor's share of `max` revisions.
+    fn pin_for_client(&mut self, revision: u64, user: UserId, actor: Actor, max: usize) -> crate::Result<()> {
+        let held = self.by_user.get(&user);
+        if !held.is_some_and(|held| held.contains_key(&revision)) {
+            let others = self.clients.len() - usize::from(self.clients.contains_key(&revision));
+            actor.check_quota("holds_max", max, others, |_| held.map_or(0, BTreeMap::len))?;
+            *self.clients.entry(revision).or_default() += 1;
+        }
+        let count = self.by_user.entry(user).or_default().entry(revision).or_default();
+        *count = count.saturating_add(1);
+        Ok(())
+    }
+
+    /// Records that a user no longer holds a revision.
+    fn release_client(&mut self, revision: u64) {
+        if decrement(&mut self.clients, revision) {
+            self.released = true;
+            self.expired_at.remove(&revision);
+        }
+    }
+}
+
 impl Pins {
     fn table(&self) -> MutexGuard<'_, PinTable> {
         // No code under this lock panics halfway through a change.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a pin for a client of `user`, within the actor's share of `max` revisions.
-    pub(super) fn pin_for_client(&self, revision: u64, user: UserId, actor: Actor, max: usize) -> crate::Result<()> {
-        let table = &mut *self.table();
-        let held = table.by_user.get(&user);
-        if !held.is_some_and(|held| held.contains_key(&revision)) {
-            let others = table.clients.len() - usize::from(table.clients.contains_key(&revision));
-            actor.check_quota("holds_max", max, others, |_| held.map_or(0, BTreeMap::len))?;
-            *table.clients.entry(revision).or_default() += 1;
-        }
-        let count = table.by_user.entry(user).or_default().entry(revision).or_default();
-        *count = count.saturating_add(1);
-        Ok(())
-    }
-
     /// Removes one pin of a client of `user`, if there is one.
     pub(super) fn unpin_for_client(&self, revision: u64, user: UserId) {
         let table = &mut *self.table();
         if table.by_user.get_mut(&user).is_some_and(|held| decrement(held, revision)) {
-            table.released |= decrement(&mut table.clients, revision);
+            table.release_client(revision);
         }
     }
 
@@ -83,7 +94,7 @@ impl Pins {
     pub(super) fn release_all_of(&self, user: UserId, batch: &mut Batch) {
         let mut table = self.table();
         for revision in table.by_user.remove(&user).unwrap_or_default().into_keys() {
-            table.released |= decrement(&mut table.clients, revision);
+            table.release_client(revision);
         }
         let owned: Vec<u64> = table.owners.iter().filter(|(_, owner)| **owner == user).map(|(id, _)| *id).collect();
         drop(table);
@@ -104,6 +115,18 @@ impl Pins {
             *table.snapshots.entry(*pinned).or_default() += 1;
         }
         SnapshotPin { pins: self.clone(), revision, replicated, generation: table.generation }
+    }
+
+    /// Pins a revision for a read, until the pin is dropped. The revision must be the newest one, or be pinned already.
+    pub(super) fn pin_for_read(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
+        let mut table = self.table();
+        *table.snapshots.entry(revision).or_default() += 1;
+        SnapshotPin { pins: self.clone(), revision, replicated: Vec::new(), generation: table.generation }
+    }
+
+    /// Returns the time up to which keys count as expired at a pinned revision.
+    pub(super) fn expired_at(&self, revision: u64) -> Option<LogTime> {
+        self.table().expired_at.get(&revision).copied()
     }
 
     /// Returns whether any revision is pinned.
@@ -272,6 +295,26 @@ impl SnapshotPin {
         self.pins.table().generation == self.generation
     }
 
+    /// Pins the revision for a client of `user`, within the actor's share of `max` revisions.
+    pub(super) fn hold(
+        &self,
+        user: UserId,
+        actor: Actor,
+        max: usize,
+        expired_at: Option<LogTime>,
+    ) -> crate::Result<()> {
+        let mut table = self.pins.table();
+        if table.generation != self.generation {
+            return Err(Error::SnapshotGone(Revision(self.revision)));
+        }
+        table.pin_for_client(self.revision, user, actor, max)?;
+        // A replicated pin must show the same keys on every replica.
+        if let Some(time) = expired_at.filter(|_| !table.replicated.contains_key(&self.revision)) {
+            table.expired_at.insert(self.revision, time);
+        }
+        Ok(())
+    }
+
     /// Returns whether the snapshot has any history.
     pub(super) fn has_history(&self) -> bool {
         !self.replicated.is_empty()
@@ -303,7 +346,7 @@ mod tests {
     fn value_is_needed_while_a_pinned_revision_shows_it() {
         let pins = Pins::default();
         assert!(!pins.is_needed(1, 9));
-        pins.pin_for_client(5, UserId::PROGRAM, Actor::Anyone, 8).unwrap();
+        pins.table().pin_for_client(5, UserId::PROGRAM, Actor::Anyone, 8).unwrap();
         assert!(pins.is_needed(5, 6) && pins.is_needed(1, 9));
         assert!(!pins.is_needed(1, 5) && !pins.is_needed(6, 9) && !pins.is_needed(5, 5));
     }
@@ -311,10 +354,10 @@ mod tests {
     #[test]
     fn client_pins_are_counted_and_limited() {
         let pins = Pins::default();
-        pins.pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
-        pins.pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
-        pins.pin_for_client(2, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
-        assert!(pins.pin_for_client(3, UserId::PROGRAM, Actor::Anyone, 2).is_err());
+        pins.table().pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
+        pins.table().pin_for_client(1, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
+        pins.table().pin_for_client(2, UserId::PROGRAM, Actor::Anyone, 2).unwrap();
+        assert!(pins.table().pin_for_client(3, UserId::PROGRAM, Actor::Anyone, 2).is_err());
         pins.unpin_for_client(1, UserId::PROGRAM);
         assert!(pins.is_readable(1) && !pins.take_released());
         pins.unpin_for_client(1, UserId::PROGRAM);

@@ -4,24 +4,21 @@ use std::{iter, mem, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::LogTime;
-use coracle_storage::Result;
+use coracle_storage::{Queried, Result};
 
 use super::{
     LevelMachine, format,
     head::{KeyExpiry, ValueHead},
     layout, leases,
-    read::{self, PageLimits, PinnedRevision},
+    long_read::Task,
+    read::{PageLimits, Pager, PinnedRevision, View},
     transaction::{Failure, separate},
 };
 use crate::{
-    Error, Found, KeyRange, LeaseId, LeaseStatus, Lookup, Query, QueryReply, Read, Revision, ScanPage, ScanSpec,
-    UserId, Value,
+    Error, Found, KeyRange, LeaseId, LeaseStatus, Lookup, Query, QueryReply, Read, Revision, ScanSpec, UserId,
     command::{self, decode_query, encode_answer},
     limits::within,
 };
-
-/// Maximum number of keys that a lookup counts, because the replica applies no entries meanwhile.
-const COUNTED_KEYS_MAX: usize = 1_000_000;
 
 type Answer<T> = std::result::Result<T, Failure>;
 
@@ -34,9 +31,10 @@ impl LevelMachine {
         let mut row = mem::take(&mut self.row);
         layout::write_data_key(key, &mut row);
         let revision = Revision(self.applied.0);
-        let mut answer = Ok(Bytes::new());
+        let (mut answer, expired_at) = (Ok(Bytes::new()), self.expiry.expired_at());
         let read = self.kv.inspect(&row, &mut |bytes| {
             let found = bytes.map(|bytes| ValueHead::decode(&row, bytes)).transpose();
+            let found = found.map(|found| found.filter(|(head, _)| !head.is_expired(expired_at)));
             answer = found
                 .map(|found| command::encode_get_answer(found.map(|(head, value)| (value, head.numbers())), revision));
         });
@@ -44,49 +42,51 @@ impl LevelMachine {
         read.and(answer)
     }
 
-    /// Answers an encoded query or lookup.
-    pub(super) fn answer(&self, query: &[u8]) -> Result<Bytes> {
+    /// Answers an encoded query or lookup, or begins to.
+    pub(super) fn answer(&self, query: &[u8]) -> Result<Queried> {
         if let Some(receiver) = self.backups.take(query) {
             // An error means that the caller has given up.
             let _ = receiver.send(self.backup());
-            return Ok(Bytes::new());
+            return Ok(Queried::Answer(Bytes::new()));
         }
         let (user, query) = command::split_user(query);
         let user = user.unwrap_or(UserId::PROGRAM);
         if command::is_update(query) {
             let found = command::decode_lookup(query).map_err(Failure::from);
             let found = found.and_then(|(at, lookup)| self.look_up(user, at, lookup));
-            return Ok(command::encode_found(&separate(found)?));
+            return Ok(separate(found)?.unwrap_or_else(|error| Queried::Answer(command::encode_found(&Err(error)))));
         }
         let answer = decode_query(query).map_err(Failure::from).and_then(|query| self.answer_query(user, query));
-        Ok(encode_answer(&separate(answer)?))
+        Ok(separate(answer)?.unwrap_or_else(|error| Queried::Answer(encode_answer(&Err(error)))))
     }
 
-    fn answer_query(&self, user: UserId, query: Query) -> Answer<QueryReply> {
-        Ok(match query {
-            Query::GetMany { at, keys } => QueryReply::Values(self.values(at, &keys)?),
-            Query::ContainsMany { at, keys } => {
-                self.options.limits.check_keys(&keys)?;
-                let revision = self.read_revision(at)?;
-                let contains = |key: &Bytes| Ok(read::get(&*self.kv, at, key)?.is_some());
-                let value = keys.iter().map(contains).collect::<Result<_>>()?;
-                QueryReply::Contained(Read { value, revision })
+    fn answer_query(&self, user: UserId, query: Query) -> Answer<Queried> {
+        let limits = &self.options.limits;
+        let reply = |reply| Ok(Queried::Answer(encode_answer(&Ok(reply))));
+        let (at, task) = match query {
+            Query::GetMany { at, keys } => {
+                limits.check_keys(&keys)?;
+                let values = Vec::with_capacity(keys.len());
+                (at, Task::Values { keys, values, bytes: 0, bytes_max: limits.answer_bytes_max })
             }
-            Query::Page { at, scan } => QueryReply::Page(self.page(at, scan)?),
+            Query::ContainsMany { at, keys } => {
+                limits.check_keys(&keys)?;
+                (at, Task::Contains { keys, found: Vec::new() })
+            }
+            Query::Page { at, scan } => (at, Task::Page(self.pager(scan))),
             Query::Hold => {
-                self.hold(user, self.applied.0)?;
-                QueryReply::Held(Revision(self.applied.0))
+                // Such pins are not replicated, so their quotas apply in every cluster format.
+                let (actor, max) = (self.users.actor(user)?, self.options.holds_max);
+                self.pins.pin_for_read(self.applied.0).hold(user, actor, max, self.expiry.expired_at())?;
+                return reply(QueryReply::Held(Revision(self.applied.0)));
             }
             Query::Release(revision) => {
                 self.pins.unpin_for_client(revision.0, user);
-                QueryReply::Released
+                return reply(QueryReply::Released);
             }
-        })
-    }
-
-    /// Pins a revision on this replica for a user. Such pins are not replicated, so their quotas apply in every cluster format.
-    fn hold(&self, user: UserId, revision: u64) -> crate::Result<()> {
-        self.pins.pin_for_client(revision, user, self.users.actor(user)?, self.options.holds_max)
+        };
+        self.read_revision(at)?;
+        Ok(self.begin_read(at, task)?)
     }
 
     /// Returns the revision that a read at `at` shows, or `SnapshotGone` if that revision is not pinned.
@@ -98,48 +98,30 @@ impl LevelMachine {
         }
     }
 
-    fn values(&self, at: Option<Revision>, keys: &[Bytes]) -> Answer<Read<Vec<Option<Value>>>> {
-        let limits = &self.options.limits;
-        limits.check_keys(keys)?;
-        let revision = self.read_revision(at)?;
-        let mut values: Vec<Option<Value>> = Vec::with_capacity(keys.len());
-        let mut bytes = 0;
-        for key in keys {
-            let value = read::get(&*self.kv, at, key)?;
-            bytes += value.as_ref().map_or(0, |value| value.value.len());
-            // The first value is returned whatever its size, so that every value can be read.
-            if !values.is_empty() {
-                within("answer_bytes_max", limits.answer_bytes_max, bytes)?;
-            }
-            values.push(value.map(Into::into));
-        }
-        Ok(Read { value: values, revision })
+    /// Returns the state that a read at `at` shows.
+    pub(super) fn view(&self, at: Option<Revision>) -> View<'_> {
+        let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
+        let expired_at = at.map_or_else(|| self.expiry.expired_at(), |revision| self.pins.expired_at(revision.0));
+        View { kv: &*self.kv, pinned, expired_at }
     }
 
-    fn page(&self, at: Option<Revision>, scan: ScanSpec) -> Answer<Read<ScanPage>> {
-        let revision = self.read_revision(at)?;
+    fn pager(&self, scan: ScanSpec) -> Pager {
         let ScanSpec { from, to, reverse, limit, values } = scan;
         let limits = PageLimits {
             entries: self.options.limits.page_entries_max.min(limit as usize),
             bytes: self.options.limits.page_bytes_max,
             values,
         };
-        let rows = read::page(&*self.kv, self.pinned(at), &KeyRange { from, to }, reverse, limits)?;
-        let entries = rows.entries.into_iter().map(|(key, value)| (key, value.value)).collect();
-        Ok(Read { value: ScanPage { entries, more: rows.more }, revision })
+        Pager::new(KeyRange { from, to }, reverse, limits)
     }
 
-    fn pinned(&self, at: Option<Revision>) -> Option<PinnedRevision<'_>> {
-        at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins })
-    }
-
-    fn look_up(&self, user: UserId, at: Option<Revision>, lookup: Lookup) -> Answer<Read<Found>> {
+    fn look_up(&self, user: UserId, at: Option<Revision>, lookup: Lookup) -> Answer<Queried> {
         if self.format < format::UPDATES {
             return Err(command::unsupported().into());
         }
         let revision = self.read_revision(at)?;
         let value = match lookup {
-            Lookup::Count(range) => Found::Count(self.count(at, range)?),
+            Lookup::Count(range) => return Ok(self.begin_read(at, Task::count(range))?),
             Lookup::TimesToLive(keys) => {
                 Found::TimesToLive(self.times_to_live(at, &keys, self.expiry.probable_time())?)
             }
@@ -149,28 +131,11 @@ impl LevelMachine {
             },
             Lookup::Lease(lease) => Found::Lease(self.lease(lease)?),
             Lookup::Open { scan, hold: _ } => {
-                let page = self.page(at, scan)?;
-                if page.value.more {
-                    self.hold(user, revision.0)?;
-                }
-                Found::Opened(page.value)
+                let (pager, actor, holds_max) = (self.pager(scan), self.users.actor(user), self.options.holds_max);
+                return Ok(self.begin_read(at, Task::Open { pager, user, actor, holds_max })?);
             }
         };
-        Ok(Read { value, revision })
-    }
-
-    fn count(&self, at: Option<Revision>, range: KeyRange) -> Answer<u64> {
-        let limits = PageLimits { entries: 4096, bytes: usize::MAX, values: false };
-        let (mut count, mut rest) = (0, range);
-        loop {
-            let page = read::page(&*self.kv, self.pinned(at), &rest, false, limits)?;
-            count += page.entries.len();
-            within("counted_keys_max", COUNTED_KEYS_MAX, count)?;
-            match page.entries.last() {
-                Some((last, _)) if page.more => rest = rest.split(last, false).1,
-                _ => return Ok(count as u64),
-            }
-        }
+        Ok(Queried::Answer(command::encode_found(&Ok(Read { value, revision }))))
     }
 
     /// Returns the time from `since` until each key expires.
@@ -189,8 +154,9 @@ impl LevelMachine {
                 Some(self.expiry.leases.live(id, LogTime::ZERO).map_or(LogTime::ZERO, |lease| lease.deadline))
             }
         };
+        let view = self.view(at);
         let remaining = |key: &Bytes| {
-            let value = read::get(&*self.kv, at, key)?;
+            let value = view.get(key)?;
             Ok(value.map(|value| deadline(value.head.expiry).map(|deadline| deadline.since(since))))
         };
         Ok(keys.iter().map(remaining).collect::<Result<_>>()?)

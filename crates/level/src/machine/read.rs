@@ -3,6 +3,7 @@
 use std::{cmp::Ordering, iter::Peekable, ops::Bound};
 
 use bytes::Bytes;
+use coracle_core::LogTime;
 use coracle_storage::{KvStore, Result, ScanRange};
 
 use super::{
@@ -10,10 +11,13 @@ use super::{
     layout::{self, RowScan, SCAN_BYTES, SCAN_ROWS},
     pins::Pins,
 };
-use crate::{KeyRange, Revision};
+use crate::KeyRange;
 
 /// A page with at least one entry ends when this much was read from the store for it.
 const WORK_BYTES: usize = 16 << 20;
+
+/// Number of historical values that a step collects even if its budget is spent.
+const HISTORY_ROWS_MIN: usize = 256;
 
 /// Pinned revision, for readers that run while batches are written.
 #[derive(Clone, Copy)]
@@ -31,23 +35,56 @@ pub(super) struct PageLimits {
     pub(super) values: bool,
 }
 
-/// Returns the value of a key at a pinned revision, or the newest one.
-///
-/// Only the machine's own thread may call this, because no batch may be written meanwhile.
-pub(super) fn get(kv: &dyn KvStore, pinned: Option<Revision>, key: &[u8]) -> Result<Option<StoredValue>> {
-    let row = layout::data_key(key);
-    let current = kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose()?;
-    let Some(revision) = pinned else { return Ok(current) };
-    if current.as_ref().is_some_and(|value| value.head.modified <= revision) {
-        return Ok(current);
+/// State that a read shows. Only the machine's own thread may read the newest state.
+#[derive(Clone, Copy)]
+pub(super) struct View<'a> {
+    pub(super) kv: &'a dyn KvStore,
+    /// Pinned revision, or `None` for the newest state.
+    pub(super) pinned: Option<PinnedRevision<'a>>,
+    /// Keys with a deadline up to this time count as absent, although they are not deleted yet.
+    pub(super) expired_at: Option<LogTime>,
+}
+
+impl View<'_> {
+    /// Returns the value of a key.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<StoredValue>> {
+        Ok(self.stored(key)?.filter(|value| !value.head.is_expired(self.expired_at)))
     }
-    // The value at the revision, if there was one, is in the first row of history that was replaced after the revision.
-    let one = KeyRange { from: Bound::Unbounded, to: Bound::Included(Bytes::copy_from_slice(key)) };
-    let from = Bound::Included(layout::history_key(key, revision.0 + 1));
-    let rows = layout::scan(kv, &ScanRange { from, ..one.history(false) }, 1, SCAN_BYTES)?;
-    let Some((row, bytes)) = rows.into_iter().next() else { return Ok(None) };
-    let value = StoredValue::decode(&row, bytes)?;
-    Ok((value.head.modified <= revision).then_some(value))
+
+    /// Reads the current value before the history, for the same reason as [`page`].
+    fn stored(&self, key: &[u8]) -> Result<Option<StoredValue>> {
+        let row = layout::data_key(key);
+        let current = self.kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose()?;
+        let Some(PinnedRevision { revision, pins }) = self.pinned else { return Ok(current) };
+        if current.as_ref().is_some_and(|value| value.head.modified.0 <= revision) {
+            return Ok(current);
+        }
+        drop(pins.lock_write());
+        // The value at the revision, if there was one, is in the first row of history that was replaced after the revision.
+        let one = KeyRange { from: Bound::Unbounded, to: Bound::Included(Bytes::copy_from_slice(key)) };
+        let from = Bound::Included(layout::history_key(key, revision + 1));
+        let rows = layout::scan(self.kv, &ScanRange { from, ..one.history(false) }, 1, SCAN_BYTES)?;
+        let Some((row, bytes)) = rows.into_iter().next() else { return Ok(None) };
+        let value = StoredValue::decode(&row, bytes)?;
+        Ok((value.head.modified.0 <= revision).then_some(value))
+    }
+}
+
+/// Work that a read may still do before it pauses.
+#[derive(Clone, Copy)]
+pub(super) struct Budget {
+    pub(super) rows: usize,
+    pub(super) bytes: usize,
+}
+
+impl Budget {
+    pub(super) fn spend(&mut self, rows: usize, bytes: usize) {
+        (self.rows, self.bytes) = (self.rows.saturating_sub(rows), self.bytes.saturating_sub(bytes));
+    }
+
+    pub(super) fn is_spent(self) -> bool {
+        self.rows == 0 || self.bytes == 0
+    }
 }
 
 /// Page of a scan.
@@ -74,62 +111,123 @@ pub(super) fn page(
     reverse: bool,
     limits: PageLimits,
 ) -> Result<Rows> {
-    let mut out = Collector { limits, entries: Vec::new(), bytes: 0, is_full: false };
-    let mut rest = range.clone();
-    let mut work = 0;
+    let mut pager = Pager::new(range.clone(), reverse, limits);
     loop {
-        if rest.is_empty() {
-            return Ok(Rows { entries: out.entries, more: false });
+        let budget = Budget { rows: usize::MAX, bytes: usize::MAX };
+        if let Some(more) = pager.advance(View { kv, pinned, expired_at: None }, budget)? {
+            return Ok(Rows { entries: pager.take_entries(), more });
         }
+    }
+}
+
+/// Reads a [`page`] in steps.
+pub(super) struct Pager {
+    /// Keys that are not read yet.
+    rest: KeyRange,
+    reverse: bool,
+    out: Collector,
+    /// Number of bytes read from the store for the entries in `out`.
+    work: usize,
+}
+
+impl Pager {
+    pub(super) fn new(range: KeyRange, reverse: bool, limits: PageLimits) -> Pager {
+        Pager {
+            rest: range,
+            reverse,
+            out: Collector { limits, entries: Vec::new(), bytes: 0, is_full: false },
+            work: 0,
+        }
+    }
+
+    /// Reads until the budget is spent. Once the page is complete, returns whether more entries may follow it.
+    pub(super) fn advance(&mut self, view: View<'_>, mut budget: Budget) -> Result<Option<bool>> {
+        while !self.rest.is_empty() {
+            if budget.is_spent() {
+                return Ok(None);
+            }
+            self.read_rows(view, &mut budget)?;
+            if self.out.is_full || (self.work >= WORK_BYTES && !self.out.entries.is_empty()) {
+                return Ok(Some(true));
+            }
+        }
+        Ok(Some(false))
+    }
+
+    /// Removes and returns the entries so far.
+    pub(super) fn take_entries(&mut self) -> Vec<(Bytes, StoredValue)> {
+        (self.work, self.out.bytes) = (0, 0);
+        std::mem::take(&mut self.out.entries)
+    }
+
+    /// Reads the next current values, and the history of the same keys.
+    fn read_rows(&mut self, view: View<'_>, budget: &mut Budget) -> Result<()> {
+        let PageLimits { entries, values, .. } = self.out.limits;
         // One more row than there is room for shows whether more entries follow.
-        let want = (limits.entries - out.entries.len()).saturating_add(1).min(SCAN_ROWS);
-        let current = layout::scan(kv, &rest.data(reverse), want, SCAN_BYTES)?;
-        work += current.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+        let want = (entries - self.out.entries.len()).saturating_add(1).min(SCAN_ROWS).min(budget.rows);
+        let rows = self.rest.data(self.reverse);
+        let (current, bytes) = layout::scan_rows(view.kv, &rows, want, SCAN_BYTES.min(budget.bytes), values)?;
+        self.work += bytes;
+        budget.spend(current.len(), bytes);
         // Stores may count bytes differently and return short pages, so only an empty page is the end.
         let (covered, left) = match current.last() {
-            Some((row, _)) => rest.split(&row.slice(1..), reverse),
-            None => (rest, KeyRange::NONE),
+            Some((row, _)) => self.rest.split(&row.slice(1..), self.reverse),
+            None => (self.rest.clone(), KeyRange::NONE),
         };
         let current = current.into_iter().map(|(row, bytes)| {
             let value = StoredValue::decode(&row, bytes)?;
             Ok((row.slice(1..), value))
         });
-        match pinned {
-            None => out.extend(current)?,
-            Some(pinned) => merge(kv, pinned, &covered, reverse, current, &mut out)?,
+        let current = current.filter(|row| !is_expired(row, view));
+        let paused_at = match view.pinned {
+            None => self.out.extend(current).map(|()| None)?,
+            Some(pinned) => self.merge(view, pinned, &covered, current, budget)?,
+        };
+        self.rest = paused_at.map_or(left, |last| self.rest.split(&last, self.reverse).1);
+        Ok(())
+    }
+
+    /// Merges current values with the history of the same keys, and collects those that the pinned revision shows.
+    /// Returns the last key if the budget ran out, which the history of a cleared range can cause.
+    fn merge(
+        &mut self,
+        view: View<'_>,
+        pinned: PinnedRevision<'_>,
+        covered: &KeyRange,
+        current: impl Iterator<Item = Result<(Bytes, StoredValue)>>,
+        budget: &mut Budget,
+    ) -> Result<Option<Bytes>> {
+        // The first read may have seen a part of a batch. A store guarantees to show the whole batch only once it is written, so wait for that.
+        drop(pinned.pins.lock_write());
+        let rows = RowScan::new(view.kv, covered.history(self.reverse)).with_values(self.out.limits.values);
+        let mut history = history(rows, pinned.revision).filter(|row| !is_expired(row, view)).peekable();
+        let is_later = |value: &StoredValue| value.head.modified.0 > pinned.revision;
+        let mut current = current.filter(|row| !matches!(row, Ok((_, value)) if is_later(value))).peekable();
+        let mut historical = 0;
+        while !self.out.is_full {
+            match next_source(&mut current, &mut history, self.reverse) {
+                None => break,
+                Some(MergeSource::Current) => self.out.extend(current.next())?,
+                Some(MergeSource::History) => {
+                    self.out.extend(history.next())?;
+                    budget.spend(1, 0);
+                    historical += 1;
+                    // Pausing at the first row would discard the current values that were just read.
+                    if budget.rows == 0 && historical >= HISTORY_ROWS_MIN {
+                        return Ok(self.out.entries.last().map(|(key, _)| key.clone()));
+                    }
+                }
+                Some(MergeSource::Both) => {
+                    history.next();
+                }
+            }
         }
-        if out.is_full || (work >= WORK_BYTES && !out.entries.is_empty()) {
-            return Ok(Rows { entries: out.entries, more: true });
-        }
-        rest = left;
+        Ok(None)
     }
 }
 
-/// Merges current values with the history of the same keys, and adds those that the pinned revision shows to `out`.
-fn merge(
-    kv: &dyn KvStore,
-    pinned: PinnedRevision<'_>,
-    covered: &KeyRange,
-    reverse: bool,
-    current: impl Iterator<Item = Result<(Bytes, StoredValue)>>,
-    out: &mut Collector,
-) -> Result<()> {
-    // The first read may have seen a part of a batch. A store guarantees to show the whole batch only once it is written, so wait for that.
-    drop(pinned.pins.lock_write());
-    let mut history = history(kv, covered.history(reverse), pinned.revision).peekable();
-    let is_later = |value: &StoredValue| value.head.modified.0 > pinned.revision;
-    let mut current = current.filter(|row| !matches!(row, Ok((_, value)) if is_later(value))).peekable();
-    while !out.is_full {
-        match next_source(&mut current, &mut history, reverse) {
-            None => break,
-            Some(MergeSource::Current) => out.extend(current.next())?,
-            Some(MergeSource::History) => out.extend(history.next())?,
-            Some(MergeSource::Both) => {
-                history.next();
-            }
-        }
-    }
-    Ok(())
+fn is_expired(row: &Result<(Bytes, StoredValue)>, view: View<'_>) -> bool {
+    matches!(row, Ok((_, value)) if value.head.is_expired(view.expired_at))
 }
 
 /// Source of the next key in a merge.
@@ -161,17 +259,13 @@ where
 }
 
 /// Returns the historical values that a revision shows, in order. There is at most one for each key.
-fn history(
-    kv: &dyn KvStore,
-    rows: ScanRange,
-    revision: u64,
-) -> impl Iterator<Item = Result<(Bytes, StoredValue)>> + use<'_> {
+fn history(rows: RowScan<'_>, revision: u64) -> impl Iterator<Item = Result<(Bytes, StoredValue)>> + use<'_> {
     let shown = move |(row, bytes): (Bytes, Bytes)| {
         let (key, replaced) = layout::parse_history(&row)?;
         let value = StoredValue::decode(&row, bytes)?;
         Ok((value.head.modified.0 <= revision && revision < replaced).then_some((key, value)))
     };
-    RowScan::new(kv, rows).filter_map(move |row| row.and_then(shown).transpose())
+    rows.filter_map(move |row| row.and_then(shown).transpose())
 }
 
 /// Collects entries until the page is full.

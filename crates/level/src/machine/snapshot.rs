@@ -323,7 +323,7 @@ impl<'a, 'b> Reader<'a, 'b> {
     fn check_format(&mut self, row: &[u8], value: &[u8]) -> Result<()> {
         match row {
             [format::ROW] => self.format = format::decode(value)?,
-            [size::SIZE] if self.format < format::QUOTA => {
+            [size::SIZE | expiry::SUMMARY] if self.format < format::QUOTA => {
                 return Err(layout::damaged(row, "the snapshot's cluster format has no such rows"));
             }
             _ => {}
@@ -414,6 +414,7 @@ fn check_row(key: &Bytes, value: &Bytes, revision: u64) -> Result<()> {
         Some(&users::USER) => users::parse_user(key, value)?.1.id.0 <= revision,
         Some(&owners::OWNER) => owners::parse(key, value)?.0 <= revision,
         Some(&expiry::TIME) if key.len() == 1 => expiry::decode_time(value).map(|_| true)?,
+        Some(&expiry::SUMMARY) if key.len() == 1 => expiry::Summary::decode(value).map(|_| true)?,
         Some(&format::ROW) if key.len() == 1 => format::decode(value).map(|_| true)?,
         Some(&size::SIZE) if key.len() == 1 => size::Size::decode(value).map(|_| true)?,
         _ => return Err(layout::damaged(key, "snapshots have no such rows")),

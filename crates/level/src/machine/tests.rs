@@ -2,6 +2,8 @@
 
 mod backup;
 mod limits;
+mod long_reads;
+mod mass_expiry;
 mod model;
 mod order;
 mod owners;

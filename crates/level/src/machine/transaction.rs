@@ -1,13 +1,14 @@
 //! Execution of a transaction on the current values.
 
 use bytes::Bytes;
+use coracle_core::LogTime;
 use coracle_storage::{KvStore, Result, StorageError};
 use indexmap::{IndexMap, map::Entry};
 
 use super::{
     batch::Batch,
     head::{KeyExpiry, StoredValue, ValueHead},
-    layout::{self, RowScan},
+    layout,
 };
 use crate::{Error, KeyRange, Revision, command::OpRef};
 
@@ -49,6 +50,8 @@ pub(super) struct Transaction<'a> {
     kv: &'a dyn KvStore,
     batch: &'a Batch,
     revision: Revision,
+    /// Keys with a deadline up to this time count as absent, although they are not deleted yet.
+    expired_at: Option<LogTime>,
     changes: Changes,
 }
 
@@ -69,8 +72,13 @@ pub(super) struct Changes {
 
 impl<'a> Transaction<'a> {
     /// Begins a transaction at `revision`, on the store with the unwritten changes of `batch`.
-    pub(super) fn new(kv: &'a dyn KvStore, batch: &'a Batch, revision: Revision) -> Transaction<'a> {
-        Transaction { kv, batch, revision, changes: Changes::default() }
+    pub(super) fn new(
+        kv: &'a dyn KvStore,
+        batch: &'a Batch,
+        revision: Revision,
+        expired_at: Option<LogTime>,
+    ) -> Transaction<'a> {
+        Transaction { kv, batch, revision, expired_at, changes: Changes::default() }
     }
 
     pub(super) fn into_changes(self) -> Changes {
@@ -134,7 +142,8 @@ impl<'a> Transaction<'a> {
             Some(bytes) => bytes.clone(),
             None => self.kv.get(&row)?,
         };
-        bytes.map(|bytes| StoredValue::decode(&row, bytes)).transpose()
+        let value = bytes.map(|bytes| StoredValue::decode(&row, bytes)).transpose()?;
+        Ok(value.filter(|value| !value.head.is_expired(self.expired_at)))
     }
 
     /// Deletes at most `limit` keys of a range, in the order of the keys or the reverse one. Returns their number.
@@ -146,6 +155,7 @@ impl<'a> Transaction<'a> {
         }
         let rows = self.rows(range, limit, reverse)?;
         let removed = rows.len();
+        self.changes.rest.reserve(removed.saturating_sub(1));
         for (row, before) in rows {
             self.changes.entry(row, |_| Ok(before))?.after = Some(None);
         }
@@ -166,15 +176,14 @@ impl<'a> Transaction<'a> {
         let mut rows: Vec<(Bytes, Option<ValueHead>)> =
             self.changes.iter().filter(is_written).map(|(row, change)| (row.clone(), change.before)).collect();
         let written = rows.len();
-        for row in RowScan::new(self.kv, range.data(reverse)) {
-            if rows.len() - written == limit {
-                break;
-            }
-            let (row, bytes) = row?;
-            if self.changes.get(&row).is_none_or(|change| change.after.is_none()) {
-                let (head, _) = ValueHead::decode(&row, &bytes)?;
-                rows.push((Bytes::copy_from_slice(&row), Some(head)));
-            }
+        if limit > 0 {
+            layout::visit(self.kv, range.data(reverse), limit, |row, bytes| {
+                if self.changes.get(row).is_none_or(|change| change.after.is_none()) {
+                    let (head, _) = ValueHead::decode(row, bytes)?;
+                    rows.push((Bytes::copy_from_slice(row), Some(head)));
+                }
+                Ok(rows.len() - written < limit)
+            })?;
         }
         if written > 0 {
             rows.sort_unstable_by(|(a, _), (b, _)| if reverse { b.cmp(a) } else { a.cmp(b) });
@@ -191,13 +200,12 @@ impl<'a> Transaction<'a> {
         if self.changes.iter().any(is_written) {
             return Ok(false);
         }
-        for row in RowScan::new(self.kv, range.data(false)) {
-            let (row, _) = row?;
-            if self.changes.get(&row).is_none_or(|change| change.after.is_none()) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let mut is_empty = true;
+        layout::visit(self.kv, range.data(false), 1, |row, _| {
+            is_empty = self.changes.get(row).is_some_and(|change| change.after.is_some());
+            Ok(is_empty)
+        })?;
+        Ok(is_empty)
     }
 
     /// Returns the change of a row, and the integer in the row after the operations so far, or `None` if the value is not an integer.
@@ -210,6 +218,7 @@ impl<'a> Transaction<'a> {
                 Ok(read.map(|(head, _)| head))
             })?
         })?;
+        change.delete_if_expired(self.expired_at);
         let now = match &change.after {
             Some(after) => after.as_ref().map_or(Some(0), |(head, bytes)| parse_integer(&bytes[head.len()..])),
             None => before,
@@ -219,10 +228,12 @@ impl<'a> Transaction<'a> {
 
     fn change(&mut self, row: Bytes) -> Result<&mut Change> {
         let (kv, batch) = (self.kv, self.batch);
-        self.changes.entry(row, |row| {
+        let change = self.changes.entry(row, |row| {
             let head = |bytes: &[u8]| ValueHead::decode(row, bytes).map(|(head, _)| head);
             current(kv, batch, row, |bytes| bytes.map(head).transpose())?
-        })
+        })?;
+        change.delete_if_expired(self.expired_at);
+        Ok(change)
     }
 }
 
@@ -266,7 +277,7 @@ impl Changes {
         }
     }
 
-    fn get(&self, row: &Bytes) -> Option<&Change> {
+    fn get(&self, row: &[u8]) -> Option<&Change> {
         match &self.first {
             Some((key, change)) if key == row => Some(change),
             _ if self.rest.is_empty() => None,
@@ -294,6 +305,13 @@ impl Change {
         match &self.after {
             Some(after) => after.as_ref().map(|(head, _)| *head),
             None => self.before,
+        }
+    }
+
+    /// Deletes a key that has expired, so that a write to it starts from an absent key.
+    fn delete_if_expired(&mut self, expired_at: Option<LogTime>) {
+        if self.after.is_none() && self.before.is_some_and(|head| head.is_expired(expired_at)) {
+            self.after = Some(None);
         }
     }
 

@@ -8,9 +8,10 @@ use coracle_storage::Result;
 use super::{
     LevelMachine,
     commit::Cause,
+    expiry::{EXPIRED_STEP, Expiry},
     format,
     head::ValueHead,
-    layout::{self, RowScan},
+    layout::{self, FIRST_SCAN_ROWS},
     transaction::{self, Changes, Failure, Transaction, separate},
 };
 use crate::{
@@ -22,6 +23,25 @@ use crate::{
 const CHECKED_KEYS_MAX: usize = 100_000;
 /// Maximum number of keys that a transaction clears.
 pub(super) const CLEARED_KEYS_MAX: usize = 100_000;
+
+/// Keys that the conditions of a transaction have read.
+#[derive(Default)]
+struct Checked {
+    /// Number of keys read in ranges.
+    keys: usize,
+    /// The first keys that must be unchanged, but have expired and are not deleted yet.
+    expired: Vec<Bytes>,
+}
+
+impl Checked {
+    /// Returns whether a stored key was last written at or before `revision`, and records it if it has expired.
+    fn is_unchanged(&mut self, key: &[u8], head: ValueHead, revision: Revision, expiry: &Expiry) -> bool {
+        if head.is_expired(expiry.expired_at()) && self.expired.len() < EXPIRED_STEP {
+            self.expired.push(Bytes::copy_from_slice(key));
+        }
+        head.modified <= revision
+    }
+}
 
 impl LevelMachine {
     /// Executes the update in the entry at `index`. Returns the encoded reply.
@@ -89,7 +109,7 @@ impl LevelMachine {
         index: u64,
         transaction: &crate::Transaction,
     ) -> std::result::Result<Outcome, Failure> {
-        let mut checked = 0;
+        let mut checked = Checked::default();
         let mut held = true;
         for condition in &transaction.conditions {
             if !self.holds(condition, &mut checked)? {
@@ -97,8 +117,10 @@ impl LevelMachine {
                 break;
             }
         }
+        // The client may have read an expired key before its deadline. Deleting it now lets the retry succeed.
+        let held = held && checked.expired.is_empty();
         let steps = if held { &transaction.then } else { &transaction.otherwise };
-        let (results, changes) = self.run_steps(index, steps)?;
+        let (results, changes) = self.run_steps(index, &checked.expired, steps)?;
         self.expiry.check_room(&changes, self.actor)?;
         self.size.check(&changes)?;
         let clears = steps.iter().any(|step| {
@@ -109,8 +131,8 @@ impl LevelMachine {
         Ok(Outcome { revision, held, results })
     }
 
-    /// Returns whether a condition holds. Adds the number of keys read in ranges to `checked`.
-    fn holds(&self, condition: &Condition, checked: &mut usize) -> std::result::Result<bool, Failure> {
+    /// Returns whether a condition holds. Adds the keys that it reads to `checked`.
+    fn holds(&self, condition: &Condition, checked: &mut Checked) -> std::result::Result<bool, Failure> {
         let modified = |key: &Bytes| self.current(key, |found| found.map(|(head, _)| head.modified));
         Ok(match condition {
             Condition::Exists(key) => modified(key)?.is_some(),
@@ -122,7 +144,9 @@ impl LevelMachine {
             Condition::Unchanged(range, revision) => {
                 self.deletions.is_none_after(revision.0, range)
                     && match range.single_key() {
-                        Some(key) => modified(key)?.is_none_or(|modified| modified <= *revision),
+                        Some(key) => self.stored(key, |found| {
+                            found.is_none_or(|(head, _)| checked.is_unchanged(key, head, *revision, &self.expiry))
+                        })?,
                         None => self.is_none_written_after(*revision, range, checked)?,
                     }
             }
@@ -131,6 +155,11 @@ impl LevelMachine {
 
     /// Calls `inspect` with the current header and value of a key. Returns the result.
     fn current<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
+        self.stored(key, |found| inspect(found.filter(|(head, _)| !head.is_expired(self.expiry.expired_at()))))
+    }
+
+    /// Like [`LevelMachine::current`], but also finds an expired key that is not deleted yet.
+    fn stored<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
         let row = layout::data_key(key);
         transaction::current(&*self.kv, &self.batch, &row, |bytes| {
             bytes.map(|bytes| ValueHead::decode(&row, bytes)).transpose().map(inspect)
@@ -141,22 +170,28 @@ impl LevelMachine {
         &self,
         revision: Revision,
         range: &KeyRange,
-        checked: &mut usize,
+        checked: &mut Checked,
     ) -> std::result::Result<bool, Failure> {
-        for row in RowScan::new(&*self.kv, range.data(false)) {
-            let (row, bytes) = row?;
-            *checked += 1;
-            within("checked_keys_max", CHECKED_KEYS_MAX, *checked)?;
-            if ValueHead::decode(&row, &bytes)?.0.modified > revision {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let mut is_unchanged = true;
+        layout::visit(&*self.kv, range.data(false), FIRST_SCAN_ROWS, |row, bytes| {
+            checked.keys += 1;
+            let (head, _) = ValueHead::decode(row, bytes)?;
+            is_unchanged = checked.is_unchanged(layout::user_key(row), head, revision, &self.expiry);
+            Ok(is_unchanged && checked.keys <= CHECKED_KEYS_MAX)
+        })?;
+        within("checked_keys_max", CHECKED_KEYS_MAX, checked.keys)?;
+        Ok(is_unchanged)
     }
 
-    /// Executes steps without changing the state. Returns their results and changes.
-    fn run_steps(&self, index: u64, steps: &[Step]) -> std::result::Result<(Vec<StepResult>, Changes), Failure> {
-        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index));
+    /// Deletes the `expired` keys and executes steps, without changing the state. Returns their results and changes.
+    fn run_steps(
+        &self,
+        index: u64,
+        expired: &[Bytes],
+        steps: &[Step],
+    ) -> std::result::Result<(Vec<StepResult>, Changes), Failure> {
+        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
+        expired.iter().try_for_each(|key| transaction.delete(key).map(drop))?;
         let mut results = Vec::with_capacity(steps.len());
         let (mut cleared, mut value_bytes) = (0, 0);
         // Elements that belong to no collection, because the last `Create` has found another value.

@@ -10,6 +10,7 @@ mod full;
 mod groups;
 mod identity;
 mod join;
+mod long_queries;
 mod measurements;
 mod member_requests;
 mod metadata;

@@ -24,7 +24,7 @@ use crate::{
 
 /// Maximum number of elements that are read together with the key of their collection.
 const PAGE_LEN: u32 = 1000;
-/// Maximum number of keys that one request to the store counts.
+/// Maximum number of keys in a page that is only counted.
 const COUNT_LEN: u32 = 10_000;
 /// Maximum size of everything that a command keeps in memory.
 const KEPT_BYTES_MAX: usize = 64 << 20;
@@ -355,9 +355,16 @@ impl Attempt {
     }
 
     /// Returns the number of keys in a range of the store. Other writes to the range are no conflict.
-    ///
-    /// This reads pages, so that the node can apply writes in between.
     pub(crate) async fn range_len(&mut self, mut range: KeyRange) -> Result<usize, Error> {
+        match self.node.db.kv().lookup(self.next_read()?, Lookup::Count(range.clone())).await {
+            Ok(read) => {
+                self.saw(read.revision);
+                return if let Found::Count(keys) = read.value { Ok(keys as usize) } else { Err(work::mismatched()) };
+            }
+            // One lookup counts a limited number of keys, and none in cluster format 1.
+            Err(Error::LimitExceeded { .. } | Error::Unsupported(_)) => {}
+            Err(error) => return Err(error),
+        }
         let mut count = 0;
         loop {
             let page = self.page(range.clone(), COUNT_LEN, false).await?;

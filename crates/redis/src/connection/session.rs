@@ -22,8 +22,8 @@ const QUEUE_BYTES_MAX: usize = 16 << 20;
 const REQUEST_BYTES: usize = 200;
 /// Maximum length of a client's name, and of its library's name and version.
 const NAME_BYTES_MAX: usize = 1 << 10;
-/// Maximum number of keys that one request of FLUSHDB removes.
-const FLUSH_KEYS: u32 = 100_000;
+/// Number of keys per request if FLUSHDB cannot remove all at once. Other writes wait for at most one such request.
+const FLUSH_KEYS: u32 = 5000;
 /// [Cost](cpu) of adding or removing a subscription.
 const TOPIC_COST: usize = 5 * cpu::ITEM;
 /// Maximum number of watched keys. A transaction cannot have more conditions.
@@ -511,7 +511,9 @@ async fn flush(node: &Node, mut args: Arguments) -> Reply {
             Err(Error::LimitExceeded { .. }) if limit.is_none() => limit = Some(FLUSH_KEYS),
             Err(error) if has_removed => return node.fail(&Error::Unknown(format!("some keys were removed: {error}"))),
             Err(error) => return node.fail(&error),
-            Ok(outcome) if limit.is_some() && outcome.results != [StepResult::Removed(0)] => has_removed = true,
+            Ok(outcome) if limit.is_some() && outcome.results == [StepResult::Removed(FLUSH_KEYS.into())] => {
+                has_removed = true
+            }
             Ok(_) => return Reply::OK,
         }
     }

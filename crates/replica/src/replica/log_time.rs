@@ -196,7 +196,10 @@ impl Replica {
     fn next_time_entry(&self) -> Option<Time> {
         let Leading { last_entry, retry_at, .. } = self.times.leading;
         let clock = self.running_clock().filter(|_| self.applying.applied.applied >= last_entry)?;
-        self.times.state.deadline().map(|deadline| clock.due_at(deadline).max(retry_at))
+        let deadline = self.times.state.deadline()?;
+        // Only one such entry is in flight, so a command waits for at most one entry's work.
+        let due_at = if self.times.state.is_overdue() { clock.next_tick() } else { clock.due_at(deadline) };
+        Some(due_at.max(retry_at))
     }
 
     fn next_reading(&self) -> Option<Time> {

@@ -152,6 +152,10 @@ impl StateMachine for Audited {
         self.machine.next_deadline()
     }
 
+    fn is_overdue(&self) -> bool {
+        self.machine.is_overdue()
+    }
+
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
         let (applied, required) = (self.machine.applied().applied, self.required);
         if applied < required {

@@ -10,7 +10,7 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn membership(format: u32) -> Entry {
+pub(super) fn membership(format: u32) -> Entry {
     let membership = Membership::of_voters([NodeId(1)]).with_format(format);
     Entry { kind: EntryKind::Membership, data: membership.encode() }
 }
@@ -24,30 +24,30 @@ fn open(store: Arc<dyn KvStore>, write_bytes_max: usize) -> LevelMachine {
     machine
 }
 
-fn update(machine: &mut LevelMachine, update: Update) -> crate::Result<Updated> {
+pub(super) fn update(machine: &mut LevelMachine, update: Update) -> crate::Result<Updated> {
     let mut replies = Vec::new();
     let entry = Entry::command(encode_update(&update, None));
     machine.apply(&[Run::new(machine.applied.next(), Term(1), [entry])], &mut replies).unwrap();
     decode_updated(&replies[0])
 }
 
-fn transact(machine: &mut LevelMachine, then: Vec<Step>) -> crate::Result<Outcome> {
+pub(super) fn transact(machine: &mut LevelMachine, then: Vec<Step>) -> crate::Result<Outcome> {
     match update(machine, Update::Transaction(Transaction { then, ..Transaction::default() }))? {
         Updated::Transaction(outcome) => Ok(outcome),
         other => panic!("expected a transaction's outcome, got {other:?}"),
     }
 }
 
-fn puts(kind: &str, count: usize, expiry: Expiry) -> Vec<Step> {
+pub(super) fn puts(kind: &str, count: usize, expiry: Expiry) -> Vec<Step> {
     let put = |number| Step::Put { key: format!("{kind}{number:06}").into(), value: Bytes::from_static(b"v"), expiry };
     (0..count).map(put).collect()
 }
 
-fn clear(limit: Option<u32>) -> Vec<Step> {
+pub(super) fn clear(limit: Option<u32>) -> Vec<Step> {
     vec![Step::Clear { range: KeyRange::all(), limit, reverse: false }]
 }
 
-fn pass(machine: &mut LevelMachine, millis: u64) {
+pub(super) fn pass(machine: &mut LevelMachine, millis: u64) {
     apply(machine, vec![Entry::time(LogTime::from_millis(millis))]);
 }
 

@@ -23,6 +23,8 @@ struct Timers {
     ended: Vec<u64>,
     applied: Index,
     saved: Index,
+    /// Maximum number of timers that one time entry ends.
+    ended_max: Option<usize>,
 }
 
 /// Returns the duration of the timer with this number.
@@ -44,7 +46,8 @@ impl StateMachine for Timers {
             if let Some(time) = entry.log_time() {
                 assert!(time >= self.time, "the time falls from {} to {time}", self.time);
                 self.time = time;
-                self.ended.extend(self.running.extract_if(.., |(at, _)| *at <= time).map(|(_, number)| number));
+                let due = self.running.extract_if(.., |(at, _)| *at <= time);
+                self.ended.extend(due.take(self.ended_max.unwrap_or(usize::MAX)).map(|(_, number)| number));
             } else if entry.kind == EntryKind::Command {
                 let number = entry.data.clone().get_u64();
                 self.running.push((self.time.after(TIME_RESOLUTION + duration(number)), number));
@@ -61,6 +64,10 @@ impl StateMachine for Timers {
 
     fn next_deadline(&self) -> Option<LogTime> {
         self.running.iter().map(|(at, _)| *at).min()
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.next_deadline().is_some_and(|next| next <= self.time)
     }
 
     fn set_current_time(&mut self, time: Option<LogTime>) {
@@ -213,6 +220,24 @@ fn c27_busy_group_writes_the_time_once_per_resolution() {
     let times = cluster.log_times(leader);
     assert!((25..=31).contains(&times.len()), "{} times in 3 s", times.len());
     assert!(times.windows(2).all(|pair| pair[1].since(pair[0]) >= TIME_RESOLUTION), "{times:?}");
+}
+
+#[test]
+fn c27_backlog_is_worked_off_with_consecutive_time_entries() {
+    for seed in 1..=10 {
+        let open = |_| -> Box<dyn StateMachine> { Box::new(Timers { ended_max: Some(1), ..Timers::default() }) };
+        let build = Build { configure: super::defaults, open, clock_offset: |_, _| Duration::ZERO, format: 2 };
+        let mut cluster = Cluster::with_build(3, false, seed, build);
+        let leader = cluster.elect();
+        cluster.run_for(SECOND);
+        let begun: BTreeMap<u64, Time> = (0..200).map(|_| (cluster.propose(leader).0, cluster.now)).collect();
+        // All timers are due within 2.1 s. With one entry per resolution, they would take 20 s.
+        run_checked(&mut cluster, &begun, 6 * SECOND);
+        assert!((1..=3).all(|id| cluster.list(NodeId(id)).len() == 200), "seed {seed}");
+        let written = cluster.log_times(leader).len();
+        cluster.run_for(10 * SECOND);
+        assert!(written <= 202 && cluster.log_times(leader).len() == written, "seed {seed}: {written} entries");
+    }
 }
 
 #[test]

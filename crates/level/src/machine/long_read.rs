@@ -1,0 +1,178 @@
+//! Reads of many keys, which run in steps.
+//!
+//! The first step is small, and runs on the machine's thread. A read that needs more pins its revision, and continues
+//! on any thread while the machine applies entries.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_core::LogTime;
+use coracle_storage::{KvStore, Queried, QueryJob, Result};
+
+use super::{
+    LevelMachine,
+    owners::Actor,
+    pins::{Pins, SnapshotPin},
+    read::{Budget, PageLimits, Pager, PinnedRevision, View},
+    transaction::{Failure, separate},
+};
+use crate::{
+    Error, Found, KeyRange, QueryReply, Read, Revision, ScanPage, UserId, Value,
+    command::{encode_answer, encode_found},
+    limits::within,
+};
+
+/// Work on the machine's thread, for which writes have to wait.
+const FIRST_STEP: Budget = Budget { rows: 256, bytes: 256 << 10 };
+/// Work between two chances to cancel a read.
+const LATER_STEP: Budget = Budget { rows: 1024, bytes: 1 << 20 };
+/// Maximum number of keys in one count. Clients count larger ranges with a scan, which no single deadline limits.
+const COUNTED_KEYS_MAX: usize = 20_000_000;
+
+/// A read with its progress.
+pub(super) enum Task {
+    Values {
+        keys: Vec<Bytes>,
+        values: Vec<Option<Value>>,
+        bytes: usize,
+        bytes_max: usize,
+    },
+    Contains {
+        keys: Vec<Bytes>,
+        found: Vec<bool>,
+    },
+    Page(Pager),
+    /// First page of a scan. If more follow, the user gets a pin within its share of `holds_max`.
+    Open {
+        pager: Pager,
+        user: UserId,
+        actor: crate::Result<Actor>,
+        holds_max: usize,
+    },
+    Count {
+        pager: Pager,
+        count: usize,
+    },
+}
+
+impl Task {
+    pub(super) fn count(range: KeyRange) -> Task {
+        let limits = PageLimits { entries: usize::MAX, bytes: usize::MAX, values: false };
+        Task::Count { pager: Pager::new(range, false, limits), count: 0 }
+    }
+
+    fn encode_error(&self, error: Error) -> Bytes {
+        match self {
+            Task::Open { .. } | Task::Count { .. } => encode_found(&Err(error)),
+            Task::Values { .. } | Task::Contains { .. } | Task::Page(_) => encode_answer(&Err(error)),
+        }
+    }
+}
+
+struct LongRead {
+    kv: Arc<dyn KvStore>,
+    pins: Arc<Pins>,
+    /// Revision that the client asked for.
+    at: Option<Revision>,
+    revision: Revision,
+    expired_at: Option<LogTime>,
+    /// Taken before the read leaves the machine's thread.
+    pin: Option<SnapshotPin>,
+    task: Task,
+}
+
+impl LevelMachine {
+    /// Starts a read at `at`, which must be readable.
+    pub(super) fn begin_read(&self, at: Option<Revision>, task: Task) -> Result<Queried> {
+        let revision = at.unwrap_or(Revision(self.applied.0));
+        let (kv, pins, expired_at) = (self.kv.clone(), self.pins.clone(), self.view(at).expired_at);
+        let mut read = LongRead { kv, pins, at, revision, expired_at, pin: None, task };
+        if let Some(answer) = read.run(FIRST_STEP)? {
+            return Ok(Queried::Answer(answer));
+        }
+        read.pin = Some(self.pins.pin_for_read(revision.0));
+        Ok(Queried::Job(Box::new(read)))
+    }
+}
+
+impl LongRead {
+    fn run(&mut self, budget: Budget) -> Result<Option<Bytes>> {
+        Ok(separate(self.advance(budget))?.unwrap_or_else(|error| Some(self.task.encode_error(error))))
+    }
+
+    /// Reads until the budget is spent. Returns the encoded answer once it is complete.
+    fn advance(&mut self, mut budget: Budget) -> std::result::Result<Option<Bytes>, Failure> {
+        let revision = self.revision;
+        let is_pinned = self.at.is_some() || self.pin.is_some();
+        let pinned = is_pinned.then_some(PinnedRevision { revision: revision.0, pins: &self.pins });
+        let view = View { kv: &*self.kv, pinned, expired_at: self.expired_at };
+        let reply = |reply| Some(encode_answer(&Ok(reply)));
+        let found = |value| Some(encode_found(&Ok(Read { value, revision })));
+        Ok(match &mut self.task {
+            Task::Values { keys, values, bytes, bytes_max } => {
+                for key in &keys[values.len()..] {
+                    if budget.is_spent() {
+                        return Ok(None);
+                    }
+                    let value = view.get(key)?;
+                    let len = value.as_ref().map_or(0, |value| value.value.len());
+                    budget.spend(1, len);
+                    *bytes += len;
+                    // The first value is returned whatever its size, so that every value can be read.
+                    if !values.is_empty() {
+                        within("answer_bytes_max", *bytes_max, *bytes)?;
+                    }
+                    values.push(value.map(Into::into));
+                }
+                reply(QueryReply::Values(Read { value: std::mem::take(values), revision }))
+            }
+            Task::Contains { keys, found } => {
+                for key in &keys[found.len()..] {
+                    if budget.is_spent() {
+                        return Ok(None);
+                    }
+                    let value = view.get(key)?;
+                    budget.spend(1, value.as_ref().map_or(0, |value| value.value.len()));
+                    found.push(value.is_some());
+                }
+                reply(QueryReply::Contained(Read { value: std::mem::take(found), revision }))
+            }
+            Task::Page(pager) => {
+                scan_page(pager, view, budget)?.and_then(|value| reply(QueryReply::Page(Read { value, revision })))
+            }
+            Task::Open { pager, user, actor, holds_max } => {
+                let Some(page) = scan_page(pager, view, budget)? else { return Ok(None) };
+                if page.more {
+                    let pin = self.pin.get_or_insert_with(|| self.pins.pin_for_read(revision.0));
+                    pin.hold(*user, actor.clone()?, *holds_max, self.expired_at)?;
+                }
+                found(Found::Opened(page))
+            }
+            Task::Count { pager, count } => {
+                let more = pager.advance(view, budget)?;
+                *count += pager.take_entries().len();
+                within("counted_keys_max", COUNTED_KEYS_MAX, *count)?;
+                if more == Some(false) { found(Found::Count(*count as u64)) } else { None }
+            }
+        })
+    }
+}
+
+impl QueryJob for LongRead {
+    fn step(&mut self) -> Result<Option<Bytes>> {
+        let answer = self.run(LATER_STEP);
+        if self.pin.as_ref().is_some_and(SnapshotPin::is_valid) {
+            return answer;
+        }
+        // The step may have seen a store in the middle of its replacement, so even a storage error means nothing.
+        let replaced = || Error::Unavailable("the node installed a snapshot during the read".to_owned());
+        Ok(Some(self.task.encode_error(self.at.map_or_else(replaced, Error::SnapshotGone))))
+    }
+}
+
+fn scan_page(pager: &mut Pager, view: View<'_>, budget: Budget) -> Result<Option<ScanPage>> {
+    Ok(pager.advance(view, budget)?.map(|more| {
+        let entries = pager.take_entries().into_iter().map(|(key, value)| (key, value.value)).collect();
+        ScanPage { entries, more }
+    }))
+}

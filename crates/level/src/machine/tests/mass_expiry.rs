@@ -1,0 +1,276 @@
+//! Tests of expiry with many keys, from cluster format 5 on and before.
+
+use std::{sync::Mutex, time::Duration};
+
+use coracle_storage::{KvBatch, ScanRange, VisitRow};
+
+use super::{
+    limits::{clear, membership, pass, puts, transact, update},
+    *,
+};
+use crate::{
+    Condition, Expiry, Found, KeyRange, LeaseId, Lookup, Step, StepResult, Transaction, Update, Updated, decode_found,
+    encode_lookup,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+const TTL: Expiry = Expiry::After(SECOND);
+/// Time at which keys with that time to live from the beginning are due.
+const DUE: u64 = 1100;
+
+/// Store that records its scans.
+struct Observed {
+    store: MapStore,
+    scans: Mutex<Vec<Scan>>,
+}
+
+struct Scan {
+    from: Bytes,
+    rows: usize,
+    is_copy: bool,
+}
+
+impl Observed {
+    fn new() -> Arc<Observed> {
+        Arc::new(Observed { store: MapStore::new(), scans: Mutex::default() })
+    }
+
+    fn read(&self, range: &ScanRange, count_max: usize, bytes_max: usize, is_copy: bool) -> Result<Page> {
+        let page = self.store.scan(range, count_max, bytes_max)?;
+        let (Bound::Included(from) | Bound::Excluded(from)) = range.from.clone() else { panic!("no lower bound") };
+        self.scans.lock().unwrap().push(Scan { from, rows: page.len(), is_copy });
+        Ok(page)
+    }
+
+    /// Returns the scans of these kinds of rows since the last call.
+    fn take(&self, kinds: &[u8]) -> Vec<Scan> {
+        self.scans.lock().unwrap().drain(..).filter(|scan| kinds.contains(&scan.from[0])).collect()
+    }
+}
+
+impl KvStore for Observed {
+    fn applied(&self) -> Result<Option<Index>> {
+        self.store.applied()
+    }
+    fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
+        self.store.write(batch, applied)
+    }
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.store.get(key)
+    }
+    fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
+        self.read(range, count_max, bytes_max, true)
+    }
+    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
+        self.read(range, count_max, bytes_max, false)?.iter().for_each(|(key, value)| visit(key, value));
+        Ok(())
+    }
+    fn flush(&self) -> Result<Index> {
+        self.store.flush()
+    }
+    fn replace_begin(&self) -> Result<()> {
+        self.store.replace_begin()
+    }
+    fn replace_add(&self, page: Page) -> Result<()> {
+        self.store.replace_add(page)
+    }
+    fn replace_end(&self, applied: Index) -> Result<()> {
+        self.store.replace_end(applied)
+    }
+}
+
+fn open(store: &Arc<Observed>, format: u32) -> LevelMachine {
+    let mut machine = LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();
+    if machine.format() < format {
+        apply(&mut machine, vec![membership(format)]);
+    }
+    machine
+}
+
+fn grant(machine: &mut LevelMachine) -> LeaseId {
+    let Ok(Updated::Granted(lease)) = update(machine, Update::Grant(SECOND)) else { panic!("expected a lease") };
+    lease
+}
+
+fn count(machine: &mut LevelMachine, at: Option<Revision>) -> Found {
+    decode_found(&machine.query(&encode_lookup(at, &Lookup::Count(KeyRange::all()))).unwrap()).unwrap().value
+}
+
+/// Returns a machine with 2,500 due keys, of which the first 1,000 are deleted.
+fn with_backlog(store: &Arc<Observed>) -> LevelMachine {
+    let mut machine = open(store, 5);
+    transact(&mut machine, puts("k", 2500, TTL)).unwrap();
+    pass(&mut machine, DUE);
+    assert_eq!((machine.expiry.keys, machine.is_overdue()), (1500, true));
+    machine
+}
+
+#[test]
+fn c26_expiring_keys_are_limited_only_before_format_5() {
+    let store = Observed::new();
+    let mut machine = open(&store, 4);
+    machine.expiry.keys = 1_000_000;
+    let refused = transact(&mut machine, puts("a", 1, TTL));
+    assert!(matches!(refused, Err(Error::LimitExceeded { limit, .. }) if limit == "expiring_keys_max"));
+    assert_eq!(store.get(b"x").unwrap(), None);
+    apply(&mut machine, vec![membership(5)]);
+    machine.expiry.keys = 50_000_000;
+    let lease = grant(&mut machine);
+    transact(&mut machine, [puts("a", 1, TTL), puts("lock", 1, Expiry::Lease(lease))].concat()).unwrap();
+}
+
+#[test]
+fn c26_time_entry_before_format_5_deletes_as_many_keys_as_it_always_did() {
+    let mut machine = open(&Observed::new(), 4);
+    transact(&mut machine, puts("k", 10_500, TTL)).unwrap();
+    pass(&mut machine, DUE);
+    assert_eq!((count(&mut machine, None), machine.is_overdue()), (Found::Count(500), false));
+}
+
+#[test]
+fn backlog_shrinks_however_fast_keys_are_added() {
+    let mut machine = with_backlog(&Observed::new());
+    transact(&mut machine, puts("more", 4000, Expiry::At(SECOND))).unwrap();
+    pass(&mut machine, DUE + 1);
+    assert_eq!((machine.expiry.keys, machine.is_overdue()), (500, true));
+    pass(&mut machine, DUE + 2);
+    assert_eq!((machine.expiry.keys, machine.is_overdue(), machine.next_deadline()), (0, false, None));
+}
+
+#[test]
+fn due_keys_are_absent_before_they_are_deleted() {
+    let mut machine = open(&Observed::new(), 5);
+    transact(&mut machine, [puts("k", 2500, TTL), puts("stays", 1, Expiry::After(2 * SECOND))].concat()).unwrap();
+    let before = pin(&mut machine);
+    pass(&mut machine, DUE);
+    let during = pin(&mut machine);
+    assert_eq!((get(&mut machine, None, "k002000"), scan_all(&mut machine, None).len()), (Ok(None), 1));
+    let ttl = machine.query(&encode_lookup(None, &Lookup::TimesToLive(vec![key("k002000")]))).unwrap();
+    assert_eq!(decode_found(&ttl).unwrap().value, Found::TimesToLive(vec![None]));
+
+    let conditions = vec![Condition::absent("k002000")];
+    let then = vec![
+        Step::put_with("k002000", "lock", Expiry::Keep),
+        Step::increment("k002001", 7),
+        Step::Get(key("k002002")),
+        Step::del("k002003"),
+        Step::Expire { key: key("k002004"), expiry: Expiry::Never },
+    ];
+    let taken = update(&mut machine, Update::Transaction(Transaction { conditions, then, otherwise: Vec::new() }));
+    let Ok(Updated::Transaction(outcome)) = taken else { panic!("unexpected {taken:?}") };
+    let absent = [StepResult::Integer(7), StepResult::Value(None), StepResult::Removed(0), StepResult::Found(false)];
+    assert_eq!(outcome.results[1..], absent);
+    (1..=2).for_each(|later| pass(&mut machine, DUE + later));
+    assert_eq!(get(&mut machine, None, "k002000").unwrap().map(|value| value.version), Some(1));
+    let counts = [Some(before), Some(during), None].map(|at| count(&mut machine, at));
+    assert_eq!((counts, machine.expiry.keys), ([2501, 1, 3].map(Found::Count), 1));
+}
+
+#[test]
+fn key_that_expired_after_it_was_read_is_a_conflict_once() {
+    for range in [KeyRange::key("k002000"), KeyRange::prefix("k0020")] {
+        let mut machine = with_backlog(&Observed::new());
+        let mut write_if_unchanged = |revision| {
+            let conditions = vec![Condition::unchanged(range.clone(), revision)];
+            let then = vec![Step::put_with("k002000", "new", Expiry::Keep)];
+            match update(&mut machine, Update::Transaction(Transaction { conditions, then, otherwise: Vec::new() })) {
+                Ok(Updated::Transaction(outcome)) => outcome,
+                other => panic!("unexpected {other:?}"),
+            }
+        };
+        let first = write_if_unchanged(Revision(2));
+        assert!(!first.held && write_if_unchanged(first.revision).held);
+    }
+}
+
+#[test]
+fn lease_ends_at_once_beside_a_backlog_of_keys() {
+    let mut machine = open(&Observed::new(), 5);
+    let lease = grant(&mut machine);
+    transact(&mut machine, [puts("k", 2500, TTL), puts("leased", 1500, Expiry::Lease(lease))].concat()).unwrap();
+    pass(&mut machine, DUE);
+    assert_eq!((machine.expiry.keys, machine.expiry.leases.len()), (1500, 0));
+}
+
+#[test]
+fn backlog_survives_a_restart_and_a_snapshot() {
+    let store = Observed::new();
+    let mut original = with_backlog(&store);
+    let lease = grant(&mut original);
+    transact(&mut original, puts("leased", 300, Expiry::Lease(lease))).unwrap();
+    let copy = Arc::new(Observed { store: store.store.read().clone().into(), scans: Mutex::default() });
+    let mut installed = machine();
+    install(&mut installed, original.applied, &read_all(&mut *original.snapshot().unwrap(), 1 << 20)).unwrap();
+    let mut machines = [original, open(&copy, 5), installed];
+    for (time, left) in [(DUE + 1, 500), (DUE + 2, 300), (3 * DUE, 0)] {
+        let hashes = machines.each_mut().map(|machine| {
+            assert_eq!(count(machine, None), Found::Count(300));
+            pass(machine, time);
+            assert_eq!(machine.expiry.keys, left);
+            machine.state_hash()
+        });
+        assert_eq!(hashes, [hashes[0]; 3]);
+    }
+}
+
+#[test]
+fn start_does_not_read_the_expiring_keys() {
+    let store = Observed::new();
+    let mut machine = open(&store, 4);
+    let lease = grant(&mut machine);
+    transact(&mut machine, [puts("k", 500, TTL), puts("leased", 500, Expiry::Lease(lease))].concat()).unwrap();
+    apply(&mut machine, vec![membership(5)]);
+    store.take(b"");
+    let mut restarted = open(&store, 5);
+    assert_eq!(store.take(b"dek").iter().map(|scan| scan.rows).sum::<usize>(), 2);
+    assert_eq!((restarted.expiry.keys, restarted.state_hash()), (1000, machine.state_hash()));
+    pass(&mut restarted, DUE);
+    assert_eq!(count(&mut restarted, None), Found::Count(0));
+}
+
+#[test]
+fn start_leaves_a_long_history_to_later_batches() {
+    let store = Arc::new(Recording::without_updates(MapStore::new()));
+    let history = || store.scan(&layout::all(layout::HISTORY), 1, 1).unwrap().len();
+    let mut machine = LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();
+    apply(&mut machine, vec![membership(5)]);
+    transact(&mut machine, puts("k", 1000, Expiry::Never)).unwrap();
+    pin(&mut machine);
+    transact(&mut machine, clear(None)).unwrap();
+    // This store returns three rows per scan.
+    let mut machine = LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();
+    let pinned = pin(&mut machine);
+    assert_eq!((history(), count(&mut machine, Some(pinned))), (1, Found::Count(0)));
+    (0..100).for_each(|_| drop(apply(&mut machine, vec![Entry::noop()])));
+    assert_eq!(history(), 0);
+}
+
+#[test]
+fn expiry_resumes_behind_the_rows_that_it_has_deleted() {
+    let store = Observed::new();
+    let mut machine = with_backlog(&store);
+    store.take(b"");
+    pass(&mut machine, DUE + 1);
+    assert!(store.take(b"e")[0].from.ends_with(b"k001000"));
+
+    let mut machine = open(&store, 5);
+    let lease = grant(&mut machine);
+    transact(&mut machine, puts("leased", 10_005, Expiry::Lease(lease))).unwrap();
+    pass(&mut machine, 3 * DUE);
+    store.take(b"");
+    pass(&mut machine, 3 * DUE + 1);
+    assert!(store.take(b"k")[0].from.ends_with(b"leased009999"));
+    assert_eq!((machine.expiry.keys, machine.expiry.leases.len()), (0, 0));
+}
+
+#[test]
+fn count_and_clear_copy_no_values() {
+    let store = Observed::new();
+    let mut machine = open(&store, 5);
+    transact(&mut machine, puts("k", 2000, Expiry::Never)).unwrap();
+    store.take(b"");
+    assert_eq!(count(&mut machine, None), Found::Count(2000));
+    assert_eq!(transact(&mut machine, clear(None)).unwrap().results, [StepResult::Removed(2000)]);
+    let scans = store.take(b"d");
+    assert!(!scans.is_empty() && scans.iter().all(|scan| !scan.is_copy));
+}
