@@ -18,7 +18,7 @@ use crate::{
 const DEFAULT: &str = "core";
 
 /// Benchmarks of real processes. They do not need the dependencies of the others.
-const PROCESS_BENCHMARKS: [&str; 4] = ["cluster", "connections", "growth", REDIS];
+const PROCESS_BENCHMARKS: [&str; 5] = ["cluster", "connections", "expiry", "growth", REDIS];
 /// Benchmark that always compares with all other servers.
 const REDIS: &str = "redis";
 /// Benchmark that runs nodes itself, which are built like those of the real processes.

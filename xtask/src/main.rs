@@ -68,7 +68,7 @@ enum Task {
     /// Check small scopes of the consensus exhaustively, with these options (see `cargo xtask model --help`)
     #[command(disable_help_flag = true)]
     Model(Passed),
-    /// Run a benchmark: `core` (default: the protocol alone), `process` (three nodes in one process), `cluster` (three real processes), `growth` (real processes with more data, clients and nodes), `redis` (the port for Redis clients, beside a Redis server and etcd), `flush` (puts during flushes), `connections` (a client beside thousands of others), `groups` (many groups) or `durable` (stores on disk). Further options follow (see `cargo xtask bench --help`). With `--optimized`, real processes run the binary of `cargo xtask optimize`
+    /// Run a benchmark: `core` (default: the protocol alone), `process` (three nodes in one process), `cluster` (three real processes), `growth` (real processes with more data, clients and nodes), `redis` (the port for Redis clients, beside a Redis server and etcd), `expiry` (puts during mass expiry, a large count and a large clear), `flush` (puts during flushes), `connections` (a client beside thousands of others), `groups` (many groups) or `durable` (stores on disk). Further options follow (see `cargo xtask bench --help`). With `--optimized`, real processes run the binary of `cargo xtask optimize`
     #[command(disable_help_flag = true)]
     Bench(Passed),
     /// Build a `coracle` that the compiler has optimized for the load of the benchmarks, and print its path

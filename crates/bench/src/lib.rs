@@ -10,6 +10,8 @@ pub mod connections;
 pub mod counting;
 #[cfg(feature = "durable")]
 pub mod durable;
+#[cfg(feature = "cluster")]
+pub mod expiry;
 #[cfg(feature = "flush")]
 pub mod flush;
 #[cfg(feature = "groups")]

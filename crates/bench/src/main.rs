@@ -4,7 +4,7 @@ use std::{io, process::ExitCode};
 
 use clap::Parser;
 #[cfg(feature = "cluster")]
-use coracle_bench::{cluster, connections, growth, redis, training};
+use coracle_bench::{cluster, connections, expiry, growth, redis, training};
 use coracle_bench::{counting::Counting, process, protocol};
 
 #[global_allocator]
@@ -24,6 +24,8 @@ enum Benchmark {
     Redis(redis::Options),
     #[cfg(feature = "cluster")]
     Connections(connections::Options),
+    #[cfg(feature = "cluster")]
+    Expiry(expiry::Options),
     #[cfg(feature = "flush")]
     Flush(coracle_bench::flush::Options),
     #[cfg(feature = "groups")]
@@ -64,6 +66,8 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Redis(options) => redis::run(options),
         #[cfg(feature = "cluster")]
         Benchmark::Connections(options) => connections::run(options),
+        #[cfg(feature = "cluster")]
+        Benchmark::Expiry(options) => expiry::run(options),
         #[cfg(feature = "flush")]
         Benchmark::Flush(options) => coracle_bench::flush::run(options),
         #[cfg(feature = "groups")]
