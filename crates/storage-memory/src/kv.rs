@@ -128,6 +128,12 @@ impl KvStore for MemoryKvStore {
         Ok(())
     }
 
+    /// Keeps no copy: nothing could read it, and it would hold its memory until the process exits.
+    fn set_aside(&self, _: &str) -> Result<bool> {
+        *self.lock() = Data::default();
+        Ok(true)
+    }
+
     fn never_blocks(&self) -> bool {
         true
     }

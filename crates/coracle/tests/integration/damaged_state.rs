@@ -3,7 +3,14 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use coracle::Node;
+use coracle::{
+    MemoryNetwork, Node,
+    core::GroupId,
+    open_store,
+    storage::{KvOp, ScanRange},
+};
+
+use crate::common::{build_all, get, wait_until};
 
 const ADDRESSES: [&str; 3] = ["/memory/7201", "/memory/7202", "/memory/7203"];
 
@@ -37,6 +44,40 @@ async fn damaged_data_is_set_aside_and_recovered_from_a_snapshot() {
     assert_eq!(value.as_deref(), Some(&b"150"[..]));
     assert!(path.join("2/state.aside").exists(), "the damaged data is kept");
     for node in [first, second, third] {
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c31_running_node_replaces_a_wrong_row_in_every_store() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = |name: &str| folder.path().join(name).display().to_string();
+    let mut urls = vec!["memory:".to_owned(), format!("file:{}", at("a")), format!("file:{}?state=memory", at("b"))];
+    urls.extend(cfg!(feature = "sled").then(|| format!("sled:{}", at("c"))));
+    let stores: Vec<_> = urls.iter().map(|url| open_store(&url.parse().unwrap()).unwrap()).collect();
+    let (network, address) = (MemoryNetwork::new(), |number| format!("/memory/{}", number + 1));
+    let builder = |number: usize| {
+        let builder = Node::builder().address(address(number)).peers((0..urls.len()).map(address)).network(&network);
+        builder.store(stores[number].clone()).options(|options| {
+            (options.replica.log_entries_max, options.replica.log_entries_kept) = (10, 2);
+        })
+    };
+    let nodes = build_all((0..urls.len()).map(builder).collect()).await;
+    for number in 0..30 {
+        nodes[0].db().put(format!("key-{number}"), "right").await.unwrap();
+    }
+    for ((node, store), url) in nodes.iter().zip(&stores).zip(&urls) {
+        let (db, kv) = (node.db(), store.kv(GroupId(1)).unwrap());
+        assert_eq!(get(&db, "key-29").await.as_deref(), Some("right"));
+        let rows = kv.scan(&ScanRange::all(), usize::MAX, usize::MAX).unwrap();
+        let (row, _) = rows.into_iter().find(|(row, _)| row.ends_with(b"key-17")).unwrap();
+        kv.write(vec![KvOp::Put(row, "\x7f".into())], kv.applied().unwrap().unwrap()).unwrap();
+        // The handle retries until the rebuild is complete.
+        assert_eq!(get(&db, "key-17").await.as_deref(), Some("right"), "{url}");
+        wait_until("the rebuild is reported", || !node.status().is_state_behind).await;
+        assert_eq!(node.measurements().state_rebuilds, 1, "{url}");
+    }
+    for node in nodes {
         node.shutdown().await;
     }
 }
