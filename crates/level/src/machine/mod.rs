@@ -464,10 +464,6 @@ impl StateMachine for LevelMachine {
         self.start_rebuild(reason, required)
     }
 
-    fn size_hint(&self) -> Option<u64> {
-        self.size.total()
-    }
-
     fn kind(&self) -> coracle_storage::MachineKind {
         coracle_storage::MachineKind::KeyValue
     }
