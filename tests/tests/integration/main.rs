@@ -39,6 +39,7 @@ mod rolling_upgrade;
 mod scripts;
 mod self_repair;
 mod service;
+mod space;
 mod state_in_memory;
 mod sync_faults;
 mod syncs;

@@ -26,7 +26,7 @@ const REQUESTS: u64 = 12;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Starts three nodes. Returns their addresses for Redis clients, too.
-fn start(mut configure: impl FnMut(&mut [Node])) -> (Cluster, Vec<String>) {
+pub(crate) fn start(mut configure: impl FnMut(&mut [Node])) -> (Cluster, Vec<String>) {
     let mut addresses = Vec::new();
     let cluster = Cluster::configured(3, &[], |nodes| {
         addresses = nodes.iter().map(|_| format!("127.0.0.1:{}", ports::free())).collect();

@@ -1,0 +1,173 @@
+//! The quota, the disk reserve and `coracle defrag`, with real processes (C30).
+
+use coracle_tests::{
+    cli::{CommandOutput, coracle_with},
+    cluster::Cluster,
+    ports,
+    wait::{eventually, eventually_correct},
+};
+use redis::Connection;
+
+use super::{cluster_format::previous, redis_clients};
+
+const QUOTA: &str = "quota exceeded";
+const LOW_SPACE: &str = "disk reserve";
+
+/// Starts three nodes. Returns them with the addresses of their Redis ports.
+fn start(mut configure: impl FnMut(usize, &mut coracle_tests::node::Node)) -> (Cluster, Vec<String>) {
+    redis_clients::start(|nodes| nodes.iter_mut().enumerate().for_each(|(at, node)| configure(at, node)))
+}
+
+/// Retries a command until it succeeds.
+fn succeeds(cluster: &Cluster, args: &[&str]) -> CommandOutput {
+    eventually(&format!("{args:?} succeeds"), || {
+        let output = cluster.cli(args);
+        if output.code == Some(0) { Ok(output) } else { Err(format!("{output:?}")) }
+    })
+}
+
+/// Retries a write until it is refused for this reason. It must never succeed.
+fn is_refused(cluster: &Cluster, args: &[&str], reason: &str) {
+    eventually(&format!("{args:?} is refused"), || {
+        let output = cluster.cli(args);
+        assert_ne!(output.code, Some(0), "{args:?} succeeded");
+        if output.code == Some(77) && output.stderr.contains(reason) { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+/// Retries a Redis command until it gets this error code, or succeeds if there is none.
+fn redis_answers(address: &str, words: &[&str], code: Option<&str>) {
+    eventually(&format!("{words:?} gets {code:?}"), || {
+        let query = |mut connection: Connection| redis::cmd(words[0]).arg(&words[1..]).exec(&mut connection);
+        match redis_clients::connect(address).and_then(query) {
+            Ok(()) if code.is_none() => Ok(()),
+            Err(error) if code.is_some() && error.code() == code => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+}
+
+fn wait_for_all(cluster: &Cluster, key: &str, expected: u64) {
+    eventually_correct(&format!("all nodes report {key} = {expected}"), || {
+        let statuses = cluster.statuses();
+        if statuses.iter().all(|status| status[key] == expected) { Ok(()) } else { Err(format!("{statuses:?}")) }
+    });
+}
+
+#[test]
+fn c30_quota_holds_on_all_ports_and_engines_and_across_restarts() {
+    let (mut cluster, redis) = start(|at, node| match at {
+        0 => node.store_in_sled(),
+        1 => node.store_in_files(node.data.clone(), "?state=memory"),
+        _ => {}
+    });
+    succeeds(&cluster, &["put", "a", "123456789"]);
+    cluster.cli(&["quota", "set", "0"]).expect(2).stderr_has(&["quota remove"]);
+    let set = succeeds(&cluster, &["quota", "set", "12", "--json"]).json();
+    assert_eq!((&set["data_bytes"], &set["quota_bytes"]), (&10.into(), &12.into()));
+    is_refused(&cluster, &["put", "b", "12"], QUOTA);
+    redis_answers(&redis[0], &["SET", "b", "12"], Some("OOM"));
+    redis_answers(&redis[1], &["HSET", "h", "f", "v"], Some("OOM"));
+    redis_answers(&redis[2], &["SET", "a", "987654321"], None);
+
+    cluster.cli_at(1, &["snapshot"]);
+    cluster.kill_all();
+    cluster.restart_all();
+    wait_for_all(&cluster, "data_bytes", 10);
+    is_refused(&cluster, &["put", "b", "12"], QUOTA);
+    succeeds(&cluster, &["del", "a"]);
+    succeeds(&cluster, &["put", "b", "12"]);
+    let removed = succeeds(&cluster, &["quota", "remove"]);
+    assert_eq!(removed.stdout.trim(), "Data size: 3 B, no quota");
+}
+
+#[test]
+fn c26_data_of_62e287fd_is_counted_after_the_last_upgrade() {
+    let Some(previous) = previous() else { return };
+    let (mut cluster, _) = start(|at, node| node.program = (at == 0).then(|| previous.clone()));
+    // More keys than the switch itself counts.
+    let lines: String = (1000..2000).map(|key| format!("{{\"key\":\"{key}\",\"value\":\"v\"}}\n")).collect();
+    eventually("the keys are loaded", || {
+        let output = coracle_with(["--endpoints", &cluster.endpoints(), "load"], lines.as_bytes());
+        if output.code == Some(0) { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+    is_refused(&cluster, &["quota", "set", "1GiB"], "not supported");
+    cluster.nodes[0].kill();
+    cluster.nodes[0].wait();
+    cluster.nodes[0].program = None;
+    cluster.nodes[0].start();
+    cluster.nodes[0].expect_ready();
+    wait_for_all(&cluster, "data_bytes", 5000);
+}
+
+/// Three disks of 96 MiB fill up together.
+#[cfg(target_os = "linux")]
+#[test]
+fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
+    use coracle_tests::small_disk::SmallDisk;
+    let disks: Result<Vec<_>, String> = (0..3).map(|_| SmallDisk::new(96 << 20)).collect();
+    let disks = match disks {
+        Ok(disks) => disks,
+        Err(missing) => return super::full_disk::print_skipped("the disk reserve", &missing),
+    };
+    let (mut cluster, redis) = start(|at, node| node.store_in_files(disks[at].folder().join("data"), ""));
+    succeeds(&cluster, &["put", "small", "1"]);
+    let (value, mut keys) = (vec![b'v'; 1 << 20], 0);
+    let mut put_large = |cluster: &Cluster| {
+        keys += 1;
+        coracle_with(["--endpoints", &cluster.endpoints(), "put", &format!("big/{keys}"), "-"], &value)
+    };
+    let refused = (0..200).map(|_| put_large(&cluster)).find(|output| output.code == Some(77));
+    refused.expect("a write is refused").stderr_has(&[LOW_SPACE]);
+
+    // Flushes and compaction may return some room, so other files take the disks below the reserve for good.
+    let ballast = |disk: &SmallDisk| disk.folder().join("ballast");
+    eventually("all nodes are low on space", || {
+        for disk in &disks {
+            let free = coracle::storage::files::disk_space(disk.folder()).unwrap().free_bytes;
+            let held = std::fs::metadata(ballast(disk)).map_or(0, |file| file.len());
+            if free > 30 << 20 {
+                drop(std::fs::write(ballast(disk), vec![0; (held + free - (30 << 20)) as usize]));
+            }
+        }
+        let statuses = cluster.statuses();
+        if statuses.iter().all(|status| status["disk_low"] == true) { Ok(()) } else { Err(format!("{statuses:?}")) }
+    });
+    redis.iter().for_each(|address| redis_answers(address, &["SET", "k", "v"], Some("OOM")));
+    assert!(succeeds(&cluster, &["status"]).stdout.contains("low on disk space"));
+
+    let leader = cluster.leader();
+    cluster.nodes[leader].kill();
+    cluster.nodes[leader].wait();
+    assert_eq!(succeeds(&cluster, &["get", "small"]).stdout, "1");
+    cluster.nodes[leader].start();
+    cluster.nodes[leader].expect_ready();
+    succeeds(&cluster, &["backup", cluster.folder().join("backup").to_str().unwrap()]);
+    redis_answers(&redis[leader], &["DEL", "small"], None);
+    succeeds(&cluster, &["clear", "--prefix", "big/"]);
+    eventually("large writes succeed again", || {
+        let output = put_large(&cluster);
+        if output.code == Some(0) { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+#[test]
+fn defrag_returns_the_space_of_deleted_data() {
+    let cluster = Cluster::with_nodes(1, &[]);
+    let value = vec![b'v'; 1 << 20];
+    for key in 0..12 {
+        coracle_with(["--endpoints", &cluster.endpoints(), "put", &format!("big/{key}"), "-"], &value).expect(0);
+    }
+    succeeds(&cluster, &["put", "kept", "1"]);
+    let defrag = || cluster.cli(&["defrag", "--all", "--json"]).expect(0).json()[0]["after_bytes"].as_u64().unwrap();
+    let full = defrag();
+    assert!(!cluster.nodes[0].data.join("snapshots/1").read_dir().is_ok_and(|mut files| files.next().is_some()));
+    succeeds(&cluster, &["clear", "--prefix", "big/"]);
+    let emptied = defrag();
+    assert!(emptied + (8 << 20) < full, "{full} bytes before, {emptied} after");
+    assert_eq!(succeeds(&cluster, &["get", "kept"]).stdout, "1");
+
+    let endpoints = format!("127.0.0.1:{},{}", ports::free(), cluster.endpoints());
+    let partly = coracle_with(["--endpoints", &endpoints, "defrag"], b"").expect(69).stderr_has(&["1 of 2 nodes"]);
+    assert!(partly.stdout.contains(" before, "), "{partly:?}");
+}
