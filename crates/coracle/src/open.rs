@@ -134,7 +134,13 @@ fn sled_store(path: &Path) -> Result<Arc<dyn Store>, BuildError> {
 fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     use coracle_storage_file::{FileOptions, FileStore};
     let budget = options.memory_budget.unwrap_or_else(crate::memory::embedded_budget);
-    let options = FileOptions::default();
+    let mut options = FileOptions::default();
+    // The log holds about three segments even when it is short, which would be half of a small volume.
+    let absolute = std::path::absolute(path).unwrap_or_default();
+    let volume = absolute.ancestors().find_map(|path| coracle_storage::files::disk_space(path).ok());
+    if let Some(volume) = volume.filter(|volume| volume.size_bytes > 0) {
+        options.segment_bytes = (volume.size_bytes / 32).clamp(4 << 20, options.segment_bytes);
+    }
     Ok(Arc::new(match state {
         StateEngine::DISK => {
             FileStore::open_with(path, options, Arc::new(DirectoryState::new(path).with_budget(budget)))?

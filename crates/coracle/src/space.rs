@@ -14,7 +14,7 @@ use coracle_storage::{Store, files};
 
 use crate::{Metric, Node, machine::Machine};
 
-/// Usual minimum of the default reserve: a new log segment, and as much again for the pages that deletes rewrite.
+/// Usual minimum of the default reserve: new log segments, one last large write, and the pages that deletes rewrite.
 const RESERVE_BYTES_MIN: u64 = 32 << 20;
 /// Maximum of the default reserve. A large volume may be shared, and nearly full for other reasons.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
@@ -92,13 +92,14 @@ impl Space {
     /// Measures the disk, and logs when the node reaches its reserve or recovers. May wait for the device.
     fn measure(&self) -> Option<DiskUsage> {
         // Read before the free space: a flush in between then counts twice, instead of not at all.
-        let unflushed = self.store.upgrade()?.unflushed_bytes();
+        let (unflushed, reusable) =
+            self.store.upgrade().map(|store| (store.unflushed_bytes(), store.reusable_bytes()))?;
         let snapshot = self.data_size().filter(|_| self.needs_snapshot).map_or(0, |size| size.bytes);
         // Some network and user-space file systems report no size.
         let disk = files::disk_space(self.directory.as_ref()?).ok().filter(|disk| disk.size_bytes > 0)?;
         let (free_bytes, reserve_bytes) =
             (disk.free_bytes, self.reserve_bytes.unwrap_or(default_reserve(disk.size_bytes)));
-        let room_bytes = [reserve_bytes, unflushed, snapshot].into_iter().fold(free_bytes, u64::saturating_sub);
+        let room_bytes = room(free_bytes, reserve_bytes, unflushed.saturating_add(snapshot), reusable);
         let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes };
         let last = self.latest.lock().unwrap_or_else(PoisonError::into_inner).replace(usage);
         match (last.is_some_and(|last| last.is_low()), usage.is_low()) {
@@ -127,6 +128,15 @@ impl Space {
         thread::sleep(SETTLE_TIME);
         Ok(self.directory_bytes())
     }
+}
+
+/// Returns how much more a node can write, given the space that it owes to accepted data and the space that it can reuse.
+///
+/// A nearly full disk has no space for the copy that would shrink the data file, so deletes only help if reusable space counts.
+/// It is an estimate, and of no use to the log, so it never replaces more than half of the reserve.
+fn room(free: u64, reserve: u64, owed: u64, reusable: u64) -> u64 {
+    let credit = reusable.min(owed.saturating_add(reserve / 2));
+    free.saturating_add(credit).saturating_sub(reserve.saturating_add(owed))
 }
 
 /// Returns the default reserve on a volume of this size.
@@ -216,6 +226,12 @@ async fn blocking(work: impl FnOnce() -> Result<u64> + Send + 'static) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reusable_space_covers_unflushed_data_and_half_of_the_reserve() {
+        assert_eq!([0, 5, 20, 1000].map(|reusable| room(100, 100, 10, reusable)), [0, 0, 10, 50]);
+        assert_eq!([room(300, 100, 10, 0), room(50, 100, 0, 1000)], [190, 0]);
+    }
 
     #[test]
     fn default_reserve_scales_with_the_volume() {

@@ -106,6 +106,10 @@ impl KvEngine for DirectoryState {
         self.lock().as_ref().map_or(0, |engine| engine.unflushed_bytes())
     }
 
+    fn reusable_bytes(&self) -> u64 {
+        self.lock().as_ref().map_or(0, |engine| engine.reusable_bytes())
+    }
+
     fn close(&self) {
         if let Some(engine) = &*self.lock() {
             engine.close();

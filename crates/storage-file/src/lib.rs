@@ -181,6 +181,10 @@ impl Store for FileStore {
         self.shared.kv.unflushed_bytes()
     }
 
+    fn reusable_bytes(&self) -> u64 {
+        self.shared.kv.reusable_bytes()
+    }
+
     fn identity(&self) -> Result<Option<Identity>> {
         layout::read(&self.shared.path)
     }

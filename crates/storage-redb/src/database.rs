@@ -6,7 +6,10 @@ use std::{
     ops::Deref,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, atomic::AtomicBool},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
 use coracle_core::{GroupId, Index};
@@ -100,6 +103,8 @@ pub(crate) struct Database {
     /// Held by the thread that gets `writer` next. Without it, a thread that writes in a loop would starve the others.
     turnstile: Mutex<()>,
     writer: Mutex<Writer>,
+    /// [`Usage::reusable_bytes`] at the last commit, for readers that cannot wait for `writer`.
+    reusable: AtomicU64,
 }
 
 /// State that is locked during each transaction.
@@ -158,8 +163,8 @@ impl Database {
         let (space, mut builder) = (Arc::default(), Redb::builder());
         builder.set_cache_size(cache_bytes).set_check_integrity_on_open(is_verified);
         let file = Mutex::new(OpenFile::new(Backing::new(file, has_checksums), &place, &space, &builder)?);
-        let (replaced, turnstile, writer) = Default::default();
-        let database = Database { place, cache_bytes, disk, space, file, replaced, turnstile, writer };
+        let (replaced, turnstile, writer, reusable) = Default::default();
+        let database = Database { place, cache_bytes, disk, space, file, replaced, turnstile, writer, reusable };
         database
             .check_format()
             .and_then(|()| database.load_usage(&mut database.writer()))
@@ -200,7 +205,13 @@ impl Database {
     fn load_usage(&self, writer: &mut Writer) -> Result<()> {
         let view = self.view()?;
         writer.usage = self.read("read the table sizes", || Usage::load(&view.transaction))?;
+        self.reusable.store(writer.usage.reusable_bytes(), Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Returns the space of deleted rows that later commits fill before the file grows.
+    pub(crate) fn reusable_bytes(&self) -> u64 {
+        self.reusable.load(Ordering::Relaxed)
     }
 
     /// Waits until no transaction runs, and keeps others from starting.
@@ -227,6 +238,7 @@ impl Database {
             let mut changed = transaction.writer.into_inner();
             changed.usage.save(&transaction.inner)?;
             transaction.inner.commit()?;
+            self.reusable.store(changed.usage.reusable_bytes(), Ordering::Relaxed);
             *writer = changed;
             Ok(())
         })

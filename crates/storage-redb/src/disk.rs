@@ -73,10 +73,9 @@ impl Disk for FileSystem {
     }
 
     fn available_bytes(&self, path: &Path) -> Result<u64> {
-        let volume = rustix::io::retry_on_intr(|| rustix::fs::statvfs(path));
-        let volume = volume.map_err(|error| files::io("look up the free space for", path)(error.into()))?;
+        let volume = files::disk_space(path)?;
         // Some file systems report no size at all.
-        Ok(if volume.f_blocks == 0 { u64::MAX } else { volume.f_bavail.saturating_mul(volume.f_frsize) })
+        Ok(if volume.size_bytes == 0 { u64::MAX } else { volume.free_bytes })
     }
 }
 

@@ -159,6 +159,10 @@ impl KvEngine for RedbEngine {
         shared.groups().iter().map(|group| shared.unflushed_bytes(&group.lock())).sum()
     }
 
+    fn reusable_bytes(&self) -> u64 {
+        self.engines.current().shared.database.reusable_bytes()
+    }
+
     fn close(&self) {
         self.engines.close();
     }

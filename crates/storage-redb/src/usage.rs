@@ -65,6 +65,11 @@ impl Usage {
         self.is_known.then(|| self.bytes_of(""))
     }
 
+    /// Returns how far the data has shrunk from its peak. The file keeps that space for later writes.
+    pub(crate) fn reusable_bytes(&self) -> u64 {
+        self.peak.saturating_sub(self.bytes_of(""))
+    }
+
     /// Returns whether it pays to copy the data out of a file of this size, if that frees at least about `gain_min` bytes.
     ///
     /// A file can be several times as large as its data without any deletes: pages are partly filled and copied on write, and redb grows the file by doubling.

@@ -83,6 +83,11 @@ pub trait KvEngine: Send + Sync {
         0
     }
 
+    /// Estimates the space of deleted data that the engine still holds, and fills before it takes more from the disk. Must not wait for a device.
+    fn reusable_bytes(&self) -> u64 {
+        0
+    }
+
     /// Stops waiting for space: from now on, calls that find none return an error.
     fn close(&self) {}
 }

@@ -165,6 +165,11 @@ pub trait Store: Send + Sync {
         0
     }
 
+    /// Estimates the space of deleted data that the store still holds, and fills before it takes more from the disk.
+    fn reusable_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns whether this process still owns the store. If it does not, the node sends nothing to its peers.
     /// This method is called often and must not block.
     fn may_answer(&self) -> bool {

@@ -14,7 +14,7 @@ use coracle_tests::{
     wait::{eventually, eventually_correct, wait_until},
 };
 
-/// Size of each disk, which has room for two segments, a part of a third one, and the other files.
+/// Size of each disk, which has room for the log and the other files.
 const DISK_BYTES: u64 = 80 << 20;
 /// Size of the largest allowed value, so that a segment is full soon, even on a slow machine.
 const VALUE_BYTES: usize = 1 << 20;

@@ -112,7 +112,13 @@ fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
     };
     let (mut cluster, redis) = start(|at, node| node.store_in_files(disks[at].folder().join("data"), ""));
     succeeds(&cluster, &["put", "small", "1"]);
-    let (value, mut keys) = (vec![b'v'; 1 << 20], 0);
+    // Other files keep the test short.
+    let ballast = |disk: &SmallDisk, name: &str, free_after: u64| {
+        let excess = coracle::storage::files::disk_space(disk.folder()).unwrap().free_bytes.saturating_sub(free_after);
+        drop(std::fs::write(disk.folder().join(name), vec![0; excess as usize]));
+    };
+    disks.iter().for_each(|disk| ballast(disk, "other", 64 << 20));
+    let (value, mut keys) = (vec![b'v'; 1_000_000], 0);
     let mut put_large = |cluster: &Cluster| {
         keys += 1;
         coracle_with(["--endpoints", &cluster.endpoints(), "put", &format!("big/{keys}"), "-"], &value)
@@ -120,21 +126,16 @@ fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
     let refused = (0..200).map(|_| put_large(&cluster)).find(|output| output.code == Some(77));
     refused.expect("a write is refused").stderr_has(&[LOW_SPACE]);
 
-    // Flushes and compaction may return some room, so other files take the disks below the reserve for good.
-    let ballast = |disk: &SmallDisk| disk.folder().join("ballast");
-    eventually("all nodes are low on space", || {
-        for disk in &disks {
-            let free = coracle::storage::files::disk_space(disk.folder()).unwrap().free_bytes;
-            let held = std::fs::metadata(ballast(disk)).map_or(0, |file| file.len());
-            if free > 30 << 20 {
-                drop(std::fs::write(ballast(disk), vec![0; (held + free - (30 << 20)) as usize]));
-            }
-        }
-        let statuses = cluster.statuses();
-        if statuses.iter().all(|status| status["disk_low"] == true) { Ok(()) } else { Err(format!("{statuses:?}")) }
+    // Flushes and compaction return some room, so keep the disks at the reserve while checking the refusal.
+    let mut files = 0;
+    eventually("all nodes are low on space, and refuse a write", || {
+        files += 1;
+        disks.iter().for_each(|disk| ballast(disk, &format!("other-{files}"), 31 << 20));
+        let status = cluster.cli(&["status"]).stdout;
+        let set = |address: &String| redis::cmd("SET").arg(&["k", "v"]).exec(&mut redis_clients::connect(address)?);
+        let is_refused = redis.iter().map(set).all(|set| set.is_err_and(|error| error.code() == Some("OOM")));
+        if is_refused && status.matches("low on disk space").count() == 3 { Ok(()) } else { Err(status) }
     });
-    redis.iter().for_each(|address| redis_answers(address, &["SET", "k", "v"], Some("OOM")));
-    assert!(succeeds(&cluster, &["status"]).stdout.contains("low on disk space"));
 
     let leader = cluster.leader();
     cluster.nodes[leader].kill();

@@ -69,6 +69,19 @@ fn overwrites_do_not_make_a_file_wasteful() {
 }
 
 #[test]
+fn c30_space_of_deleted_rows_is_reusable_until_it_is_filled_or_returned() {
+    let (engine, kv) = SimDisk::default().start(Mode::Plain, 1 << 20).unwrap();
+    let reusable_values = || engine.shared.database.reusable_bytes() / VALUE_BYTES as u64;
+    fill(&kv, 0..20, 1);
+    delete(&kv, 0..10);
+    assert_eq!(reusable_values(), 10);
+    fill(&kv, 20..24, 1);
+    assert_eq!(reusable_values(), 6);
+    engine.shared.rewrite().unwrap();
+    assert_eq!(reusable_values(), 0);
+}
+
+#[test]
 fn no_call_fails_while_the_file_is_replaced() {
     let (_directory, path, engine) = new_engine();
     let (kv, other) = (engine.kv(GROUP).unwrap(), engine.kv(GroupId(2)).unwrap());
