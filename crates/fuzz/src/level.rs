@@ -41,7 +41,7 @@ pub(crate) fn messages(data: &[u8]) {
             assert_eq!(decode_found(&encode_found(&answer)), answer);
         }
         _ => {
-            // Commands about users, and commands and queries of users.
+            // Commands about users and comparisons, and commands and queries of users.
             let (mut machine, message) = (machine(usize::MAX), source.rest());
             let command = || Entry::command(message.to_vec());
             apply_all(&mut machine, &[switch(3), command(), switch(4), command(), switch(5), command()]);
@@ -216,7 +216,7 @@ fn some_queries() -> Vec<Query> {
 }
 
 pub(crate) fn rows_seeds() -> Vec<Vec<u8>> {
-    let rows: [&[u8]; 16] = [
+    let rows: [&[u8]; 18] = [
         b"\x00ha\0\xffb\0\0\0\0\0\0\0\0\x01\x02",
         b"\x01s\0\0\0\0\0\0\0\x01",
         b"\x02r\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02",
@@ -233,6 +233,8 @@ pub(crate) fn rows_seeds() -> Vec<Vec<u8>> {
         b"\x0b\x03\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x09\x05reply",
         b"\x06\x02\0\0\0\0\0\0\x03\xe8\0\0\0\0\0\0\0\x02\0\0\0\x03",
         b"\x0d\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x01",
+        &[[14, 2].as_slice(), &[0; 35]].concat(),
+        b"\x0f\x06\0\0\0\0\x01\0\0\0\x01",
     ];
     rows.map(Into::into).into()
 }

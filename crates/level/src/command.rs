@@ -300,7 +300,7 @@ fn format() -> Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> {
 }
 
 /// Encodes a message into a buffer that begins with room for `bytes`.
-fn encode<T: Serialize>(version: u8, message: &T, bytes: usize) -> Bytes {
+pub(crate) fn encode<T: Serialize>(version: u8, message: &T, bytes: usize) -> Bytes {
     append(Vec::with_capacity(bytes), version, message)
 }
 
@@ -313,7 +313,7 @@ fn append<T: Serialize>(mut out: Vec<u8>, version: u8, message: &T) -> Bytes {
     out.into()
 }
 
-fn decode<'a, T: Deserialize<'a>>(expected: u8, what: &str, bytes: &'a [u8]) -> Result<T> {
+pub(crate) fn decode<'a, T: Deserialize<'a>>(expected: u8, what: &str, bytes: &'a [u8]) -> Result<T> {
     let invalid = |why: String| Error::Protocol(format!("invalid {what}: {why}"));
     if bytes.len() > MESSAGE_BYTES_MAX {
         return Err(invalid(format!("it has {} bytes, expected at most {MESSAGE_BYTES_MAX}", bytes.len())));

@@ -32,6 +32,7 @@ mod backoff;
 mod changes;
 mod codec;
 mod command;
+mod compare;
 mod deadlines;
 mod error;
 mod kv;
@@ -65,6 +66,10 @@ pub use command::{
     encode_query_of, encode_reply, encode_update, encode_update_of, encode_updated, encode_user_command,
 };
 pub use command::{encode_quota, may_grow};
+pub use compare::{
+    COMPARISON_FORMAT, ComparedReplica, Comparer, ComparerOptions, Comparison, ComparisonFeed, Pace, Standing,
+    StateHash, Verdict, encode_comparison_start,
+};
 pub use deadlines::HoldDeadlines;
 pub use error::{Error, Result};
 pub use kv::*;

@@ -14,7 +14,7 @@ use coracle_storage::{Page, Result, SnapshotReader, SnapshotSource, StorageError
 use tokio::sync::oneshot;
 
 use super::{
-    deletions, expiry, format,
+    compare, deletions, expiry, format,
     head::{KeyExpiry, StoredValue},
     layout, leases, snapshot, users,
 };
@@ -222,6 +222,8 @@ impl<'a, 'b> BackupCopy<'a, 'b> {
         while let Some(mut rows) = next {
             summary.add(&rows, |_| Ok(()))?;
             deletions::restart_at(revision.0, &mut rows);
+            // The new cluster has other members, and starts its own comparisons.
+            rows.retain(|(row, _)| row[..] != [compare::COMPARISON]);
             writer.write_rows(&rows, &mut out);
             write(&out)?;
             out.clear();

@@ -78,8 +78,8 @@ impl Estimate<'_> {
         if command::read_put(data).is_some() {
             return self.charge(1 + data.len() / COPIED_BYTES);
         }
-        // Removing a user releases everything that it holds.
-        if command::is_user_command(data) {
+        // Removing a user releases everything that it holds, and starting a comparison copies the tables.
+        if command::is_user_command(data) || crate::compare::is_comparison(data) {
             return None;
         }
         self.charge(1 + data.len() / REQUEST_BYTES)?;

@@ -4,13 +4,14 @@ use bytes::Bytes;
 use coracle_core::LogTime;
 
 use super::{
-    deletions, expiry,
+    compare, deletions, expiry,
     head::StoredValue,
     layout::{self, ReplyRow, SessionRow},
     leases, pins, replies,
     size::Size,
     users,
 };
+use crate::compare::Message;
 
 /// Length of the header of a snapshot: magic, version, revision.
 const HEAD: usize = 4 + 1 + 8;
@@ -26,7 +27,7 @@ const CHECKSUM: usize = 4;
 pub fn rows(data: &[u8]) {
     let Some((kind, row)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(row);
-    let encoded = match kind % 14 {
+    let encoded = match kind % 16 {
         0 => layout::parse_history(row).map(|(key, revision)| layout::history_key(&key, revision)),
         1 => layout::parse_session(row).map(layout::session_key),
         2 => layout::parse_reply(row).map(|(id, sequence)| layout::reply_key(id, sequence)),
@@ -41,6 +42,8 @@ pub fn rows(data: &[u8]) {
         10 => users::parse_user(b"un", row).map(|(_, user)| users::encode_user(&user)),
         12 => Size::decode(row).map(|size| size.row().1),
         13 => expiry::Summary::decode(row).map(|summary| summary.row().1),
+        14 => compare::parse(row).map(|table| table.encode(layout::VERSION)),
+        15 => Message::decode(row).map(|message| message.encode()).or(Ok(bytes)),
         _ => replies::decode_shared(b"q", row).map(|replies| {
             let mut value = Vec::new();
             replies.iter().for_each(|kept| replies::append_shared(kept, &mut value));

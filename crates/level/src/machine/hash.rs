@@ -1,13 +1,30 @@
-//! Hash of the replicated state, for comparing replicas.
+//! Hashes of the replicated state: one that running replicas compare, and one for tests.
 
-use coracle_storage::Result;
+use coracle_storage::{Result, SnapshotSource};
 
 use super::{
     LevelMachine, expiry,
     head::ValueHead,
     layout::{self, RowScan},
     leases,
+    snapshot::Source,
 };
+use crate::{StateHash, compare::Hashing};
+
+/// Version of the hash that replicas compare. Raise it if the same log can lead to different snapshot rows.
+const VERSION: u32 = 1;
+/// Amount of state that is hashed at a time.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// Hashes the rows of a snapshot with XXH3-128. They are exactly the state that the log determines, in a canonical
+/// order and encoding.
+pub(super) fn in_pieces(source: Source) -> Hashing {
+    let mut source = source.with_digest();
+    Box::new(move || {
+        let is_complete = source.read(PIECE_BYTES)?.is_none();
+        Ok(source.digest().filter(|_| is_complete).map(|digest| StateHash { version: VERSION, digest }))
+    })
+}
 
 /// 64-bit FNV-1a, which gives the same result on every machine and in every build.
 struct Fnv(u64);

@@ -4,6 +4,7 @@ mod backup;
 mod batch;
 mod collections;
 mod commit;
+mod compare;
 mod cost;
 mod deletions;
 mod expiry;
@@ -50,6 +51,7 @@ pub use self::size::{DataSize, SizeFeed};
 use self::{
     batch::Batch,
     commit::Cause,
+    compare::Comparisons,
     deletions::Deletions,
     expiry::Expiry,
     owners::Actor,
@@ -67,7 +69,8 @@ use crate::{
 };
 
 /// Kinds of the rows of tables that are also in memory.
-const TABLES: [u8; 10] = [
+const TABLES: [u8; 11] = [
+    compare::COMPARISON,
     layout::SESSION,
     layout::REPLY,
     pins::PIN,
@@ -124,6 +127,7 @@ pub struct LevelMachine {
     changes: ChangeRecorder,
     backups: BackupFeed,
     health: rebuild::Health,
+    comparisons: Comparisons,
     batch: Batch,
     sweep: Sweep,
     /// Reusable buffer for the key of a row.
@@ -160,6 +164,7 @@ impl LevelMachine {
             changes: ChangeRecorder::new(flushed.0),
             backups: BackupFeed::default(),
             health: rebuild::Health::default(),
+            comparisons: Comparisons::default(),
             format: 1,
             options: LevelOptions { limits: options.limits.clamped(), ..options },
             pins: Arc::new(pins),
@@ -171,6 +176,7 @@ impl LevelMachine {
             is_any_pinned: false,
             kv,
         };
+        machine.comparisons.load(&*machine.kv)?;
         machine.restore_format(format::load(&*machine.kv)?, flushed.0);
         Ok(machine)
     }
@@ -198,6 +204,9 @@ impl LevelMachine {
 
     /// Executes the command in the entry at `index`. Returns the encoded reply.
     fn execute(&mut self, index: Index, data: &[u8]) -> Result<Bytes> {
+        if let Some(reply) = self.execute_comparison(index.0, data)? {
+            return Ok(reply);
+        }
         if self.format >= format::QUOTA && command::is_quota(data) {
             return Ok(self.execute_quota(data));
         }
@@ -315,7 +324,8 @@ impl LevelMachine {
     fn table_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
         let tables = [self.sessions.rows(), self.pins.rows(), self.deletions.rows(), self.users.rows()];
         let size = (self.format >= format::QUOTA).then(|| self.size.row());
-        format::row(self.format).into_iter().chain(size).chain(tables.into_iter().flatten()).chain(self.expiry.rows())
+        let single = format::row(self.format).into_iter().chain(size).chain(self.comparisons.row());
+        single.chain(tables.into_iter().flatten()).chain(self.expiry.rows())
     }
 }
 
@@ -410,6 +420,7 @@ impl StateMachine for LevelMachine {
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()> {
         let mut reader = snapshot::Reader::open(snapshot)?;
         reader.check_revision(index.0)?;
+        self.comparisons.feed.forget_copy();
         self.pins.clear();
         self.kv.replace_begin()?;
         let mut expiring = Page::new();
@@ -430,6 +441,7 @@ impl StateMachine for LevelMachine {
         self.deletions = Deletions::load(&*self.kv)?;
         self.size = Size::load(&*self.kv)?;
         self.users = Users::load(&*self.kv, self.users.feed())?;
+        self.comparisons.load(&*self.kv)?;
         let format = format::load(&*self.kv)?;
         self.batch = Batch::new(self.kv.is_durable());
         if !self.batch.keeps_tables() {

@@ -15,6 +15,7 @@ impl LevelMachine {
             || command::decode_update(data).is_ok()
             || command::decode_user_command(data).is_ok()
             || command::decode_quota(data).is_ok()
+            || crate::compare::Message::decode(data).is_ok()
     }
 
     /// Returns whether a snapshot that begins with `head` is in the key-value store's format.

@@ -14,9 +14,10 @@ use std::{io::Read, iter::Peekable, ops::Bound, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_storage::{KvStore, Page, Result, ScanRange, SnapshotReader, SnapshotSource, StorageError};
+use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
-    deletions, expiry, format,
+    compare, deletions, expiry, format,
     head::{EXPIRING, StoredValue, ValueHead},
     layout::{self, SCAN_BYTES, SCAN_ROWS},
     leases, owners,
@@ -86,6 +87,17 @@ impl Source {
             writer: Writer::default(),
             has_begun: false,
         }
+    }
+
+    /// Makes the source hash the rows that it reads.
+    pub(super) fn with_digest(mut self) -> Source {
+        self.writer.digest = Some(Box::default());
+        self
+    }
+
+    /// Returns the hash of the rows so far. It excludes the framing, which depends on the store's page sizes.
+    pub(super) fn digest(&self) -> Option<u128> {
+        self.writer.digest.as_ref().map(|digest| digest.digest128())
     }
 
     /// Checks that the store still has the state of the snapshot. Everything read before is then a part of it.
@@ -159,6 +171,7 @@ pub(super) struct Writer {
     checksum: crc32fast::Hasher,
     /// Number of rows written.
     rows: u64,
+    digest: Option<Box<Xxh3Default>>,
 }
 
 impl Writer {
@@ -196,6 +209,9 @@ impl Writer {
         out.put_u8(kind);
         out.put_u32(bytes as u32);
         payload(out);
+        if let Some(digest) = &mut self.digest {
+            digest.update(&out[out.len() - bytes..]);
+        }
         self.checksum.update(&out[start..]);
         let sum = self.checksum.clone().finalize();
         out.put_u32(sum);
@@ -323,7 +339,7 @@ impl<'a, 'b> Reader<'a, 'b> {
     fn check_format(&mut self, row: &[u8], value: &[u8]) -> Result<()> {
         match row {
             [format::ROW] => self.format = format::decode(value)?,
-            [size::SIZE | expiry::SUMMARY] if self.format < format::QUOTA => {
+            [size::SIZE | expiry::SUMMARY | compare::COMPARISON] if self.format < format::QUOTA => {
                 return Err(layout::damaged(row, "the snapshot's cluster format has no such rows"));
             }
             _ => {}
@@ -413,6 +429,7 @@ fn check_row(key: &Bytes, value: &Bytes, revision: u64) -> Result<()> {
         Some(&deletions::DELETION) => deletions::revision_in(key, value)? <= revision,
         Some(&users::USER) => users::parse_user(key, value)?.1.id.0 <= revision,
         Some(&owners::OWNER) => owners::parse(key, value)?.0 <= revision,
+        Some(&compare::COMPARISON) if key.len() == 1 => compare::parse(value)?.newest_round() <= revision,
         Some(&expiry::TIME) if key.len() == 1 => expiry::decode_time(value).map(|_| true)?,
         Some(&expiry::SUMMARY) if key.len() == 1 => expiry::Summary::decode(value).map(|_| true)?,
         Some(&format::ROW) if key.len() == 1 => format::decode(value).map(|_| true)?,

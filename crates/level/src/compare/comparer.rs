@@ -1,0 +1,146 @@
+//! Decides when a node starts a comparison, reports its hash and, as the leader, asks for the verdict.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_core::{NodeId, Role, Status, Time};
+
+use super::{
+    COMPARISON_FORMAT, ComparisonFeed,
+    feed::State,
+    protocol::{Member, Message, Report, Round, Trigger},
+};
+
+/// Pause before a command that had no effect is proposed again.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Pause between a verdict and the comparison that checks the rebuilt replica.
+const FOLLOW_UP: Duration = Duration::from_secs(5);
+/// A member may take this many times as long as the slowest one that has reported.
+const SLOWNESS_MAX: u32 = 4;
+
+/// Timing of a [`Comparer`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ComparerOptions {
+    /// Time between periodic comparisons, or `None` to start none. Default: one hour.
+    pub interval: Option<Duration>,
+    /// Time that the leader waits for a member that is unreachable. Default: 3 s.
+    ///
+    /// Reachable members get ten times as long, plus four times what the slowest report so far has taken.
+    pub patience: Duration,
+}
+
+impl Default for ComparerOptions {
+    fn default() -> ComparerOptions {
+        ComparerOptions { interval: Some(Duration::from_secs(3600)), patience: Duration::from_secs(3) }
+    }
+}
+
+/// A node's part in comparisons, without I/O. Its driver proposes the commands that [`poll`](Comparer::poll) returns,
+/// and calls [`ComparisonFeed::hash_piece`].
+#[derive(Debug)]
+pub struct Comparer {
+    feed: ComparisonFeed,
+    options: ComparerOptions,
+    /// Last finished round, and when this node first saw it.
+    finished: (u64, Time),
+    open: Option<OpenRound>,
+    proposed: Option<(Message, Time)>,
+}
+
+/// Progress of the open round, by this node's clock.
+#[derive(Clone, Copy, Debug)]
+struct OpenRound {
+    index: u64,
+    seen_at: Time,
+    hashes: usize,
+    /// Time that the last of these hashes took to arrive.
+    slowest: Duration,
+}
+
+impl Comparer {
+    /// Creates the comparer of the node that is [attached](ComparisonFeed::attach) to `feed`.
+    pub fn new(feed: ComparisonFeed, options: ComparerOptions, now: Time) -> Comparer {
+        Comparer { feed, options, finished: (0, now), open: None, proposed: None }
+    }
+
+    /// Returns whether a comparison was in progress at the last poll. The driver should then poll more often.
+    pub fn is_busy(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Returns the next command to propose. Its outcome does not matter: the comparer retries as needed.
+    pub fn poll(&mut self, now: Time, status: &Status) -> Option<Bytes> {
+        let feed = self.feed.clone();
+        let state = feed.state();
+        self.observe(now, &state);
+        let is_member = status.membership.node(status.id).is_some();
+        if status.format() < COMPARISON_FORMAT || status.leader.is_none() || !is_member {
+            return None;
+        }
+        let message = match &state.table.open {
+            None => {
+                let after = state.table.last_round();
+                self.is_due(now, status, &state).then_some(Message::Start(Trigger::Periodic { after }))
+            }
+            Some(_) if state.is_hashing => None,
+            Some(round) if !round.reports.contains_key(&status.id.0) => {
+                let report = state.report.unwrap_or(Report { hash: None, copy: 0 });
+                Some(Message::Report { round: round.index, node: status.id.0, report })
+            }
+            Some(round) => (status.role == Role::Leader && self.is_over(now, status, round)).then(|| Message::Finish {
+                round: round.index,
+                leader: status.id.0,
+                members: Member::all(&status.membership),
+            }),
+        }?;
+        if self.proposed.as_ref().is_some_and(|(last, at)| *last == message && now.since(*at) < RETRY_AFTER) {
+            return None;
+        }
+        Some(self.proposed.insert((message, now)).0.encode())
+    }
+
+    fn observe(&mut self, now: Time, state: &State) {
+        if state.table.last_round() > self.finished.0 {
+            self.finished = (state.table.last_round(), now);
+        }
+        self.open = state.table.open.as_ref().map(|round| {
+            let new = OpenRound { index: round.index, seen_at: now, hashes: 0, slowest: Duration::ZERO };
+            let open = self.open.filter(|open| open.index == round.index).unwrap_or(new);
+            let hashes = round.reports.values().filter(|report| report.hash.is_some()).count();
+            if hashes > open.hashes { OpenRound { hashes, slowest: now.since(open.seen_at), ..open } } else { open }
+        });
+    }
+
+    /// Returns whether to start a comparison. An idle cluster starts none once all replicas have been compared.
+    fn is_due(&self, now: Time, status: &Status, state: &State) -> bool {
+        let (table, waited) = (&state.table, now.since(self.finished.1));
+        if table.rebuilding == Some(status.id.0) {
+            return waited >= self.options.interval.map_or(FOLLOW_UP, |interval| interval.min(FOLLOW_UP));
+        }
+        let Some(interval) = self.options.interval else { return false };
+        // The log's time keeps the schedule across restarts.
+        let (written, written_at) = self.feed.written();
+        if waited.max(Duration::from_millis(written_at.saturating_sub(table.finished_at))) < interval {
+            return false;
+        }
+        let Some(last) = &table.last else { return status.role == Role::Leader };
+        // A restarted replica reads its state from disk again, which may have changed in the meantime.
+        let was_compared = state.is_hashed && last.replicas.iter().any(|it| it.id == status.id.0 && it.hash.is_some());
+        let has_suspect_left = last.suspects.iter().any(|id| status.membership.node(NodeId(*id)).is_none());
+        !was_compared || (status.role == Role::Leader && (written > last.revision.0 || has_suspect_left))
+    }
+
+    /// Returns whether the leader has waited long enough for the missing reports.
+    fn is_over(&self, now: Time, status: &Status, round: &Round) -> bool {
+        let Some(open) = self.open else { return false };
+        let patience = self.options.patience;
+        // Without any hash, there is no telling how long hashing takes.
+        let expected = if open.hashes == 0 { patience * 200 } else { open.slowest * SLOWNESS_MAX };
+        let mut missing = status.membership.nodes.iter().filter(|node| !round.reports.contains_key(&node.id.0));
+        missing.all(|node| {
+            let is_reachable = status.peers.iter().any(|peer| peer.id == node.id && peer.is_active);
+            now.since(open.seen_at) >= if is_reachable { expected + patience * 10 } else { patience }
+        })
+    }
+}

@@ -1,0 +1,173 @@
+//! The comparison state that a state machine shares with its node.
+
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use coracle_core::{LogTime, NodeId};
+use coracle_storage::{Result, StorageError};
+use tokio::sync::watch;
+
+use super::{
+    Comparison, StateHash,
+    protocol::{Report, Table, Trigger},
+};
+
+/// Hashes the next piece of a pinned state. Returns the hash after the last piece.
+pub(crate) type Hashing = Box<dyn FnMut() -> Result<Option<StateHash>> + Send>;
+
+/// Access to the comparisons of a [`LevelMachine`](crate::LevelMachine) that a replica owns. Clones share their state.
+#[derive(Clone, Default)]
+pub struct ComparisonFeed(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// Locked while a piece is hashed, and always before `state`. It keeps the store open, so the machine clears it
+    /// when it is dropped.
+    hashing: Mutex<Option<Hashing>>,
+    state: Mutex<State>,
+    changed: watch::Sender<()>,
+    /// Index and log time of the last command that was not part of a comparison.
+    written: (AtomicU64, AtomicU64),
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The node's ID, and the next ID for a copy of the state.
+    attached: Option<(NodeId, u64)>,
+    pub(super) table: Table,
+    /// Newest verdict. Unlike `table`, it does not go back while the replica is rebuilt.
+    latest: Option<Comparison>,
+    /// This replica's report for the open round, complete unless `is_hashing`.
+    pub(super) report: Option<Report>,
+    pub(super) is_hashing: bool,
+    /// Whether the current copy of the state has been hashed since it was opened or installed.
+    pub(super) is_hashed: bool,
+    /// Damage that hashing has found, for the state machine to report.
+    damage: Option<StorageError>,
+}
+
+/// How fast a replica should hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pace {
+    /// An operator is waiting.
+    Full,
+    /// The comparison is periodic, and should leave most of the CPU and the disk to clients.
+    Background,
+}
+
+impl ComparisonFeed {
+    /// Makes the state machine take part in comparisons as `node`. Until then, it neither hashes nor obeys a verdict.
+    ///
+    /// Call this before the first entry is applied, and run a [`Comparer`](crate::Comparer). `nonce` must be random.
+    pub fn attach(&self, node: NodeId, nonce: u64) {
+        self.state().attached = Some((node, nonce));
+    }
+
+    /// Returns the newest verdict that this replica has applied.
+    pub fn latest(&self) -> Option<Comparison> {
+        self.state().latest.clone()
+    }
+
+    /// Returns a channel that changes whenever a comparison makes progress on this replica.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.0.changed.subscribe()
+    }
+
+    /// Returns the pace at which to call [`hash_piece`](Self::hash_piece), or `None` if there is nothing to hash.
+    pub fn hashing(&self) -> Option<Pace> {
+        let state = self.state();
+        let round = state.table.open.as_ref().filter(|_| state.is_hashing)?;
+        Some(if let Trigger::Operator { .. } = round.trigger { Pace::Full } else { Pace::Background })
+    }
+
+    /// Hashes the next piece of the state, while the state machine goes on applying entries. May wait for a disk.
+    ///
+    /// # Errors
+    /// Describes why the state could not be read. The replica then reports that it has no hash.
+    pub fn hash_piece(&self) -> std::result::Result<(), String> {
+        let mut hashing = lock(&self.0.hashing);
+        let Some(result) = hashing.as_mut().and_then(|next| next().transpose()) else { return Ok(()) };
+        *hashing = None;
+        let mut state = self.state();
+        state.is_hashing = false;
+        state.is_hashed |= result.is_ok();
+        state.report = state.report.map(|report| Report { hash: result.as_ref().ok().copied(), ..report });
+        let outcome = result.as_ref().map(drop).map_err(ToString::to_string);
+        state.damage = result.err().filter(|error| matches!(error, StorageError::Damaged { .. }));
+        self.0.changed.send_replace(());
+        outcome
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.0.state)
+    }
+
+    /// Returns the index and the log time of the last command that was not part of a comparison.
+    pub(super) fn written(&self) -> (u64, u64) {
+        (self.0.written.0.load(Ordering::Relaxed), self.0.written.1.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn set_written(&self, index: u64, time: LogTime) {
+        self.0.written.0.store(index, Ordering::Relaxed);
+        self.0.written.1.store(time.as_millis(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.state().attached.map(|(node, _)| node)
+    }
+
+    /// Returns an ID for a copy of the state, or `None` if no node is attached.
+    pub(crate) fn new_copy_id(&self) -> Option<u64> {
+        let mut state = self.state();
+        let (_, next) = state.attached.as_mut()?;
+        *next = next.wrapping_add(1);
+        Some(*next)
+    }
+
+    pub(crate) fn take_damage(&self) -> Option<StorageError> {
+        self.state().damage.take()
+    }
+
+    /// Publishes the table after an entry that has left the open round in place.
+    pub(crate) fn update(&self, table: &Table) {
+        self.state().table = table.clone();
+        self.0.changed.send_replace(());
+    }
+
+    /// Publishes the table after a round has started or ended. `job` hashes the copy with the given ID.
+    pub(crate) fn switch_round(&self, table: &Table, job: Option<(u64, Hashing)>) {
+        let mut hashing = lock(&self.0.hashing);
+        let mut state = self.state();
+        state.report = job.as_ref().map(|(copy, _)| Report { hash: None, copy: *copy });
+        state.is_hashing = job.is_some();
+        *hashing = job.map(|(_, job)| job);
+        if state.latest.as_ref().is_none_or(|latest| latest.revision.0 < table.last_round()) {
+            state.latest.clone_from(&table.last);
+        }
+        state.table = table.clone();
+        self.0.changed.send_replace(());
+    }
+
+    /// Stops hashing and forgets all about the current copy of the state, which is being replaced or closed.
+    pub(crate) fn forget_copy(&self) {
+        self.switch_round(&Table::default(), None);
+        let mut state = self.state();
+        (state.is_hashed, state.damage) = (false, None);
+    }
+}
+
+impl fmt::Debug for ComparisonFeed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ComparisonFeed").field("latest", &self.latest()).finish_non_exhaustive()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // After a panic, the worst outcome is a missing report.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

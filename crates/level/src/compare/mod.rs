@@ -1,0 +1,138 @@
+//! Replica comparison: every replica hashes its state at the same log index, and the log decides the verdict (C29).
+//!
+//! `protocol` contains the log entries and the replicated table, `feed` is shared between a state machine and its node,
+//! and `comparer` decides what a node proposes. None of them does I/O or reads a clock, so the simulator runs them too.
+
+mod comparer;
+mod feed;
+mod protocol;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::{
+    comparer::{Comparer, ComparerOptions},
+    feed::{ComparisonFeed, Pace},
+    protocol::encode_comparison_start,
+};
+pub(crate) use self::{
+    feed::Hashing,
+    protocol::{Message, Table, is_comparison},
+};
+use crate::Revision;
+
+/// First cluster format that can compare replicas.
+pub const COMPARISON_FORMAT: u32 = 5;
+
+/// Result of comparing the replicas at one revision.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Comparison {
+    /// Revision at which the replicas hashed their state.
+    pub revision: Revision,
+    /// Overall result.
+    pub verdict: Verdict,
+    /// Result for each member, sorted by ID.
+    pub replicas: Vec<ComparedReplica>,
+    /// IDs of the members that disagreed, in this comparison or an earlier one, and have not agreed with a majority
+    /// since. The alarm is raised while there are any.
+    pub suspects: Vec<u64>,
+}
+
+/// Overall result of a [`Comparison`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Verdict {
+    /// Every member reported the same hash.
+    Agreed,
+    /// No hashes differ, but some members reported none, or used another hash version.
+    Incomplete,
+    /// A replica disagrees with the majority and rebuilds its state.
+    Rebuilding,
+    /// A replica disagrees with the majority, and waits until another one is rebuilt.
+    Deferred,
+    /// A replica disagrees, but the majority may be the damaged side: the replica has not agreed since the cluster's
+    /// first comparison, or the majority may have copied its state from a suspect.
+    Unconfirmed,
+    /// A replica still disagrees after several rebuilds.
+    RebuildFailed,
+    /// Hashes differ, and none has a majority of the voters.
+    NoMajority,
+}
+
+/// One member's part in a [`Comparison`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ComparedReplica {
+    /// The member's node ID.
+    pub id: u64,
+    /// Whether the member counts towards a majority.
+    pub is_voter: bool,
+    /// The reported hash, if any.
+    pub hash: Option<StateHash>,
+    /// Relation of the hash to the majority's.
+    pub standing: Standing,
+}
+
+/// Relation of a replica's hash to the majority's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Standing {
+    /// The replica belongs to the majority.
+    Agrees,
+    /// The replica disagrees with the majority or, if there is none, with another replica.
+    Differs,
+    /// The replica disagrees with the majority and rebuilds its state.
+    Rebuilds,
+    /// The replica reported no hash: it was down or too slow, restarted, or installed a snapshot.
+    Missing,
+    /// There is no majority, or the majority uses another hash version.
+    Undecided,
+}
+
+/// Hash of a replica's state. Only hashes of the same version are comparable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct StateHash {
+    /// Version of the hash function and its input.
+    pub version: u32,
+    /// The hash value.
+    pub digest: u128,
+}
+
+impl Verdict {
+    /// Returns a stable name, as used in JSON output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Verdict::Agreed => "agreed",
+            Verdict::Incomplete => "incomplete",
+            Verdict::Rebuilding => "rebuilding",
+            Verdict::Deferred => "deferred",
+            Verdict::Unconfirmed => "unconfirmed",
+            Verdict::RebuildFailed => "rebuild-failed",
+            Verdict::NoMajority => "no-majority",
+        }
+    }
+}
+
+impl Standing {
+    /// Returns a stable name, as used in JSON output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Standing::Agrees => "agrees",
+            Standing::Differs => "differs",
+            Standing::Rebuilds => "rebuilds",
+            Standing::Missing => "missing",
+            Standing::Undecided => "undecided",
+        }
+    }
+}
+
+impl fmt::Display for StateHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.digest)
+    }
+}

@@ -1,0 +1,134 @@
+//! The state machine's part in comparing replicas (C29).
+//!
+//! | Row | Key | Value |
+//! |---|---|---|
+//! | comparison table | `v` | version byte, encoded [`Table`] |
+//! | ID of this copy of the state | `v`, `c` | version byte, ID |
+//!
+//! The second row is local: it is in no snapshot and no hash. A verdict names the copy that was hashed, so it survives
+//! a restart with the same data, and has no effect when a rebuilt replica replays it.
+
+use bytes::Bytes;
+use coracle_storage::{KvStore, Result, StorageError};
+
+use super::{
+    LevelMachine, hash,
+    layout::{VERSION, after_version, damaged, numbered_key},
+};
+use crate::{
+    COMPARISON_FORMAT, CommandReply, Committed, ComparisonFeed, Revision,
+    command::encode_reply,
+    compare::{Message, Table, is_comparison},
+};
+
+/// Kind of the rows, and key of the table.
+pub(super) const COMPARISON: u8 = b'v';
+const COPY: &[u8] = &[COMPARISON, b'c'];
+
+/// The table in memory, and this replica's local state.
+#[derive(Debug, Default)]
+pub(super) struct Comparisons {
+    table: Table,
+    /// ID of this copy of the state, assigned when it is first hashed.
+    copy: Option<u64>,
+    pub(super) feed: ComparisonFeed,
+}
+
+impl Comparisons {
+    /// Loads the rows of a state that was opened or installed.
+    pub(super) fn load(&mut self, kv: &dyn KvStore) -> Result<()> {
+        self.table = kv.get(&[COMPARISON])?.map_or_else(|| Ok(Table::default()), |bytes| parse(&bytes))?;
+        self.copy = kv.get(COPY)?.map(|bytes| parse_copy(&bytes)).transpose()?;
+        self.feed.switch_round(&self.table, None);
+        Ok(())
+    }
+
+    /// Returns the table as a row, once there has been a comparison.
+    pub(super) fn row(&self) -> Option<(Bytes, Bytes)> {
+        (self.table.newest_round() > 0).then(|| (Bytes::from_static(&[COMPARISON]), self.table.encode(VERSION)))
+    }
+}
+
+impl Drop for Comparisons {
+    fn drop(&mut self) {
+        self.feed.forget_copy();
+    }
+}
+
+impl LevelMachine {
+    /// Returns access to the comparisons of this replica with the others.
+    pub fn comparisons(&self) -> ComparisonFeed {
+        self.comparisons.feed.clone()
+    }
+
+    /// Executes the entry at `index` if it belongs to a comparison, and returns its reply.
+    pub(super) fn execute_comparison(&mut self, index: u64, data: &[u8]) -> Result<Option<Bytes>> {
+        if self.format < COMPARISON_FORMAT || !is_comparison(data) {
+            self.comparisons.feed.set_written(index, self.expiry.time());
+            return Ok(None);
+        }
+        if let Some(damage) = self.comparisons.feed.take_damage() {
+            return Err(damage);
+        }
+        let reply = match Message::decode(data) {
+            Ok(message) => Ok(self.compare(index, message)?),
+            Err(error) => Err(error),
+        };
+        let committed = |revision| CommandReply::Committed(Committed { revision, integers: Vec::new() });
+        Ok(Some(encode_reply(&reply.map(committed))))
+    }
+
+    /// Applies a message. Returns the newest round.
+    fn compare(&mut self, index: u64, message: Message) -> Result<Revision> {
+        let feed = self.comparisons();
+        let mut table = self.comparisons.table.clone();
+        let condemned = table.apply(index, self.expiry.time(), message);
+        let open = |table: &Table| table.open.as_ref().map(|round| round.index);
+        if open(&table) == open(&self.comparisons.table) {
+            feed.update(&table);
+        } else {
+            let copy = if table.open.is_some() { self.copy_id() } else { None };
+            let job = copy.map(|copy| self.pin_for_hash().map(|job| (copy, job))).transpose()?;
+            feed.switch_round(&table, job);
+        }
+        let round = table.newest_round();
+        if condemned.is_some() && condemned == feed.node().map(|node| node.0).zip(self.comparisons.copy) {
+            // With the copy's ID on disk, a crash before the rebuild leads back to this entry, with the same result.
+            self.write()?;
+            self.kv.flush()?;
+            let what = format!("it differs from a majority of the replicas at revision {round}");
+            return Err(StorageError::damaged("the key-value state", what));
+        }
+        if table != self.comparisons.table {
+            self.batch.set_table(|| (Bytes::from_static(&[COMPARISON]), Some(table.encode(VERSION))));
+            self.comparisons.table = table;
+        }
+        Ok(Revision(round))
+    }
+
+    /// Returns the ID of this copy of the state, or `None` if the machine does not belong to a running node.
+    fn copy_id(&mut self) -> Option<u64> {
+        let new = self.comparisons.feed.new_copy_id()?;
+        if self.comparisons.copy.is_none() {
+            self.batch.set_table(|| (Bytes::from_static(COPY), Some(numbered_key(VERSION, new, &[]))));
+        }
+        Some(*self.comparisons.copy.get_or_insert(new))
+    }
+
+    /// Pins the state before the current entry.
+    fn pin_for_hash(&mut self) -> Result<crate::compare::Hashing> {
+        self.write_pending()?;
+        self.is_any_pinned = true;
+        Ok(hash::in_pieces(self.source()))
+    }
+}
+
+/// Decodes the row of the table.
+pub(super) fn parse(bytes: &[u8]) -> Result<Table> {
+    Table::decode(VERSION, bytes).map_err(|error| damaged(&[COMPARISON], &error.to_string()))
+}
+
+fn parse_copy(bytes: &[u8]) -> Result<u64> {
+    let id = after_version(COPY, bytes, 8)?.try_into().map(u64::from_be_bytes);
+    id.map_err(|_| damaged(COPY, "bytes follow the ID"))
+}
