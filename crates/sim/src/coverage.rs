@@ -66,11 +66,12 @@ pub(crate) enum Milestone {
     CrashInInstall,
     DamageRepaired,
     FormatSwitched,
+    ReplicasAgreed,
     WatchCompacted,
 }
 
 impl Milestone {
-    pub(crate) const ALL: [Milestone; 16] = [
+    pub(crate) const ALL: [Milestone; 17] = [
         Milestone::SnapshotOnLaterLeader,
         Milestone::LongTruncation,
         Milestone::SplitVote,
@@ -86,6 +87,7 @@ impl Milestone {
         Milestone::CrashInInstall,
         Milestone::DamageRepaired,
         Milestone::FormatSwitched,
+        Milestone::ReplicasAgreed,
         Milestone::WatchCompacted,
     ];
 
@@ -107,6 +109,7 @@ impl Milestone {
             Milestone::DamageFound => "a damaged entry was found",
             Milestone::DamageRepaired => "a damaged entry was repaired",
             Milestone::FormatSwitched => "the group switched its cluster format",
+            Milestone::ReplicasAgreed => "all replicas agreed in a comparison",
             Milestone::WatchCompacted => "a watch ended because the changes after its last one were gone",
         }
     }

@@ -20,8 +20,8 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Index, Rng, Time};
 use coracle_level::{
-    Command, CommandReply, Committed, Condition, Once, Op, Query, QueryReply, Revision, ScanSpec, SessionId,
-    SessionLimits, Transaction, Txn, Update, decode_answer, decode_command, decode_reply, decode_updated,
+    Command, CommandReply, Committed, ComparisonFeed, Condition, Once, Op, Query, QueryReply, Revision, ScanSpec,
+    SessionId, SessionLimits, Transaction, Txn, Update, decode_answer, decode_command, decode_reply, decode_updated,
     encode_command, encode_query, encode_update,
 };
 use coracle_replica::{Consistency, Reply};
@@ -380,6 +380,10 @@ impl Workload for LevelWorkload {
     fn open(&self, kv: Arc<dyn KvStore>) -> coracle_storage::Result<Box<dyn StateMachine>> {
         let machine = audit::open(kv, &self.audit, self.bug)?;
         Ok(if self.bug == Some(Bug::SkipSessionCheck) { bugs::tamper(machine, without_once) } else { machine })
+    }
+
+    fn comparisons(&self) -> Option<ComparisonFeed> {
+        lock(&self.audit).comparisons.clone()
     }
 
     fn clients(&self) -> usize {

@@ -26,7 +26,7 @@
 //! | `world/nemesis.rs`, `world/operator.rs`, `world/clients.rs` | Sources of faults, membership changes and requests |
 //! | `world/convergence.rs` | End of a run, when the group has to converge |
 //! | `queue.rs`, `clock.rs`, `network.rs`, `disk.rs` | Simulated time, network and disks |
-//! | `check.rs`, `overlap.rs`, `world/lease.rs`, `world/limits.rs`, `world/format.rs` | Checkers of the invariants |
+//! | `check.rs`, `overlap.rs`, `world/lease.rs`, `world/limits.rs`, `world/format.rs`, `world/compare.rs` | Checkers of the invariants |
 //! | `workload.rs`, `simple.rs`, `level.rs` | Clients, and checks of their answers |
 //! | `level/model.rs`, `level/audit.rs`, `level/watchers.rs` | Model of the key-value store, and the comparison of all replicas and watches with it |
 //! | `linearizability.rs` | Checker of linearizability, for any history |

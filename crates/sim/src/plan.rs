@@ -78,6 +78,8 @@ impl Plan {
         shape.is_state_rebuilt = stream(seed, "state").chance(0.4);
         shape.is_upgraded = stream(seed, "upgrade").chance(0.3);
         shape.has_lulls = stream(seed, "lulls").chance(0.15);
+        // Deliberate bugs keep the runs that are known to expose them.
+        shape.has_comparisons = options.bug.is_none() && stream(seed, "comparisons").chance(0.3);
         // Further nodes are useful only if the membership changes.
         let has_spares = faults.every(FaultKind::Membership).is_some();
         let spares = if has_spares { (1 + rng.below(4) as usize).min(NODES_MAX.saturating_sub(members)) } else { 0 };
@@ -157,6 +159,8 @@ impl Shape {
             has_delays,
             has_damage,
             has_lulls,
+            has_comparisons,
+            has_divergence,
             state_latency,
         } = self;
         settings.add("shape.election_timeout_max", election_timeout_max);
@@ -176,6 +180,7 @@ impl Shape {
         settings.add("shape.has_moves", has_moves).add("shape.has_refreshes", has_refreshes);
         settings.add("shape.has_delays", has_delays).add("shape.has_lulls", has_lulls);
         settings.add("shape.has_damage", has_damage);
+        settings.add("shape.has_comparisons", has_comparisons).add("shape.has_divergence", has_divergence);
         settings.add("shape.promotion_timeout", promotion_timeout).add("shape.state_latency", state_latency);
     }
 }
@@ -226,8 +231,8 @@ impl FromStr for Plan {
         let seed = seed.parse().map_err(|_| PlanError::NoSeed)?;
         let mut plan = Plan::draw(seed, &Options::default());
         plan.schedule.clear();
-        // Older files lack this setting, and were recorded without lulls.
-        plan.shape.has_lulls = false;
+        // Older files lack these settings, and were recorded without them.
+        (plan.shape.has_lulls, plan.shape.has_comparisons) = (false, false);
         let mut last = 0;
         for (line, text) in lines {
             plan.read(text).map_err(|what| PlanError::Line { line, what })?;

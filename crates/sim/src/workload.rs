@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_core::{Rng, Time};
+use coracle_level::ComparisonFeed;
 use coracle_replica::{Consistency, Reply};
 use coracle_storage::{KvStore, StateMachine};
 
@@ -16,6 +17,11 @@ pub trait Workload {
     /// # Errors
     /// Returns an error if the data cannot be read. The run then fails.
     fn open(&self, kv: Arc<dyn KvStore>) -> coracle_storage::Result<Box<dyn StateMachine>>;
+
+    /// Returns the comparisons of the state machine that was opened last, if it is the key-value store.
+    fn comparisons(&self) -> Option<ComparisonFeed> {
+        None
+    }
 
     /// Returns the number of clients. They are numbered from 0.
     fn clients(&self) -> usize;

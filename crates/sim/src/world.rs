@@ -1,6 +1,7 @@
 //! State of a run, and its events.
 
 mod clients;
+mod compare;
 mod convergence;
 mod effects;
 mod format;
@@ -39,6 +40,7 @@ pub(crate) struct World {
     clients: Clients,
     operator: Operator,
     builds: Builds,
+    comparisons: compare::Comparisons,
     ghost: Ghost,
     rounds: lease::Rounds,
     pace: pace::Pace,
@@ -98,6 +100,10 @@ pub(crate) struct Shape {
     pub(crate) has_damage: bool,
     /// Whether clients regularly go quiet, so that deadlines pass in an idle group.
     pub(crate) has_lulls: bool,
+    /// Whether the replicas of the key-value store are compared periodically.
+    pub(crate) has_comparisons: bool,
+    /// Whether one replica silently diverges, for the comparisons to find. No seed draws it.
+    pub(crate) has_divergence: bool,
     /// Mean duration of a step of a state machine.
     pub(crate) state_latency: Duration,
 }
@@ -131,6 +137,8 @@ enum Event {
     DiskFreed { node: usize },
     /// A node restarts.
     Restart { node: usize, restarts: u32 },
+    /// The nodes work on their comparison.
+    Compare,
     /// All faults stop.
     Heal,
     /// Check whether the group has converged.
@@ -173,6 +181,7 @@ impl World {
             clients: Clients::new(workload, plan.stream("clients")),
             operator: Operator::new(all),
             builds: Builds::new(all, format, plan.stream("builds")),
+            comparisons: compare::Comparisons::new(all, plan.stream("comparers")),
             ghost: Ghost::new(founders),
             rounds: lease::Rounds::default(),
             pace: pace::Pace::new(),
@@ -209,6 +218,9 @@ impl World {
             self.start(node)?;
         }
         self.begin_clients();
+        if self.shape.has_comparisons {
+            self.compare()?;
+        }
         for fault in &plan.schedule {
             self.queue.push(fault.at, Event::Fault(*fault));
         }
@@ -251,6 +263,7 @@ impl World {
                 self.nodes[node].disk.injector.set_full(false);
                 Ok(())
             }
+            Event::Compare => self.compare(),
             Event::Heal => self.heal(),
             Event::CheckConvergence => Ok(()),
         }
@@ -299,6 +312,7 @@ impl Event {
             Event::Retry { operation, .. } => (7, operation.0),
             Event::Fault(fault) => (8, fault.seed),
             Event::Restart { node, .. } => (9, *node as u64),
+            Event::Compare => (29, 0),
             Event::Heal => (10, 0),
             Event::CheckConvergence => (11, 0),
             Event::EndPartitions => (12, 0),
@@ -343,6 +357,8 @@ impl Shape {
             has_delays: false,
             has_damage: false,
             has_lulls: false,
+            has_comparisons: false,
+            has_divergence: false,
             state_latency: if rng.chance(0.5) {
                 Duration::ZERO
             } else {

@@ -7,7 +7,9 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{EntryKind, Index, LogTime, Run};
-use coracle_level::{ChangeFeed, LevelMachine, LevelOptions, Query, ScanSpec, decode_answer, encode_query};
+use coracle_level::{
+    ChangeFeed, ComparisonFeed, LevelMachine, LevelOptions, Query, ScanSpec, decode_answer, encode_query,
+};
 use coracle_replica::Reply;
 use coracle_storage::{Applied, FlushJob, KvStore, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine};
 
@@ -23,6 +25,8 @@ pub(super) struct Audit {
     watchers: Watchers,
     /// Number of state machines that were opened.
     opened: u64,
+    /// Comparisons of the last of them.
+    pub(super) comparisons: Option<ComparisonFeed>,
     /// Description of the first difference.
     difference: Option<String>,
 }
@@ -47,7 +51,7 @@ struct Audited {
 
 impl Audit {
     pub(super) fn new(watchers: Watchers) -> Audit {
-        Audit { model: Model::default(), watchers, opened: 0, difference: None }
+        Audit { model: Model::default(), watchers, opened: 0, comparisons: None, difference: None }
     }
 
     /// Returns the description of the first difference.
@@ -111,6 +115,7 @@ pub(super) fn open(kv: Arc<dyn KvStore>, audit: &Arc<Mutex<Audit>>, bug: Option<
     let machine = LevelMachine::open(kv, LevelOptions::default())?;
     let mut opened = lock(audit);
     opened.opened += 1;
+    opened.comparisons = Some(machine.comparisons());
     let number = opened.opened;
     drop(opened);
     let replica = Replica { number, changes: machine.changes(), start: machine.applied().applied.0 };

@@ -9,9 +9,9 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Entry, EntryKind, LogTime, Membership, TIME_RESOLUTION};
 use coracle_level::{
-    Change, Command, CommandReply, Committed, Condition, Error, Expiry, KeyRange, LeaseId, Once, Op, Outcome, Query,
-    QueryReply, Read, Result, Revision, ScanPage, ScanSpec, SessionId, Step, StepResult, Transaction, Txn, Update,
-    Updated, Value, decode_command, decode_query, decode_reply, decode_update, decode_updated,
+    Change, Command, CommandReply, Committed, Condition, Error, Expiry, KeyRange, LeaseId, LevelMachine, Once, Op,
+    Outcome, Query, QueryReply, Read, Result, Revision, ScanPage, ScanSpec, SessionId, Step, StepResult, Transaction,
+    Txn, Update, Updated, Value, decode_command, decode_query, decode_reply, decode_update, decode_updated,
 };
 
 use crate::linearizability::integer;
@@ -96,6 +96,8 @@ struct Reply {
 enum Expected {
     Command(Result<CommandReply>),
     Update(Result<Updated>),
+    /// A command of a replica comparison, which changes no key. Its reply only has to be the same on all replicas.
+    Comparison,
 }
 
 /// New values of the keys that an entry changes, or `None` for a deleted key.
@@ -225,6 +227,7 @@ impl Model {
                     return reply(Expected::Update(Err(Error::Unsupported(String::new()))));
                 }
                 Ok((update, once)) => (update, once, false),
+                Err(_) if LevelMachine::is_command(data) => return reply(Expected::Comparison),
                 Err(_) => return reply(Expected::Command(Err(error))),
             },
         };
@@ -398,6 +401,7 @@ impl Model {
         let compared = match &reply.expected {
             Expected::Command(expected) => compare(expected, &decode_reply(bytes)),
             Expected::Update(expected) => compare(expected, &decode_updated(bytes)),
+            Expected::Comparison => Ok(()),
         };
         compared.map_err(|differs| format!("the reply to the command at {index} is {differs}"))?;
         match reply.seen.replace(bytes.clone()) {
@@ -531,7 +535,7 @@ mod tests {
                     }
                     Expected::Update(Ok(updated)) => drop(found.insert(variant(updated))),
                     Expected::Update(Err(error)) => drop(found.insert(variant(error))),
-                    Expected::Command(_) => {}
+                    Expected::Command(_) | Expected::Comparison => {}
                 }
             }
             found.extend(model.changes.values().flatten().map(|change| variant(change)));

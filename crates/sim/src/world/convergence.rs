@@ -31,6 +31,9 @@ impl World {
             self.deadline =
                 self.deadline.plus(self.shape.promotion_timeout + self.shape.election_timeout_max * TIMEOUTS_MAX);
         }
+        if self.shape.has_divergence {
+            self.deadline = self.deadline.plus(super::compare::REPAIR_TIME_MAX);
+        }
         self.faults.disk = DiskFaults::none();
         // A slow state machine is a fault as well. Clients would wait until it has caught up.
         self.shape.state_latency = self.shape.state_latency.min(Duration::from_micros(500));
@@ -62,7 +65,7 @@ impl World {
     /// Checks whether the group has converged. Returns true when the run has ended without a violation.
     pub(super) fn check_convergence(&mut self) -> Result<bool, Violation> {
         let missing = self.missing().or_else(|| self.remove_lost_members()).or_else(|| self.missing_format_upgrade());
-        let Some(missing) = missing else {
+        let Some(missing) = missing.or_else(|| self.missing_repair()) else {
             return match self.phase {
                 Phase::Faults | Phase::Drain => {
                     self.trace.line(self.now, || "the group has converged; the last write begins".into());

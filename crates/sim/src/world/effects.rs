@@ -44,7 +44,11 @@ impl World {
             Effect::Reply { request, result } => self.reply(node, request, result),
             Effect::Event(event) => self.event(node, event),
             // A long partition or repeated damage ends a rebuild. The process is then started again.
-            Effect::Fatal { reason: Some(Fatal::StateDamaged), .. } if self.shape.has_damage => self.crash(node),
+            Effect::Fatal { reason: Some(Fatal::StateDamaged), .. }
+                if self.shape.has_damage || self.shape.has_divergence =>
+            {
+                self.crash(node)
+            }
             Effect::Fatal { reason, what } => self.fatal(node, &format!("{what} ({reason:?})")),
             Effect::Wake { .. } => Ok(()),
         }
@@ -372,6 +376,9 @@ impl World {
 
     /// Checks I4: equal applied indexes mean equal states.
     pub(super) fn observe_state(&mut self, node: usize) -> Checked {
+        if self.is_diverged(node) {
+            return Ok(());
+        }
         let this = &mut self.nodes[node];
         let Some(running) = this.running.as_mut().filter(|running| !running.is_state_damaged()) else { return Ok(()) };
         let machine = running.state.machine();

@@ -189,6 +189,7 @@ impl World {
         self.trace.line(self.now, || format!("n{node} starts in term {term}"));
         let running = Running::new(replica, machine, &self.nodes[node].disk.log, self.snapshots(node), clock, term);
         self.nodes[node].running = Some(running);
+        self.start_comparer(node);
         self.observe_disk(node)?;
         self.check_hold_after_start(node)?;
         self.wake(node, self.now);

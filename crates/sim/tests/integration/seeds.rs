@@ -23,6 +23,7 @@ fn forty_seeds_hold_every_invariant() {
     for fault in ["crash", "power-cut", "partition", "stall", "clock-rate", "clock-step", "disk-error", "disk-full"] {
         assert!(sum.faults.of(fault) > 0, "{fault}: {sum}");
     }
+    assert!(sum.milestones.of("all replicas agreed in a comparison") > 0, "{sum}");
     assert!(sum.acknowledged > 1000 && sum.answered > 500, "{sum}");
 }
 
@@ -63,11 +64,27 @@ fn c31_states_that_are_damaged_at_run_time_hold_every_invariant() {
     check_setting("shape.has_damage", "a damaged state was rebuilt");
 }
 
+/// A run only ends once the diverged replica has converged, unless its data has spread or the verdict needs an operator.
+#[test]
+fn c29_periodic_comparison_finds_and_repairs_a_diverged_replica() {
+    let mut sum = Report::default();
+    let factor = std::env::var("CORACLE_TEST_FACTOR").map_or(1, |factor| factor.parse().unwrap());
+    for seed in 0..20 * factor {
+        let drawn = Plan::draw(seed, &options(Nodes::Exactly(if seed % 4 == 0 { 5 } else { 3 })));
+        let plan = format!("{drawn}shape.has_comparisons = true\nshape.has_divergence = true\n");
+        sum.add(&plan.parse::<Plan>().unwrap().run().unwrap_or_else(|failure| panic!("{failure}")));
+    }
+    for milestone in ["a comparison has found a diverged replica", "a diverged replica has converged again"] {
+        assert!(sum.milestones.of(milestone) > 0, "{milestone}: {sum}");
+    }
+}
+
 /// Seeds that have found a bug. They stop reproducing it when a random number is drawn differently.
 #[test]
 fn seeds_that_have_failed_before_hold_every_invariant() {
     for seed in [36, 5004, 5046, 5255, 5550, 6249, 201_885] {
-        if let Err(failure) = run_seed(seed, &Options::default()) {
+        let plan = format!("{}shape.has_comparisons = false\n", Plan::draw(seed, &Options::default()));
+        if let Err(failure) = plan.parse::<Plan>().unwrap().run() {
             panic!("{failure}");
         }
     }
