@@ -45,6 +45,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot repair its log"
           description: "Start all members, because one of them may have the missing entries. `coracle status` has the details."
+      - alert: CoracleReplicasDiverged
+        expr: coracle_diverged_replicas > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} replicas disagree with the others"
+          description: "`coracle verify` shows the nodes and the next step."
       - alert: CoracleMemberBehind
         expr: coracle_peer_lag_entries > 100000
         for: 10m

@@ -15,6 +15,7 @@ use crate::{
         self, bootstrap_client::BootstrapClient, cluster_client::ClusterClient, kv_client::KvClient,
         maintenance_client::MaintenanceClient, metadata_client::MetadataClient, monitoring_client::MonitoringClient,
         space_client::SpaceClient, store_client::StoreClient, users_client::UsersClient,
+        verification_client::VerificationClient,
     },
     routing::AttemptResult,
     watch::Messages,
@@ -46,6 +47,7 @@ pub(crate) struct Endpoint {
     monitoring: MonitoringClient<ClusterChannel>,
     users: UsersClient<ClusterChannel>,
     pub(crate) space: SpaceClient<ClusterChannel>,
+    verification: VerificationClient<ClusterChannel>,
     maintenance: MaintenanceClient<ClusterChannel>,
     pub(crate) message_bytes_max: usize,
 }
@@ -83,6 +85,7 @@ impl Endpoint {
             metadata: MetadataClient::new(channel.clone()).max_decoding_message_size(max),
             monitoring: MonitoringClient::new(channel.clone()).max_decoding_message_size(max),
             space: SpaceClient::new(channel.clone()).max_decoding_message_size(max),
+            verification: VerificationClient::new(channel.clone()).max_decoding_message_size(max),
             users: UsersClient::new(channel.clone()).max_decoding_message_size(max),
             maintenance: MaintenanceClient::new(channel).max_decoding_message_size(max),
             message_bytes_max: max,
@@ -112,6 +115,11 @@ impl Endpoint {
     /// Returns the client of the service for measurements, for one request.
     pub(crate) fn monitoring(&self) -> MonitoringClient<ClusterChannel> {
         self.monitoring.clone()
+    }
+
+    /// Returns the client of the service for comparing replicas, for one request.
+    pub(crate) fn verification(&self) -> VerificationClient<ClusterChannel> {
+        self.verification.clone()
     }
 
     /// Returns the client of the service for users, for one request.

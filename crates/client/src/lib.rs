@@ -22,6 +22,7 @@
 //! [`Client::set_user`] and [`Client::remove_user`] administer its users, and [`ClientOptions::credentials`] logs the client in.
 //! [`Client::backup`] returns all data of the cluster.
 //! [`Client::set_quota`] limits its size, and [`Client::defragment`] returns unused disk space.
+//! [`Client::verify`] compares the replicas.
 //! [`Client::missing_nodes`] and [`Client::leave_out`] are for a cluster that waits for some of its first nodes.
 //!
 //! [`pb`] has the messages and services of the gRPC interface, for servers and other clients.
@@ -51,6 +52,7 @@ pub mod status;
 #[cfg(feature = "tls")]
 mod tls;
 mod users;
+mod verification;
 mod watch;
 mod watch_connections;
 mod watch_many;

@@ -262,6 +262,12 @@ impl Builder {
         self
     }
 
+    /// Sets the time between periodic [replica comparisons](Node::verify). With `None`, this node starts none, but still takes part in them. Default: one hour.
+    pub fn verify_interval(mut self, interval: Option<Duration>) -> Builder {
+        self.kv.comparer.interval = interval;
+        self
+    }
+
     /// Sets the limits of the key-value store.
     pub fn limits(mut self, limits: Limits, session_limits: SessionLimits) -> Builder {
         (self.kv.limits, self.kv.session_limits) = (limits, session_limits);

@@ -350,6 +350,12 @@ impl GroupBuilder {
         self
     }
 
+    /// Sets the time between periodic comparisons, as [`Builder::verify_interval`](crate::Builder::verify_interval) does.
+    pub fn verify_interval(mut self, interval: Option<Duration>) -> GroupBuilder {
+        self.kv.comparer.interval = interval;
+        self
+    }
+
     /// Sets the limits of the key-value store.
     pub fn limits(mut self, limits: Limits, session_limits: SessionLimits) -> GroupBuilder {
         (self.kv.limits, self.kv.session_limits) = (limits, session_limits);
@@ -378,9 +384,9 @@ impl GroupBuilder {
         let kv = self.kv.resolve(self.start.command_timeout);
         let _reservation = self.process.groups.reserve(options.group)?;
         let (store, group, limits) = (self.process.groups.store()?, options.group, kv.limits.clone());
-        let (custom, mut start) = (self.machine, self.start);
+        let (id, custom, mut start) = (self.process.id(), self.machine, self.start);
         let (Machine { machine, changes, .. }, space, start) = blocking(move || {
-            let machine = Machine::open(custom, &*store, group, limits, &mut start)?;
+            let machine = Machine::open(custom, &*store, group, limits, &mut start)?.on_node(id);
             let space = Space::new(&store, group, &machine, kv.disk_reserve, &mut start);
             Ok((machine, space, start))
         })

@@ -20,6 +20,7 @@
 //! ```
 
 mod builder;
+mod compare;
 mod error;
 mod groups;
 mod incomplete_restore;

@@ -1,16 +1,19 @@
 //! The state machine of a node, and its changes.
 
-use std::any::Any;
+use std::{
+    any::Any,
+    hash::{BuildHasher, RandomState},
+};
 
-use coracle_core::GroupId;
-use coracle_level::{BackupFeed, ChangeFeed, LevelMachine, LevelOptions, Limits, SizeFeed, UserFeed};
+use coracle_core::{GroupId, NodeId};
+use coracle_level::{BackupFeed, ChangeFeed, ComparisonFeed, LevelMachine, LevelOptions, Limits, SizeFeed, UserFeed};
 use coracle_node::{Configuration, StartOptions};
 use coracle_storage::{MachineId, MachineKind, StateMachine, Store};
 
 use crate::{BuildError, stored_machine};
 
-/// Changes that a key-value store applies, its users and its backups; `None` for other state machines.
-pub(crate) type MachineChanges = Option<(ChangeFeed, UserFeed, BackupFeed)>;
+/// Changes that a key-value store applies, its users, backups and comparisons; `None` for other state machines.
+pub(crate) type MachineChanges = Option<(ChangeFeed, UserFeed, BackupFeed, ComparisonFeed)>;
 
 /// State machine that is not running yet.
 pub(crate) struct Machine {
@@ -22,8 +25,16 @@ pub(crate) struct Machine {
 impl Machine {
     pub(crate) fn new<M: StateMachine + 'static>(machine: M) -> Machine {
         let level = (&machine as &dyn Any).downcast_ref::<LevelMachine>();
-        let changes = level.map(|level| (level.changes(), level.users(), level.backups()));
+        let changes = level.map(|level| (level.changes(), level.users(), level.backups(), level.comparisons()));
         Machine { size: level.map(LevelMachine::size), machine: Box::new(machine), changes }
+    }
+
+    /// Makes a key-value store take part in replica comparisons as the node `id`.
+    pub(crate) fn on_node(self, id: NodeId) -> Machine {
+        if let Some((.., comparisons)) = &self.changes {
+            comparisons.attach(id, RandomState::new().hash_one(id));
+        }
+        self
     }
 
     /// Returns the application's state machine, or else opens the key-value store in the group's part of the store.

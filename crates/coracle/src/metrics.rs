@@ -57,6 +57,7 @@ impl Node {
         let mut metrics = vec![info(&status), members(&status)];
         metrics.extend(state(&status));
         metrics.extend(self.space_metrics());
+        metrics.extend(self.comparison_metrics());
         metrics.extend(events(&status, &measured));
         metrics.extend(latencies(measured));
         metrics.extend(peer_metrics(&peers));

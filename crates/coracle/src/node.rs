@@ -2,10 +2,10 @@
 
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
-use coracle_level::{HandleOptions, Kv, Level, Limits, SessionLimits, Sessions};
+use coracle_level::{ComparerOptions, ComparisonFeed, HandleOptions, Kv, Level, Limits, SessionLimits, Sessions};
 use coracle_node::Configuration;
 
-use crate::{Builder, LocalKv, machine::MachineChanges, no_kv::NoKv, space::Space};
+use crate::{Builder, LocalKv, compare, machine::MachineChanges, no_kv::NoKv, space::Space};
 
 /// A running node with a replicated key-value store. It dereferences to [`coracle_node::Node`], which has the other operations.
 /// Clones are cheap. Dropping the last clone and the last handle of its store shuts the node down.
@@ -19,6 +19,7 @@ pub struct Node {
     /// Sessions of all handles, because the cluster keeps a limited number.
     sessions: Sessions,
     handle: HandleOptions,
+    pub(crate) comparisons: Option<ComparisonFeed>,
 }
 
 /// Options of the key-value store on a node.
@@ -30,6 +31,7 @@ pub(crate) struct KvOptions {
     pub(crate) handle: HandleOptions,
     /// Disk reserve in bytes, or `None` for the default.
     pub(crate) disk_reserve: Option<u64>,
+    pub(crate) comparer: ComparerOptions,
 }
 
 impl KvOptions {
@@ -42,6 +44,8 @@ impl KvOptions {
             "backoff_min of the store's handles must be at most backoff_max"
         } else if *page_len == 0 {
             "page_len of the store's handles must be at least 1"
+        } else if self.comparer.interval == Some(Duration::ZERO) {
+            "verify_interval must be longer than zero; use None to disable periodic comparisons"
         } else {
             return Ok(());
         };
@@ -67,8 +71,10 @@ impl Node {
         options: KvOptions,
         space: Arc<Space>,
     ) -> Node {
-        let KvOptions { limits, session_limits, handle, .. } = options;
-        let local = changes.map(|(changes, users, backups)| {
+        let KvOptions { limits, session_limits, handle, comparer, .. } = options;
+        let comparisons = changes.as_ref().map(|(.., comparisons)| comparisons.clone());
+        let local = changes.map(|(changes, users, backups, comparisons)| {
+            node.runtime().spawn(compare::run(node.downgrade(), comparisons, comparer));
             let kv = LocalKv::new(node.clone(), limits, session_limits);
             Arc::new(kv.with_changes(changes).with_users(users).with_backups(backups))
         });
@@ -76,7 +82,7 @@ impl Node {
             Some(local) => local.clone(),
             None => Arc::new(NoKv),
         };
-        Node { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle }
+        Node { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle, comparisons }
     }
 
     /// Returns a handle of the replicated key-value store, with the options of [`Builder::handle_options`]. All handles of a node share a few sessions for their writes.

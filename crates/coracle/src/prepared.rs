@@ -37,10 +37,10 @@ impl PreparedNode {
     /// # Errors
     /// Returns an error if the node cannot listen, or does not start.
     pub async fn listen(self) -> Result<Node, BuildError> {
-        let PreparedNode { id: _, options, mut start, runtime, store, transport, machine, kv, new_store } = self;
+        let PreparedNode { id, options, mut start, runtime, store, transport, machine, kv, new_store } = self;
         let is_alone = options.founding == FoundingMode::Alone;
         let space = Space::new(&store, options.group, &machine, kv.disk_reserve, &mut start);
-        let Machine { machine, changes, .. } = machine;
+        let Machine { machine, changes, .. } = machine.on_node(id);
         let node = coracle_node::Node::start_on(&runtime, options, start, store, transport, machine).await?;
         if let (true, Some(url)) = (is_alone, new_store) {
             tracing::warn!(

@@ -51,6 +51,7 @@ mod status;
 mod stopwatch;
 mod storage;
 mod wait;
+mod weak;
 mod workers;
 
 #[cfg(test)]
@@ -80,3 +81,4 @@ pub use pipeline::Pipeline;
 pub use process::identify;
 pub use runtime::NodeRuntime;
 pub use status::{MemberStatus, NodeStatus, PeerProgress};
+pub use weak::WeakNode;

@@ -35,6 +35,7 @@ const INTERFACES: [Interface; 2] = [
             "coracle/v1/maintenance.proto",
             "coracle/v1/monitoring.proto",
             "coracle/v1/space.proto",
+            "coracle/v1/verification.proto",
         ],
         open: &["coracle/v1/store.proto"],
         connects: true,

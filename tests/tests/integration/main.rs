@@ -47,5 +47,6 @@ mod tls;
 mod two_transports;
 mod unreadable;
 mod updates;
+mod verify;
 mod watch;
 mod wrong_transport;

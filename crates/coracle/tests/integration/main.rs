@@ -21,3 +21,4 @@ mod released;
 mod tcp;
 mod udp;
 mod updates;
+mod verify;

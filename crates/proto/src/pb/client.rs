@@ -6209,3 +6209,451 @@ pub mod space_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// Asks for a comparison.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartComparisonRequest {
+    /// Rebuilds a replica that disagrees with the majority even if the verdict would be `unconfirmed` or `rebuild-failed`.
+    #[prost(bool, tag = "1")]
+    pub trust_majority: bool,
+}
+/// Identifies a comparison that has started.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartComparisonResponse {
+    /// Poll `Latest` until it returns this revision or a higher one.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+}
+/// Asks for the newest comparison.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LatestComparisonRequest {
+    /// Revision that the caller is waiting for, or 0. A node that has neither this comparison nor a leader is unavailable.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+}
+/// The newest comparison.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LatestComparisonResponse {
+    /// Absent if there has been none.
+    #[prost(message, optional, tag = "1")]
+    pub comparison: ::core::option::Option<Comparison>,
+}
+/// Result of a comparison.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Comparison {
+    /// Revision at which the replicas hashed their state.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// `agreed`, `incomplete`, `rebuilding`, `deferred`, `unconfirmed`, `rebuild-failed` or `no-majority`.
+    #[prost(string, tag = "2")]
+    pub verdict: ::prost::alloc::string::String,
+    /// Result for each member.
+    #[prost(message, repeated, tag = "3")]
+    pub replicas: ::prost::alloc::vec::Vec<ComparedReplica>,
+    /// Members that disagreed, now or earlier, and have not agreed with a majority since. Any entry means an alarm.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub suspects: ::prost::alloc::vec::Vec<u64>,
+}
+/// One member's part in a comparison.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ComparedReplica {
+    /// The member's ID.
+    #[prost(fixed64, tag = "1")]
+    pub node_id: u64,
+    /// Whether the member counts towards a majority.
+    #[prost(bool, tag = "2")]
+    pub is_voter: bool,
+    /// Hash of the member's state, in hexadecimal; empty if it reported none.
+    #[prost(string, tag = "3")]
+    pub hash: ::prost::alloc::string::String,
+    /// Only hashes of the same version are comparable. 0 without a hash.
+    #[prost(uint32, tag = "4")]
+    pub hash_version: u32,
+    /// `agrees`, `differs`, `rebuilds`, `missing` or `undecided`.
+    #[prost(string, tag = "5")]
+    pub standing: ::prost::alloc::string::String,
+}
+/// Generated client implementations.
+pub mod verification_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Compares the state of all replicas at one revision. This needs cluster format 5.
+    ///
+    /// The status of a failed call has an `Error` in its details, as for `Kv`.
+    #[derive(Debug, Clone)]
+    pub struct VerificationClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl VerificationClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> VerificationClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> VerificationClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            VerificationClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Starts a comparison, or joins one that another operator has started. Only an admin can call this.
+        pub async fn start(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StartComparisonRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StartComparisonResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.Verification/Start",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.Verification", "Start"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the newest finished comparison that the answering node has applied. Every user can call this.
+        pub async fn latest(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LatestComparisonRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LatestComparisonResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.Verification/Latest",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.Verification", "Latest"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod verification_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with VerificationServer.
+    #[async_trait]
+    pub trait Verification: std::marker::Send + std::marker::Sync + 'static {
+        /// Starts a comparison, or joins one that another operator has started. Only an admin can call this.
+        async fn start(
+            &self,
+            request: tonic::Request<super::StartComparisonRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StartComparisonResponse>,
+            tonic::Status,
+        >;
+        /// Returns the newest finished comparison that the answering node has applied. Every user can call this.
+        async fn latest(
+            &self,
+            request: tonic::Request<super::LatestComparisonRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LatestComparisonResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Compares the state of all replicas at one revision. This needs cluster format 5.
+    ///
+    /// The status of a failed call has an `Error` in its details, as for `Kv`.
+    #[derive(Debug)]
+    pub struct VerificationServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> VerificationServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for VerificationServer<T>
+    where
+        T: Verification,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/coracle.v1.Verification/Start" => {
+                    #[allow(non_camel_case_types)]
+                    struct StartSvc<T: Verification>(pub Arc<T>);
+                    impl<
+                        T: Verification,
+                    > tonic::server::UnaryService<super::StartComparisonRequest>
+                    for StartSvc<T> {
+                        type Response = super::StartComparisonResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StartComparisonRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Verification>::start(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StartSvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.Verification/Latest" => {
+                    #[allow(non_camel_case_types)]
+                    struct LatestSvc<T: Verification>(pub Arc<T>);
+                    impl<
+                        T: Verification,
+                    > tonic::server::UnaryService<super::LatestComparisonRequest>
+                    for LatestSvc<T> {
+                        type Response = super::LatestComparisonResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LatestComparisonRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Verification>::latest(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LatestSvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for VerificationServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "coracle.v1.Verification";
+    impl<T> tonic::server::NamedService for VerificationServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}

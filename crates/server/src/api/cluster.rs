@@ -9,7 +9,7 @@ use coracle::{
         status,
     },
     core::{Index, NodeId, Term},
-    level::Error,
+    level::{Comparison, Error, Revision},
     transport::Address,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -40,6 +40,10 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     async fn join(&self, address: Address, learner: bool) -> OperatorResult<NodeId>;
     /// Removes a member.
     async fn leave(&self, id: NodeId) -> OperatorResult<()>;
+    /// Starts a comparison of the replicas.
+    async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision, Error>;
+    /// Returns the newest finished comparison.
+    fn last_comparison(&self) -> Option<Comparison>;
     /// Transfers leadership.
     async fn transfer(&self, to: Option<NodeId>) -> OperatorResult<NodeId>;
     /// Makes the node avoid leadership for this time.

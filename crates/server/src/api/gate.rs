@@ -31,6 +31,7 @@ use crate::{
 const OWN_SERVICES: &str = "/coracle.";
 const MEMBERS: &str = "/coracle.v1.Cluster/Members";
 const USAGE: &str = "/coracle.v1.Space/Usage";
+const START_COMPARISON: &str = "/coracle.v1.Verification/Start";
 /// Calls that control one node, and need no leader.
 const NODE_CALLS: [&str; 5] = [
     "/coracle.v1.Cluster/Weaken",
@@ -60,6 +61,7 @@ impl Right {
         match path {
             path if !path.starts_with(OWN_SERVICES) => Right::Anyone,
             STATUS | MEMBERS | USAGE => Right::User,
+            START_COMPARISON => Right::Cluster,
             path if NODE_CALLS.contains(&path) => Right::Node,
             path if is_of::<ClusterServer<ClusterService>>(path) => Right::Cluster,
             path if is_of::<MaintenanceServer<MaintenanceService>>(path) => Right::Cluster,
@@ -236,6 +238,7 @@ mod tests {
         assert!(matches!(put(&web, "b/2").await, Err(Error::PermissionDenied(_))));
         assert!(matches!(web.users().await, Err(ClusterError::Call(Error::PermissionDenied(_)))));
         assert!(matches!(web.leave(1).await, Err(ClusterError::Call(Error::PermissionDenied(_)))));
+        assert!(matches!(web.verify(false).await, Err(ClusterError::Call(Error::PermissionDenied(_)))));
         web.members().await.unwrap();
         admin.remove_user("web").await.unwrap();
         assert!(matches!(put(&web, "a/3").await, Err(Error::Unauthenticated(_))));
@@ -258,6 +261,8 @@ mod tests {
             ("/coracle.v1.Space/Usage", Right::User),
             ("/coracle.v1.Space/SetQuota", Right::Cluster),
             ("/coracle.v1.Space/Defragment", Right::Node),
+            ("/coracle.v1.Verification/Start", Right::Cluster),
+            ("/coracle.v1.Verification/Latest", Right::User),
             ("/coracle.v1.Users/List", Right::Users),
         ] {
             assert_eq!(Right::of(path), expected, "{path}");

@@ -27,6 +27,7 @@ mod space;
 mod standard;
 mod store;
 mod users;
+mod verification;
 mod watch;
 mod watch_many;
 mod woken;

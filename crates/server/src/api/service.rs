@@ -22,6 +22,7 @@ use coracle::{
             space_server::SpaceServer,
             store_server::{Store as _, StoreServer},
             users_server::UsersServer,
+            verification_server::VerificationServer,
         },
         status,
     },
@@ -51,6 +52,7 @@ use super::{
     standard::{self, StandardServices},
     unary::{self, Effect},
     users::{self, UsersService},
+    verification::VerificationService,
     watch::Watches,
 };
 use crate::{access::AccessControl, port::PortSecurity};
@@ -131,6 +133,8 @@ pub(crate) async fn serve(
         maintenance_server: MaintenanceServer::new(maintenance).max_decoding_message_size(max),
         monitoring_server: MonitoringServer::new(MonitoringService(Arc::clone(&node))).max_decoding_message_size(max),
         space_server: SpaceServer::new(SpaceService(Arc::clone(&node))).max_decoding_message_size(max),
+        verification_server: VerificationServer::new(VerificationService(Arc::clone(&node)))
+            .max_decoding_message_size(max),
         standard: Arc::new(StandardServices::new(Arc::clone(&node), limits.streams_max)),
         cluster_server: ClusterServer::new(ClusterService::new(node)).max_decoding_message_size(max),
         budget: Arc::clone(&budget),
@@ -188,6 +192,7 @@ pub(super) struct Api {
     users_server: UsersServer<UsersService>,
     maintenance_server: MaintenanceServer<MaintenanceService>,
     space_server: SpaceServer<SpaceService>,
+    verification_server: VerificationServer<VerificationService>,
     standard: Arc<StandardServices>,
     budget: Arc<ByteBudget>,
 }
@@ -351,6 +356,9 @@ impl Api {
                     self.monitoring_server.clone().call(request).await
                 }
                 path if is_of::<SpaceServer<SpaceService>>(path) => self.space_server.clone().call(request).await,
+                path if is_of::<VerificationServer<VerificationService>>(path) => {
+                    self.verification_server.clone().call(request).await
+                }
                 path if is_of::<UsersServer<UsersService>>(path) => self.users_server.clone().call(request).await,
                 path if is_of::<MaintenanceServer<MaintenanceService>>(path) => {
                     self.maintenance_server.clone().call(request).await
@@ -380,6 +388,7 @@ pub(super) fn is_known(path: &str) -> bool {
         || is_of::<MetadataServer<MetadataService>>(path)
         || is_of::<MonitoringServer<MonitoringService>>(path)
         || is_of::<SpaceServer<SpaceService>>(path)
+        || is_of::<VerificationServer<VerificationService>>(path)
         || is_of::<UsersServer<UsersService>>(path)
         || is_of::<MaintenanceServer<MaintenanceService>>(path)
 }

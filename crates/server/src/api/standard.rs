@@ -4,7 +4,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use coracle::client::pb::{
     self, Role, cluster_server, kv_server, maintenance_server, metadata_server, monitoring_server, space_server,
-    store_server, users_server,
+    store_server, users_server, verification_server,
 };
 use futures_util::{future::BoxFuture, stream};
 use hyper::body::Incoming;
@@ -94,6 +94,7 @@ fn descriptors() -> Builder<'static> {
         monitoring_server::SERVICE_NAME,
         users_server::SERVICE_NAME,
         space_server::SERVICE_NAME,
+        verification_server::SERVICE_NAME,
         maintenance_server::SERVICE_NAME,
         health_server::SERVICE_NAME,
     ];

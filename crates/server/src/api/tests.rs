@@ -77,6 +77,14 @@ impl NodeControl for FakeNode {
         to.ok_or_else(|| Error::Unavailable("no voter is reachable".to_owned()).into())
     }
 
+    async fn start_comparison(&self, _: bool) -> Result<coracle::level::Revision, Error> {
+        Err(Error::Closed)
+    }
+
+    fn last_comparison(&self) -> Option<coracle::level::Comparison> {
+        None
+    }
+
     fn weaken(&self, _: Duration) {}
 
     async fn space_usage(&self, _: bool) -> Result<pb::UsageResponse, Error> {

@@ -33,6 +33,7 @@ use crate::{
         space::{DefragArgs, QuotaArgs},
         txn::TxnArgs,
         user::User,
+        verify::VerifyArgs,
         watch::WatchArgs,
     },
     connect::ClusterArgs,
@@ -151,6 +152,11 @@ pub(crate) enum Command {
     ///
     /// A terminal shows new values every second. Otherwise, the command prints them once.
     Top,
+    /// Compare the state of all replicas at one revision, without blocking writes
+    ///
+    /// A replica that disagrees with a majority of the voters rebuilds itself, except in the cluster's first comparison.
+    /// Exits with 0 if all replicas agree, 65 if some have diverged, and 69 if some could not be compared.
+    Verify(VerifyArgs),
     /// Show the nodes for which a new cluster waits, or bootstrap it without them
     Bootstrap(BootstrapArgs),
     /// Show the members of the cluster and their progress

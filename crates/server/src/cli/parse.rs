@@ -27,6 +27,18 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     duration_up_to(LONGEST, text)
 }
 
+/// Time between runs of a periodic task, or `None` if it is disabled.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Interval(pub(crate) Option<Duration>);
+
+/// Parses an interval such as `10m` or `7d`, or `off`.
+pub(crate) fn interval(text: &str) -> Result<Interval, String> {
+    if text == "off" {
+        return Ok(Interval(None));
+    }
+    ttl(text).map(|interval| Interval(Some(interval))).map_err(|error| format!("{error}; \"off\" disables it"))
+}
+
 /// Parses a time to live such as `30s`, `12h` or `7d`.
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
     duration_up_to(LONGEST_TTL, text)

@@ -22,6 +22,7 @@ pub(crate) mod status;
 pub(crate) mod top;
 pub(crate) mod txn;
 pub(crate) mod user;
+pub(crate) mod verify;
 pub(crate) mod watch;
 
 use crate::{
@@ -52,6 +53,7 @@ pub(crate) async fn run(cli: Cli) -> Outcome {
         Command::User(command) => user::run(&cluster, command).await,
         Command::Status => status::run(&cluster).await,
         Command::Top => top::run(&cluster).await,
+        Command::Verify(args) => verify::run(&cluster, args).await,
         Command::Bootstrap(args) => members::bootstrap(&cluster, args).await,
         Command::Members => members::members(&cluster).await,
         Command::Join(args) => members::join(&cluster, args).await,

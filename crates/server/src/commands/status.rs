@@ -24,7 +24,8 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     let views = client.statuses().await;
     let details = join_all(views.iter().map(|view| Details::of(&client, view))).await;
     let nodes = views.iter().zip(&details).map(|(view, details)| as_json(view, details)).collect();
-    out::result(cluster, nodes, table(&views, &details))?;
+    let (nodes, table) = super::verify::add_to_status(&client, &views, nodes, table(&views, &details)).await;
+    out::result(cluster, nodes, table)?;
     if views.iter().any(|view| view.status.is_ok()) {
         return Ok(());
     }

@@ -12,7 +12,7 @@ use coracle::{
         pb::{self, Member, MemberMetadata, MembersResponse, MetadataResponse, Role, StatusResponse},
     },
     core::{CallOff, CalledOff, Index, NodeId, RejectReason, Term},
-    level::{Error, ReadAt},
+    level::{Comparison, Error, ReadAt, Revision},
     storage::Durability,
     transport::Address,
 };
@@ -93,6 +93,14 @@ impl NodeControl for LocalNode {
             Some(transferred) => Ok(NodeId(transferred?.leader_id)),
             None => self.hand_over(to).await,
         }
+    }
+
+    async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision, Error> {
+        self.node.start_comparison(trusts_majority).await
+    }
+
+    fn last_comparison(&self) -> Option<Comparison> {
+        self.node.last_comparison()
     }
 
     fn weaken(&self, duration: Duration) {

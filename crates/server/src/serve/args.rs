@@ -115,6 +115,9 @@ pub(crate) struct ServeArgs {
     /// Abort a membership change if, for this long, a new voter is unreachable or makes no progress, or the new voters have no majority
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, default_value = "30s")]
     pub(crate) promotion_timeout: Duration,
+    /// Time between periodic comparisons of the replicas (see: coracle verify --help), or "off"
+    #[arg(long, value_name = "DURATION", value_parser = parse::interval, default_value = "1h")]
+    pub(crate) verify_interval: parse::Interval,
     /// Compact the log when it has more applied entries than this. With state=memory, the next snapshot also waits until the log has grown by the size of the last one
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), default_value_t = 100_000)]
     pub(crate) log_entries_max: u64,

@@ -184,6 +184,7 @@ async fn start(
         .cluster(args.cluster.clone())
         .store_options(args.store_options())
         .client_address(client_address(args, api))
+        .verify_interval(args.verify_interval.0)
         .heartbeat_interval(args.heartbeat)
         .election_timeout(args.election_timeout.min..=args.election_timeout.max)
         .options(|options| {

@@ -1,0 +1,65 @@
+//! Comparing the replicas of a cluster.
+
+use std::time::Duration;
+
+use coracle_level::{Error, Result};
+use tokio::time;
+
+use crate::{
+    Client, ClusterError,
+    client::read_error,
+    exchange::is_unsupported,
+    failure::Failure,
+    pb,
+    routing::{RequestKind, Target},
+};
+
+/// Time between two requests for the verdict.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Client {
+    /// Has every replica hash its state at the same revision, and returns the verdict. Only an admin may call this.
+    ///
+    /// The call takes as long as the hashing: the client's deadline only limits the time without a leader. With
+    /// `trust_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would otherwise be
+    /// `unconfirmed` or `rebuild-failed`.
+    ///
+    /// # Errors
+    /// [`ClusterError::Call`], as for a read, and with [`Error::Unsupported`] before cluster format 5.
+    pub async fn verify(&self, trust_majority: bool) -> std::result::Result<pb::Comparison, ClusterError> {
+        // Another attempt joins the first one's comparison, or starts an equivalent one.
+        let started = self.inner.call(RequestKind::SlowRead, Target::Leader, |node| async move {
+            match node.verification().start(pb::StartComparisonRequest { trust_majority }).await {
+                Ok(started) => Ok(started.into_inner().revision),
+                Err(status) if is_unsupported(&status) => {
+                    Err(Failure::Error(Error::Unsupported("comparing replicas needs cluster format 5".to_owned())))
+                }
+                Err(status) => Err(status.into()),
+            }
+        });
+        let revision = started.await?;
+        loop {
+            let latest = self.inner.call(RequestKind::Read, Target::Leader, |node| async move {
+                Ok(node.verification().latest(pb::LatestComparisonRequest { revision }).await?.into_inner())
+            });
+            match latest.await?.comparison {
+                Some(comparison) if comparison.revision >= revision => return Ok(comparison),
+                _ => time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Returns the newest comparison that the node at `endpoint` has applied, without retries.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the node does not answer. Nodes without this service return another error.
+    pub async fn last_comparison(&self, endpoint: &str) -> Result<Option<pb::Comparison>> {
+        let mut node = self.endpoint(endpoint).map_err(read_error)?.verification();
+        let time_max = self.inner.options.status;
+        match time::timeout(time_max, node.latest(pb::LatestComparisonRequest { revision: 0 })).await {
+            Ok(Ok(response)) => Ok(response.into_inner().comparison),
+            Ok(Err(status)) => Err(read_error(Failure::from_status(&status))),
+            Err(_) => Err(Error::Unavailable(format!("no response within {} ms", time_max.as_millis()))),
+        }
+    }
+}

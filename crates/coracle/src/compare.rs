@@ -1,0 +1,157 @@
+//! Replica comparison on a running node: the background task, and the calls for operators.
+
+use std::time::Duration;
+
+use coracle_core::{NodeId, Time};
+use coracle_level::{
+    COMPARISON_FORMAT, CommandReply, Comparer, ComparerOptions, Comparison, ComparisonFeed, Error, Pace, Result,
+    Revision, Verdict, decode_reply, encode_comparison_start,
+};
+use coracle_node::WeakNode;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{Metric, Node};
+
+/// Time between two polls during a comparison, and at other times.
+const BUSY_TICK: Duration = Duration::from_millis(100);
+const IDLE_TICK: Duration = Duration::from_secs(1);
+/// Periodic hashing pauses this many times as long as it has worked, which limits it to a tenth of a core.
+const PAUSE_FACTOR: u32 = 9;
+/// Maximum time to wait for a proposal. The task keeps the node alive meanwhile.
+const PROPOSAL_TIME_MAX: Duration = Duration::from_secs(5);
+/// Maximum time to wait for a leader.
+const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(10);
+/// Maximum time to wait for the format switch, which a new cluster makes right after its first election.
+const SWITCH_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Drives a node's part in comparisons until the node stops.
+pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerOptions) {
+    let (started, mut changes) = (Instant::now(), feed.subscribe());
+    let mut comparer = Comparer::new(feed.clone(), options, Time::ZERO);
+    // An alarm from before the start is logged again.
+    let mut logged = feed.latest().filter(|latest| latest.suspects.is_empty()).map(|latest| latest.revision);
+    loop {
+        changes.mark_unchanged();
+        if let Some(comparison) = feed.latest().filter(|latest| Some(latest.revision) != logged) {
+            logged = Some(comparison.revision);
+            log(&comparison);
+        }
+        let Some(node) = node.upgrade().filter(coracle_node::Node::is_running) else { return };
+        if let Some(command) = comparer.poll(Time::ZERO.plus(started.elapsed()), &node.raft_status()) {
+            // The comparer proposes the command again unless it takes effect.
+            let _ = timeout(PROPOSAL_TIME_MAX, node.propose(command)).await;
+            continue;
+        }
+        drop(node);
+        if let Some(pace) = feed.hashing() {
+            hash_piece(feed.clone(), pace).await;
+        } else {
+            let tick = if comparer.is_busy() { BUSY_TICK } else { IDLE_TICK };
+            let tick = options.interval.map_or(tick, |interval| interval.clamp(BUSY_TICK, tick));
+            let _ = timeout(tick, changes.changed()).await;
+        }
+    }
+}
+
+async fn hash_piece(feed: ComparisonFeed, pace: Pace) {
+    let work = tokio::task::spawn_blocking(move || {
+        let started = std::time::Instant::now();
+        if let Err(error) = feed.hash_piece() {
+            tracing::warn!(%error, "cannot hash the state for a replica comparison");
+        }
+        started.elapsed()
+    });
+    match work.await {
+        Ok(worked) if pace == Pace::Background => sleep(worked * PAUSE_FACTOR).await,
+        Ok(_) => {}
+        Err(_) => sleep(IDLE_TICK).await,
+    }
+}
+
+fn log(comparison: &Comparison) {
+    let (revision, verdict) = (comparison.revision.0, comparison.verdict.name());
+    let suspects: Vec<String> = comparison.suspects.iter().map(|id| NodeId(*id).to_string()).collect();
+    if !suspects.is_empty() {
+        let nodes = suspects.join(",");
+        tracing::error!(revision, verdict, nodes, "replicas have diverged: `coracle verify` shows the next step");
+    } else if comparison.verdict == Verdict::Agreed {
+        tracing::info!(revision, "compared the replicas: all agree");
+    } else {
+        tracing::warn!(revision, "could not compare all replicas");
+    }
+}
+
+impl Node {
+    /// Has every replica hash its state at the same revision, and returns the verdict. Writes continue meanwhile.
+    ///
+    /// A replica that disagrees with a majority of the voters rebuilds its state, unless the [`Verdict`] gives a reason
+    /// not to.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Node::start_comparison`], and [`Error::Unavailable`] if the cluster loses its leader.
+    pub async fn verify(&self) -> Result<Comparison> {
+        let revision = self.start_comparison(false).await?;
+        let feed = self.comparison_feed()?;
+        let mut changes = feed.subscribe();
+        loop {
+            if let Some(comparison) = feed.latest().filter(|latest| latest.revision >= revision) {
+                return Ok(comparison);
+            }
+            self.require_leader().await?;
+            let _ = timeout(IDLE_TICK, changes.changed()).await;
+        }
+    }
+
+    /// Starts a comparison without waiting for it. It is over once [`Node::last_comparison`] reaches the returned revision.
+    ///
+    /// With `trusts_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would otherwise
+    /// be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] with a custom state machine or before cluster format 5, [`Error::Unavailable`] if the
+    /// request was not committed in time, and [`Error::Closed`] if the node has stopped.
+    pub async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision> {
+        self.comparison_feed()?;
+        self.require_leader().await?;
+        let started = Instant::now();
+        while self.format() < COMPARISON_FORMAT {
+            if started.elapsed() >= SWITCH_TIME_MAX {
+                return Err(Error::Unsupported(format!("comparing replicas needs cluster format {COMPARISON_FORMAT}")));
+            }
+            sleep(BUSY_TICK).await;
+        }
+        let failed = |why: &dyn std::fmt::Display| Error::Unavailable(format!("cannot start the comparison: {why}"));
+        let proposed = timeout(PROPOSAL_TIME_MAX, self.propose(encode_comparison_start(trusts_majority))).await;
+        let reply = proposed.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+        match decode_reply(&reply.data)? {
+            CommandReply::Committed(committed) => Ok(committed.revision),
+            other => Err(Error::Protocol(format!("unexpected reply to the start of a comparison: {other:?}"))),
+        }
+    }
+
+    /// Returns the newest comparison that this replica has applied, whether periodic or requested.
+    pub fn last_comparison(&self) -> Option<Comparison> {
+        self.comparisons.as_ref()?.latest()
+    }
+
+    pub(crate) fn comparison_metrics(&self) -> [Metric; 2] {
+        let (revision, suspects) = self.last_comparison().map_or((0, 0), |last| (last.revision.0, last.suspects.len()));
+        [
+            Metric::gauge("coracle_compared_index", "Log index of the last replica comparison.", revision as f64),
+            Metric::gauge("coracle_diverged_replicas", "Members whose state disagrees with others.", suspects as f64),
+        ]
+    }
+
+    fn comparison_feed(&self) -> Result<&ComparisonFeed> {
+        let unsupported = || Error::Unsupported("only the key-value store can compare its replicas".to_owned());
+        self.comparisons.as_ref().ok_or_else(unsupported)
+    }
+
+    async fn require_leader(&self) -> Result<()> {
+        let leader = self.wait_for_leader(LEADERLESS_TIME_MAX).await;
+        if !self.is_running() {
+            return Err(Error::Closed);
+        }
+        leader.map(drop).ok_or_else(|| Error::Unavailable("the cluster has no leader".to_owned()))
+    }
+}

@@ -1,0 +1,51 @@
+//! gRPC service for comparing replicas. The gate has checked that only admins start a comparison.
+
+use std::sync::Arc;
+
+use coracle::{
+    client::pb::{self, verification_server::Verification},
+    level::{ComparedReplica, Comparison, Error},
+};
+use tonic::{Request, Response};
+
+use super::{
+    NodeControl,
+    kv::{Answer, to_status},
+};
+
+pub(super) struct VerificationService(pub(super) Arc<dyn NodeControl>);
+
+#[tonic::async_trait]
+impl Verification for VerificationService {
+    async fn start(&self, request: Request<pb::StartComparisonRequest>) -> Answer<pb::StartComparisonResponse> {
+        let revision = self.0.start_comparison(request.into_inner().trust_majority).await.map_err(to_status)?;
+        Ok(Response::new(pb::StartComparisonResponse { revision: revision.0 }))
+    }
+
+    async fn latest(&self, request: Request<pb::LatestComparisonRequest>) -> Answer<pb::LatestComparisonResponse> {
+        let comparison = self.0.last_comparison().map(to_wire);
+        let is_pending = comparison.as_ref().map_or(0, |latest| latest.revision) < request.into_inner().revision;
+        let status = self.0.status();
+        if is_pending && (status.leader_id.is_none() || status.is_state_behind) {
+            let why = "the comparison is not finished, and this node has no leader or no current state";
+            return Err(to_status(Error::Unavailable(why.to_owned())));
+        }
+        Ok(Response::new(pb::LatestComparisonResponse { comparison }))
+    }
+}
+
+fn to_wire(comparison: Comparison) -> pb::Comparison {
+    let replica = |replica: &ComparedReplica| pb::ComparedReplica {
+        node_id: replica.id,
+        is_voter: replica.is_voter,
+        hash: replica.hash.map(|hash| hash.to_string()).unwrap_or_default(),
+        hash_version: replica.hash.map_or(0, |hash| hash.version),
+        standing: replica.standing.name().to_owned(),
+    };
+    pb::Comparison {
+        revision: comparison.revision.0,
+        verdict: comparison.verdict.name().to_owned(),
+        replicas: comparison.replicas.iter().map(replica).collect(),
+        suspects: comparison.suspects,
+    }
+}

@@ -1,0 +1,122 @@
+//! `coracle verify`: compares the state of all replicas.
+
+use clap::Args;
+use coracle::{
+    client::{Client, NodeView, pb},
+    level::Verdict,
+};
+use futures_util::future::join_all;
+use serde_json::{Value as Json, json};
+
+use crate::{
+    connect::{self, ClusterArgs},
+    exit::{Code, Failure, Outcome},
+    node_state::id,
+    out, text,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct VerifyArgs {
+    /// Rebuild a replica that disagrees with the majority even in the cluster's first comparison, or after failed rebuilds
+    #[arg(long)]
+    trust_majority: bool,
+}
+
+/// The next step after each verdict with an alarm.
+const NEXT_STEPS: [(Verdict, &str); 5] = [
+    (
+        Verdict::Rebuilding,
+        "The marked replica sets its data aside and rebuilds it from the others. Run `coracle verify` again once it has caught up.",
+    ),
+    (
+        Verdict::Deferred,
+        "Replicas are rebuilt one at a time, the leader first. If the replica that goes first is lost, remove it with `coracle leave`.",
+    ),
+    (
+        Verdict::Unconfirmed,
+        "Nothing was changed, because damage may have spread to the majority before a comparison could notice it. Compare their data with `coracle scan --consistency stale`. If the majority is right, run `coracle verify --trust-majority`; otherwise remove the wrong nodes with `coracle leave`, and add empty ones.",
+    ),
+    (
+        Verdict::RebuildFailed,
+        "Rebuilding has not helped. Check that machine's memory and disk. Then replace the node, or retry with `coracle verify --trust-majority`.",
+    ),
+    (
+        Verdict::NoMajority,
+        "Nothing was changed, because no hash has a majority of the voters. Start any missing nodes and try again. Otherwise compare the data with `coracle scan --consistency stale`, remove the wrong nodes with `coracle leave`, and add empty ones.",
+    ),
+];
+
+pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
+    let comparison = connect::client(cluster)?.verify(args.trust_majority).await?;
+    out::result(cluster, as_json(&comparison), table(&comparison))?;
+    if let Some(alarm) = alarm(&comparison) {
+        let step = NEXT_STEPS.iter().find(|(verdict, _)| verdict.name() == comparison.verdict);
+        let unchecked =
+            "The alarm clears once these nodes agree with a majority in a comparison, or have been removed.";
+        return Err(Failure::new(Code::Damaged, alarm).hint(step.map_or(unchecked, |(_, step)| step)));
+    }
+    if comparison.verdict == Verdict::Agreed.name() {
+        return Ok(());
+    }
+    Err(Failure::new(Code::Unavailable, "not all replicas could be compared")
+        .hint("`coracle status` shows which nodes are down or behind. Replicas also need the same hash version."))
+}
+
+/// Adds each node's newest comparison to the JSON output of `coracle status`, and any alarm to its text.
+pub(super) async fn add_to_status(
+    client: &Client,
+    views: &[NodeView],
+    mut nodes: Json,
+    text: String,
+) -> (Json, String) {
+    let requests = views.iter().map(|view| async move {
+        view.status.as_ref().ok()?;
+        client.last_comparison(&view.endpoint).await.ok()?
+    });
+    let comparisons = join_all(requests).await;
+    for (at, comparison) in comparisons.iter().enumerate().filter(|(at, _)| views[*at].status.is_ok()) {
+        nodes[at]["comparison"] = comparison.as_ref().map_or(Json::Null, as_json);
+    }
+    match comparisons.iter().flatten().max_by_key(|comparison| comparison.revision).and_then(alarm) {
+        Some(alarm) => (nodes, format!("{text}\nAlarm: {alarm}. `coracle verify` shows the next step.")),
+        None => (nodes, text),
+    }
+}
+
+/// Describes the alarm, if there is one.
+fn alarm(comparison: &pb::Comparison) -> Option<String> {
+    let nodes: Vec<String> = comparison.suspects.iter().copied().map(id).collect();
+    let pb::Comparison { revision, verdict, .. } = comparison;
+    (!nodes.is_empty())
+        .then(|| format!("replicas have diverged: {} (revision {revision}: {verdict})", nodes.join(", ")))
+}
+
+fn as_json(comparison: &pb::Comparison) -> Json {
+    let replica = |replica: &pb::ComparedReplica| {
+        let has_hash = !replica.hash.is_empty();
+        json!({
+            "id": id(replica.node_id),
+            "voter": replica.is_voter,
+            "hash": has_hash.then_some(&replica.hash),
+            "hash_version": has_hash.then_some(replica.hash_version),
+            "result": replica.standing,
+        })
+    };
+    json!({
+        "revision": comparison.revision,
+        "verdict": comparison.verdict,
+        "replicas": comparison.replicas.iter().map(replica).collect::<Vec<_>>(),
+        "diverged": comparison.suspects.iter().copied().map(id).collect::<Vec<_>>(),
+    })
+}
+
+fn table(comparison: &pb::Comparison) -> String {
+    let mut rows = vec![["ID", "ROLE", "HASH", "RESULT"].map(str::to_owned)];
+    rows.extend(comparison.replicas.iter().map(|replica| {
+        let role = if replica.is_voter { "voter" } else { "learner" };
+        let hash =
+            if replica.hash.is_empty() { "-".to_owned() } else { format!("{}:{}", replica.hash_version, replica.hash) };
+        [id(replica.node_id), role.to_owned(), hash, replica.standing.clone()]
+    }));
+    format!("{}\nRevision {}: {}", text::columns(&rows), comparison.revision, comparison.verdict)
+}
