@@ -207,11 +207,12 @@ fn p07_damaged_plain_file_is_neither_opened_nor_migrated() {
     let (engine, kv) = disk.start(Mode::Plain, 1 << 20).unwrap();
     kv.write((0..150).map(|number| put(format!("key-{number:03}"), vec![0; 200])).collect(), Index(1)).unwrap();
     kv.flush().unwrap();
-    // Reduce the number of rows in a leaf.
+    // After a misplaced write, each row still matches its checksum. Only redb's own checksums show the loss.
     let mut state = disk.lock();
     let file = state.database();
-    let page = file.windows(7).position(|window| window == b"key-100").unwrap() / PAGE * PAGE;
-    file[page + 2] -= 1;
+    let leaf = |key: &[u8]| file.windows(7).position(|window| window == key).unwrap() / PAGE * PAGE;
+    let (first, last) = (leaf(b"key-000"), leaf(b"key-149"));
+    file.copy_within(first..first + PAGE, last);
     let image = state.image();
     drop(state);
     assert!(SimDisk::new(image).start(Mode::Plain, 1 << 20).is_err_and(|error| error.is_damage()));
