@@ -26,6 +26,7 @@ pub(crate) struct Changes {
 struct Size {
     rows: usize,
     bytes: usize,
+    deletes: usize,
 }
 
 impl Changes {
@@ -46,6 +47,11 @@ impl Changes {
     /// Returns the approximate memory that the changes take.
     pub(crate) fn bytes(&self) -> usize {
         self.size.bytes
+    }
+
+    /// Returns the number of deletes, including those that a later put has undone.
+    pub(crate) fn deletes(&self) -> usize {
+        self.size.deletes
     }
 
     /// Returns the number of changed keys.
@@ -120,6 +126,7 @@ fn value(row: &[u8]) -> Option<&[u8]> {
 impl Size {
     fn count(&mut self, key: &[u8], old: Option<&[u8]>, new: &[u8]) {
         self.rows += usize::from(old.is_none());
+        self.deletes += usize::from(new == [DELETED]);
         self.bytes = match old {
             Some(old) => self.bytes + new.len() - old.len(),
             None => self.bytes + key.len() + new.len() + ROW_BYTES,

@@ -21,8 +21,10 @@ use crate::{
 
 /// Interval of the commit thread's timer.
 pub(crate) const TICK: Duration = Duration::from_secs(5);
-/// Number of ticks after which changes are merged, however few they are. Only a merge frees the space of deleted rows.
-const TICKS_MAX: u32 = 5;
+/// Number of ticks after which changes are merged if they are few, or largely deletes. Only a merge frees the space of deleted rows.
+const TICKS_EARLY: u32 = 4;
+/// Number of ticks after which any changes are merged. The longer random puts wait, the more of them share a page.
+const TICKS_MAX: u32 = 18;
 /// Number of buffers in the journal that starts a merge, because each one slows down reads.
 const JOURNALED_MAX: usize = 8;
 /// A merge starts when the buffers reach the file size divided by this number. It then changes several rows in most pages.
@@ -180,7 +182,9 @@ impl Shared {
         let mut layers = group.lock();
         let is_waiting = layers.is_unfrozen(layers.written) || !layers.frozen.is_empty();
         layers.ticks = if is_waiting && !layers.is_replacing { layers.ticks + 1 } else { 0 };
-        if layers.ticks >= TICKS_MAX {
+        let (rows, deletes) = layers.buffers().fold((0, 0), |sum, it| (sum.0 + it.rows(), sum.1 + it.deletes()));
+        let is_early = rows <= self.pacing.merge_rows || deletes >= rows / 4;
+        if layers.ticks >= if is_early { TICKS_EARLY } else { TICKS_MAX } {
             self.request_merge(group, &mut layers);
         }
     }
@@ -200,15 +204,18 @@ impl Shared {
 
     /// Estimates the disk space that the changes in memory will need: their own size, and the pages that one transaction copies.
     pub(crate) fn unflushed_bytes(&self, layers: &Layers) -> u64 {
-        let buffers = || layers.frozen.iter().map(|(changes, _)| &**changes).chain([&layers.changed]);
-        let rows = buffers().map(Changes::rows).sum::<usize>();
+        let rows = layers.buffers().map(Changes::rows).sum::<usize>();
         let rows = if self.has_journal() { rows.min(self.pacing.merge_rows) } else { rows };
         let copied = (rows as u64 * PAGE_BYTES).min(self.file_bytes());
-        buffers().map(Changes::bytes).sum::<usize>() as u64 + copied
+        layers.buffers().map(Changes::bytes).sum::<usize>() as u64 + copied
     }
 }
 
 impl Layers {
+    fn buffers(&self) -> impl Iterator<Item = &Changes> {
+        self.frozen.iter().map(|(changes, _)| &**changes).chain([&self.changed])
+    }
+
     fn begin_merge(&mut self) {
         let buffers = self.journaled;
         let rows = self.frozen.range(..buffers).map(|(changes, _)| changes.rows()).sum();

@@ -9,8 +9,9 @@ use coracle_storage::{Result, StorageError};
 use redb::{Database as Redb, TableDefinition, WriteTransaction};
 
 use crate::{
-    database::{GROUPS, catch_panic, create_tables, write_row},
+    database::{GROUPS, catch_panic, create_tables},
     device::{Backing, Device},
+    pack::write_rows,
     reader::{Change, Position},
     usage::Usage,
 };
@@ -64,7 +65,8 @@ impl Copy {
         }
         self.run(|transaction, usage| {
             let (mut table, bytes) = (transaction.open_table(TableDefinition::new(name))?, usage.table(name));
-            rows.iter().try_for_each(|(key, row)| write_row(&mut table, bytes, key, row.as_deref()))
+            let rows = rows.iter().map(|(key, row)| (&key[..], row.as_deref()));
+            write_rows(&mut table, bytes, rows, |_, encoded, row| encoded.clone_into(row))
         });
     }
 

@@ -25,9 +25,10 @@ use crate::{
     device::{Backing, Device, Space, is_damage},
     disk::{Disk, with_suffix},
     engine::lock,
+    pack::write_rows,
     reader::Commit,
     rewrite::COPY_SUFFIX,
-    usage::{Usage, row_bytes},
+    usage::Usage,
 };
 
 /// Applied index of each group, with a checksum.
@@ -335,20 +336,17 @@ impl Transaction {
     ) -> std::result::Result<(), redb::Error> {
         let (name, Writer { usage, copy }) = (part.name(group), &mut *self.writer.borrow_mut());
         let (mut table, bytes) = (self.inner.open_table(TableDefinition::new(&name))?, usage.table(&name));
-        let (mut encoded, mut repeated) = (Vec::new(), Vec::new());
-        for (key, value) in rows {
-            let row = value.map(|value| {
-                encode_row(key, value, &mut encoded);
-                &encoded[..]
-            });
-            write_row(&mut table, bytes, key, row)?;
+        let mut repeated = Vec::new();
+        let rows = rows.inspect(|&(key, value)| {
             if let Some(copy) = copy.as_mut().filter(|copy| copy.position.covers(&name, key)) {
-                repeated.push((key.to_vec(), row.map(<[u8]>::to_vec)));
+                let mut row = Vec::new();
+                repeated.push((key.to_vec(), value.inspect(|value| encode_row(key, value, &mut row)).map(|_| row)));
                 if repeated.len() == REPEATED_ROWS {
                     copy.change(&name, &mem::take(&mut repeated));
                 }
             }
-        }
+        });
+        write_rows(&mut table, bytes, rows, encode_row)?;
         if let Some(copy) = copy {
             copy.change(&name, &repeated);
         }
@@ -397,22 +395,6 @@ impl Transaction {
 pub(crate) fn create_tables(transaction: &WriteTransaction) -> std::result::Result<(), redb::Error> {
     transaction.open_table(GROUPS)?;
     transaction.open_table(METADATA)?.insert("format", FORMAT)?;
-    Ok(())
-}
-
-/// Sets or deletes an encoded row, and updates the size of its table.
-pub(crate) fn write_row(
-    table: &mut redb::Table<'_, &'static [u8], &'static [u8]>,
-    table_bytes: &mut u64,
-    key: &[u8],
-    row: Option<&[u8]>,
-) -> std::result::Result<(), redb::Error> {
-    let old = match row {
-        Some(row) => table.insert(key, row)?,
-        None => table.remove(key)?,
-    };
-    let (added, removed) = (row.map_or(0, |row| row_bytes(key, row)), old.map_or(0, |old| row_bytes(key, old.value())));
-    *table_bytes = table_bytes.saturating_add(added).saturating_sub(removed);
     Ok(())
 }
 

@@ -46,6 +46,7 @@ mod handle;
 mod journal;
 mod kv;
 mod maintenance;
+mod pack;
 mod reader;
 mod rewrite;
 mod scan;
