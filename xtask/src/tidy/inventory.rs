@@ -9,7 +9,7 @@ use crate::process::root;
 
 const PAGE: &str = "docs/promises.md";
 /// The letter of each kind of row, and the number of the last one.
-const CODES: &[(char, usize)] = &[('P', 10), ('C', 28), ('H', 70)];
+const CODES: &[(char, usize)] = &[('P', 10), ('C', 31), ('H', 70)];
 /// Begins the text of a row that has no test yet.
 const NOT_BUILT: &str = "Not built";
 

@@ -214,6 +214,13 @@ impl Client {
         Ok(())
     }
 
+    /// Sets at most 128 keys in one transaction.
+    pub(crate) async fn put_all(&mut self, rows: impl Iterator<Item = (Bytes, Bytes)>) -> Result<(), Failure> {
+        let success = rows.map(|(key, value)| RequestOp { put: Some(PutRequest { key, value }) }).collect();
+        let _: TxnResponse = self.call(TXN, TxnRequest { compare: Vec::new(), success }).await?;
+        Ok(())
+    }
+
     /// Puts a key if it exists. Returns an error if it does not.
     pub(crate) async fn put_existing(&mut self, key: Bytes, value: Bytes) -> Result<(), Failure> {
         let exists = Compare { result: 1, target: 1, key: key.clone(), create_revision: Some(0) };

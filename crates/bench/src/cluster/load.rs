@@ -170,13 +170,22 @@ pub(crate) async fn fill(
 ) -> Result<(), Failure> {
     /// Maximum number of clients. There are fewer for large values, because servers limit the bytes in flight.
     const CLIENTS: usize = 256;
+    const BULK_KEYS: u64 = 100_000;
+    const ETCD_BULK_PUTS: u64 = 100;
     const UNDER_WAY_BYTES: usize = 16 << 20;
     let clients = CLIENTS.min((UNDER_WAY_BYTES / filling.value_bytes.max(1)).max(1));
     let leader = system.wait_until_ready().await?;
     let next = Rc::new(Cell::new(0));
     let data = Rc::new(Data::new(filling.value_bytes));
     let mut tasks = JoinSet::new();
-    for mut client in system.clients(leader, clients, CONNECTIONS).await? {
+    // Many keys are loaded in the fastest way that the system has, unless later puts are part of a measurement.
+    let is_bulk = filling.puts == filling.keys && filling.keys >= BULK_KEYS && filling.value_bytes <= 1024;
+    let clients = if is_bulk {
+        system.stream_clients(leader, clients, CONNECTIONS).await?
+    } else {
+        system.clients(leader, clients, CONNECTIONS).await?
+    };
+    for mut client in clients {
         let (next, data) = (Rc::clone(&next), Rc::clone(&data));
         tasks.spawn_local(async move {
             loop {
@@ -184,7 +193,14 @@ pub(crate) async fn fill(
                 if number >= filling.puts {
                     return Ok::<(), Failure>(());
                 }
-                client.put(filling.key(number), data.value(number)).await?;
+                let row = |number| (filling.key(number), data.value(number));
+                if is_bulk && let Client::Etcd(client) = &mut client {
+                    next.set(number + ETCD_BULK_PUTS);
+                    client.put_all((number..next.get().min(filling.puts)).map(row)).await?;
+                } else {
+                    let (key, value) = row(number);
+                    client.put(key, value).await?;
+                }
             }
         });
     }
