@@ -14,9 +14,6 @@ use tokio::{task::JoinHandle, time};
 
 /// Number of power cuts, unless `CORACLE_POWER_CUTS` sets another one. With that variable, the test fails on machines that do not support it.
 const CUTS: usize = 4;
-const VALUE_BYTES: usize = 7000;
-/// The limit is low, so that there are many snapshots and flushes.
-const LOG_ENTRIES_MAX: &str = "500";
 const DISK_BYTES: u64 = 4 << 30;
 /// Maximum time from the growth of a file to the cut.
 const GROWTH_MS: usize = 300;
@@ -31,15 +28,28 @@ struct Load {
     writers: usize,
     /// Number of keys of each writer. All values together are larger than any buffer.
     keys: usize,
+    value_bytes: usize,
+    /// The log's limits are low, so that there are many snapshots and flushes.
+    log_entries_max: &'static str,
     log_bytes_max: usize,
     /// Maximum time before a cut.
     pause_ms: usize,
 }
 
 /// After a second, a node that has restarted needs a snapshot.
-const CLUSTER: Load = Load { nodes: 3, writers: 32, keys: 250, log_bytes_max: 2_000_000, pause_ms: 2500 };
+const CLUSTER: Load = Load {
+    nodes: 3,
+    writers: 32,
+    keys: 250,
+    value_bytes: 7000,
+    log_entries_max: "500",
+    log_bytes_max: 2_000_000,
+    pause_ms: 2500,
+};
 /// Large writes to the log lead to few commits of the file system, which would also make unsynced changes of other files durable.
-const SINGLE: Load = Load { nodes: 1, writers: 512, keys: 117, log_bytes_max: 16 << 20, pause_ms: 900 };
+const SINGLE: Load = Load { nodes: 1, writers: 512, keys: 117, log_bytes_max: 16 << 20, pause_ms: 900, ..CLUSTER };
+/// Flushes with this many rows go through the journal, and are merged in several transactions.
+const SMALL_VALUES: Load = Load { keys: 1000, value_bytes: 200, log_entries_max: "20000", ..SINGLE };
 
 /// Number of the last attempted and of the last acknowledged write to a key.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,10 +65,10 @@ fn key(writer: usize, key: usize) -> String {
 }
 
 /// Returns a value that contains the number of its write. No part of it occurs in another value.
-fn value(writer: usize, key: usize, write: u64) -> Bytes {
+fn value(writer: usize, key: usize, write: u64, bytes: usize) -> Bytes {
     let mut value = format!("{write} {writer} {key} ").into_bytes();
     let mut state = (write << 32) ^ ((writer as u64) << 24) ^ key as u64;
-    while value.len() < VALUE_BYTES {
+    while value.len() < bytes {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         value.extend_from_slice(&state.to_le_bytes());
     }
@@ -66,7 +76,7 @@ fn value(writer: usize, key: usize, write: u64) -> Bytes {
 }
 
 /// Writes to random keys until it is aborted.
-async fn write(level: Level, writer: usize, ledger: Ledger, mut state: u64) {
+async fn write(level: Level, writer: usize, ledger: Ledger, mut state: u64, value_bytes: usize) {
     loop {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let (chosen, next) = {
@@ -75,14 +85,14 @@ async fn write(level: Level, writer: usize, ledger: Ledger, mut state: u64) {
             ledger[chosen].attempted += 1;
             (chosen, ledger[chosen].attempted)
         };
-        level.put(key(writer, chosen), value(writer, chosen, next)).await.unwrap();
+        level.put(key(writer, chosen), value(writer, chosen, next, value_bytes)).await.unwrap();
         ledger.lock().unwrap()[chosen].acknowledged = next;
     }
 }
 
 /// Checks that each key has its last acknowledged value, or one from a later attempt.
 /// With many keys, it checks other writers after each cut, and all of them after the last one.
-async fn check(level: &Level, ledgers: &[Ledger], cut: usize, is_last: bool) {
+async fn check(level: &Level, ledgers: &[Ledger], value_bytes: usize, cut: usize, is_last: bool) {
     let parts = (ledgers.len() * ledgers[0].lock().unwrap().len()).div_ceil(CHECKED);
     let parts = if is_last { 1 } else { parts };
     for (writer, ledger) in ledgers.iter().enumerate().filter(|(writer, _)| (writer + cut).is_multiple_of(parts)) {
@@ -93,7 +103,10 @@ async fn check(level: &Level, ledgers: &[Ledger], cut: usize, is_last: bool) {
             let write = entry.map_or(0, |(_, found)| {
                 let write = found.split(|byte| *byte == b' ').next().unwrap();
                 let write = std::str::from_utf8(write).unwrap().parse().unwrap();
-                assert!(found == value(writer, number, write), "cut {cut}: key {number} of {writer} is damaged");
+                assert!(
+                    found == value(writer, number, write, value_bytes),
+                    "cut {cut}: key {number} of {writer} is damaged"
+                );
                 write
             });
             assert!(
@@ -152,7 +165,7 @@ async fn wait_for_moment(cluster: &mut Cluster, pause: Duration, rng: &mut Seede
 
 /// Cuts the power again and again, in part at the moments of [`wait_for_moment`], and checks the data after each cut. Skips this on machines that do not support it.
 async fn cut_power(load: Load) {
-    let Load { nodes, writers, keys, log_bytes_max, pause_ms } = load;
+    let Load { nodes, writers, keys, value_bytes, log_entries_max, log_bytes_max, pause_ms } = load;
     let mut rig = match Rig::with_disk(DISK_BYTES) {
         Ok(rig) => rig,
         Err(missing) => {
@@ -164,7 +177,7 @@ async fn cut_power(load: Load) {
     };
     let cuts = env::var("CORACLE_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().unwrap());
     let log_bytes = log_bytes_max.to_string();
-    let limits = ["--log-entries-max", LOG_ENTRIES_MAX, "--log-bytes-max", &log_bytes];
+    let limits = ["--log-entries-max", log_entries_max, "--log-bytes-max", &log_bytes];
     let mut rng = SeededRng::from_env();
     let mut cluster = Cluster::configured(nodes, &limits, |nodes| store_on(&rig, nodes));
     let ledgers: Vec<Ledger> = (0..writers).map(|_| Arc::new(Mutex::new(vec![Written::default(); keys]))).collect();
@@ -172,7 +185,7 @@ async fn cut_power(load: Load) {
     for cut in 0..cuts {
         let level = cluster.level();
         let start = |(writer, ledger): (usize, &Ledger)| {
-            tokio::spawn(write(level.clone(), writer, ledger.clone(), (cut * writers + writer) as u64))
+            tokio::spawn(write(level.clone(), writer, ledger.clone(), (cut * writers + writer) as u64, value_bytes))
         };
         let writing: Vec<JoinHandle<()>> = ledgers.iter().enumerate().map(start).collect();
         let pause = Duration::from_millis(rng.below(pause_ms + 1) as u64);
@@ -191,7 +204,7 @@ async fn cut_power(load: Load) {
         }
         store_on(&rig, &mut cluster.nodes);
         cluster.restart_all();
-        check(&cluster.level(), &ledgers, cut, cut + 1 == cuts).await;
+        check(&cluster.level(), &ledgers, value_bytes, cut, cut + 1 == cuts).await;
     }
     let written: u64 =
         ledgers.iter().flat_map(|ledger| ledger.lock().unwrap().clone()).map(|key| key.acknowledged).sum();
@@ -211,4 +224,10 @@ async fn p01_cluster_keeps_acknowledged_writes_after_power_cuts_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 async fn p01_node_keeps_acknowledged_writes_after_power_cuts_while_its_data_grows() {
     cut_power(SINGLE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a release build and many cuts to write enough rows"]
+async fn p01_node_keeps_acknowledged_writes_after_power_cuts_during_merges() {
+    cut_power(SMALL_VALUES).await;
 }
