@@ -187,6 +187,9 @@ impl Replica {
 
     /// Handles the core's outcome of consecutive proposals. Committed commands are answered after they were applied.
     pub(super) fn on_done(&mut self, first: ProposalId, count: u32, outcome: Outcome) {
+        if matches!(outcome, Outcome::Rejected(_)) {
+            self.reserve.refund();
+        }
         for offset in 0..u64::from(count) {
             let Some(origin) = self.proposals.proposed.take(first.0.saturating_add(offset)) else { continue };
             match (outcome, origin) {

@@ -60,6 +60,13 @@ struct Room {
 
 const UNLIMITED: Room = Room { bytes: u64::MAX, limit: u64::MAX };
 
+impl Reserve {
+    /// Forgets the charges for commands that are not in the log, after the core has rejected some.
+    pub(super) fn refund(&mut self) {
+        self.position = 0;
+    }
+}
+
 impl Replica {
     /// Enables the disk reserve: as a leader, this replica refuses commands for which `may_grow` returns true while no majority has room.
     pub fn set_growth_check(&mut self, may_grow: fn(&[u8]) -> bool) {

@@ -58,6 +58,19 @@ fn c30_leader_refuses_growth_only_while_no_majority_has_room() {
 }
 
 #[test]
+fn c30_rejected_commands_use_no_room() {
+    let mut cluster = Cluster::new(1, true, 1, |options| options.raft.uncommitted_bytes_max = 1000);
+    let id = cluster.elect();
+    cluster.call(id, |replica| replica.set_growth_check(|_| true));
+    cluster.set_rooms(&[(id, 60_000)]);
+    let requests: Vec<_> = (1..=100).map(RequestId).collect();
+    requests.iter().for_each(|&request| cluster.input(id, Input::Propose { request, command: vec![0; 900].into() }));
+    cluster.wait_for(&requests);
+    assert!(cluster.replica(id).compaction.log.appended() < 10_000, "the core has rejected most of the commands");
+    assert!(cluster.write(id, 100).is_ok());
+}
+
+#[test]
 fn c30_room_of_a_silent_voter_does_not_count() {
     let (mut cluster, [leader, a, b]) = cluster(5);
     cluster.set_rooms(&[(leader, AMPLE), (a, 0), (b, AMPLE)]);
