@@ -157,7 +157,7 @@ impl StateGuard {
                 Some(answered(RESET))
             }
             StateEffect::Query { request: CHECK, .. } if !self.health.is_damaged() => {
-                let checked = machine.check_health();
+                let checked = machine.check_health().and_then(|()| machine.maintain());
                 let completion = checked.map_or_else(|error| failed("the state machine", &error), |()| answered(CHECK));
                 self.health.note(&completion);
                 Some(completion)

@@ -179,6 +179,15 @@ pub trait StateMachine: Send {
         Ok(())
     }
 
+    /// Does a short step of housekeeping that no query or later entry can observe, such as deleting unused rows.
+    /// The replica calls it after each [`check_health`](StateMachine::check_health), so that an idle state makes progress too.
+    ///
+    /// # Errors
+    /// As for [`apply`](StateMachine::apply).
+    fn maintain(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     /// Moves the damaged state out of the way without deleting it, and continues with the empty state at index 0.
     ///
     /// The replica then installs a snapshot or replays the log, and sends no queries until `required` is applied.

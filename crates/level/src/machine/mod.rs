@@ -472,6 +472,10 @@ impl StateMachine for LevelMachine {
         self.find_damage()
     }
 
+    fn maintain(&mut self) -> Result<()> {
+        self.sweep_idle()
+    }
+
     fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
         self.start_rebuild(reason, required)
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{KvOp, KvStore, Result, ScanRange};
 
-use super::{batch::Batch, head::ValueHead, layout, pins::Pins};
+use super::{LevelMachine, batch::Batch, head::ValueHead, layout, pins::Pins};
 
 /// Maximum number of rows checked with one batch.
 const STEP_ROWS: usize = 256;
@@ -14,6 +14,8 @@ const STEP_ROWS: usize = 256;
 const STEP_BYTES: usize = 1 << 20;
 /// Maximum number of steps when the state is opened.
 const OPEN_STEPS_MAX: usize = 256;
+/// Maximum number of steps in one call outside of `apply`.
+const IDLE_STEPS_MAX: usize = 32;
 /// Number of deleted rows in a batch outside of `apply`.
 const DELETED_ROWS: usize = 4096;
 
@@ -84,6 +86,19 @@ impl Sweep {
             self.next = None;
         }
         Ok(())
+    }
+}
+
+impl LevelMachine {
+    /// Continues the sweep between two batches of entries. An idle node would otherwise keep data that was deleted while a revision was pinned.
+    pub(super) fn sweep_idle(&mut self) -> Result<()> {
+        for _ in 0..IDLE_STEPS_MAX {
+            self.sweep.step(&*self.kv, &self.pins, &mut self.batch)?;
+            if self.sweep.next.is_none() && !self.sweep.is_pass_needed {
+                break;
+            }
+        }
+        self.write_pending()
     }
 }
 

@@ -205,6 +205,24 @@ fn history_without_pins_is_deleted() {
 }
 
 #[test]
+fn idle_machine_deletes_history_after_the_last_pin() {
+    let store = Arc::new(MapStore::new());
+    let mut machine = LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();
+    let puts = |value: &'static str| {
+        (0..600).map(|key| Op::Put { key: format!("{key}").into(), value: value.into() }).collect()
+    };
+    commit(&mut machine, puts("1")).unwrap();
+    let pinned = pin(&mut machine);
+    commit(&mut machine, puts("2")).unwrap();
+    let history = || store.read().rows.keys().filter(|row| row.starts_with(b"h")).count();
+    machine.maintain().unwrap();
+    assert_eq!(history(), 600);
+    query(&mut machine, Query::Release(pinned)).unwrap();
+    machine.maintain().unwrap();
+    assert_eq!(history(), 0);
+}
+
+#[test]
 fn history_is_deleted_after_a_restart() {
     let store = Arc::new(MapStore::new());
     let mut machine = LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();

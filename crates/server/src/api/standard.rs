@@ -131,6 +131,7 @@ impl HealthService {
             cluster_server::SERVICE_NAME
             | metadata_server::SERVICE_NAME
             | space_server::SERVICE_NAME
+            | verification_server::SERVICE_NAME
             | maintenance_server::SERVICE_NAME
             | monitoring_server::SERVICE_NAME => is_running && node.is_some(),
             "" | "ready" | kv_server::SERVICE_NAME | store_server::SERVICE_NAME | users_server::SERVICE_NAME => {
