@@ -78,6 +78,14 @@ impl KvEngine for StoreKvEngine {
         self.0.durability()
     }
 
+    fn unflushed_bytes(&self) -> u64 {
+        self.0.unflushed_bytes()
+    }
+
+    fn reusable_bytes(&self) -> u64 {
+        self.0.reusable_bytes()
+    }
+
     fn close(&self) {
         self.0.close();
     }

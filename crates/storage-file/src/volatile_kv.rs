@@ -7,7 +7,7 @@ use std::sync::{
 
 use bytes::Bytes;
 use coracle_core::Index;
-use coracle_storage::{KvBatch, KvStore, MakeValue, Page, Result, ScanRange};
+use coracle_storage::{KvBatch, KvStore, MakeValue, Page, Result, ScanRange, VisitRow};
 
 /// Key-value data of a store that is less durable than the log.
 ///
@@ -49,6 +49,10 @@ impl KvStore for VolatileKv {
         self.kv.scan(range, count_max, bytes_max)
     }
 
+    fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
+        self.kv.visit(range, count_max, bytes_max, visit)
+    }
+
     fn flush(&self) -> Result<Index> {
         self.kv.flush()?;
         Ok(Index(self.installed.load(Ordering::Relaxed)))
@@ -66,6 +70,26 @@ impl KvStore for VolatileKv {
         self.kv.replace_end(applied)?;
         self.installed.store(applied.0, Ordering::Relaxed);
         Ok(())
+    }
+
+    fn defragment(&self) -> Result<()> {
+        self.kv.defragment()
+    }
+
+    fn enable_checksums(&self) {
+        self.kv.enable_checksums();
+    }
+
+    fn set_aside(&self, reason: &str) -> Result<bool> {
+        let is_empty = self.kv.set_aside(reason)?;
+        if is_empty {
+            self.installed.store(0, Ordering::Relaxed);
+        }
+        Ok(is_empty)
+    }
+
+    fn check_health(&self) -> Result<()> {
+        self.kv.check_health()
     }
 
     fn never_blocks(&self) -> bool {
@@ -95,5 +119,7 @@ mod tests {
         kv.replace_end(Index(9)).unwrap();
         kv.write(Vec::new(), Index(12)).unwrap();
         assert_eq!((kv.applied().unwrap(), kv.flush().unwrap()), (Some(Index(12)), Index(9)));
+        assert!(kv.set_aside("a test").unwrap());
+        assert_eq!((kv.applied().unwrap(), kv.flush().unwrap()), (Some(Index::ZERO), Index::ZERO));
     }
 }

@@ -66,6 +66,10 @@ impl KvStore for FaultyKv {
         self.faults.operate(Op::KvWrite, 0, || self.inner.replace_end(applied))
     }
 
+    fn defragment(&self) -> Result<()> {
+        self.inner.defragment()
+    }
+
     fn enable_checksums(&self) {
         self.inner.enable_checksums();
     }

@@ -135,6 +135,10 @@ impl LogStore for FaultyLog {
             overlay.read(&*self.inner, group, from, to, bytes_max)
         })
     }
+
+    fn evict(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) {
+        self.inner.evict(group, from, to, bytes_max);
+    }
 }
 
 /// Returns the batch with half of its entries, without hard state, repairs and log start.

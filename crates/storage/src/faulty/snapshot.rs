@@ -41,6 +41,10 @@ impl SnapshotStore for FaultySnapshots {
         self.faults.operate(Op::SnapshotRead, 0, || self.inner.read(content, offset, len))
     }
 
+    fn evict(&self, content: u64) {
+        self.inner.evict(content);
+    }
+
     fn keep_only(&self, content: u64) -> Result<()> {
         self.inner.keep_only(content)
     }
