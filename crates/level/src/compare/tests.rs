@@ -274,6 +274,7 @@ fn c29_verdict_survives_a_crash_and_spares_the_rebuilt_replica() {
     assert_eq!(condemned(&group), [false, false, true]);
     group.restart(2, group.replicas[2].store.clone());
     assert_eq!(condemned(&group), [false, false, true]);
+    assert_eq!(group.replicas[2].machine.rebuild(), coracle_storage::Rebuild::WithoutOwnSnapshots);
     group.restart(2, Arc::new(MapStore::new()));
     let follow_up = group.run(Duration::from_secs(20)).unwrap();
     assert_eq!((follow_up.verdict, follow_up.suspects, condemned(&group)), (Verdict::Agreed, vec![], vec![false; 3]));

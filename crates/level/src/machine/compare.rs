@@ -93,6 +93,7 @@ impl LevelMachine {
         }
         let round = table.newest_round();
         if condemned.is_some() && condemned == feed.node().map(|node| node.0).zip(self.comparisons.copy) {
+            self.health.has_diverged = true;
             // With the copy's ID on disk, a crash before the rebuild leads back to this entry, with the same result.
             self.write()?;
             self.kv.flush()?;

@@ -19,6 +19,8 @@ pub(super) struct Health {
     hidden_until: Option<Index>,
     /// Whether the changes that were published before the rebuild may be wrong.
     is_history_suspect: bool,
+    /// Whether a comparison has found that the current state differs from the majority.
+    pub(super) has_diverged: bool,
 }
 
 fn check(damage: &OnceLock<(String, String)>) -> Result<()> {
@@ -56,14 +58,15 @@ impl LevelMachine {
         self.kv.check_health().and_then(|()| check(&self.health.damage))
     }
 
-    /// Damage that the store detected never reached a snapshot. If the store is fine, the rows themselves are wrong, perhaps for a long time.
+    /// Only divergence reaches snapshots unnoticed. Other damage may occur on all replicas alike, which must not all discard their snapshots.
     pub(super) fn rebuild_source(&self) -> Rebuild {
-        if self.kv.check_health().is_err() { Rebuild::WithOwnSnapshots } else { Rebuild::WithoutOwnSnapshots }
+        if self.health.has_diverged { Rebuild::WithoutOwnSnapshots } else { Rebuild::WithOwnSnapshots }
     }
 
     /// Sets the data aside and continues with an empty state, which stays hidden until it has reached `required`.
     pub(super) fn start_rebuild(&mut self, reason: &str, required: Index) -> Result<()> {
-        self.health.is_history_suspect |= self.rebuild_source() == Rebuild::WithoutOwnSnapshots;
+        // If the store is fine, the rows themselves are wrong, perhaps for a long time.
+        self.health.is_history_suspect |= self.health.has_diverged || self.kv.check_health().is_ok();
         self.health.hidden_until = Some(Index::MAX);
         std::mem::take(&mut self.health.damage).get_or_init(|| ("the state".to_owned(), reason.to_owned()));
         self.changes.pause();
@@ -75,6 +78,7 @@ impl LevelMachine {
             let what = "this storage engine cannot keep a copy of damaged data, and the only copy is never deleted";
             return Err(StorageError::Invalid(what.to_owned()));
         }
+        self.health.has_diverged = false;
         // Installing an empty snapshot resets every table, and keeps the feeds.
         let (mut writer, mut empty) = (snapshot::Writer::default(), BytesMut::new());
         writer.write_header(snapshot::FIRST_VERSION, 0, &mut empty);

@@ -183,7 +183,7 @@ impl Replica {
                 } else {
                     "restore a backup"
                 };
-                self.give_up(&format!("{why}; {next_step}"));
+                self.give_up(&format!("{why}; if that cannot be fixed, {next_step}"));
             }
             Some(ResetOutcome::Busy) | None => {
                 let reset_at = self.now.plus(self.options.raft.heartbeat_interval);
