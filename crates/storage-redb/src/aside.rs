@@ -2,14 +2,28 @@
 //!
 //! A damaged database may be the last copy of something, so setting one aside never deletes another.
 
-use std::path::{Path, PathBuf};
+use std::{
+    ops::Bound,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-use coracle_storage::{Result, StorageError, files};
+use coracle_core::GroupId;
+use coracle_storage::{KvStore, Result, ScanRange, StorageError, files};
 
-use crate::engine::damaged_path;
+use crate::{
+    RedbOptions,
+    database::Mode,
+    engine::{Engine, damaged_path},
+    kv::RedbKv,
+};
 
 /// Maximum number of numbered files of each kind.
 const NUMBERED_MAX: u32 = 4;
+/// Maximum number of rows that the export of a group reads at once.
+const PAGE_ROWS: usize = 4096;
+/// Size at which such a page ends.
+const PAGE_BYTES: usize = 1 << 20;
 
 /// Sets the database at `path` aside after damage stopped its engine, whether or not the engine could rename it.
 pub(crate) fn keep_damaged_database(path: &Path, reason: &str) -> Result<()> {
@@ -37,8 +51,33 @@ pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<
 
 /// Renames the intact database at `path`. Only an operator deletes it.
 pub(crate) fn keep_diverged(path: &Path, reason: &str) -> Result<()> {
-    let kept = unused(path, "diverged")?;
-    files::rename(path, &kept)?;
+    rename_diverged(path, &unused(path, "diverged")?, reason)
+}
+
+/// Copies the data of one group from the intact database at `path` to a database of its own. Only an operator deletes it.
+pub(crate) fn keep_diverged_group(path: &Path, group: GroupId, kv: &RedbKv, reason: &str) -> Result<()> {
+    let (kept, partial) = (unused(path, "diverged")?, path.with_extension("diverged.part"));
+    files::remove(&partial)?;
+    let result = export(kv, group, &partial).and_then(|()| rename_diverged(&partial, &kept, reason));
+    result.and(files::remove(&partial))
+}
+
+fn export(kv: &RedbKv, group: GroupId, to: &Path) -> Result<()> {
+    let engine = Arc::new(Engine::open(to, RedbOptions::default(), Mode::Inspect)?);
+    // On a full disk, fail instead of holding space that the other groups need.
+    engine.shared.space.close();
+    let (copy, mut range) = (RedbKv::new(engine.clone(), engine.group(group)?), ScanRange::all());
+    copy.replace_begin()?;
+    loop {
+        let page = kv.scan(&range, PAGE_ROWS, PAGE_BYTES)?;
+        let Some((last, _)) = page.last() else { return copy.replace_end(kv.applied()?.unwrap_or_default()) };
+        range.from = Bound::Excluded(last.clone());
+        copy.replace_add(page)?;
+    }
+}
+
+fn rename_diverged(from: &Path, kept: &Path, reason: &str) -> Result<()> {
+    files::rename(from, kept)?;
     tracing::warn!(reason, kept = %kept.display(), "set key-value data aside: delete the file when you no longer need it");
     Ok(())
 }

@@ -14,7 +14,7 @@ use crate::{
     changes::Changes,
     database::Part,
     engine::Shared,
-    group::{Group, Layers, Merge},
+    group::{Group, Layers, MergeProgress},
     journal,
     scan::Changed,
 };
@@ -219,7 +219,7 @@ impl Layers {
     fn begin_merge(&mut self) {
         let buffers = self.journaled;
         let rows = self.frozen.range(..buffers).map(|(changes, _)| changes.rows()).sum();
-        self.merge = Some(Merge { buffers, journal_end: self.journal.end, rows, merged_rows: 0, last: None });
+        self.merge = Some(MergeProgress { buffers, journal_end: self.journal.end, rows, merged_rows: 0, last: None });
         self.is_merge_due &= buffers < self.frozen.len() || self.is_freeze_due;
         self.ticks = 0;
     }

@@ -19,7 +19,7 @@ use crate::{
 /// Page cache of a copy while it is being filled.
 const CACHE_BYTES: usize = 8 << 20;
 
-pub(crate) struct Copy {
+pub(crate) struct FileCopy {
     /// Changes since the last slice. `None` after an error.
     transaction: Option<WriteTransaction>,
     db: Redb,
@@ -33,9 +33,9 @@ pub(crate) struct Copy {
     pub(crate) is_outdated: bool,
 }
 
-impl Copy {
+impl FileCopy {
     /// Creates a database in an empty file. Its writes do not wait for space.
-    pub(crate) fn create(backing: Arc<Backing>, place: String) -> Result<Copy> {
+    pub(crate) fn create(backing: Arc<Backing>, place: String) -> Result<FileCopy> {
         let (transaction, db) = catch_panic(&place, "create a database", || {
             let db = Redb::builder().set_cache_size(CACHE_BYTES).create_with_backend(Device::new(
                 backing,
@@ -47,7 +47,7 @@ impl Copy {
             Ok((Some(transaction), db))
         })?;
         let (usage, position) = (Usage::empty(), Position::default());
-        Ok(Copy { transaction, db, place, usage, position, failure: None, is_outdated: false })
+        Ok(FileCopy { transaction, db, place, usage, position, failure: None, is_outdated: false })
     }
 
     /// Runs a step, unless an earlier one has failed.
@@ -102,7 +102,7 @@ impl Copy {
     /// Completes the file. It is durable when this returns.
     pub(crate) fn close(mut self) -> Result<()> {
         self.commit()?;
-        let Copy { transaction, db, place, .. } = self;
+        let FileCopy { transaction, db, place, .. } = self;
         catch_panic(&place, "close the copy", || {
             transaction.map(WriteTransaction::abort).transpose()?;
             Ok(db.close()?)

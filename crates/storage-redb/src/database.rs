@@ -21,7 +21,7 @@ use redb::{
 
 use crate::{
     checksums::Checksummed,
-    copy::Copy,
+    copy::FileCopy,
     device::{Backing, Device, Space, is_damage},
     disk::{Disk, with_suffix},
     engine::lock,
@@ -113,7 +113,7 @@ pub(crate) struct Database {
 pub(crate) struct Writer {
     pub(crate) usage: Usage,
     /// The copy that is being filled, if any.
-    pub(crate) copy: Option<Copy>,
+    pub(crate) copy: Option<FileCopy>,
 }
 
 /// An instance of redb. Views and tables keep it open.
@@ -152,7 +152,7 @@ impl Database {
         if found.is_none() {
             // Create the database under another name. After a power cut, a file with the final name is always complete.
             let new = with_suffix(path, ".new");
-            Copy::create(Backing::new(disk.create(&new)?, mode == Mode::Checksums), new.display().to_string())?
+            FileCopy::create(Backing::new(disk.create(&new)?, mode == Mode::Checksums), new.display().to_string())?
                 .close()?;
             disk.rename(&new, path)?;
         }
@@ -308,6 +308,16 @@ impl View {
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Returns whether a group other than `group` was ever written.
+    pub(crate) fn has_other_groups(&self, group: GroupId) -> std::result::Result<bool, redb::Error> {
+        for row in self.transaction.open_table(GROUPS)?.iter()? {
+            if row?.0.value() != group.0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the applied index of a group, or `None` if the group was never written.

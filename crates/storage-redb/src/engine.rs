@@ -227,13 +227,13 @@ impl Shared {
         change: impl FnOnce(&crate::database::Transaction) -> std::result::Result<(), redb::Error>,
     ) -> Result<()> {
         self.check()?;
-        self.database.transact(operation, change).inspect_err(|error| self.stop(error))
+        self.database.transact(operation, change).map_err(|error| self.fail(error))
     }
 
     /// Makes the last commit visible to all groups, so that redb can reuse older pages. `committed` returns the number of a group's frozen buffers in it.
     pub(crate) fn refresh(&self, committed: impl Fn(&Group) -> usize) -> Result<()> {
         let _one = lock(&self.refreshing);
-        let view: View = self.database.view()?;
+        let view: View = self.database.view().map_err(|error| self.fail(error))?;
         // Clone the groups to release the lock: opening a group may wait for a commit.
         for group in self.groups() {
             let table = self.read("read the data", || view.table(group.id, Part::Rows))?;
@@ -248,7 +248,20 @@ impl Shared {
         operation: &str,
         call: impl FnOnce() -> std::result::Result<T, redb::Error>,
     ) -> Result<T> {
-        self.database.read(operation, call).inspect_err(|error| self.stop(error))
+        self.database.read(operation, call).map_err(|error| self.fail(error))
+    }
+
+    /// Stops the engine, and returns the error to report. Damage that another thread found takes precedence, because it makes calls in progress fail with I/O errors.
+    pub(crate) fn fail(&self, error: StorageError) -> StorageError {
+        self.stop(&error);
+        self.check().err().filter(StorageError::is_damage).unwrap_or(error)
+    }
+
+    /// Returns whether a group other than `id` is open, or has data in the file.
+    pub(crate) fn has_other_groups(&self, id: GroupId) -> Result<bool> {
+        let view = self.database.view().map_err(|error| self.fail(error))?;
+        let is_stored = self.read("list the groups", || view.has_other_groups(id))?;
+        Ok(is_stored || self.groups().iter().any(|group| group.id != id))
     }
 
     /// Returns an error if the engine has stopped.
@@ -260,7 +273,7 @@ impl Shared {
     pub(crate) fn stop(&self, error: &StorageError) {
         let renaming = lock(&self.renaming);
         if self.stopped.set(later_error(error)).is_ok() {
-            tracing::error!(place = %self.database.place(), %error, "the key-value data accepts no more calls after an error");
+            tracing::error!(place = %self.database.place(), %error, "key-value store stopped");
             if error.is_damage() {
                 self.database.detach();
                 if let Err(error) = self.database.disk.rename(&self.path, &damaged_path(&self.path)) {

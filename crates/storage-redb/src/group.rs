@@ -43,7 +43,7 @@ pub(crate) struct Layers {
     /// Numbers of the journal's chunks.
     pub(crate) journal: Range<u64>,
     /// The merge in progress.
-    pub(crate) merge: Option<Merge>,
+    pub(crate) merge: Option<MergeProgress>,
     /// Whether all frozen buffers must be merged, however small they are.
     pub(crate) is_merge_due: bool,
     /// Number of timer ticks for which changes have waited for a merge.
@@ -72,7 +72,7 @@ pub(crate) struct Layers {
 
 /// Progress of merging the oldest frozen buffers into the committed rows, in key order.
 #[derive(Clone, Debug)]
-pub(crate) struct Merge {
+pub(crate) struct MergeProgress {
     /// Number of buffers.
     pub(crate) buffers: usize,
     /// End of their chunks in the journal.
@@ -214,7 +214,7 @@ mod tests {
         layers.freeze();
         assert_eq!(layers.merge_allowance(4000), None);
         let mut allowance = |merged_rows| {
-            layers.merge = Some(Merge { buffers: 1, journal_end: 1, rows: 10, merged_rows, last: None });
+            layers.merge = Some(MergeProgress { buffers: 1, journal_end: 1, rows: 10, merged_rows, last: None });
             layers.merge_allowance(4000)
         };
         assert_eq!([0, 2, 10].map(&mut allowance), [Some(1000), Some(2000), Some(6000)]);

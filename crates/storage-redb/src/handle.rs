@@ -1,12 +1,13 @@
 //! Handles that outlive a database.
 //!
 //! An engine never recovers from a stop. Setting its database aside starts a new engine, and each group moves over when it asks to.
+//! An intact database with several groups stays in use: only the data of the group that asks is set aside.
 
 use std::{
     collections::HashMap,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError, RwLock, RwLockReadGuard,
+        Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, Weak,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -28,7 +29,9 @@ pub(crate) struct Engines {
     options: RedbOptions,
     current: Mutex<Arc<Engine>>,
     /// The data of each open group. Held while a database is set aside.
-    groups: Mutex<HashMap<GroupId, Arc<RwLock<Attached>>>>,
+    groups: Mutex<HashMap<GroupId, Weak<RwLock<Attached>>>>,
+    /// Held while the data of a single group is set aside.
+    exporting: Mutex<()>,
     is_closed: AtomicBool,
     /// Whether older damaged databases may exist that can be deleted once all groups have data again.
     has_superseded: AtomicBool,
@@ -38,11 +41,13 @@ pub(crate) struct Engines {
 struct Attached {
     engine: Arc<Engine>,
     kv: RedbKv,
+    /// Number of times that the data was set aside.
+    generation: u64,
 }
 
 impl Attached {
     fn new(engine: Arc<Engine>, group: GroupId) -> Result<Attached> {
-        Ok(Attached { kv: RedbKv::new(engine.clone(), engine.group(group)?), engine })
+        Ok(Attached { kv: RedbKv::new(engine.clone(), engine.group(group)?), engine, generation: 0 })
     }
 }
 
@@ -53,6 +58,7 @@ impl Engines {
             current: Mutex::new(Arc::new(Engine::open(path, options.clone(), mode)?)),
             options,
             groups: Mutex::default(),
+            exporting: Mutex::default(),
             is_closed: AtomicBool::new(false),
             has_superseded: AtomicBool::new(mode != Mode::Inspect),
         })
@@ -85,15 +91,18 @@ impl Engines {
         Ok(new)
     }
 
-    /// Deletes the damaged databases between the first and the newest, if every group has durable data in an intact one.
+    /// Deletes the damaged databases between the first and the newest, if every open group has durable data in an intact one.
     fn delete_superseded(&self) {
         if !self.has_superseded.load(Ordering::Relaxed) {
             return;
         }
         let groups = lock(&self.groups);
         let shared = &self.current().shared;
-        let restored = shared.groups().iter().filter(|group| group.lock().flushed > Index::ZERO).count();
-        if restored == groups.len() && shared.check().is_ok() {
+        let known = shared.groups();
+        let is_restored = |id| known.iter().any(|group| group.id == id && group.lock().flushed > Index::ZERO);
+        if groups.iter().all(|(id, attached)| attached.strong_count() == 0 || is_restored(*id))
+            && shared.check().is_ok()
+        {
             self.has_superseded.store(false, Ordering::Relaxed);
             if let Err(error) = aside::delete_superseded(&self.path) {
                 tracing::warn!(%error, "cannot delete old damaged key-value data");
@@ -112,21 +121,34 @@ pub(crate) struct Handle {
 impl Handle {
     pub(crate) fn open(engines: &Arc<Engines>, group: GroupId) -> Result<Handle> {
         let mut groups = lock(&engines.groups);
-        let attached = match groups.get(&group) {
-            Some(attached) => attached.clone(),
-            None => Arc::new(RwLock::new(Attached::new(engines.current(), group)?)),
+        let current = engines.current();
+        let attached = match groups.get(&group).and_then(Weak::upgrade) {
+            Some(attached) if Arc::ptr_eq(&read(&attached).engine, &current) => attached,
+            // Handles of an earlier engine keep failing, because their users do not know that the data is gone.
+            _ => Arc::new(RwLock::new(Attached::new(current, group)?)),
         };
-        groups.insert(group, attached.clone());
+        groups.insert(group, Arc::downgrade(&attached));
         Ok(Handle { engines: engines.clone(), group, attached })
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Attached> {
         read(&self.attached)
     }
+
+    /// Sets the data of this group aside, and leaves the other groups alone.
+    fn set_group_aside(&self, reason: &str) -> Result<()> {
+        let _one = lock(&self.engines.exporting);
+        let kv = self.read().kv.clone();
+        aside::keep_diverged_group(&self.engines.path, self.group, &kv, reason)?;
+        kv.replace_begin()?;
+        kv.replace_end(Index::ZERO)?;
+        self.attached.write().unwrap_or_else(PoisonError::into_inner).generation += 1;
+        Ok(())
+    }
 }
 
 fn read(attached: &RwLock<Attached>) -> RwLockReadGuard<'_, Attached> {
-    // The only writer assigns a complete value.
+    // Writers assign complete values.
     attached.read().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -134,11 +156,21 @@ fn read(attached: &RwLock<Attached>) -> RwLockReadGuard<'_, Attached> {
 #[warn(clippy::missing_trait_methods)]
 impl KvStore for Handle {
     fn set_aside(&self, reason: &str) -> Result<bool> {
-        let _one = lock(&self.engines.groups);
+        let mut groups = lock(&self.engines.groups);
         let old = self.read().engine.clone();
+        // If this check fails, the engine has stopped, and `successor` handles that.
+        if old.shared.has_other_groups(self.group).unwrap_or(false) && old.shared.check().is_ok() {
+            drop(groups);
+            match self.set_group_aside(reason) {
+                Err(_) if old.shared.check().is_err() => groups = lock(&self.engines.groups),
+                result => return result.map(|()| true),
+            }
+        }
         let new = Attached::new(self.engines.successor(&old, reason)?, self.group)?;
         // Calls in progress end soon, because their engine has stopped.
-        *self.attached.write().unwrap_or_else(PoisonError::into_inner) = new;
+        let mut attached = self.attached.write().unwrap_or_else(PoisonError::into_inner);
+        *attached = Attached { generation: attached.generation + 1, ..new };
+        groups.insert(self.group, Arc::downgrade(&self.attached));
         Ok(true)
     }
 
@@ -149,13 +181,13 @@ impl KvStore for Handle {
     fn begin_flush(&self) -> Result<Option<FlushJob>> {
         let attached = self.read();
         let Some(job) = attached.kv.begin_flush()? else { return Ok(None) };
-        let (engine, attached) = (attached.engine.clone(), self.attached.clone());
+        let (generation, attached) = (attached.generation, self.attached.clone());
         let engines = self.engines.clone();
         Ok(Some(Box::new(move || {
             let flushed = job();
             engines.delete_superseded();
-            // Neither an index nor an error from the old database says anything about the new one.
-            if Arc::ptr_eq(&engine, &read(&attached).engine) { flushed } else { Ok(Index::ZERO) }
+            // Neither an index nor an error from the old data says anything about the new data.
+            if generation == read(&attached).generation { flushed } else { Ok(Index::ZERO) }
         })))
     }
 

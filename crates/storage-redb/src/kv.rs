@@ -138,7 +138,7 @@ impl RedbKv {
 
     /// Stops the engine if a read failed. The caller must not hold the lock of the group.
     fn stop_on_error<T>(&self, result: Result<T>) -> Result<T> {
-        result.inspect_err(|error| self.engine.shared.stop(error))
+        result.map_err(|error| self.engine.shared.fail(error))
     }
 
     /// Writes the value that `make` computes: as a batch with the index `applied`, or else as part of the next batch.

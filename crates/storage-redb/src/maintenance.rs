@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_storage::{Result, StorageError};
+use coracle_storage::{Result, StorageError, files};
 
 use crate::{
     database::Writer,
@@ -35,6 +35,8 @@ const SHRINK_DELAY: Duration = Duration::from_secs(2);
 const SHRINK_BYTES_MIN: u64 = 16 << 20;
 /// Free space that an explicit request to defragment tolerates, in addition to a quarter of the data.
 const DEFRAGMENT_SLACK: u64 = 2 << 20;
+/// Files below this size are migrated without regard to the disk reserve.
+const SMALL_BYTES: u64 = 16 << 20;
 
 /// State that the maintenance thread shares with the engine.
 #[derive(Default)]
@@ -115,7 +117,8 @@ impl Shared {
         if begun < rewrites.not_before || !(is_shrink_due || is_migration_due) {
             return;
         }
-        let result = self.rewrite();
+        // A shrink may use the reserve, because it frees space.
+        let result = if is_wasteful { self.rewrite() } else { self.migrate() };
         if let Err(error) = &result {
             rewrites.not_before = Instant::now() + RETRY_MIN.max(begun.elapsed() * PAUSE_FACTOR);
             if !rewrites.has_failed && self.check_open().is_ok() {
@@ -124,6 +127,14 @@ impl Shared {
             }
         }
         (rewrites.has_failed, rewrites.wasteful_since) = (result.is_err(), None);
+    }
+
+    /// Adds page checksums. All nodes do that at once, so it leaves as much space free as the default disk reserve.
+    fn migrate(&self) -> Result<()> {
+        if self.file_bytes() < SMALL_BYTES {
+            return self.rewrite();
+        }
+        self.rewrite_leaving((files::disk_space(&self.path)?.size_bytes / 20).clamp(32 << 20, 1 << 30))
     }
 
     /// Returns whether the file should be shrunk.
@@ -167,6 +178,13 @@ impl Shared {
         {
             self.check_open()?;
             self.check_space()?;
+            // The request may have been used up by an earlier merge, or have found no room to freeze the changes.
+            if layers.is_unfrozen(target) {
+                self.request_merge(group, &mut layers);
+            } else if layers.merge.is_none() {
+                layers.is_merge_due = true;
+                self.queue_commit(group);
+            }
             layers = group.wait(layers);
         }
         self.check_open()

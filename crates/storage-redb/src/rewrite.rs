@@ -9,7 +9,7 @@ use std::{
 use coracle_storage::{Result, StorageError, files};
 
 use crate::{
-    copy::Copy,
+    copy::FileCopy,
     database::Writer,
     device::Backing,
     disk::with_suffix,
@@ -31,6 +31,8 @@ pub(crate) struct Rewrite<'a> {
     backing: Arc<Backing>,
     /// Estimated size of the copy.
     needed: u64,
+    /// Free space that the copy leaves.
+    margin: u64,
 }
 
 impl Shared {
@@ -38,9 +40,14 @@ impl Shared {
     ///
     /// Fails with [`StorageError::Full`] if there is no space for the copy. The engine stops only after damage, or a failed write or sync.
     pub(crate) fn rewrite(&self) -> Result<()> {
+        self.rewrite_leaving(0)
+    }
+
+    /// Rewrites the database, and leaves at least `reserve` bytes free.
+    pub(crate) fn rewrite_leaving(&self, reserve: u64) -> Result<()> {
         let _one = lock(&self.maintenance.rewriting);
         let (begun, bytes_before) = (Instant::now(), self.file_bytes());
-        let mut rewrite = Rewrite::begin(self)?;
+        let mut rewrite = Rewrite::begin(self, reserve)?;
         while !rewrite.step()? {
             self.check_open()?;
         }
@@ -70,22 +77,26 @@ impl Shared {
 }
 
 impl<'a> Rewrite<'a> {
-    pub(crate) fn begin(shared: &'a Shared) -> Result<Rewrite<'a>> {
+    pub(crate) fn begin(shared: &'a Shared, reserve: u64) -> Result<Rewrite<'a>> {
         shared.check()?;
         let disk = &shared.database.disk;
         let target = disk.find(&shared.path)?.unwrap_or_else(|| shared.path.clone());
-        let live = shared.measure()?;
-        let needed = live.saturating_add(live / 4 + MARGIN_BYTES);
-        if disk.available_bytes(&target)? < needed {
-            return Err(full(&target, needed));
-        }
+        let margin = reserve.max(MARGIN_BYTES);
+        let check_space = |live: u64| {
+            let needed = live.saturating_add(live / 4 + margin);
+            if disk.available_bytes(&target)? < needed { Err(full(&target, needed)) } else { Ok(needed) }
+        };
+        // Measuring may read the whole file, so first check what is already known.
+        let known = shared.database.writer().usage.live_bytes();
+        check_space(known.unwrap_or_default())?;
+        let needed = check_space(shared.measure()?)?;
         let has_checksums =
             shared.database.has_checksums() || shared.maintenance.wants_checksums.load(Ordering::SeqCst);
         let path = with_suffix(&target, COPY_SUFFIX);
         let backing = Backing::new(disk.create(&path)?, has_checksums);
-        let rewrite = Rewrite { shared, target, path, backing, needed };
+        let rewrite = Rewrite { shared, target, path, backing, needed, margin };
         shared.space.set_spare(Some(rewrite.backing.clone()));
-        let copy = Copy::create(rewrite.backing.clone(), rewrite.path.display().to_string());
+        let copy = FileCopy::create(rewrite.backing.clone(), rewrite.path.display().to_string());
         let copy = copy.map_err(|error| rewrite.copy_error(error))?;
         shared.database.writer().copy = Some(copy);
         Ok(rewrite)
@@ -107,7 +118,7 @@ impl<'a> Rewrite<'a> {
         let mut copied = 0;
         loop {
             let available = shared.database.disk.available_bytes(&self.target)?;
-            if available < MARGIN_BYTES {
+            if available < self.margin {
                 return Err(full(&self.target, self.needed));
             }
             let bytes_max = shared.pacing.copy_bytes.min(available / 4);
@@ -136,7 +147,7 @@ impl<'a> Rewrite<'a> {
         self.shared.database.disk.remove(&self.path)?;
         self.backing = Backing::new(self.shared.database.disk.create(&self.path)?, self.backing.has_checksums());
         self.shared.space.set_spare(Some(self.backing.clone()));
-        let copy = Copy::create(self.backing.clone(), self.path.display().to_string());
+        let copy = FileCopy::create(self.backing.clone(), self.path.display().to_string());
         let copy = copy.map_err(|error| self.copy_error(error))?;
         self.shared.database.writer().copy = Some(copy);
         Ok(())

@@ -211,7 +211,7 @@ pub trait KvStore: Send + Sync {
     /// Works after damage has stopped the store, and on a healthy store whose replica has diverged. `reason` is logged.
     /// Returns `false` and changes nothing if the store cannot keep its data elsewhere. A store in memory may drop the data instead.
     ///
-    /// Groups that share a file lose their data together: each of the others fails with [`StorageError::Damaged`](crate::StorageError::Damaged) until it calls this method too.
+    /// Groups that share a damaged file lose their data together: each of the others fails with [`StorageError::Damaged`](crate::StorageError::Damaged) until it calls this method too.
     /// A flush job that was started before the call and ends after it returns index 0.
     ///
     /// # Errors

@@ -1,9 +1,9 @@
 //! Setting a database aside while it is open.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, sync::Arc};
 
 use coracle_core::{GroupId, Index};
-use coracle_storage::{KvEngine, KvStore, StorageError};
+use coracle_storage::{KvEngine, KvStore, ScanRange, StorageError};
 
 use super::{GROUP, new_engine, put};
 use crate::{RedbEngine, RedbOptions};
@@ -13,17 +13,22 @@ fn store(kv: &dyn KvStore, value: &'static str) {
     kv.flush().unwrap();
 }
 
+fn damage(engine: &RedbEngine) {
+    engine.engines.current().shared.stop(&StorageError::damaged("the state", "a test"));
+}
+
 fn value_in(path: &Path) -> bytes::Bytes {
     RedbEngine::open(path, RedbOptions::default()).unwrap().kv(GROUP).unwrap().get(b"a").unwrap().unwrap()
 }
 
 #[test]
-fn groups_that_share_a_file_set_it_aside_once() {
+fn groups_that_share_a_damaged_file_set_it_aside_once() {
     let (_directory, path, engine) = new_engine();
     let [kv, same, other] = [GROUP, GROUP, GroupId(2)].map(|group| engine.kv(group).unwrap());
     store(&*kv, "old");
     store(&*other, "old");
     let flush = kv.begin_flush().unwrap().unwrap();
+    damage(&engine);
     assert!(kv.set_aside("a test").unwrap());
     assert_eq!(flush().unwrap(), Index::ZERO);
     assert_eq!((same.applied().unwrap(), same.get(b"a").unwrap()), (Some(Index::ZERO), None));
@@ -33,8 +38,57 @@ fn groups_that_share_a_file_set_it_aside_once() {
     assert!(other.set_aside("a test").unwrap());
     assert_eq!(other.get(b"a").unwrap(), None);
     assert_eq!(kv.get(b"a").unwrap().unwrap(), "new");
-    assert!(!path.with_extension("diverged.2").exists());
-    assert_eq!(value_in(&path.with_extension("diverged.1")), "old");
+    assert!(!path.with_extension("aside.newest").exists());
+    assert_eq!(value_in(&path.with_extension("aside")), "old");
+}
+
+#[test]
+fn c31_diverged_group_leaves_the_data_of_other_groups_alone() {
+    for is_other_open in [true, false] {
+        let (_directory, path, engine) = new_engine();
+        store(&*engine.kv(GroupId(2)).unwrap(), "other");
+        drop(engine);
+        let engine = RedbEngine::open(&path, RedbOptions::default()).unwrap();
+        let (kv, other) = (engine.kv(GROUP).unwrap(), is_other_open.then(|| engine.kv(GroupId(2)).unwrap()));
+        store(&*kv, "old");
+        kv.write((0..3).map(|key| put(format!("{key}"), vec![1; 600_000])).collect(), Index(4)).unwrap();
+        let rows = |kv: &dyn KvStore| kv.scan(&ScanRange::all(), usize::MAX, usize::MAX).unwrap();
+        let (old, flush) = (rows(&*kv), kv.begin_flush().unwrap().unwrap());
+        assert!(kv.set_aside("a test").unwrap());
+        assert_eq!((kv.applied().unwrap(), rows(&*kv).len()), (Some(Index::ZERO), 0));
+        store(&*kv, "new");
+        assert_eq!(flush().unwrap(), Index::ZERO);
+        let other = other.unwrap_or_else(|| engine.kv(GroupId(2)).unwrap());
+        assert_eq!(other.get(b"a").unwrap().unwrap(), "other");
+        let kept = RedbEngine::open(&path.with_extension("diverged.1"), RedbOptions::default()).unwrap();
+        let kept = kept.kv(GROUP).unwrap();
+        assert!(rows(&*kept) == old && kept.applied().unwrap() == Some(Index(4)));
+    }
+}
+
+#[test]
+fn stopped_group_restarts_after_its_file_was_set_aside() {
+    let (_directory, _, engine) = new_engine();
+    let [kv, stopped] = [GROUP, GroupId(2)].map(|group| engine.kv(group).unwrap());
+    let old = Arc::downgrade(&engine.engines.current());
+    damage(&engine);
+    assert!(kv.set_aside("a test").unwrap());
+    store(&*engine.kv(GroupId(2)).unwrap(), "new");
+    assert!(stopped.get(b"a").unwrap_err().is_damage());
+    drop(stopped);
+    assert!(old.upgrade().is_none(), "the old file is still open");
+}
+
+#[test]
+fn c31_calls_in_progress_report_the_damage_that_another_thread_found() {
+    let (_directory, _, engine) = new_engine();
+    let shared = &engine.engines.current().shared;
+    let committed = shared.transact("commit", |transaction| {
+        damage(&engine);
+        transaction.set_applied(GROUP, Index(1))
+    });
+    assert!(committed.unwrap_err().is_damage());
+    assert!(shared.read("read", || Err::<(), _>(redb::Error::PreviousIo)).unwrap_err().is_damage());
 }
 
 #[test]
@@ -42,7 +96,7 @@ fn damaged_database_is_replaced_in_the_same_process() {
     let (_directory, path, engine) = new_engine();
     let kv = engine.kv(GROUP).unwrap();
     store(&*kv, "old");
-    engine.engines.current().shared.stop(&StorageError::damaged("the state", "a test"));
+    damage(&engine);
     assert!(kv.check_health().unwrap_err().is_damage());
     assert!(kv.set_aside("a test").unwrap());
     kv.check_health().unwrap();

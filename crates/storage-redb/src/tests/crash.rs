@@ -99,7 +99,7 @@ fn work(disk: &SimDisk, history: &mut History, is_migrating: bool) -> Outcome {
     if is_migrating {
         engine.shared.maintenance.enable_checksums();
     }
-    let mut rewrite = Rewrite::begin(&engine.shared)?;
+    let mut rewrite = Rewrite::begin(&engine.shared, 0)?;
     while !rewrite.step()? {
         history.advance(disk, &kv, 1)?;
     }

@@ -162,11 +162,22 @@ fn shrinking_needs_space_only_for_the_live_data() {
 }
 
 #[test]
+fn rewrite_leaves_the_reserve_that_it_is_given() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Plain, 1 << 20).unwrap();
+    fill(&kv, 0..10, 1);
+    let occupied = disk.lock().occupied_pages();
+    disk.lock().capacity = Some(occupied + (8 << 20) / PAGE);
+    assert!(matches!(engine.shared.rewrite_leaving(8 << 20), Err(StorageError::Full { .. })));
+    engine.shared.rewrite_leaving(4 << 20).unwrap();
+}
+
+#[test]
 fn commit_takes_the_space_of_an_incomplete_copy() {
     let disk = SimDisk::default();
     let (engine, kv) = disk.start(Mode::Plain, 1 << 20).unwrap();
     fill(&kv, 0..60, 1);
-    let mut rewrite = Rewrite::begin(&engine.shared).unwrap();
+    let mut rewrite = Rewrite::begin(&engine.shared, 0).unwrap();
     while disk.lock().occupied_pages() < 90 * VALUE_BYTES / PAGE {
         assert!(!rewrite.step().unwrap());
     }
