@@ -51,7 +51,7 @@ pub(super) struct State {
     damage: Option<StorageError>,
 }
 
-/// How fast a replica should hash.
+/// Speed at which a replica hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
     /// An operator is waiting.
