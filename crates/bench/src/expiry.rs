@@ -30,7 +30,7 @@ const LOADERS: u64 = 4;
 const BATCH_KEYS: u64 = 100;
 /// Number of other puts per second, and of the clients that send them.
 const RATE: u32 = 500;
-const CLIENTS: u32 = 16;
+const CLIENTS: u32 = 128;
 /// Number and size of the values that are counted and cleared.
 const RANGE_KEYS: u64 = 100_000;
 const RANGE_VALUE_BYTES: usize = 2000;
