@@ -1,9 +1,11 @@
 //! Changes in memory that are not committed to the database yet.
 
-use std::ops::Bound;
+use std::{ops::Bound, sync::OnceLock};
 
 use coracle_core::Index;
 use coracle_storage::Rows;
+
+use crate::filter::{Filter, KeyHash};
 
 /// Approximate memory overhead of a row.
 const ROW_BYTES: usize = 32;
@@ -18,6 +20,8 @@ pub(crate) struct Changes {
     rows: Rows,
     size: Size,
     applied: Index,
+    /// Built once the changes are frozen, if they stay in memory for long.
+    filter: OnceLock<Filter>,
     /// Buffer for encoding a row, kept to reuse its memory.
     row: Vec<u8>,
 }
@@ -62,6 +66,16 @@ impl Changes {
     /// Returns the changed value of a key, `Some(None)` if the key was deleted, and `None` if it did not change.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.rows.get(key).map(value)
+    }
+
+    /// Speeds up lookups of unchanged keys. No changes may follow.
+    pub(crate) fn build_filter(&self) {
+        self.filter.get_or_init(|| Filter::new(self.size.rows, self.iter().map(|(key, _)| key)));
+    }
+
+    /// Returns `false` if the key certainly did not change.
+    pub(crate) fn may_contain(&self, hash: KeyHash) -> bool {
+        self.filter.get().is_none_or(|filter| filter.may_contain(hash))
     }
 
     /// Sets a key, or deletes it if `value` is `None`.

@@ -94,6 +94,7 @@ impl Shared {
         })?;
         for Flush { group, buffers, next_chunk } in &flushes {
             if let Some(next) = *next_chunk {
+                buffers.iter().for_each(|changes| changes.build_filter());
                 let mut layers = group.lock();
                 let journaled = layers.journaled + buffers.len();
                 layers.mark_durable(journaled);

@@ -73,5 +73,6 @@ pub(crate) fn load(database: &Database, journal: &Table, applied: Index) -> Resu
         let (chunk, _): (Chunk<'_>, _) = bincode::borrow_decode_from_slice(encoded, config).map_err(|_| damaged())?;
         chunk.into_iter().for_each(|(key, value)| changes.set(key, value));
     }
+    changes.build_filter();
     Ok((changes, chunks.unwrap_or_default()))
 }

@@ -16,6 +16,7 @@ use crate::{
     changes::Changes,
     database::{Part, Table, check, check_bounds},
     engine::Engine,
+    filter::KeyHash,
     gaps,
     group::{Frozen, Group, Layers},
     scan::{self, Chunk},
@@ -373,7 +374,8 @@ impl Layers {
 }
 
 fn find<'a>(frozen: &'a Frozen, key: &[u8]) -> Option<Option<&'a [u8]>> {
-    frozen.iter().rev().find_map(|(changes, _)| changes.get(key))
+    let hash = (!frozen.is_empty()).then(|| KeyHash::of(key))?;
+    frozen.iter().rev().filter(|(changes, _)| changes.may_contain(hash)).find_map(|(changes, _)| changes.get(key))
 }
 
 fn check_size(key: &[u8], value: &[u8]) -> Result<()> {

@@ -40,6 +40,7 @@ mod database;
 mod device;
 mod disk;
 mod engine;
+mod filter;
 mod gaps;
 mod group;
 mod handle;
