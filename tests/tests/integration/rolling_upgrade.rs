@@ -97,8 +97,13 @@ fn expect_rejected_by(node: &mut Node, older: &Path) {
     stop(node);
     node.program = Some(older.to_owned());
     node.start();
-    assert_eq!(node.wait().code(), Some(78), "{}", node.log_tail());
-    assert!(node.log_since_start().contains("cluster format"), "{}", node.log_tail());
+    // 62e287fd opens the database before it checks the identity, so a file with page checksums fails first.
+    let reason = match node.wait().code() {
+        Some(78) => "cluster format",
+        Some(74) => "Manual upgrade required",
+        other => panic!("exit code {other:?}: {}", node.log_tail()),
+    };
+    assert!(node.log_since_start().contains(reason), "{}", node.log_tail());
     node.program = None;
     node.start();
     node.expect_ready();
