@@ -38,7 +38,7 @@ pub(crate) struct Pacing {
     pub(crate) freeze_bytes: usize,
     /// Maximum size of a buffer in a database without a journal, where each merge is a single transaction.
     pub(crate) unjournaled_bytes: usize,
-    /// Maximum number of rows in one transaction of a merge. This bounds the pages that it copies.
+    /// Maximum number of rows in one transaction of a merge. This bounds the pages that it copies, and so the time for which it delays writes and log syncs.
     pub(crate) merge_rows: usize,
     /// Size of the rows after which a transaction of a merge ends.
     pub(crate) merge_bytes: usize,
@@ -51,10 +51,17 @@ impl Default for Pacing {
         Pacing {
             freeze_bytes: 16 << 20,
             unjournaled_bytes: 4 << 20,
-            merge_rows: 8192,
-            merge_bytes: 4 << 20,
+            merge_rows: 2048,
+            merge_bytes: 2 << 20,
             copy_bytes: 4 << 20,
         }
+    }
+}
+
+impl Pacing {
+    /// Returns the number of rows or pages up to which buffers skip the journal. That saves writing them twice, which is worth a longer transaction.
+    fn small_rows(&self) -> usize {
+        4 * self.merge_rows
     }
 }
 
@@ -115,7 +122,7 @@ impl Shared {
         let layers = group.lock();
         let buffers: Vec<_> = layers.frozen.range(layers.journaled..).map(|(changes, _)| changes.clone()).collect();
         let rows: usize = buffers.iter().map(|changes| changes.rows()).sum();
-        let is_small = (rows as u64).min(self.file_bytes() / PAGE_BYTES) <= self.pacing.merge_rows as u64;
+        let is_small = (rows as u64).min(self.file_bytes() / PAGE_BYTES) <= self.pacing.small_rows() as u64;
         // After a crash, older changes in the journal would hide newer ones in the rows.
         let is_journaled = layers.journaled > 0 || (self.has_journal() && !is_small);
         (!buffers.is_empty()).then(|| Flush { group, buffers, next_chunk: is_journaled.then_some(layers.journal.end) })
@@ -184,7 +191,7 @@ impl Shared {
         let is_waiting = layers.is_unfrozen(layers.written) || !layers.frozen.is_empty();
         layers.ticks = if is_waiting && !layers.is_replacing { layers.ticks + 1 } else { 0 };
         let (rows, deletes) = layers.buffers().fold((0, 0), |sum, it| (sum.0 + it.rows(), sum.1 + it.deletes()));
-        let is_early = rows <= self.pacing.merge_rows || deletes >= rows / 4;
+        let is_early = rows <= self.pacing.small_rows() || deletes >= rows / 4;
         if layers.ticks >= if is_early { TICKS_EARLY } else { TICKS_MAX } {
             self.request_merge(group, &mut layers);
         }
@@ -206,7 +213,7 @@ impl Shared {
     /// Estimates the disk space that the changes in memory will need: their own size, and the pages that one transaction copies.
     pub(crate) fn unflushed_bytes(&self, layers: &Layers) -> u64 {
         let rows = layers.buffers().map(Changes::rows).sum::<usize>();
-        let rows = if self.has_journal() { rows.min(self.pacing.merge_rows) } else { rows };
+        let rows = if self.has_journal() { rows.min(self.pacing.small_rows()) } else { rows };
         let copied = (rows as u64 * PAGE_BYTES).min(self.file_bytes());
         layers.buffers().map(Changes::bytes).sum::<usize>() as u64 + copied
     }

@@ -28,7 +28,7 @@ impl Store {
     fn open(directory: &Path) -> Store {
         let path = directory.join("state");
         let database = Database::open(Arc::new(FileSystem), &path, 1 << 20, Mode::Checksums).unwrap();
-        let pacing = Pacing { freeze_bytes: 4000, merge_rows: 16, ..Pacing::default() };
+        let pacing = Pacing { freeze_bytes: 4000, merge_rows: 4, ..Pacing::default() };
         let engine = Arc::new(Engine::with_database(database, path, (RedbOptions::default(), pacing)).unwrap());
         let group = engine.group(GROUP).unwrap();
         Store { kv: RedbKv::new(engine.clone(), group.clone()), group, engine }
