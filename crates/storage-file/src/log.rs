@@ -203,7 +203,10 @@ impl LogStore for FileLog {
         self.check()?;
         let mut planned = self.plan(&mut writer, batches)?;
         let relocated = self.relocate_old_entries(&mut writer, &mut planned);
-        let written = relocated.and_then(|()| self.commit(&mut writer, batches, planned));
+        let mut written = relocated.and_then(|()| self.commit(&mut writer, batches, planned));
+        if written.is_ok() && batches.iter().any(|batch| batch.base.is_some()) {
+            written = self.release_segments(&mut writer);
+        }
         if let Err(error) = &written
             && !matches!(error, StorageError::Full { .. })
         {

@@ -260,6 +260,29 @@ impl Writer {
 }
 
 impl FileLog {
+    /// Relocates the last few entries of old segments after a compaction, so that these segments and those behind them are deleted now.
+    ///
+    /// A rarely written group would otherwise keep all of them until the next segment begins, which on an idle node is never.
+    pub(super) fn release_segments(&self, writer: &mut Writer) -> Result<()> {
+        for _ in SEGMENTS_MIN..=writer.segments.len() {
+            if writer.segments[0].live() > RELOCATED_BYTES as u64 {
+                break;
+            }
+            writer.plan_relocation(&self.groups());
+            let mut planned = PlannedWrite::default();
+            self.relocate_old_entries(writer, &mut planned)?;
+            if planned.relocated.is_empty() {
+                break;
+            }
+            match self.commit(writer, &[], planned) {
+                // The caller's batches are durable, so it must not repeat them.
+                Err(StorageError::Full { .. }) => break,
+                committed => committed?,
+            }
+        }
+        Ok(())
+    }
+
     /// Adds some entries of the oldest segment to a write, if that segment is being emptied.
     pub(super) fn relocate_old_entries(&self, writer: &mut Writer, planned: &mut PlannedWrite) -> Result<()> {
         let number = writer.segments[0].header.number;

@@ -73,3 +73,22 @@ fn rarely_written_group_does_not_keep_old_segments() {
     drop(log);
     expect_same(&open(&disk).unwrap(), &oracle.state(), "after relocation, opened again");
 }
+
+#[test]
+fn compaction_deletes_old_segments_without_further_writes() {
+    let (disk, oracle) = (SimDisk::default(), Oracle::new());
+    let log = open(&disk).unwrap();
+    let write = |group: usize, act| {
+        let batch = oracle.batch(GROUPS[group], act);
+        log.write(std::slice::from_ref(&batch)).unwrap();
+        oracle.log.write(&[batch]).unwrap();
+    };
+    write(1, Act::Append(5, 40));
+    while disk.files().len() < 10 {
+        write(0, Act::Append(3, 3000));
+    }
+    write(0, Act::Compact(0));
+    assert!(disk.files().len() <= 3, "{} files remain", disk.files().len());
+    drop(log);
+    expect_same(&open(&disk).unwrap(), &oracle.state(), "after the compaction");
+}
