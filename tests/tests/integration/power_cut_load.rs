@@ -223,11 +223,7 @@ async fn p01_cluster_keeps_acknowledged_writes_after_power_cuts_under_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn p01_node_keeps_acknowledged_writes_after_power_cuts_while_its_data_grows() {
-    cut_power(SINGLE).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a release build and many cuts to write enough rows"]
-async fn p01_node_keeps_acknowledged_writes_after_power_cuts_during_merges() {
-    cut_power(SMALL_VALUES).await;
+    // Small values need a release build and many cuts to write enough rows.
+    let is_small = env::var("CORACLE_POWER_VALUES").is_ok_and(|values| values == "small");
+    cut_power(if is_small { SMALL_VALUES } else { SINGLE }).await;
 }
