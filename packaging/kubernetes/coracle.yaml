@@ -1,5 +1,5 @@
 # A cluster of three nodes: kubectl apply --filename coracle.yaml
-# Nodes and clients connect without TLS here, so every program that reaches the pods can read the traffic. docs/operations.md has the steps for TLS.
+# Nodes and clients connect without TLS here, so every program that reaches the pods can read the traffic. docs/operations/maintenance.md has the steps for TLS.
 
 # Names of the pods. Their IP addresses change, and their names do not.
 apiVersion: v1

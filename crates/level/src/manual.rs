@@ -1,4 +1,4 @@
-//! The examples of `docs/level.md`. Each code block there is a part of this file, so that it compiles and runs.
+//! The examples of `docs/guides/key-value.md`. Each code block there is a part of this file, so that it compiles and runs.
 
 use std::{
     fs,
@@ -24,7 +24,7 @@ fn blocks_of_the_manual_are_in_this_file() {
         // The published package has no manual.
         return;
     }
-    let manual = fs::read_to_string(docs.join("level.md")).unwrap();
+    let manual = fs::read_to_string(docs.join("guides/key-value.md")).unwrap();
     let blocks: Vec<&str> = manual.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     assert!(blocks.len() > 20);
     for block in blocks {

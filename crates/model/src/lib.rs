@@ -4,7 +4,7 @@
 //! [`check()`] visits every state of such a world and checks its invariants. States with the same canonical form (C25) are visited once.
 //!
 //! Read [`Scope`] first, then [`Action`].
-//! `docs/testing.md` lists the parts that the model leaves out.
+//! `docs/internals/testing.md` lists the parts that the model leaves out.
 
 mod actions;
 mod check;

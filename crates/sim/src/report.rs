@@ -144,7 +144,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Invariant that a checker verifies. The numbers are those of `docs/hazards.md`.
+/// Invariant that a checker verifies. The numbers are those of `docs/internals/hazards.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Invariant {

@@ -49,6 +49,6 @@ fn recorded_schedules_fail_with_their_bug_and_pass_without_it() {
         let fails = |seed: u64| with(&text, "seed", &seed.to_string()).run().err();
         let is_shown =
             seeds.any(|seed| fails(seed).is_some_and(|failure| shows(&failure.violation.invariant.to_string())));
-        assert!(is_shown, "{name} does not show its bug any more: record it again (docs/testing.md)");
+        assert!(is_shown, "{name} does not show its bug any more: record it again (docs/internals/testing.md)");
     }
 }

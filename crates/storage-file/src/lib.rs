@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `identity` | The node's identity and the engine, as lines of text |
 //! | `lock` | Locked while a process has the store open; contains that process's ID |
-//! | `log/<number>.segment` | The logs of all groups, as blocks; `docs/file-format.md` describes the bytes |
+//! | `log/<number>.segment` | The logs of all groups, as blocks; `docs/internals/file-format.md` describes the bytes |
 //! | `log/mark` | Sequence number of the last block that is known to be durable |
 //! | `snapshots/<group>/` | Snapshots, as ordinary files |
 //!

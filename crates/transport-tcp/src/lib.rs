@@ -19,7 +19,7 @@
 //! The other process answers with its own hello or a refusal.
 //! The first process then sends a welcome or a refusal.
 //! Over TLS, all of this is encrypted, and the name of the protocol (ALPN) is `coracle-msgpack`.
-//! Only builds with the same version in the preamble read fields by position; `docs/decisions/messagepack-arrays.md` gives the reason.
+//! Only builds with the same version in the preamble read fields by position; `docs/internals/decisions/messagepack-arrays.md` gives the reason.
 
 mod connection;
 mod dial;

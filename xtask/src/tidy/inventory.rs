@@ -1,4 +1,4 @@
-//! Checks docs/promises.md: each promise, contract and hazard has a row, and each test that the page names exists.
+//! Checks docs/internals/promises.md: each promise, contract and hazard has a row, and each test that the page names exists.
 
 use std::{collections::BTreeSet, fs};
 
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use super::{Findings, tracked};
 use crate::process::root;
 
-const PAGE: &str = "docs/promises.md";
+const PAGE: &str = "docs/internals/promises.md";
 /// The letter of each kind of row, and the number of the last one.
 const CODES: &[(char, usize)] = &[('P', 10), ('C', 31), ('H', 70)];
 /// Begins the text of a row that has no test yet.

@@ -1,4 +1,4 @@
-//! Checks the dependencies between crates against the table in docs/architecture.md.
+//! Checks the dependencies between crates against the table in docs/internals/architecture.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use crate::process::{root, workspace_metadata};
 /// Names of the packages that each package may depend on.
 type Rules = BTreeMap<String, Vec<String>>;
 
-const TABLE: &str = "docs/architecture.md";
+const TABLE: &str = "docs/internals/architecture.md";
 
 /// Layers without I/O or threads: they must not depend on a runtime.
 const PURE: &[&str] = &["coracle-core", "coracle-storage", "coracle-replica", "coracle-sim"];

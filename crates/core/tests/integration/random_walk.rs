@@ -1,4 +1,4 @@
-//! Random sequences of everything that can happen to a cluster, with checks of the invariants in `docs/hazards.md`.
+//! Random sequences of everything that can happen to a cluster, with checks of the invariants in `docs/internals/hazards.md`.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Layout of the state in the ordered map. `docs/level-layout.md` explains it in full.
+//! Layout of the state in the ordered map. `docs/internals/level-layout.md` explains it in full.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|

@@ -5,7 +5,7 @@
 //! - If a found node has a cluster, this node joins it, or copies the first entry if that lists this node.
 //! - Otherwise the founders with the lowest IDs bootstrap a cluster, exactly as many as the options say. Each founder answers with the IDs of those that it has found, and all of them must answer with the same IDs.
 //!
-//! Two sets of founders with a common node never both bootstrap. This needs that a founder which has answered once is not forgotten, even if it is silent: `docs/decisions/discovery.md` has the proof.
+//! Two sets of founders with a common node never both bootstrap. This needs that a founder which has answered once is not forgotten, even if it is silent: `docs/internals/decisions/discovery.md` has the proof.
 
 #[cfg(test)]
 mod tests;

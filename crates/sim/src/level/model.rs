@@ -1,4 +1,4 @@
-//! Simple model of the key-value store. It replays the committed log by the rules of `docs/level.md` and of C22 and C27, and remembers every version of every key.
+//! Simple model of the key-value store. It replays the committed log by the rules of `docs/guides/key-value.md` and of C22 and C27, and remembers every version of every key.
 
 use std::{
     collections::{BTreeMap, btree_map},

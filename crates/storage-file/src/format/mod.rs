@@ -1,4 +1,4 @@
-//! Encodes and decodes the bytes on disk, which `docs/file-format.md` describes.
+//! Encodes and decodes the bytes on disk, which `docs/internals/file-format.md` describes.
 
 pub(crate) mod block;
 pub(crate) mod record;

@@ -1,4 +1,4 @@
-//! Checks the bytes on disk against the description in `docs/file-format.md`.
+//! Checks the bytes on disk against the description in `docs/internals/file-format.md`.
 
 use std::sync::Arc;
 

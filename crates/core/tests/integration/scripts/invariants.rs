@@ -1,4 +1,4 @@
-//! Invariants that are checked after each step of each script: I1, I2, I4, I5, I16 and H42 of `docs/hazards.md`.
+//! Invariants that are checked after each step of each script: I1, I2, I4, I5, I16 and H42 of `docs/internals/hazards.md`.
 
 use std::collections::BTreeMap;
 
