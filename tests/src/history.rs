@@ -8,7 +8,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use coracle::{
     core::{
-        Base, ClusterId, Entry, GroupId, HardState, Incarnation, Index, Membership, NodeId, Run, SnapshotMeta, Term,
+        Base, ClusterId, Entry, EntryBatch, GroupId, HardState, Incarnation, Index, Membership, NodeId, SnapshotMeta,
+        Term,
     },
     storage::{Identity, KvOp, KvStore, LogBatch, RecoveredLog, Result, ScanRange, Store},
 };
@@ -73,8 +74,8 @@ fn hard_state(index: u64) -> HardState {
     HardState { term: term(index), voted_for: Some(NodeId(index % 7 + 1)), commit_index, is_repairing: false }
 }
 
-fn entry(index: u64, bytes_min: usize) -> Run {
-    Run::new(Index(index), term(index), [Entry::command(data("log", index, bytes_min))])
+fn entry(index: u64, bytes_min: usize) -> EntryBatch {
+    EntryBatch::new(Index(index), term(index), [Entry::command(data("log", index, bytes_min))])
 }
 
 fn membership() -> Membership {
@@ -145,7 +146,7 @@ pub fn write(store: &dyn Store, bytes_min: usize, count: u64, mut report: impl F
         }
         if index % WRONG_EVERY == 0 {
             let wrong = vec![Entry::command("wrong"); 3];
-            log.write(&[LogBatch::append(GROUP, vec![Run::new(Index(index + 1), term(index), wrong)])])?;
+            log.write(&[LogBatch::append(GROUP, vec![EntryBatch::new(Index(index + 1), term(index), wrong)])])?;
         }
     }
     Ok(())
@@ -165,7 +166,7 @@ fn batch(index: u64, bytes_min: usize, is_first: bool) -> LogBatch {
 
 /// Returns the index of the last entry before a wrong tail.
 fn last_valid(recovered: &RecoveredLog) -> u64 {
-    let entries = recovered.tail.iter().flat_map(Run::iter);
+    let entries = recovered.tail.iter().flat_map(EntryBatch::iter);
     let valid = entries.filter(|(_, entry)| entry.data != "wrong").map(|(index, _)| index.0);
     valid.last().unwrap_or(recovered.base.index.0)
 }
@@ -198,7 +199,7 @@ fn check_log(store: &Arc<dyn Store>, bytes_min: usize, acknowledged: u64) -> u64
     let last = last_valid(&recovered);
     assert!(last >= acknowledged, "entries up to {acknowledged} were acknowledged, but the log ends at {last}");
     let mut expected = recovered.base.index.0 + 1;
-    for (index, found) in recovered.tail.iter().flat_map(Run::iter).filter(|(index, _)| index.0 <= last) {
+    for (index, found) in recovered.tail.iter().flat_map(EntryBatch::iter).filter(|(index, _)| index.0 <= last) {
         assert_eq!(index.0, expected, "an entry is missing");
         assert!(*found == entry(index.0, bytes_min).entries()[0], "entry {index} has wrong data");
         expected += 1;

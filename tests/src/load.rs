@@ -2,13 +2,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use coracle::level::Level;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::task::JoinHandle;
 
 use crate::wait::eventually;
@@ -116,5 +117,5 @@ pub fn median(mut times: Vec<Duration>) -> Duration {
 }
 
 fn lock(times: &Mutex<Vec<Instant>>) -> MutexGuard<'_, Vec<Instant>> {
-    times.lock().unwrap_or_else(PoisonError::into_inner)
+    times.lock()
 }

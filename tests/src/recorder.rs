@@ -3,7 +3,7 @@
 use std::{
     process::Command,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -17,6 +17,7 @@ use coracle::{
 use coracle_sim::linearizability::{
     CallId, History, STEPS_MAX, Store, StoreInput, StoreOp, StoreOutput, Verdict, check,
 };
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     task::{self, JoinHandle},
     time,
@@ -227,7 +228,7 @@ impl Record {
 }
 
 fn lock(record: &Mutex<Record>) -> MutexGuard<'_, Record> {
-    record.lock().unwrap_or_else(PoisonError::into_inner)
+    record.lock()
 }
 
 #[cfg(test)]

@@ -7,12 +7,12 @@ use std::{
     num::NonZero,
     path::{Path, PathBuf},
     process::{self, Command, ExitCode, Stdio},
-    sync::{Mutex, PoisonError},
     thread,
 };
 
 use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
+use parking_lot::Mutex;
 
 use crate::process::{builder, cargo, root, stdout_of, step, tail};
 
@@ -83,7 +83,7 @@ fn run_all(fuzz: &Path, targets: &[String], options: &Options, jobs: usize) -> R
         let mut outcomes = Vec::new();
         loop {
             // The queue is valid even after a panic of another thread.
-            let next = queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+            let next = queue.lock().next();
             let Some((number, target)) = next else { return Ok(outcomes) };
             println!("== {target} ({} of {}), {} s", number + 1, targets.len(), options.seconds);
             let outcome = run_one(fuzz, target, options)?;

@@ -3,7 +3,9 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{Config, Index, Input, Membership, NodeId, Output, Persist, ProposalId, Raft, Recovered, Run, Time};
+use coracle_core::{
+    Config, EntryBatch, Index, Input, Membership, NodeId, Output, Persist, ProposalId, Raft, Recovered, Time,
+};
 
 use crate::{COMPACT_EVERY, Trio, payload};
 
@@ -24,7 +26,7 @@ pub struct Ours {
 
 struct Node {
     raft: Raft,
-    log: VecDeque<Run>,
+    log: VecDeque<EntryBatch>,
     applied: Index,
     /// State machine: the sum of the sizes of all commands.
     sum: u64,
@@ -130,7 +132,7 @@ impl Node {
         self.raft.handle(now, Input::Persisted { ticket });
     }
 
-    fn apply(&mut self, now: Time, entries: &[Run]) {
+    fn apply(&mut self, now: Time, entries: &[EntryBatch]) {
         for run in entries {
             self.sum += run.entries().iter().map(|entry| entry.data.len() as u64).sum::<u64>();
             self.applied = run.last();

@@ -6,7 +6,7 @@
 use std::{path::Path, sync::Arc};
 
 use coracle_bench::counting::{self, Counting};
-use coracle_core::{Entry, GroupId, HardState, Index, Run, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, HardState, Index, Term};
 use coracle_storage::{LogBatch, LogStore, Store};
 use coracle_storage_file::{FileOptions, FileStore};
 use coracle_storage_memory::MemoryStore;
@@ -22,7 +22,7 @@ fn open(dir: &Path) -> Arc<dyn LogStore> {
 
 /// Returns a batch like the core creates it, with entries and a commit index.
 fn batch(group: u64, first: u64, count: usize) -> LogBatch {
-    let run = Run::new(Index(first), Term(1), vec![Entry::command("some data"); count]);
+    let run = EntryBatch::new(Index(first), Term(1), vec![Entry::command("some data"); count]);
     let hard_state = Some(HardState { term: Term(1), commit_index: Index(first - 1), ..HardState::default() });
     LogBatch { hard_state, ..LogBatch::append(GroupId(group), vec![run]) }
 }

@@ -5,9 +5,10 @@
 
 use bytes::Bytes;
 use coracle_bench::counting::{self, Allocated, Counting};
-use coracle_core::{Entry, GroupId, Index, Run, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
 use coracle_level::{
-    Command, LevelMachine, LevelOptions, Once, Op, Query, SessionId, SessionLimits, Txn, encode_command, encode_query,
+    Command, IdempotencyKey, LevelMachine, LevelOptions, Op, Query, SessionId, SessionLimits, Txn, encode_command,
+    encode_query,
 };
 use coracle_storage::{StateMachine, Store};
 use coracle_storage_file::{FileOptions, FileStore};
@@ -22,18 +23,19 @@ const KEYS: u64 = 10_000;
 const RUN: u64 = 100;
 
 /// Returns the entries from `from` to `from + KEYS`, each with a put of 100 bytes. If `is_once` is set, they belong to a session.
-fn puts(from: u64, is_once: bool) -> Vec<Run> {
+fn puts(from: u64, is_once: bool) -> Vec<EntryBatch> {
     let put = |index: u64| {
         let key = Bytes::from(format!("key/{:012}", index * 7919 % KEYS));
         let ops = vec![Op::Put { key, value: vec![index as u8; 100].into() }];
-        let once = is_once.then(|| Once { session: SessionId(1), sequence: index, floor: index - 1 });
+        let once = is_once.then(|| IdempotencyKey { session: SessionId(1), sequence: index, floor: index - 1 });
         Entry::command(encode_command(&Command::Txn { txn: Txn { ops }, once }))
     };
     let runs = (from..from + KEYS).step_by(RUN as usize);
-    runs.map(|first| Run::new(Index(first), Term(1), (first..first + RUN).map(put).collect::<Vec<_>>())).collect()
+    runs.map(|first| EntryBatch::new(Index(first), Term(1), (first..first + RUN).map(put).collect::<Vec<_>>()))
+        .collect()
 }
 
-fn apply(machine: &mut LevelMachine, runs: &[Run]) -> Allocated {
+fn apply(machine: &mut LevelMachine, runs: &[EntryBatch]) -> Allocated {
     let mut replies = Vec::with_capacity(RUN as usize);
     counting::count(|| {
         for run in runs {
@@ -50,7 +52,7 @@ fn puts_and_gets_allocate_only_their_replies() {
     let store = FileStore::open(dir.path(), FileOptions::default(), std::sync::Arc::new(MemoryStore::new())).unwrap();
     let mut machine = LevelMachine::open(store.kv(GroupId(1)).unwrap(), LevelOptions::default()).unwrap();
     let open = Entry::command(encode_command(&Command::OpenSession { limits: SessionLimits::default() }));
-    machine.apply(&[Run::new(Index(1), Term(1), [open])], &mut Vec::new()).unwrap();
+    machine.apply(&[EntryBatch::new(Index(1), Term(1), [open])], &mut Vec::new()).unwrap();
 
     apply(&mut machine, &puts(2, false));
     let per_put = |allocated: Allocated| allocated.allocations as f64 / KEYS as f64;

@@ -20,7 +20,7 @@ use crate::{
 /// Commits and linearizable reads go to the leader. While the leader is unknown, they go to any node, which forwards them.
 ///
 /// After a failed attempt, a request is sent to another node until the deadline, if the attempt had no effect or a second one is harmless.
-/// A commit without a [`Once`](coracle_level::Once) key is not repeated after an attempt with an unknown outcome.
+/// A commit without a [`Once`](coracle_level::IdempotencyKey) key is not repeated after an attempt with an unknown outcome.
 /// With [`ClientOptions::rejects_wrong_endpoints`], a call ends at once if no endpoint can be a node of the cluster.
 /// A client that has already reached its cluster continues until the deadline even then.
 ///

@@ -3,13 +3,14 @@
 use std::{
     future::Future,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use coracle_level::Error;
+use parking_lot::Mutex;
 use tonic::{Response, Status};
 
 use crate::{
@@ -152,7 +153,7 @@ impl Client {
             async move {
                 match split_refusal(request.await)? {
                     Err(refusal) if refusal.kind == RefusalKind::ChangeInProgress => {
-                        *in_progress.lock().unwrap_or_else(PoisonError::into_inner) = Some(refusal);
+                        *in_progress.lock() = Some(refusal);
                         Err(Failure::Error(Error::Busy { retry_after: CHANGE_PAUSE }))
                     }
                     response => Ok(response),
@@ -160,7 +161,7 @@ impl Client {
             }
         });
         let response = response.await;
-        let in_progress = in_progress.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let in_progress = in_progress.into_inner();
         match (response, in_progress) {
             (Ok(response), _) => Ok(response?),
             (Err(Error::Busy { .. }), Some(refusal)) => Err(refusal.into()),

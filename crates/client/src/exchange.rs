@@ -12,7 +12,7 @@ use std::{
     future::Future,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, Waker},
@@ -20,6 +20,7 @@ use std::{
 };
 
 use coracle_level::Error;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::{sync::oneshot, task, time::Instant};
 use tokio_stream::Stream;
@@ -181,7 +182,7 @@ impl<S: ExchangeClient> Exchange<S> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<S>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the open stream, or opens one. Returns `None` if the node does not support streams.
@@ -311,7 +312,7 @@ impl<S: ExchangeClient> CallStream<S> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Calls<S>> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+        self.calls.lock()
     }
 
     /// Adds a call to the queue. Returns `None` if the stream is closed or the queue is full.

@@ -9,8 +9,8 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    ChangeStream, Committed, Error, Found, Kv, Lookup, Once, Op, Read, ReadAt, Result, Revision, ScanPage, ScanSpec,
-    SessionId, Txn, Update, Updated, Value, WatchSpec,
+    ChangeStream, Committed, Error, IdempotencyKey, Kv, Op, ReadAt, ReadRequest, ReadResponse, Result, Revision,
+    ScanPage, ScanSpec, SessionId, Txn, Value, Versioned, WatchSpec, WriteRequest, WriteResponse,
 };
 use prost::Message;
 use tokio::time;
@@ -36,7 +36,7 @@ const INTEGER_BYTES_MAX: usize = 10;
 
 #[async_trait]
 impl Kv for Client {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         let expected = keys.len();
         let request = pb::GetManyRequest { at: Some(wire::read_at_to_wire(at)?), keys };
         self.check_size(request.encoded_len())?;
@@ -49,7 +49,7 @@ impl Kv for Client {
         Ok(read)
     }
 
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         let expected = keys.len();
         let request = pb::ContainsManyRequest { at: Some(wire::read_at_to_wire(at)?), keys };
         self.check_size(request.encoded_len())?;
@@ -59,10 +59,10 @@ impl Kv for Client {
         });
         let response = response.await?;
         check_count(expected, response.present.len())?;
-        Ok(Read { value: response.present, revision: Revision(response.revision) })
+        Ok(Versioned { value: response.present, revision: Revision(response.revision) })
     }
 
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
         // In a request, 0 stands for the limit of the node. A page without entries only says whether there are any, which a single entry shows as well.
         let is_empty = scan.limit == 0;
         let request = wire::scan_to_wire(at, ScanSpec { limit: scan.limit.max(1), ..scan })?;
@@ -77,7 +77,7 @@ impl Kv for Client {
         Ok(page)
     }
 
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
         // If the sums did not fit into the response, the client could not read that the transaction took effect.
         let sums = txn.ops.iter().filter(|op| matches!(op, Op::Increment { .. })).count();
         let request = wire::commit_to_wire(txn, once);
@@ -134,9 +134,9 @@ impl Kv for Client {
         response.await.map(drop)
     }
 
-    async fn update(&self, update: Update, once: Option<Once>) -> Result<Updated> {
+    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         // Without an idempotency key, only these have the same effect twice as once.
-        let is_idempotent = once.is_some() || matches!(update, Update::KeepAlive(_) | Update::Unpin(_));
+        let is_idempotent = once.is_some() || matches!(update, WriteRequest::KeepAlive(_) | WriteRequest::Unpin(_));
         let kind = if is_idempotent { RequestKind::Idempotent } else { RequestKind::NonIdempotent };
         let request = wire::update_to_wire(update, once);
         self.check_size(request.encoded_len())?;
@@ -147,13 +147,13 @@ impl Kv for Client {
         wire::updated_from_wire(response.await?)
     }
 
-    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
-        let hold = if let Lookup::Open { hold, .. } = &lookup { Some(*hold) } else { None };
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
+        let hold = if let ReadRequest::Open { hold, .. } = &lookup { Some(*hold) } else { None };
         if hold.is_some() {
             self.inner.leases().check_room(Instant::now())?;
         }
         let is_large = match &lookup {
-            Lookup::TimesToLive(keys) | Lookup::Deadlines(keys) => keys.len() > SMALL_READ_KEYS,
+            ReadRequest::TimesToLive(keys) | ReadRequest::Deadlines(keys) => keys.len() > SMALL_READ_KEYS,
             _ => true,
         };
         let request = wire::lookup_to_wire(at, lookup)?;
@@ -167,7 +167,7 @@ impl Kv for Client {
         });
         let (node, response) = response.await?;
         let read = wire::found_from_wire(response)?;
-        if let (Some(hold), Found::Opened(ScanPage { more: true, .. })) = (hold, &read.value) {
+        if let (Some(hold), ReadResponse::Opened(ScanPage { more: true, .. })) = (hold, &read.value) {
             self.inner.leases().add(read.revision, node, hold, Instant::now());
         }
         Ok(read)

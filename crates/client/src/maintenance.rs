@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Time that a node needs without a leader to find out whether the client is an admin, with some reserve.
-const ADMIN_CHECK_TIME_MAX: Duration = Duration::from_secs(2);
+const ADMIN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// All data of a cluster as of one revision, in pieces. [`read_backup`](coracle_level::read_backup) reads its format.
 pub struct Backup {
@@ -94,6 +94,6 @@ impl Client {
         &self,
         request: impl Future<Output = RpcResult<Response<T>>>,
     ) -> std::result::Result<T, ClusterError> {
-        self.ask_within(self.inner.options.status.saturating_add(ADMIN_CHECK_TIME_MAX), request).await
+        self.ask_within(self.inner.options.status.saturating_add(ADMIN_CHECK_TIMEOUT), request).await
     }
 }

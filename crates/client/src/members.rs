@@ -5,13 +5,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use coracle_level::Backoff;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::Notify,
     task::JoinSet,
@@ -46,7 +47,7 @@ pub(crate) struct Members {
 
 impl Members {
     fn list(&self) -> MutexGuard<'_, MemberList> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+        self.list.lock()
     }
 
     /// Keeps the list of the most up-to-date node. Returns whether that node has a leader, so that its list is current.

@@ -3,12 +3,13 @@
 use std::{
     future::{Future, poll_fn},
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    sync::{Arc, atomic::AtomicBool},
     task::Poll,
     time::Duration,
 };
 
 use coracle_level::{Backoff, Error, ReadAt, Result};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{self, Instant};
 use tonic::Status;
 
@@ -102,11 +103,11 @@ impl Inner {
     }
 
     fn nodes(&self) -> MutexGuard<'_, Nodes> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 
     pub(crate) fn leases(&self) -> MutexGuard<'_, SnapshotLeases> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock()
     }
 
     /// Returns the number of nodes that receive requests.

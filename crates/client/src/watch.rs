@@ -4,12 +4,13 @@ use std::{
     future::{Future, poll_fn},
     mem,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     task::{Context, Poll, ready},
     vec,
 };
 
 use coracle_level::{Change, Changes, Error, Result};
+use parking_lot::Mutex;
 use tokio_stream::Stream;
 use tonic::Status;
 
@@ -179,7 +180,7 @@ async fn open(client: Arc<Inner>, request: pb::WatchRequest) -> Result<OpenWatch
         }
     });
     let opened = opened.await;
-    let compacted = compacted.into_inner().unwrap_or_else(PoisonError::into_inner).pop();
+    let compacted = compacted.into_inner().pop();
     let opened = opened.map_err(|error| compacted.map_or(error, |(_, compacted)| compacted));
     match &opened {
         Ok(watch) if client.are_watches_cut_off.swap(false, Ordering::Relaxed) => {
@@ -196,7 +197,7 @@ async fn open(client: Arc<Inner>, request: pb::WatchRequest) -> Result<OpenWatch
 /// Records a node that does not have the changes any more. Returns a failure that leads to an attempt at another node, unless all known nodes were tried.
 fn note_compacted(failure: Failure, node: &Endpoint, known: usize, compacted: &Mutex<Vec<(String, Error)>>) -> Failure {
     let Failure::Error(error @ Error::Compacted { .. }) = &failure else { return failure };
-    let mut compacted = compacted.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut compacted = compacted.lock();
     compacted.retain(|(address, _)| *address != node.address);
     compacted.push((node.address.clone(), error.clone()));
     if compacted.len() < known { Failure::Error(Error::Unavailable(error.to_string())) } else { failure }

@@ -5,10 +5,11 @@
 use std::{
     fmt,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll},
 };
 
+use parking_lot::Mutex;
 use tokio_stream::Stream;
 use tonic::{Streaming, service::interceptor::InterceptedService, transport::Endpoint};
 
@@ -61,7 +62,7 @@ impl WatchConnections {
 
     /// Returns the first connection with room for another watch.
     fn choose(&self) -> (StoreClient<ClusterChannel>, Arc<()>) {
-        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.connections.lock();
         let has_room = |connection: &&WatchConnection| Arc::strong_count(&connection.place) <= WATCHES_MAX as usize;
         if let Some(connection) = connections.iter().find(has_room) {
             return (connection.store.clone(), connection.place.clone());
@@ -96,7 +97,7 @@ mod tests {
         let endpoint = Endpoint::from_static("http://127.0.0.1:1");
         let watches = WatchConnections::new(endpoint, ClusterPin::default(), 1000);
         let mut places: Vec<_> = (0..WATCHES_MAX).map(|_| watches.choose().1).collect();
-        let count = || watches.connections.lock().unwrap().len();
+        let count = || watches.connections.lock().len();
         assert_eq!(count(), 1);
         let second = watches.choose().1;
         assert!(count() == 2 && !Arc::ptr_eq(&second, &places[0]));

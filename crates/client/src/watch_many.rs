@@ -11,11 +11,12 @@ use std::{
     future::poll_fn,
     mem,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::{task, time::Instant};
 use tokio_stream::Stream;
@@ -75,7 +76,7 @@ impl SharedWatches {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the open stream, or opens one. Returns `None` if the node does not support it.
@@ -185,7 +186,7 @@ struct Received {
 
 impl WatchSet {
     fn lock(&self) -> MutexGuard<'_, Watches> {
-        self.watches.lock().unwrap_or_else(PoisonError::into_inner)
+        self.watches.lock()
     }
 
     /// Adds a watch. Returns `None` if the stream is closed.

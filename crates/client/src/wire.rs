@@ -6,7 +6,8 @@ use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Answer, Call, Committed, Error, Once, Op, Read, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId, Txn, Value,
+    Answer, Call, Committed, Error, IdempotencyKey, Op, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId, Txn,
+    Value, Versioned,
 };
 
 use prost::Message;
@@ -112,27 +113,27 @@ fn bound_from_wire(bound: Option<pb::Bound>) -> Bound<Bytes> {
 }
 
 /// Converts a page to its response.
-pub fn page_to_wire(page: Read<ScanPage>) -> pb::PageResponse {
+pub fn page_to_wire(page: Versioned<ScanPage>) -> pb::PageResponse {
     let entries = page.value.entries.into_iter().map(|(key, value)| pb::KeyValue { key, value }).collect();
     pb::PageResponse { entries, more: page.value.more, revision: page.revision.0 }
 }
 
 /// Converts a page from its response.
-pub fn page_from_wire(page: pb::PageResponse) -> Read<ScanPage> {
+pub fn page_from_wire(page: pb::PageResponse) -> Versioned<ScanPage> {
     let entries = page.entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
-    Read { value: ScanPage { entries, more: page.more }, revision: Revision(page.revision) }
+    Versioned { value: ScanPage { entries, more: page.more }, revision: Revision(page.revision) }
 }
 
 /// Converts values to their response.
-pub fn values_to_wire(read: Read<Vec<Option<Value>>>) -> pb::GetManyResponse {
+pub fn values_to_wire(read: Versioned<Vec<Option<Value>>>) -> pb::GetManyResponse {
     let values = read.value.into_iter().map(|value| pb::MaybeValue { value: value.map(value_to_wire) }).collect();
     pb::GetManyResponse { values, revision: read.revision.0 }
 }
 
 /// Converts values from their response.
-pub fn values_from_wire(response: pb::GetManyResponse) -> Read<Vec<Option<Value>>> {
+pub fn values_from_wire(response: pb::GetManyResponse) -> Versioned<Vec<Option<Value>>> {
     let value = response.values.into_iter().map(|value| value.value.map(value_from_wire)).collect();
-    Read { value, revision: Revision(response.revision) }
+    Versioned { value, revision: Revision(response.revision) }
 }
 
 fn value_to_wire(value: Value) -> pb::Value {
@@ -146,24 +147,24 @@ fn value_from_wire(value: pb::Value) -> Value {
 }
 
 /// Converts a transaction and its idempotency key to a request.
-pub fn commit_to_wire(txn: Txn, once: Option<Once>) -> pb::CommitRequest {
+pub fn commit_to_wire(txn: Txn, once: Option<IdempotencyKey>) -> pb::CommitRequest {
     let ops = txn.ops.into_iter().map(|op| pb::Op { op: Some(op_to_wire(op)) }).collect();
     pb::CommitRequest { ops, once: once.map(once_to_wire) }
 }
 
-fn once_to_wire(once: Once) -> pb::Once {
+fn once_to_wire(once: IdempotencyKey) -> pb::Once {
     pb::Once { session: once.session.0, sequence: once.sequence, floor: once.floor }
 }
 
-fn once_from_wire(once: pb::Once) -> Once {
-    Once { session: SessionId(once.session), sequence: once.sequence, floor: once.floor }
+fn once_from_wire(once: pb::Once) -> IdempotencyKey {
+    IdempotencyKey { session: SessionId(once.session), sequence: once.sequence, floor: once.floor }
 }
 
 /// Converts a transaction and its idempotency key from a request.
 ///
 /// # Errors
 /// [`Error::Protocol`] if the kind of an operation is unknown.
-pub fn commit_from_wire(commit: pb::CommitRequest) -> Result<(Txn, Option<Once>)> {
+pub fn commit_from_wire(commit: pb::CommitRequest) -> Result<(Txn, Option<IdempotencyKey>)> {
     let ops = commit.ops.into_iter().enumerate().map(|(at, op)| op_from_wire(at, op)).collect::<Result<_>>()?;
     Ok((Txn { ops }, commit.once.map(once_from_wire)))
 }
@@ -237,7 +238,7 @@ pub fn answer_len(answer: &pb::Answer) -> usize {
 }
 
 /// Converts the result of `contains_many` to its response.
-pub fn contained_to_wire(read: Read<Vec<bool>>) -> pb::ContainsManyResponse {
+pub fn contained_to_wire(read: Versioned<Vec<bool>>) -> pb::ContainsManyResponse {
     pb::ContainsManyResponse { present: read.value, revision: read.revision.0 }
 }
 
@@ -287,10 +288,10 @@ mod tests {
     #[test]
     fn results_survive_conversion() {
         let value = Value { value: key(), created: Revision(1), modified: Revision(2), version: 3 };
-        let values = Read { value: vec![None, Some(value)], revision: Revision(4) };
+        let values = Versioned { value: vec![None, Some(value)], revision: Revision(4) };
         assert_eq!(values_from_wire(values_to_wire(values.clone())), values);
         let page = ScanPage { entries: vec![(key(), Bytes::new())], more: true };
-        let page = Read { value: page, revision: Revision(5) };
+        let page = Versioned { value: page, revision: Revision(5) };
         assert_eq!(page_from_wire(page_to_wire(page.clone())), page);
         let committed = Committed { revision: Revision(6), integers: vec![i64::MIN, 0, i64::MAX] };
         assert_eq!(committed_from_wire(committed_to_wire(committed.clone())), committed);
@@ -303,7 +304,7 @@ mod tests {
             Op::Delete { key: key() },
             Op::Increment { key: key(), by: -3 },
         ];
-        let once = Once { session: SessionId(1), sequence: 2, floor: 1 };
+        let once = IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 };
         let sent = (Txn { ops }, Some(once));
         assert_eq!(commit_from_wire(commit_to_wire(sent.0.clone(), sent.1)).unwrap(), sent);
         let unknown = pb::CommitRequest { ops: vec![pb::Op { op: None }], once: None };

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use coracle_core::NodeId;
 use coracle_level::{HandleOptions, Limits, SessionLimits};
 use coracle_node::{
-    BootstrapControl, Detail, DiscoveredNodes, FoundingMode, IdGenerator, JoinRole, NodeOptions, NodeRuntime, Observer,
-    StartOptions, identify,
+    BootstrapControl, BootstrapMode, Detail, DiscoveredNodes, IdGenerator, JoinRole, NodeOptions, NodeRuntime,
+    Observer, StartOptions, identify,
 };
 use coracle_storage::{StateMachine, Store};
 use coracle_transport::{Address, AddressError, Transport};
@@ -30,7 +30,7 @@ use crate::{
 pub struct Builder {
     addresses: Vec<String>,
     bind: Vec<String>,
-    founding: Result<FoundingMode, AddressError>,
+    founding: Result<BootstrapMode, AddressError>,
     storage: Option<Result<StorageUrl, StorageUrlError>>,
     store: Option<GivenStore>,
     store_options: StoreOptions,
@@ -49,7 +49,7 @@ impl Builder {
         Builder {
             addresses: Vec::new(),
             bind: Vec::new(),
-            founding: Ok(FoundingMode::Alone),
+            founding: Ok(BootstrapMode::Alone),
             storage: None,
             store: None,
             store_options: StoreOptions::default(),
@@ -78,13 +78,13 @@ impl Builder {
 
     /// Sets the nodes with which the node bootstraps a cluster if its store is empty. The list may include the node itself. Without it, the node bootstraps a cluster alone.
     pub fn peers<A: ToString>(mut self, peers: impl IntoIterator<Item = A>) -> Builder {
-        self.founding = parse(peers).map(FoundingMode::Peers);
+        self.founding = parse(peers).map(BootstrapMode::Peers);
         self
     }
 
     /// Sets members of an existing cluster, which the node joins if its store is empty. It asks one after the other until one accepts it.
     pub fn join<A: ToString>(mut self, members: impl IntoIterator<Item = A>) -> Builder {
-        self.founding = parse(members).map(FoundingMode::Join);
+        self.founding = parse(members).map(BootstrapMode::Join);
         self
     }
 
@@ -92,7 +92,7 @@ impl Builder {
     ///
     /// `founders` is the same on all nodes that start a cluster. With 0, the node only joins an existing one, which is right for every later start.
     pub fn discover(mut self, addresses: watch::Receiver<Vec<Address>>, founders: usize) -> Builder {
-        self.founding = Ok(FoundingMode::Discover(DiscoveredNodes { addresses, founders }));
+        self.founding = Ok(BootstrapMode::Discover(DiscoveredNodes { addresses, founders }));
         self
     }
 
@@ -104,7 +104,7 @@ impl Builder {
 
     /// Makes a node with an empty store wait until the leader of a cluster adds it by [`Node::join`](coracle_node::Node::join).
     pub fn standby(mut self) -> Builder {
-        self.founding = Ok(FoundingMode::Standby);
+        self.founding = Ok(BootstrapMode::Standby);
         self
     }
 
@@ -296,7 +296,7 @@ impl Builder {
         let (mut problems, mut options) = (Problems::default(), self.options);
         options.addresses = problems.check(parse(&self.addresses)).unwrap_or_default();
         options.bind = problems.check(parse(&self.bind)).unwrap_or_default();
-        options.founding = problems.check(self.founding).unwrap_or(FoundingMode::Alone);
+        options.founding = problems.check(self.founding).unwrap_or(BootstrapMode::Alone);
         let url = problems.check(self.storage.transpose()).flatten();
         if self.addresses.is_empty() {
             problems.add(BuildError::NoAddress);

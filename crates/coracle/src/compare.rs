@@ -18,11 +18,11 @@ const IDLE_TICK: Duration = Duration::from_secs(1);
 /// Periodic hashing pauses this many times as long as it has worked, which limits it to a tenth of a core.
 const PAUSE_FACTOR: u32 = 9;
 /// Maximum time to wait for a proposal. The task keeps the node alive meanwhile.
-const PROPOSAL_TIME_MAX: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for a leader.
-const LEADERLESS_TIME_MAX: Duration = Duration::from_secs(10);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for the format switch, which a new cluster makes right after its first election.
-const SWITCH_TIME_MAX: Duration = Duration::from_secs(2);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Drives a node's part in comparisons until the node stops.
 pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerOptions) {
@@ -39,7 +39,7 @@ pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerO
         let Some(node) = node.upgrade().filter(coracle_node::Node::is_running) else { return };
         if let Some(command) = comparer.poll(Time::ZERO.plus(started.elapsed()), &node.raft_status()) {
             // The comparer proposes the command again unless it takes effect.
-            let _ = timeout(PROPOSAL_TIME_MAX, node.propose(command)).await;
+            let _ = timeout(PROPOSAL_TIMEOUT, node.propose(command)).await;
             continue;
         }
         drop(node);
@@ -115,13 +115,13 @@ impl Node {
         self.require_leader().await?;
         let started = Instant::now();
         while self.format() < COMPARISON_FORMAT {
-            if started.elapsed() >= SWITCH_TIME_MAX {
+            if started.elapsed() >= SWITCH_TIMEOUT {
                 return Err(Error::Unsupported(format!("comparing replicas needs cluster format {COMPARISON_FORMAT}")));
             }
             sleep(BUSY_TICK).await;
         }
         let failed = |why: &dyn std::fmt::Display| Error::Unavailable(format!("cannot start the comparison: {why}"));
-        let proposed = timeout(PROPOSAL_TIME_MAX, self.propose(encode_comparison_start(trusts_majority))).await;
+        let proposed = timeout(PROPOSAL_TIMEOUT, self.propose(encode_comparison_start(trusts_majority))).await;
         let reply = proposed.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
         match decode_reply(&reply.data)? {
             CommandReply::Committed(committed) => Ok(committed.revision),
@@ -148,7 +148,7 @@ impl Node {
     }
 
     async fn require_leader(&self) -> Result<()> {
-        let leader = self.wait_for_leader(LEADERLESS_TIME_MAX).await;
+        let leader = self.wait_for_leader(LEADERLESS_TIMEOUT).await;
         if !self.is_running() {
             return Err(Error::Closed);
         }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
 use coracle_level::{HandleOptions, Limits, SessionLimits};
 use coracle_node::{
-    Detail, FoundingMode, GroupOptions, IdGenerator, JoinRole, NodeRuntime, Observer, ProcessOptions, StartOptions,
+    BootstrapMode, Detail, GroupOptions, IdGenerator, JoinRole, NodeRuntime, Observer, ProcessOptions, StartOptions,
     identify,
 };
 use coracle_storage::{StateMachine, Store};
@@ -63,7 +63,7 @@ impl Groups {
     pub fn group(&self, number: u64) -> GroupBuilder {
         GroupBuilder {
             process: self.clone(),
-            founding: Ok(FoundingMode::Alone),
+            founding: Ok(BootstrapMode::Alone),
             machine: None,
             kv: KvOptions::default(),
             options: GroupOptions::new(GroupId(number)),
@@ -252,7 +252,7 @@ fn threads() -> usize {
 #[must_use = "a builder does nothing until it is started"]
 pub struct GroupBuilder {
     process: Groups,
-    founding: Result<FoundingMode, AddressError>,
+    founding: Result<BootstrapMode, AddressError>,
     machine: Option<Machine>,
     kv: KvOptions,
     options: GroupOptions,
@@ -262,13 +262,13 @@ pub struct GroupBuilder {
 impl GroupBuilder {
     /// Sets the processes with which a new group bootstraps its cluster. They may be a part of all processes, and the list may include this one. Without it, the group bootstraps a cluster alone.
     pub fn peers<A: ToString>(mut self, peers: impl IntoIterator<Item = A>) -> GroupBuilder {
-        self.founding = parse(peers).map(FoundingMode::Peers);
+        self.founding = parse(peers).map(BootstrapMode::Peers);
         self
     }
 
     /// Sets processes that already have the group. This process asks one after the other until one accepts it. A group that belongs to a cluster ignores this.
     pub fn join<A: ToString>(mut self, members: impl IntoIterator<Item = A>) -> GroupBuilder {
-        self.founding = parse(members).map(FoundingMode::Join);
+        self.founding = parse(members).map(BootstrapMode::Join);
         self
     }
 
@@ -280,7 +280,7 @@ impl GroupBuilder {
 
     /// Makes a new group's node wait until the group's leader adds it by [`Node::join`](coracle_node::Node::join).
     pub fn standby(mut self) -> GroupBuilder {
-        self.founding = Ok(FoundingMode::Standby);
+        self.founding = Ok(BootstrapMode::Standby);
         self
     }
 
@@ -374,7 +374,7 @@ impl GroupBuilder {
     /// Returns an error if options are invalid, the group's data cannot be opened, or the group does not start. The error names all invalid options.
     pub async fn start(self) -> Result<Node, BuildError> {
         let (mut problems, mut options) = (Problems::default(), self.options);
-        options.founding = problems.check(self.founding).unwrap_or(FoundingMode::Alone);
+        options.founding = problems.check(self.founding).unwrap_or(BootstrapMode::Alone);
         let others = options.problems().into_iter().chain(self.start.problems()).chain(self.kv.check().err());
         others.for_each(|problem| problems.add(problem));
         if let Some((binds, transport)) = self.process.binds.as_deref() {

@@ -21,6 +21,7 @@
 
 mod builder;
 mod compare;
+mod compat;
 mod error;
 mod groups;
 mod incomplete_restore;
@@ -50,6 +51,7 @@ mod stored_machine;
 pub mod prelude;
 
 pub use builder::Builder;
+pub use compat::*;
 pub use error::BuildError;
 pub use groups::{GroupBuilder, Groups, GroupsBuilder};
 pub use incomplete_restore::incomplete_restore;
@@ -69,7 +71,7 @@ pub use coracle_client as client;
 pub use coracle_core as core;
 pub use coracle_level as level;
 pub use coracle_node::{
-    AppliedError, BootstrapControl, Configuration, Detail, FoundingMode, FoundingRefusal, GroupOptions, JoinError,
+    AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, FoundingRefusal, GroupOptions, JoinError,
     JoinRefusal, JoinRole, Leadership, LeaveOutError, MemberRequestError, MemberStatus, MessageSummary, MetadataError,
     NodeEvent, NodeOptions, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, PromotionError,
     StartError, StopReason, TransferError,

@@ -14,11 +14,11 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::RejectReason;
 use coracle_level::{
-    Answer, BackupFeed, Call, ChangeFeed, ChangeStream, Command, CommandReply, Committed, Error, Found, Kv, KvPipeline,
-    Limits, Lookup, Once, Pipeline, Query, QueryReply, Read, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId,
-    SessionLimits, Txn, Update, Updated, UserFeed, UserId, Users, Value, WatchSpec, decode_answer, decode_found,
-    decode_reply, decode_updated, encode_command_of, encode_lookup_of, encode_ordered, encode_query, encode_query_of,
-    encode_update_of, ended_watch,
+    Answer, BackupFeed, Call, ChangeFeed, ChangeStream, Command, CommandReply, Committed, Error, IdempotencyKey, Kv,
+    KvPipeline, Limits, Pipeline, Query, QueryReply, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage,
+    ScanSpec, SessionId, SessionLimits, Txn, UserFeed, UserId, Users, Value, Versioned, WatchSpec, WriteRequest,
+    WriteResponse, decode_answer, decode_found, decode_reply, decode_updated, encode_command_of, encode_lookup_of,
+    encode_ordered, encode_query, encode_query_of, encode_update_of, ended_watch,
 };
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
@@ -32,7 +32,7 @@ use crate::pinned_revisions::{self, PinnedRevisions};
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
 /// Maximum time for which a node of a new cluster waits for a newer cluster format. The cluster switches moments after all members have started.
-const SWITCH_TIME_MAX: Duration = Duration::from_secs(5);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of log entries of a new cluster. Older clusters can keep their format for long, and calls must not wait for them.
 const NEW_LOG_MAX: u64 = 100;
 
@@ -189,7 +189,7 @@ impl LocalKv {
     /// Returns whether a call takes more than one request of the node.
     fn needs_several_requests(&self, call: &Call) -> bool {
         match call {
-            Call::Lookup { lookup: Lookup::Open { .. }, .. } => true,
+            Call::Lookup { lookup: ReadRequest::Open { .. }, .. } => true,
             Call::Update { .. } | Call::Lookup { .. } => !self.has_updates.load(Ordering::Relaxed),
             _ => false,
         }
@@ -199,7 +199,7 @@ impl LocalKv {
     async fn check_updates(&self) -> Result<()> {
         if !self.has_updates.load(Ordering::Relaxed) {
             // A linearizable lookup waits until this node has applied a switch that was committed before.
-            self.find(ReadAt::Linearizable, Lookup::TimesToLive(Vec::new())).await?;
+            self.find(ReadAt::Linearizable, ReadRequest::TimesToLive(Vec::new())).await?;
         }
         Ok(())
     }
@@ -211,7 +211,7 @@ impl LocalKv {
         if !matches!(error, Error::Unsupported(_)) || !is_new() {
             return Err(error);
         }
-        if self.awaited_since.get_or_init(Instant::now).elapsed() >= SWITCH_TIME_MAX {
+        if self.awaited_since.get_or_init(Instant::now).elapsed() >= SWITCH_TIMEOUT {
             return Err(error);
         }
         tokio::time::sleep(RETRY_AFTER).await;
@@ -219,7 +219,7 @@ impl LocalKv {
     }
 
     /// Carries out a lookup. In a new cluster, waits for the format that it needs.
-    async fn find(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
+    async fn find(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
         loop {
             match self.call(Call::Lookup { at, lookup: lookup.clone() }).await {
                 Ok(Answer::Found(read)) => {
@@ -228,7 +228,7 @@ impl LocalKv {
                 }
                 Ok(other) => return Err(unexpected(&other)),
                 // A scan works without this request, too.
-                Err(error) if matches!(lookup, Lookup::Open { .. }) => return Err(error),
+                Err(error) if matches!(lookup, ReadRequest::Open { .. }) => return Err(error),
                 Err(error) => self.wait_for_switch(error).await?,
             }
         }
@@ -318,8 +318,8 @@ impl LocalKv {
 }
 
 /// Returns the revision that an opened scan has pinned.
-fn opened(read: &Read<Found>) -> Option<Revision> {
-    matches!(&read.value, Found::Opened(ScanPage { more: true, .. })).then_some(read.revision)
+fn opened(read: &Versioned<ReadResponse>) -> Option<Revision> {
+    matches!(&read.value, ReadResponse::Opened(ScanPage { more: true, .. })).then_some(read.revision)
 }
 
 fn unexpected(reply: &impl fmt::Debug) -> Error {
@@ -328,28 +328,28 @@ fn unexpected(reply: &impl fmt::Debug) -> Error {
 
 #[async_trait]
 impl Kv for LocalKv {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         match self.call(Call::GetMany { at, keys }).await? {
             Answer::Values(read) => Ok(read),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         match self.call(Call::ContainsMany { at, keys }).await? {
             Answer::Contained(read) => Ok(read),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
         match self.call(Call::Page { at, scan }).await? {
             Answer::Page(page) => Ok(page),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
         match self.call(Call::Commit { txn, once }).await? {
             Answer::Committed(committed) => Ok(committed),
             other => Err(unexpected(&other)),
@@ -398,7 +398,7 @@ impl Kv for LocalKv {
         }))
     }
 
-    async fn update(&self, update: Update, once: Option<Once>) -> Result<Updated> {
+    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         self.check_updates().await?;
         match self.call(Call::Update { update, once }).await? {
             Answer::Updated(updated) => Ok(updated),
@@ -406,8 +406,8 @@ impl Kv for LocalKv {
         }
     }
 
-    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
-        let Lookup::Open { hold, .. } = lookup else { return self.find(at, lookup).await };
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
+        let ReadRequest::Open { hold, .. } = lookup else { return self.find(at, lookup).await };
         let kv = self.clone();
         let open = async move {
             let read = kv.find(at, lookup).await;

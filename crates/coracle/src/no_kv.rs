@@ -5,8 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    ChangeStream, Committed, Error, Found, Kv, Lookup, Once, Read, ReadAt, Result, Revision, ScanPage, ScanSpec,
-    SessionId, Txn, Update, Updated, Value, WatchSpec, ended_watch,
+    ChangeStream, Committed, Error, IdempotencyKey, Kv, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage,
+    ScanSpec, SessionId, Txn, Value, Versioned, WatchSpec, WriteRequest, WriteResponse, ended_watch,
 };
 
 /// Store on a node with a custom state machine, whose state it must not touch. Every operation fails.
@@ -20,19 +20,19 @@ fn unsupported() -> Error {
 
 #[async_trait]
 impl Kv for NoKv {
-    async fn get_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         Err(unsupported())
     }
 
-    async fn contains_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         Err(unsupported())
     }
 
-    async fn page(&self, _: ReadAt, _: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, _: ReadAt, _: ScanSpec) -> Result<Versioned<ScanPage>> {
         Err(unsupported())
     }
 
-    async fn commit(&self, _: Txn, _: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, _: Txn, _: Option<IdempotencyKey>) -> Result<Committed> {
         Err(unsupported())
     }
 
@@ -52,11 +52,11 @@ impl Kv for NoKv {
         Err(unsupported())
     }
 
-    async fn update(&self, _: Update, _: Option<Once>) -> Result<Updated> {
+    async fn update(&self, _: WriteRequest, _: Option<IdempotencyKey>) -> Result<WriteResponse> {
         Err(unsupported())
     }
 
-    async fn lookup(&self, _: ReadAt, _: Lookup) -> Result<Read<Found>> {
+    async fn lookup(&self, _: ReadAt, _: ReadRequest) -> Result<Versioned<ReadResponse>> {
         Err(unsupported())
     }
 

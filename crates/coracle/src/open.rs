@@ -2,7 +2,7 @@
 
 use std::{path::Path, sync::Arc};
 
-use coracle_node::FoundingMode;
+use coracle_node::BootstrapMode;
 use coracle_storage::{Store, files::identity};
 #[cfg(feature = "redis")]
 use coracle_storage_redis::{RedisClient, RedisOptions, RedisStore};
@@ -246,10 +246,10 @@ pub fn open_transport(binds: &[Address], options: &TransportOptions) -> Result<A
 /// Checks that a node that listens on `binds` can reach the nodes that it needs for its start.
 pub(crate) fn check_reach(
     binds: &[Address],
-    founding: &FoundingMode,
+    founding: &BootstrapMode,
     options: &TransportOptions,
 ) -> Result<(), BuildError> {
-    let (FoundingMode::Peers(peers) | FoundingMode::Join(peers)) = founding else { return Ok(()) };
+    let (BootstrapMode::Peers(peers) | BootstrapMode::Join(peers)) = founding else { return Ok(()) };
     peers.iter().try_for_each(|peer| options.check_security(peer))?;
     let out_of_reach = peers.iter().find(|peer| binds.iter().all(|bind| network(bind) != network(peer)));
     match (out_of_reach, binds.first()) {
@@ -326,11 +326,11 @@ mod tests {
     fn errors_name_the_address_without_a_transport() {
         assert!(refused(&[]).contains("at least one address"));
         let none = TransportOptions::default();
-        let peers = FoundingMode::Peers(addresses(&["/memory/2", "/ip4/127.0.0.1/tcp/1"]));
+        let peers = BootstrapMode::Peers(addresses(&["/memory/2", "/ip4/127.0.0.1/tcp/1"]));
         let error = check_reach(&addresses(&["/memory/1"]), &peers, &none);
         assert!(error.unwrap_err().to_string().contains("/ip4/127.0.0.1/tcp/1"));
         let secure = addresses(&["/ip4/127.0.0.1/tcp/1/tls"]);
-        let peers = FoundingMode::Peers(secure.clone());
+        let peers = BootstrapMode::Peers(secure.clone());
         for error in [open_transport(&secure, &none).map(drop), check_reach(&secure, &peers, &none)] {
             let text = error.unwrap_err().to_string();
             assert!(text.contains("/ip4/127.0.0.1/tcp/1/tls") && text.contains("tls"), "{text}");

@@ -1,15 +1,11 @@
 //! Changes in memory over key-value data that stay as they are.
 
-use std::{
-    cmp::Ordering,
-    collections::BTreeMap,
-    ops::Bound,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
-};
+use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Key-value data of a stopped node, with later changes in memory. Nothing is written to the node's store.
 pub(crate) struct Overlay(RwLock<State>);
@@ -40,11 +36,11 @@ impl Overlay {
 
     fn read(&self) -> RwLockReadGuard<'_, State> {
         // No code under this lock panics halfway through a change.
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     fn lock(&self) -> RwLockWriteGuard<'_, State> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.write()
     }
 }
 

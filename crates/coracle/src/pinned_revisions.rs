@@ -1,7 +1,7 @@
 //! Revisions that clients of this node have pinned, and the task that releases expired ones.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -9,6 +9,7 @@ use coracle_core::RejectReason;
 use coracle_level::{HoldDeadlines, Query, Revision, UserId, UserTable, encode_query_of};
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, task::JoinHandle};
 
 /// Pause before a busy node gets a request again.
@@ -30,7 +31,7 @@ struct Shared {
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, HoldDeadlines> {
         // Each call leaves the table consistent.
-        self.deadlines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.deadlines.lock()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use coracle_core::NodeId;
-use coracle_node::{FoundingMode, NodeOptions, NodeRuntime, StartOptions};
+use coracle_node::{BootstrapMode, NodeOptions, NodeRuntime, StartOptions};
 use coracle_storage::Store;
 use coracle_transport::Transport;
 
@@ -38,7 +38,7 @@ impl PreparedNode {
     /// Returns an error if the node cannot listen, or does not start.
     pub async fn listen(self) -> Result<Node, BuildError> {
         let PreparedNode { id, options, mut start, runtime, store, transport, machine, kv, new_store } = self;
-        let is_alone = options.founding == FoundingMode::Alone;
+        let is_alone = options.founding == BootstrapMode::Alone;
         let space = Space::new(&store, options.group, &machine, kv.disk_reserve, &mut start);
         let Machine { machine, changes, .. } = machine.on_node(id);
         let node = coracle_node::Node::start_on(&runtime, options, start, store, transport, machine).await?;

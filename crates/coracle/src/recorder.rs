@@ -88,12 +88,13 @@ fn record_durations(histogram: &::metrics::Histogram, added: &LatencyHistogram) 
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
 
     use ::metrics::{
         Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString,
         Unit,
     };
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -106,7 +107,7 @@ mod tests {
 
     impl Recording {
         fn note(&self, value: f64, count: usize) {
-            self.0.0.lock().unwrap().push(format!("{} {value} x{count}", self.1));
+            self.0.0.lock().push(format!("{} {value} x{count}", self.1));
         }
     }
 
@@ -178,7 +179,7 @@ mod tests {
             record(&metrics([2, 0]), &mut recorded);
             record(&metrics([2, 3]), &mut recorded);
         });
-        let calls = calls.0.lock().unwrap();
+        let calls = calls.0.lock();
         let expected =
             ["a[] 5 x1", "b[] 1.5 x1", "c[\"write\"] 0.00005 x2", "a[] 5 x1", "b[] 1.5 x1", "c[\"write\"] 0.000175 x3"];
         assert_eq!(*calls, expected);

@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Weak},
     thread,
     time::Duration,
 };
@@ -11,6 +11,7 @@ use coracle_core::{GroupId, RejectReason};
 use coracle_level::{DataSize, Error, Kv, ReadAt, Result, SizeFeed, decode_administered, encode_quota, may_grow};
 use coracle_node::{DiskReserve, RequestError, StartOptions};
 use coracle_storage::{Store, files};
+use parking_lot::Mutex;
 
 use crate::{Metric, Node, machine::Machine};
 
@@ -101,7 +102,7 @@ impl Space {
             (disk.free_bytes, self.reserve_bytes.unwrap_or(default_reserve(disk.size_bytes)));
         let room_bytes = room(free_bytes, reserve_bytes, unflushed.saturating_add(snapshot), reusable);
         let usage = DiskUsage { free_bytes, reserve_bytes, room_bytes };
-        let last = self.latest.lock().unwrap_or_else(PoisonError::into_inner).replace(usage);
+        let last = self.latest.lock().replace(usage);
         match (last.is_some_and(|last| last.is_low()), usage.is_low()) {
             (false, true) => tracing::warn!(
                 free_bytes,
@@ -158,7 +159,7 @@ impl Node {
 
     /// Returns the latest measurement of the node's disk, which is about a second old at most. Returns `None` unless the node keeps a key-value store in a directory.
     pub fn disk_usage(&self) -> Option<DiskUsage> {
-        *self.space.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.space.latest.lock()
     }
 
     /// Sets the cluster's quota on the total length of all keys and values, or removes it. Any node can do this.

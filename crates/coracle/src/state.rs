@@ -6,7 +6,7 @@ use std::{
     fs,
     io::ErrorKind,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -15,6 +15,7 @@ use coracle_storage::{Durability, KvEngine, KvStore, Result, ScanRange, StorageE
 use coracle_storage_file::Layout;
 use coracle_storage_redb::{RedbEngine, RedbOptions};
 use coracle_storage_sled::{SledOptions, SledStore};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Folder of the data in version 1 of the directory.
 const OLD: &str = "state";
@@ -72,7 +73,7 @@ impl DirectoryState {
 
     fn lock(&self) -> MutexGuard<'_, Option<Arc<dyn KvEngine>>> {
         // A panic leaves the engine either open or closed.
-        self.engine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.engine.lock()
     }
 }
 

@@ -22,7 +22,7 @@ pub enum EntryKind {
     Membership = 2,
 }
 
-/// Log entry. Its [`Run`] has the index and the term.
+/// Log entry. Its [`EntryBatch`] has the index and the term.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Entry {
     /// Type of the entry.
@@ -52,12 +52,12 @@ impl Entry {
 ///
 /// A run is a handle of 16 bytes, because it moves from the proposal to the log, into each message, to the disk and to the state machine.
 #[derive(Clone)]
-pub struct Run {
+pub struct EntryBatch {
     sealed: Arc<Sealed>,
     part: Part,
 }
 
-/// Range within the shared entries: the start in the upper half, the exclusive end in the lower half. One number instead of two keeps a [`Run`] in two registers.
+/// Range within the shared entries: the start in the upper half, the exclusive end in the lower half. One number instead of two keeps a [`EntryBatch`] in two registers.
 #[derive(Clone, Copy)]
 struct Part(u64);
 
@@ -93,8 +93,8 @@ struct Sealed {
 enum Entries {
     One([Entry; 1]),
     Many(Vec<Entry>),
-    /// List of runs instead of entries. It makes a [`Runs`](crate::Runs) as small as a single run.
-    Runs(Vec<Run>),
+    /// List of runs instead of entries. It makes a [`EntryBatches`](crate::EntryBatches) as small as a single run.
+    Runs(Vec<EntryBatch>),
 }
 
 impl Entries {
@@ -116,12 +116,12 @@ impl Entries {
     }
 }
 
-impl Run {
+impl EntryBatch {
     /// Creates a run of `entries`, with the first one at index `first`.
     ///
     /// # Panics
     /// Panics if `entries` is empty or has more than 2^32 - 1 elements.
-    pub fn new(first: Index, term: Term, entries: impl IntoIterator<Item = Entry>) -> Run {
+    pub fn new(first: Index, term: Term, entries: impl IntoIterator<Item = Entry>) -> EntryBatch {
         let entries = Entries::new(entries.into_iter());
         let all = entries.as_slice();
         assert!(!all.is_empty(), "a run has at least one entry");
@@ -129,19 +129,19 @@ impl Run {
         let (count, size) = (all.len() as u32, size_of(all));
         let has_membership = all.iter().any(|entry| entry.kind == EntryKind::Membership);
         let sealed = Sealed { first, term, size, count, has_membership, entries };
-        Run { sealed: Arc::new(sealed), part: Part::new(0, count) }
+        EntryBatch { sealed: Arc::new(sealed), part: Part::new(0, count) }
     }
 
     /// Wraps several runs in the handle of one.
-    pub(crate) fn list(runs: Vec<Run>) -> Run {
+    pub(crate) fn list(runs: Vec<EntryBatch>) -> EntryBatch {
         let entries = Entries::Runs(runs);
         let sealed = Sealed { first: Index::ZERO, term: Term(0), size: 0, count: 0, has_membership: false, entries };
-        Run { sealed: Arc::new(sealed), part: Part::new(0, 0) }
+        EntryBatch { sealed: Arc::new(sealed), part: Part::new(0, 0) }
     }
 
-    /// Returns the wrapped runs if this is the result of [`Run::list`].
+    /// Returns the wrapped runs if this is the result of [`EntryBatch::list`].
     #[inline]
-    pub(crate) fn listed(&self) -> Option<&[Run]> {
+    pub(crate) fn listed(&self) -> Option<&[EntryBatch]> {
         match &self.sealed.entries {
             Entries::Runs(runs) => Some(runs),
             _ => None,
@@ -186,14 +186,14 @@ impl Run {
     }
 
     /// Returns the entries from `from` to `to`, both inclusive, or `None` if the run has none of them.
-    pub fn slice(&self, from: Index, to: Index) -> Option<Run> {
+    pub fn slice(&self, from: Index, to: Index) -> Option<EntryBatch> {
         let part = self.part(from, to)?;
-        Some(Run { sealed: self.sealed.clone(), part })
+        Some(EntryBatch { sealed: self.sealed.clone(), part })
     }
 
     /// Does the same as [`slice`](Run::slice), and saves the atomic reference count of a clone.
     #[inline]
-    pub(crate) fn into_slice(mut self, from: Index, to: Index) -> Option<Run> {
+    pub(crate) fn into_slice(mut self, from: Index, to: Index) -> Option<EntryBatch> {
         // Most callers want the whole run, which saves the computation.
         if from <= self.first() && self.last() <= to {
             return Some(self);
@@ -233,20 +233,20 @@ impl Run {
     }
 
     /// Returns whether `self` can come right after `earlier` in a log: no gap, and no lower term.
-    pub fn follows(&self, earlier: &Run) -> bool {
+    pub fn follows(&self, earlier: &EntryBatch) -> bool {
         self.first() == earlier.last().next() && self.term() >= earlier.term()
     }
 }
 
-impl PartialEq for Run {
-    fn eq(&self, other: &Run) -> bool {
+impl PartialEq for EntryBatch {
+    fn eq(&self, other: &EntryBatch) -> bool {
         self.first() == other.first() && self.term() == other.term() && self.entries() == other.entries()
     }
 }
 
-impl Eq for Run {}
+impl Eq for EntryBatch {}
 
-impl Hash for Run {
+impl Hash for EntryBatch {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (self.first(), self.term(), self.entries()).hash(state);
     }
@@ -256,7 +256,7 @@ fn size_of(entries: &[Entry]) -> usize {
     entries.iter().map(Entry::size).sum()
 }
 
-impl fmt::Debug for Run {
+impl fmt::Debug for EntryBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}..={}@{}", self.first(), self.last(), self.term())
     }
@@ -314,7 +314,7 @@ pub enum DecodeError {
 }
 
 /// Returns the number of bytes that [`encode_runs`] writes for `runs`.
-pub fn encoded_len(runs: &[Run]) -> usize {
+pub fn encoded_len(runs: &[EntryBatch]) -> usize {
     BLOCK_HEADER + runs.iter().map(|run| RUN_HEADER + run.size()).sum::<usize>()
 }
 
@@ -322,7 +322,7 @@ pub fn encoded_len(runs: &[Run]) -> usize {
 ///
 /// `version u8, runs u32`, then for each run `first u64, term u64, entries u32`, then for each entry `checksum u32, kind u8, length u32, data`.
 /// The checksum (CRC-32, IEEE) covers index, term, kind, length and data, so that it also detects an entry in the wrong place.
-pub fn encode_runs(runs: &[Run], out: &mut impl BufMut) {
+pub fn encode_runs(runs: &[EntryBatch], out: &mut impl BufMut) {
     out.put_u8(VERSION);
     out.put_u32_le(runs.len() as u32);
     for run in runs {
@@ -342,7 +342,7 @@ pub fn encode_runs(runs: &[Run], out: &mut impl BufMut) {
 ///
 /// # Errors
 /// Returns an error if `bytes` is not exactly one encoded list, or if an entry does not match its checksum.
-pub fn decode_runs(mut bytes: Bytes) -> Result<Vec<Run>, DecodeError> {
+pub fn decode_runs(mut bytes: Bytes) -> Result<Vec<EntryBatch>, DecodeError> {
     need(&bytes, BLOCK_HEADER)?;
     let version = bytes.get_u8();
     if version != VERSION {
@@ -353,7 +353,7 @@ pub fn decode_runs(mut bytes: Bytes) -> Result<Vec<Run>, DecodeError> {
     if count > bytes.len() / (RUN_HEADER + ENTRY_HEADER) {
         return Err(DecodeError::Truncated);
     }
-    let mut runs: Vec<Run> = Vec::with_capacity(count);
+    let mut runs: Vec<EntryBatch> = Vec::with_capacity(count);
     for _ in 0..count {
         let run = decode_run(&mut bytes)?;
         if runs.last().is_some_and(|earlier| !run.follows(earlier)) {
@@ -368,7 +368,7 @@ pub fn decode_runs(mut bytes: Bytes) -> Result<Vec<Run>, DecodeError> {
 }
 
 /// Returns the undamaged entries of a damaged encoding of one run, with consecutive entries in one run each. Their indexes and terms are correct, because each checksum covers them.
-pub fn salvage_run(mut bytes: Bytes) -> Vec<Run> {
+pub fn salvage_run(mut bytes: Bytes) -> Vec<EntryBatch> {
     if bytes.len() < BLOCK_HEADER + RUN_HEADER || bytes[0] != VERSION {
         return Vec::new();
     }
@@ -389,10 +389,10 @@ pub fn salvage_run(mut bytes: Bytes) -> Vec<Run> {
             Err(_) => {}
         }
     }
-    stretches.into_iter().map(|(start, entries)| Run::new(start, term, entries)).collect()
+    stretches.into_iter().map(|(start, entries)| EntryBatch::new(start, term, entries)).collect()
 }
 
-fn decode_run(bytes: &mut Bytes) -> Result<Run, DecodeError> {
+fn decode_run(bytes: &mut Bytes) -> Result<EntryBatch, DecodeError> {
     need(bytes, RUN_HEADER)?;
     let first = Index(bytes.get_u64_le());
     let term = Term(bytes.get_u64_le());
@@ -407,7 +407,7 @@ fn decode_run(bytes: &mut Bytes) -> Result<Run, DecodeError> {
     for i in 0..count {
         entries.push(decode_entry(bytes, first.plus(i as u64), term)?);
     }
-    Ok(Run::new(first, term, entries))
+    Ok(EntryBatch::new(first, term, entries))
 }
 
 fn decode_entry(bytes: &mut Bytes, index: Index, term: Term) -> Result<Entry, DecodeError> {
@@ -453,15 +453,17 @@ pub(crate) mod as_bytes {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    use super::{Run, decode_runs, encode_runs, encoded_len};
+    use super::{EntryBatch, decode_runs, encode_runs, encoded_len};
 
-    pub(crate) fn serialize<S: Serializer>(runs: &[Run], serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(runs: &[EntryBatch], serializer: S) -> Result<S::Ok, S::Error> {
         let mut out = Vec::with_capacity(encoded_len(runs));
         encode_runs(runs, &mut out);
         serializer.serialize_bytes(&out)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: From<Vec<Run>>>(deserializer: D) -> Result<T, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>, T: From<Vec<EntryBatch>>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
         decode_runs(Bytes::deserialize(deserializer)?).map(T::from).map_err(D::Error::custom)
     }
 }

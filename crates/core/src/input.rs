@@ -6,8 +6,8 @@ use core::time::Duration;
 use bytes::Bytes;
 
 use crate::{
-    Base, ClusterId, Entry, EntryKind, HardState, Index, Membership, MembershipChange, Message, NodeId, ProposalId,
-    ReadId, Run, SnapshotMeta, Term, Ticket,
+    Base, ClusterId, Entry, EntryBatch, EntryKind, HardState, Index, Membership, MembershipChange, Message, NodeId,
+    ProposalId, ReadId, SnapshotMeta, Term, WriteSeq,
 };
 
 /// Event for the core. A driver may pass any number of inputs to [`Raft::handle`](crate::Raft::handle) before it polls outputs.
@@ -36,7 +36,7 @@ pub enum Input {
     /// All writes up to this ticket are durable.
     Persisted {
         /// Ticket of the newest durable write.
-        ticket: Ticket,
+        ticket: WriteSeq,
     },
     /// The pending write found no space and has written nothing. The driver retries it until there is space, and may report this any number of times before the `Persisted` of that write.
     NoSpace,
@@ -129,7 +129,7 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogRead {
     /// Entries from the first requested index on: at least one, and as many as the byte limit allows.
-    Entries(Vec<Run>),
+    Entries(Vec<EntryBatch>),
     /// The log does not hold the first requested entry: it was compacted, or truncated after the request.
     Compacted,
     /// An entry does not match its checksum.
@@ -153,7 +153,7 @@ pub struct Recovered {
     /// Last index of the log, or the base's index if the log has no entries.
     pub last_index: Index,
     /// Most recent entries, up to `last_index`. The store chooses their number. They begin after the last damaged entry.
-    pub tail: Vec<Run>,
+    pub tail: Vec<EntryBatch>,
     /// Indexes of the damaged entries, in order. `terms` has their terms; their data must come from peers.
     pub damaged: Vec<Index>,
     /// Whether a damaged entry may contain a membership that is missing from `memberships`.
@@ -188,7 +188,7 @@ impl Recovered {
             terms: [(Index(1), Term(1))].into(),
             memberships: [(Index(1), membership)].into(),
             last_index: Index(1),
-            tail: [Run::new(Index(1), Term(1), [entry])].into(),
+            tail: [EntryBatch::new(Index(1), Term(1), [entry])].into(),
             damaged: Vec::new(),
             is_membership_damaged: false,
             applied: Index::ZERO,

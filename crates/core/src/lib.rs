@@ -37,6 +37,7 @@ extern crate alloc;
 extern crate std;
 
 mod bugs;
+mod compat;
 mod config;
 mod entry;
 mod input;
@@ -53,8 +54,9 @@ mod types;
 
 #[doc(hidden)]
 pub use bugs::Bug;
+pub use compat::*;
 pub use config::{Config, ConfigError};
-pub use entry::{DecodeError, Entry, EntryKind, Run, decode_runs, encode_runs, encoded_len, salvage_run};
+pub use entry::{DecodeError, Entry, EntryBatch, EntryKind, decode_runs, encode_runs, encoded_len, salvage_run};
 pub use input::{Input, LogRead, Recovered};
 pub use log_time::{LogTime, TIME_RESOLUTION};
 pub use membership::{FORMAT_MAX, Membership, MembershipChange, NodeRecord, Role as MemberRole};
@@ -62,5 +64,5 @@ pub use message::{AppendResult, Body, Forwarded, InstallSnapshot, Message, Snaps
 pub use output::{Base, CallOff, CalledOff, Event, Fatal, HardState, Outcome, Output, Persist, RejectReason};
 pub use raft::{Progress, Raft, Role, Status, Usage};
 pub use rng::Rng;
-pub use runs::{IntoRuns, Runs};
-pub use types::{ClusterId, GroupId, Incarnation, Index, NodeId, ProposalId, ReadId, Term, Ticket, Time};
+pub use runs::{EntryBatches, IntoRuns};
+pub use types::{ClusterId, GroupId, Incarnation, Index, NodeId, ProposalId, ReadId, Term, Time, WriteSeq};

@@ -3,8 +3,8 @@
 use alloc::{collections::VecDeque, vec::Vec};
 
 use crate::{
-    Base, ConfigError, DecodeError, Entry, EntryKind, FORMAT_MAX, Index, Membership, NodeId, NodeRecord, Recovered,
-    Run, Runs, Term,
+    Base, ConfigError, DecodeError, Entry, EntryBatch, EntryBatches, EntryKind, FORMAT_MAX, Index, Membership, NodeId,
+    NodeRecord, Recovered, Term,
 };
 
 /// Number of recent runs that `position` checks one by one.
@@ -23,7 +23,7 @@ pub(crate) struct Log {
     pub(crate) last_membership: Option<Membership>,
     pub(crate) last_index: Index,
     /// Consecutive runs that end at `last_index`. Earlier entries are only on disk.
-    pub(crate) tail: VecDeque<Run>,
+    pub(crate) tail: VecDeque<EntryBatch>,
     pub(crate) tail_bytes: usize,
     pub(crate) tail_bytes_max: usize,
     /// Highest supported cluster format. Entries that switch to a later one are rejected.
@@ -82,7 +82,7 @@ impl Log {
     }
 
     /// Decodes the memberships in a run.
-    fn memberships_of(&self, run: &Run) -> Result<Vec<(Index, Membership)>, DecodeError> {
+    fn memberships_of(&self, run: &EntryBatch) -> Result<Vec<(Index, Membership)>, DecodeError> {
         let entries = run.iter().filter(|(_, entry)| entry.kind == EntryKind::Membership);
         let decode = |(index, entry): (Index, &Entry)| {
             let membership = Membership::decode(entry.data.clone())?;
@@ -133,7 +133,7 @@ impl Log {
     }
 
     /// Returns the first index of `run` at which this log has another term, or no entry.
-    pub(crate) fn find_conflict(&self, run: &Run) -> Option<Index> {
+    pub(crate) fn find_conflict(&self, run: &EntryBatch) -> Option<Index> {
         if self.term_at(run.first()) != Some(run.term()) {
             return Some(run.first());
         }
@@ -143,7 +143,7 @@ impl Log {
     }
 
     /// Returns whether `runs` begin at `first`, follow each other, and equal the entries of the log there (C9).
-    pub(crate) fn holds(&self, first: Index, runs: &[Run]) -> bool {
+    pub(crate) fn holds(&self, first: Index, runs: &[EntryBatch]) -> bool {
         runs.first().is_some_and(|run| run.first() == first)
             && runs.windows(2).all(|pair| pair[1].follows(&pair[0]))
             && runs.iter().all(|run| self.find_conflict(run).is_none())
@@ -187,7 +187,7 @@ impl Log {
 
     /// Appends a run after the last entry. Appends nothing if a membership in it is invalid.
     #[inline]
-    pub(crate) fn append(&mut self, run: Run) -> Result<(), DecodeError> {
+    pub(crate) fn append(&mut self, run: EntryBatch) -> Result<(), DecodeError> {
         assert_eq!(run.first(), self.last_index.next(), "a run begins right after the log");
         assert!(run.term() >= self.last_term(), "terms never fall");
         if run.may_hold_membership() {
@@ -203,14 +203,14 @@ impl Log {
     }
 
     #[cold]
-    fn append_memberships(&mut self, run: &Run) -> Result<(), DecodeError> {
+    fn append_memberships(&mut self, run: &EntryBatch) -> Result<(), DecodeError> {
         let memberships = self.memberships_of(run)?;
         self.memberships.extend(memberships);
         Ok(())
     }
 
     /// Records the memberships in entries whose data was missing. Records nothing if one is invalid. Returns whether there was a new one.
-    pub(crate) fn restore_memberships(&mut self, run: &Run) -> Result<bool, DecodeError> {
+    pub(crate) fn restore_memberships(&mut self, run: &EntryBatch) -> Result<bool, DecodeError> {
         let mut has_new = false;
         for (index, membership) in self.memberships_of(run)? {
             if let Err(at) = self.memberships.binary_search_by_key(&index, |(at, _)| *at) {
@@ -314,7 +314,7 @@ impl Log {
 
     /// Returns the index of the first entry in memory, or the one after the last index if there are none.
     pub(crate) fn tail_first(&self) -> Index {
-        self.tail.front().map_or(self.last_index.next(), Run::first)
+        self.tail.front().map_or(self.last_index.next(), EntryBatch::first)
     }
 
     /// Returns the position in memory of the run that holds `from`. Most requests are for the last runs, and checking those first touches less memory than a binary search.
@@ -330,7 +330,7 @@ impl Log {
 
     /// Returns the entries from `from` to `to` and their size: at least one entry, and at most `bytes_max` bytes. Returns `None` if the first entry is not in memory.
     #[inline(always)]
-    pub(crate) fn slice(&self, from: Index, to: Index, bytes_max: usize) -> Option<(Runs, usize)> {
+    pub(crate) fn slice(&self, from: Index, to: Index, bytes_max: usize) -> Option<(EntryBatches, usize)> {
         // Most callers need exactly the last run.
         if let Some(run) = self.tail.back()
             && run.first() == from
@@ -344,7 +344,7 @@ impl Log {
     }
 
     #[inline(never)]
-    fn slice_any(&self, from: Index, to: Index, bytes_max: usize) -> Option<(Runs, usize)> {
+    fn slice_any(&self, from: Index, to: Index, bytes_max: usize) -> Option<(EntryBatches, usize)> {
         if from < self.tail_first() {
             return None;
         }
@@ -367,7 +367,7 @@ impl Log {
 }
 
 /// Returns the part of `run` from its beginning that fits into `bytes_max`, and its size. It has at least one entry if `at_least_one`.
-fn fitting(run: &Run, bytes_max: usize, at_least_one: bool) -> Option<(Run, usize)> {
+fn fitting(run: &EntryBatch, bytes_max: usize, at_least_one: bool) -> Option<(EntryBatch, usize)> {
     let mut bytes = 0;
     let mut count = 0;
     for entry in run.entries() {
@@ -394,7 +394,7 @@ mod tests {
         let mut recovered = Recovered::founded(Membership::of_voters([NodeId(1)]));
         (recovered.terms, recovered.tail, recovered.last_index) = (vec![(Index(1), Term(1))], vec![], Index(9));
         for first in [1, 4, 7] {
-            recovered.tail.push(Run::new(Index(first), Term(1), vec![Entry::command("c"); 3]));
+            recovered.tail.push(EntryBatch::new(Index(first), Term(1), vec![Entry::command("c"); 3]));
         }
         let mut log = Log::new(&mut recovered, usize::MAX).unwrap();
         for (from, to, bytes_max, expected) in [
@@ -410,7 +410,7 @@ mod tests {
             let (runs, bytes) = log.slice(Index(from), Index(to), bytes_max).unwrap();
             let found: Vec<_> = runs.iter().map(|run| (run.first().0, run.last().0)).collect();
             assert_eq!(found, expected, "{from} to {to}, at most {bytes_max} bytes");
-            assert_eq!(bytes, runs.iter().map(Run::size).sum::<usize>());
+            assert_eq!(bytes, runs.iter().map(EntryBatch::size).sum::<usize>());
         }
         log.drop_tail(Index(3), 0);
         assert!(log.slice(Index(3), Index(9), usize::MAX).is_none(), "the entry is only on disk");

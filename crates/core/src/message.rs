@@ -4,7 +4,7 @@ use alloc::{boxed::Box, vec::Vec};
 
 use bytes::Bytes;
 
-use crate::{Base, Index, Membership, NodeId, Run, Runs, Term};
+use crate::{Base, EntryBatch, EntryBatches, Index, Membership, NodeId, Term};
 
 /// Message between two replicas of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -64,7 +64,7 @@ pub enum Body {
         leader_commit: Index,
         /// New entries; empty if the leader only wants to know whether the logs match.
         #[cfg_attr(feature = "serde", serde(with = "crate::entry::as_bytes"))]
-        entries: Runs,
+        entries: EntryBatches,
     },
     /// Answers an `AppendEntries`. A further response follows when more entries are durable.
     AppendEntriesResponse {
@@ -131,7 +131,7 @@ pub enum Body {
         first: Index,
         /// Requested entries from `first` on, as far as the sender's log holds them; empty if it does not hold the first.
         #[cfg_attr(feature = "serde", serde(with = "crate::entry::as_bytes"))]
-        entries: Vec<Run>,
+        entries: Vec<EntryBatch>,
         /// Start of the sender's log, if it has compacted `first`.
         base: Option<Box<Base>>,
     },

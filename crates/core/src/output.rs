@@ -3,8 +3,8 @@
 use alloc::{boxed::Box, vec::Vec};
 
 use crate::{
-    Index, InstallSnapshot, Membership, Message, NodeId, ProposalId, ReadId, Role, Runs, SnapshotMeta, Term, Ticket,
-    Time,
+    EntryBatches, Index, InstallSnapshot, Membership, Message, NodeId, ProposalId, ReadId, Role, SnapshotMeta, Term,
+    Time, WriteSeq,
 };
 
 /// Action for the driver. Outputs have a fixed order: messages that need no durable write, the write, messages that waited for one, results and reads, entries to apply, events.
@@ -44,7 +44,7 @@ pub enum Output {
     /// Applies entries that follow those of the last `Apply`. Afterwards, the driver passes in [`Input::Applied`](crate::Input::Applied).
     Apply {
         /// Entries in order, including no-ops and memberships.
-        entries: Runs,
+        entries: EntryBatches,
     },
     /// Reads the entries `from..=to` of the log: at least one, and at most `bytes_max` bytes. Afterwards, the driver passes in [`Input::EntriesRead`](crate::Input::EntriesRead).
     ReadEntries {
@@ -96,13 +96,13 @@ pub enum Output {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Persist {
     /// Ticket of the write.
-    pub ticket: Ticket,
+    pub ticket: WriteSeq,
     /// Deletes this entry and all later ones.
     pub truncate_from: Option<Index>,
     /// Replaces damaged entries of the log by entries with the same indexes and terms. They are in order, and none of them is truncated by this write.
-    pub repaired: Runs,
+    pub repaired: EntryBatches,
     /// Appends these entries to the remaining log.
-    pub entries: Runs,
+    pub entries: EntryBatches,
     /// Sets the hard state.
     pub hard_state: Option<HardState>,
     /// Sets the start of the log: deletes this entry and all earlier ones. If the log does not hold the base's (index, term), `truncate_from` has deleted everything.
@@ -352,7 +352,7 @@ mod tests {
     /// Each output and message is moved several times. With 152 bytes each, the moves were a tenth of the CPU time of an entry.
     #[test]
     fn outputs_and_messages_stay_small() {
-        let sizes = [size_of::<Runs>(), size_of::<Message>(), size_of::<Persist>(), size_of::<Output>()];
+        let sizes = [size_of::<EntryBatches>(), size_of::<Message>(), size_of::<Persist>(), size_of::<Output>()];
         let expected = [16, 72, 104, 104];
         assert!(sizes.iter().zip(expected).all(|(size, max)| *size <= max), "{sizes:?}, expected at most {expected:?}");
     }

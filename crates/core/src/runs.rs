@@ -8,31 +8,31 @@ use core::{
     slice,
 };
 
-use crate::Run;
+use crate::EntryBatch;
 
 /// Immutable list of runs. Clones share it.
-// A list is as small as a single run, which saves moves: each message and each write contains one. A list of one run, the most common case, is that run; `Run::list` wraps several runs in one.
+// A list is as small as a single run, which saves moves: each message and each write contains one. A list of one run, the most common case, is that run; `EntryBatch::list` wraps several runs in one.
 #[derive(Clone)]
-pub struct Runs(Option<Run>);
+pub struct EntryBatches(Option<EntryBatch>);
 
-impl Runs {
+impl EntryBatches {
     /// Creates an empty list.
-    pub const fn new() -> Runs {
-        Runs(None)
+    pub const fn new() -> EntryBatches {
+        EntryBatches(None)
     }
 }
 
-impl Default for Runs {
-    fn default() -> Runs {
-        Runs::new()
+impl Default for EntryBatches {
+    fn default() -> EntryBatches {
+        EntryBatches::new()
     }
 }
 
-impl Deref for Runs {
-    type Target = [Run];
+impl Deref for EntryBatches {
+    type Target = [EntryBatch];
 
     #[inline]
-    fn deref(&self) -> &[Run] {
+    fn deref(&self) -> &[EntryBatch] {
         match &self.0 {
             None => &[],
             Some(run) => run.listed().unwrap_or(slice::from_ref(run)),
@@ -40,26 +40,26 @@ impl Deref for Runs {
     }
 }
 
-impl From<Run> for Runs {
+impl From<EntryBatch> for EntryBatches {
     #[inline]
-    fn from(run: Run) -> Runs {
-        Runs(Some(run))
+    fn from(run: EntryBatch) -> EntryBatches {
+        EntryBatches(Some(run))
     }
 }
 
-impl From<Vec<Run>> for Runs {
-    fn from(mut runs: Vec<Run>) -> Runs {
-        Runs(if runs.len() > 1 { Some(Run::list(runs)) } else { runs.pop() })
+impl From<Vec<EntryBatch>> for EntryBatches {
+    fn from(mut runs: Vec<EntryBatch>) -> EntryBatches {
+        EntryBatches(if runs.len() > 1 { Some(EntryBatch::list(runs)) } else { runs.pop() })
     }
 }
 
-impl FromIterator<Run> for Runs {
-    fn from_iter<I: IntoIterator<Item = Run>>(runs: I) -> Runs {
+impl FromIterator<EntryBatch> for EntryBatches {
+    fn from_iter<I: IntoIterator<Item = EntryBatch>>(runs: I) -> EntryBatches {
         let mut runs = runs.into_iter();
-        let Some(first) = runs.next() else { return Runs::new() };
+        let Some(first) = runs.next() else { return EntryBatches::new() };
         match runs.next() {
-            Some(second) => Runs(Some(Run::list([first, second].into_iter().chain(runs).collect()))),
-            None => Runs(Some(first)),
+            Some(second) => EntryBatches(Some(EntryBatch::list([first, second].into_iter().chain(runs).collect()))),
+            None => EntryBatches(Some(first)),
         }
     }
 }
@@ -68,16 +68,16 @@ impl FromIterator<Run> for Runs {
 pub struct IntoRuns(Remaining);
 
 enum Remaining {
-    One(Option<Run>),
+    One(Option<EntryBatch>),
     /// List that may be shared, and the position of the next run.
-    Many(Runs, usize),
+    Many(EntryBatches, usize),
 }
 
 impl Iterator for IntoRuns {
-    type Item = Run;
+    type Item = EntryBatch;
 
     #[inline]
-    fn next(&mut self) -> Option<Run> {
+    fn next(&mut self) -> Option<EntryBatch> {
         match &mut self.0 {
             Remaining::One(run) => run.take(),
             Remaining::Many(runs, next) => {
@@ -96,8 +96,8 @@ impl Iterator for IntoRuns {
     }
 }
 
-impl IntoIterator for Runs {
-    type Item = Run;
+impl IntoIterator for EntryBatches {
+    type Item = EntryBatch;
     type IntoIter = IntoRuns;
 
     #[inline]
@@ -107,36 +107,36 @@ impl IntoIterator for Runs {
     }
 }
 
-impl<'a> IntoIterator for &'a Runs {
-    type Item = &'a Run;
-    type IntoIter = slice::Iter<'a, Run>;
+impl<'a> IntoIterator for &'a EntryBatches {
+    type Item = &'a EntryBatch;
+    type IntoIter = slice::Iter<'a, EntryBatch>;
 
-    fn into_iter(self) -> slice::Iter<'a, Run> {
+    fn into_iter(self) -> slice::Iter<'a, EntryBatch> {
         self.iter()
     }
 }
 
-impl PartialEq for Runs {
-    fn eq(&self, other: &Runs) -> bool {
+impl PartialEq for EntryBatches {
+    fn eq(&self, other: &EntryBatches) -> bool {
         **self == **other
     }
 }
 
-impl Eq for Runs {}
+impl Eq for EntryBatches {}
 
-impl PartialEq<Vec<Run>> for Runs {
-    fn eq(&self, other: &Vec<Run>) -> bool {
+impl PartialEq<Vec<EntryBatch>> for EntryBatches {
+    fn eq(&self, other: &Vec<EntryBatch>) -> bool {
         **self == **other
     }
 }
 
-impl Hash for Runs {
+impl Hash for EntryBatches {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (**self).hash(state);
     }
 }
 
-impl fmt::Debug for Runs {
+impl fmt::Debug for EntryBatches {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         (**self).fmt(f)
     }
@@ -149,22 +149,22 @@ mod tests {
     use super::*;
     use crate::{Entry, Index, Term};
 
-    fn runs(count: u64) -> Vec<Run> {
-        (1..=count).map(|index| Run::new(Index(index), Term(1), [Entry::noop()])).collect()
+    fn runs(count: u64) -> Vec<EntryBatch> {
+        (1..=count).map(|index| EntryBatch::new(Index(index), Term(1), [Entry::noop()])).collect()
     }
 
     #[test]
     fn lists_are_equal_whichever_way_they_are_built() {
         let hasher = RandomState::new();
         for count in 0..7 {
-            let (expected, collected) = (runs(count), runs(count).into_iter().collect::<Runs>());
+            let (expected, collected) = (runs(count), runs(count).into_iter().collect::<EntryBatches>());
             assert_eq!(collected, expected);
-            assert_eq!(collected, Runs::from(expected.clone()));
-            assert_eq!(hasher.hash_one(&collected), hasher.hash_one(Runs::from(expected.clone())));
+            assert_eq!(collected, EntryBatches::from(expected.clone()));
+            assert_eq!(hasher.hash_one(&collected), hasher.hash_one(EntryBatches::from(expected.clone())));
             assert_eq!(alloc::format!("{collected:?}"), alloc::format!("{expected:?}"));
             assert_eq!(collected.clone().into_iter().size_hint(), (expected.len(), Some(expected.len())));
             assert_eq!(collected.into_iter().collect::<Vec<_>>(), expected);
         }
-        assert_ne!(Runs::from(runs(1)), runs(2).into_iter().skip(1).collect::<Runs>());
+        assert_ne!(EntryBatches::from(runs(1)), runs(2).into_iter().skip(1).collect::<EntryBatches>());
     }
 }

@@ -88,9 +88,9 @@ decimal!(ReadId);
 
 number! {
     /// Sequence number of a log write. When a write is durable, all writes with lower numbers are durable too.
-    Ticket
+    WriteSeq
 }
-decimal!(Ticket);
+decimal!(WriteSeq);
 
 number! {
     /// Nanoseconds on the driver's monotonic clock, from an origin that the driver chooses.

@@ -47,7 +47,7 @@ use table::Table;
 /// DNS-SD type of all nodes.
 const SERVICE: &str = "_coracle._tcp.local.";
 /// Maximum time for the last messages, which withdraw the announcement.
-const STOP_TIME_MAX: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before the search is started again, if it has ended by itself.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
@@ -96,7 +96,7 @@ impl Discovery {
     pub async fn stop(self) {
         if let Ok(stopped) = self.service.shutdown() {
             // Without an answer in time, the others notice by themselves that the node is gone.
-            let _ = time::timeout(STOP_TIME_MAX, stopped.recv_async()).await;
+            let _ = time::timeout(STOP_TIMEOUT, stopped.recv_async()).await;
         }
     }
 }

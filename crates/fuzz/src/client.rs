@@ -6,7 +6,9 @@ use coracle_client::{
     pb::{self, call::Call as PbCall},
     status, wire,
 };
-use coracle_level::{Call, Committed, Error, Once, Op, Read, ReadAt, Revision, ScanPage, SessionId, Txn, Value};
+use coracle_level::{
+    Call, Committed, Error, IdempotencyKey, Op, ReadAt, Revision, ScanPage, SessionId, Txn, Value, Versioned,
+};
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -102,13 +104,14 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Op::Delete { key: key() },
         Op::Increment { key: key(), by: -3 },
     ];
-    let once = Once { session: SessionId(1), sequence: 2, floor: 1 };
+    let once = IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 };
     let at = wire::read_at_to_wire(ReadAt::Revision(Revision(9))).unwrap_or_default();
     let bound = |exclusive| Some(pb::Bound { key: key(), exclusive });
     let page = pb::PageRequest { at: Some(at), from: bound(false), to: bound(true), limit: 7, ..Default::default() };
     let value = Value { value: key(), created: Revision(1), modified: Revision(2), version: 3 };
-    let values = Read { value: vec![None, Some(value)], revision: Revision(4) };
-    let scanned = Read { value: ScanPage { entries: vec![(key(), Bytes::new())], more: true }, revision: Revision(5) };
+    let values = Versioned { value: vec![None, Some(value)], revision: Revision(4) };
+    let scanned =
+        Versioned { value: ScanPage { entries: vec![(key(), Bytes::new())], more: true }, revision: Revision(5) };
     let committed = Committed { revision: Revision(6), integers: vec![i64::MIN, 0, i64::MAX] };
     let failures = [
         status::from_error(&Error::LimitExceeded { limit: "key_bytes_max".to_owned(), max: 4, got: 5 }),

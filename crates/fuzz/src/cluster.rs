@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{
-    AppendResult, Base, Body, Config, Entry, EntryKind, Forwarded, Index, Input, InstallSnapshot, MemberRole,
-    Membership, MembershipChange, Message, NodeId, ProposalId, Run, SnapshotMeta, Term,
+    AppendResult, Base, Body, Config, Entry, EntryBatch, EntryKind, Forwarded, Index, Input, InstallSnapshot,
+    MemberRole, Membership, MembershipChange, Message, NodeId, ProposalId, SnapshotMeta, Term,
 };
 
 use self::common::{Cluster, Disk, ghost::Ghost};
@@ -311,14 +311,14 @@ fn some_body(source: &mut Source<'_>) -> Body {
 }
 
 /// Returns runs that pass the decoder: in order, and within the limits.
-fn some_runs(source: &mut Source<'_>) -> Vec<Run> {
-    let mut runs: Vec<Run> = Vec::new();
+fn some_runs(source: &mut Source<'_>) -> Vec<EntryBatch> {
+    let mut runs: Vec<EntryBatch> = Vec::new();
     for _ in 0..source.below(4) {
         let (first, term, kind) = (Index(number(source)), Term(number(source)), source.byte());
         if first == Index::ZERO || first > Index::MAX || term == Term(0) || term > Term::MAX {
             continue;
         }
-        let run = Run::new(first, term, vec![some_entry(kind); usize::from(kind >> 5) + 1]);
+        let run = EntryBatch::new(first, term, vec![some_entry(kind); usize::from(kind >> 5) + 1]);
         if runs.last().is_none_or(|earlier| run.follows(earlier)) {
             runs.push(run);
         }

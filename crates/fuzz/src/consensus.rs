@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use coracle_core::{
-    ClusterId, Entry, EntryKind, Incarnation, Index, MemberRole, Membership, NodeId, NodeRecord, Run, Term,
+    ClusterId, Entry, EntryBatch, EntryKind, Incarnation, Index, MemberRole, Membership, NodeId, NodeRecord, Term,
     decode_runs, encode_runs, encoded_len, salvage_run,
 };
 
@@ -70,14 +70,14 @@ pub(crate) fn entries_seeds() -> Vec<Vec<u8>> {
     let membership = Entry { kind: EntryKind::Membership, data: some_membership().encode() };
     let commands = ["", "a", "put"].map(Entry::command);
     let runs = [
-        Run::new(Index(1), Term(1), [membership]),
-        Run::new(Index(2), Term(3), [Entry::noop()]),
-        Run::new(Index(3), Term(3), commands),
+        EntryBatch::new(Index(1), Term(1), [membership]),
+        EntryBatch::new(Index(2), Term(3), [Entry::noop()]),
+        EntryBatch::new(Index(3), Term(3), commands),
     ];
     [&runs[..], &runs[..1], &runs[2..], &[]].map(encoded).into()
 }
 
-fn encoded(runs: &[Run]) -> Vec<u8> {
+fn encoded(runs: &[EntryBatch]) -> Vec<u8> {
     let mut out = Vec::new();
     encode_runs(runs, &mut out);
     out

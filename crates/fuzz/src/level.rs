@@ -3,13 +3,14 @@
 use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{Entry, EntryKind, Index, LogTime, Membership, NodeId, Run, Term};
+use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Membership, NodeId, Term};
 use coracle_level::{
-    Command, CommandReply, Committed, Condition, Error, Expiry, Found, KeyRange, LeaseId, LeaseStatus, LevelMachine,
-    LevelOptions, Lookup, Once, Op, Outcome, Query, QueryReply, Read, Revision, ScanPage, ScanSpec, SessionId,
-    SessionLimits, Step, StepResult, Transaction, Txn, Update, Updated, Value, decode_answer, decode_command,
-    decode_found, decode_lookup, decode_query, decode_reply, decode_update, decode_updated, encode_answer,
-    encode_command, encode_found, encode_lookup, encode_query, encode_reply, encode_update, encode_updated,
+    Command, CommandReply, Committed, Condition, Error, Expiry, IdempotencyKey, KeyRange, LeaseId, LeaseStatus,
+    LevelMachine, LevelOptions, Op, Outcome, Query, QueryReply, ReadRequest, ReadResponse, Revision, ScanPage,
+    ScanSpec, SessionId, SessionLimits, Step, StepResult, Transaction, Txn, Value, Versioned, WriteRequest,
+    WriteResponse, decode_answer, decode_command, decode_found, decode_lookup, decode_query, decode_reply,
+    decode_update, decode_updated, encode_answer, encode_command, encode_found, encode_lookup, encode_query,
+    encode_reply, encode_update, encode_updated,
 };
 use coracle_storage::{StateMachine, Store};
 use coracle_storage_memory::MemoryStore;
@@ -95,9 +96,9 @@ pub(crate) fn messages_seeds() -> Vec<Vec<u8>> {
     let value = Value { value: key(), created: Revision(1), modified: Revision(2), version: 3 };
     let page = ScanPage { entries: vec![(key(), Bytes::new())], more: true };
     let answers = [
-        Ok(QueryReply::Values(Read { value: vec![None, Some(value)], revision: Revision(4) })),
-        Ok(QueryReply::Contained(Read { value: vec![true, false], revision: Revision(4) })),
-        Ok(QueryReply::Page(Read { value: page, revision: Revision(4) })),
+        Ok(QueryReply::Values(Versioned { value: vec![None, Some(value)], revision: Revision(4) })),
+        Ok(QueryReply::Contained(Versioned { value: vec![true, false], revision: Revision(4) })),
+        Ok(QueryReply::Page(Versioned { value: page, revision: Revision(4) })),
         Ok(QueryReply::Held(Revision(4))),
         Err(refused),
     ];
@@ -107,28 +108,32 @@ pub(crate) fn messages_seeds() -> Vec<Vec<u8>> {
 }
 
 fn update_seeds() -> Vec<Vec<u8>> {
-    let once = Some(Once { session: SessionId(1), sequence: 2, floor: 1 });
+    let once = Some(IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 });
     let updates = some_updates().into_iter().map(|update| of(4, &encode_update(&update, once)));
     let (all, scan) = (KeyRange::all(), scan());
     let hold = Duration::from_secs(1);
-    let lookups =
-        [Lookup::Count(all), Lookup::TimesToLive(vec![key()]), Lookup::Lease(LeaseId(2)), Lookup::Open { scan, hold }];
+    let lookups = [
+        ReadRequest::Count(all),
+        ReadRequest::TimesToLive(vec![key()]),
+        ReadRequest::Lease(LeaseId(2)),
+        ReadRequest::Open { scan, hold },
+    ];
     let lookups = lookups.iter().map(|lookup| of(5, &encode_lookup(None, lookup)));
     let results = vec![StepResult::Done, StepResult::Value(None), StepResult::Removed(1), StepResult::Integer(-1)];
     let replies = [
-        Ok(Updated::Transaction(Outcome { revision: Revision(4), held: true, results })),
-        Ok(Updated::KeptAlive(vec![true, false])),
+        Ok(WriteResponse::Transaction(Outcome { revision: Revision(4), held: true, results })),
+        Ok(WriteResponse::KeptAlive(vec![true, false])),
         Err(Error::LeaseExpired(LeaseId(2))),
     ];
     let replies = replies.iter().map(|reply| of(6, &encode_updated(reply)));
     let status = LeaseStatus { ttl: hold, remaining: hold, keys: vec![key()] };
     let found = [
-        Found::Count(1),
-        Found::TimesToLive(vec![None, Some(None), Some(Some(hold))]),
-        Found::Lease(Some(status)),
-        Found::Opened(ScanPage { entries: vec![(key(), key())], more: false }),
+        ReadResponse::Count(1),
+        ReadResponse::TimesToLive(vec![None, Some(None), Some(Some(hold))]),
+        ReadResponse::Lease(Some(status)),
+        ReadResponse::Opened(ScanPage { entries: vec![(key(), key())], more: false }),
     ];
-    let found = found.map(|value| of(7, &encode_found(&Ok(Read { value, revision: Revision(4) }))));
+    let found = found.map(|value| of(7, &encode_found(&Ok(Versioned { value, revision: Revision(4) }))));
     updates.chain(lookups).chain(replies).chain(found).collect()
 }
 
@@ -147,7 +152,7 @@ fn some_commands() -> Vec<Command> {
         Op::Increment { key: Bytes::new(), by: i64::MAX },
         Op::Delete { key: Bytes::from_static(b"gone") },
     ];
-    let once = Once { session: SessionId(1), sequence: 2, floor: 1 };
+    let once = IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 };
     vec![
         Command::OpenSession { limits: SessionLimits::default() },
         Command::Txn { txn: Txn { ops: ops.clone() }, once: None },
@@ -157,7 +162,7 @@ fn some_commands() -> Vec<Command> {
 }
 
 /// Returns an update of each kind. The lease and the pin are those of [`some_entries`].
-fn some_updates() -> Vec<Update> {
+fn some_updates() -> Vec<WriteRequest> {
     let put = |name: &'static [u8], expiry| Step::Put { key: Bytes::from_static(name), value: key(), expiry };
     let (ttl, range) = (Duration::from_secs(1), KeyRange::prefix("a"));
     let transaction = Transaction {
@@ -171,12 +176,12 @@ fn some_updates() -> Vec<Update> {
         otherwise: vec![Step::Clear { range, limit: Some(1), reverse: true }, Step::Increment(key(), 1)],
     };
     vec![
-        Update::Grant(ttl),
-        Update::Transaction(transaction),
-        Update::Pin { hold: ttl, revision: None },
-        Update::KeepAlive(vec![LeaseId(2)]),
-        Update::Unpin(Revision(4)),
-        Update::Revoke(LeaseId(2)),
+        WriteRequest::Grant(ttl),
+        WriteRequest::Transaction(transaction),
+        WriteRequest::Pin { hold: ttl, revision: None },
+        WriteRequest::KeepAlive(vec![LeaseId(2)]),
+        WriteRequest::Unpin(Revision(4)),
+        WriteRequest::Revoke(LeaseId(2)),
     ]
 }
 
@@ -279,7 +284,7 @@ fn install(data: &[u8]) {
 
 fn apply(machine: &mut LevelMachine, entry: &Entry) -> Vec<Bytes> {
     let index = machine.applied().applied.next();
-    let run = Run::new(index, Term(1), [entry.clone()]);
+    let run = EntryBatch::new(index, Term(1), [entry.clone()]);
     let mut replies = Vec::new();
     let Ok(()) = machine.apply(&[run], &mut replies) else { panic!("{entry:?} stops the replica") };
     replies

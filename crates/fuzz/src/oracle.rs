@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_core::{Base, Entry, EntryKind, GroupId, HardState, Index, LogRead, Membership, NodeId, Run, Term};
+use coracle_core::{Base, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership, NodeId, Term};
 use coracle_storage::{LogBatch, LogStore, RecoveredLog, Store};
 use coracle_storage_memory::MemoryStore;
 
@@ -100,19 +100,21 @@ fn base_at(log: &RecoveredLog, index: u64) -> Base {
 }
 
 /// Returns a run of `more` entries and another one, each with unique data.
-fn run(first: u64, term: u64, more: u64, shape: u8) -> Run {
+fn run(first: u64, term: u64, more: u64, shape: u8) -> EntryBatch {
     let repeated = [0, 1, 3, 20, 70][usize::from(shape >> 3) % 5];
     let entry = |index: u64| match (shape >> 6, repeated) {
         (3, _) => Entry { kind: EntryKind::Membership, data: Membership::of_voters([NodeId(index)]).encode() },
         (_, 0) => Entry::noop(),
         _ => Entry::command(format!("{index}@{term}.").repeat(repeated)),
     };
-    Run::new(Index(first), Term(term), (first..=first + more).map(entry).collect::<Vec<_>>())
+    EntryBatch::new(Index(first), Term(term), (first..=first + more).map(entry).collect::<Vec<_>>())
 }
 
 /// Splits runs into single entries. Runs with the same entries are then equal.
-fn singles(runs: &[Run]) -> Vec<Run> {
-    runs.iter().flat_map(|run| run.iter().map(|(index, entry)| Run::new(index, run.term(), [entry.clone()]))).collect()
+fn singles(runs: &[EntryBatch]) -> Vec<EntryBatch> {
+    runs.iter()
+        .flat_map(|run| run.iter().map(|(index, entry)| EntryBatch::new(index, run.term(), [entry.clone()])))
+        .collect()
 }
 
 fn check(log: &dyn LogStore, group: GroupId, expected: &RecoveredLog) -> Result<(), String> {

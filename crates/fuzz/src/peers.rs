@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use coracle_core::{
-    AppendResult, Base, Body, ClusterId, Entry, Forwarded, GroupId, Incarnation, Index, InstallSnapshot, Message,
-    NodeId, Run, SnapshotMeta, Term,
+    AppendResult, Base, Body, ClusterId, Entry, EntryBatch, Forwarded, GroupId, Incarnation, Index, InstallSnapshot,
+    Message, NodeId, SnapshotMeta, Term,
 };
 use coracle_transport::{
     Frame, GroupHello, Hello, PROTOCOL_VERSION, Refusal, codec::Packet, datagram::fuzzing::datagrams_of,
@@ -79,7 +79,7 @@ pub(crate) fn some_frame(body: Body) -> Frame {
 
 /// Returns a message of each kind.
 pub(crate) fn some_bodies() -> Vec<Body> {
-    let entries = || vec![Run::new(Index(4), Term(2), ["a", "b"].map(Entry::command))];
+    let entries = || vec![EntryBatch::new(Index(4), Term(2), ["a", "b"].map(Entry::command))];
     let (nonce, sequence) = (7, 8);
     let mut bodies = vec![
         Body::AppendEntries {

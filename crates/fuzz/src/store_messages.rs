@@ -8,9 +8,9 @@ use coracle_client::{
     wire,
 };
 use coracle_level::{
-    Call, Change, Changes, Condition, Expiry, Found, KeyRange, LeaseId, LeaseStatus, Lookup, Once, Outcome, Read,
-    ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId, Step, StepResult, Transaction, Update, Updated, Value,
-    WatchSpec,
+    Call, Change, Changes, Condition, Expiry, IdempotencyKey, KeyRange, LeaseId, LeaseStatus, Outcome, ReadAt,
+    ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec, SessionId, Step, StepResult, Transaction, Value,
+    Versioned, WatchSpec, WriteRequest, WriteResponse,
 };
 use prost::Message;
 
@@ -42,7 +42,7 @@ fn check<M: Message + Default, T: Clone + PartialEq + Debug>(
     assert_eq!(from(again), Ok(value));
 }
 
-fn lookup_to_wire(at: ReadAt, lookup: Lookup) -> pb::LookupRequest {
+fn lookup_to_wire(at: ReadAt, lookup: ReadRequest) -> pb::LookupRequest {
     wire::lookup_to_wire(at, lookup).unwrap_or_else(|error| panic!("a decoded lookup cannot be encoded: {error}"))
 }
 
@@ -70,14 +70,14 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     ];
     let changes = changes_to_wire(Changes { revision: Revision(4), changes });
     let calls = [
-        Call::Update { update: Update::Unpin(Revision(3)), once: Some(once()) },
-        Call::Lookup { at: ReadAt::Stale, lookup: Lookup::Lease(LeaseId(2)) },
+        Call::Update { update: WriteRequest::Unpin(Revision(3)), once: Some(once()) },
+        Call::Lookup { at: ReadAt::Stale, lookup: ReadRequest::Lease(LeaseId(2)) },
     ];
     let updates = some_updates().into_iter().map(|update| of(0, &wire::update_to_wire(update, Some(once()))));
     let results = some_results().into_iter().map(|updated| of(1, &wire::updated_to_wire(updated)));
     let lookups = some_lookups().into_iter().map(|lookup| of(2, &lookup_to_wire(ReadAt::Lease, lookup)));
     let found =
-        some_found().into_iter().map(|value| of(3, &wire::found_to_wire(Read { value, revision: Revision(4) })));
+        some_found().into_iter().map(|value| of(3, &wire::found_to_wire(Versioned { value, revision: Revision(4) })));
     let others = watches.iter().map(|watch| of(4, watch)).chain([of(5, &changes)]);
     let calls = calls.into_iter().map(|call| of(6, &call_to_wire(call)));
     updates.chain(results).chain(lookups).chain(found).chain(others).chain(calls).collect()
@@ -91,11 +91,11 @@ fn value() -> Value {
     Value { value: key(), created: Revision(1), modified: Revision(2), version: 3 }
 }
 
-fn once() -> Once {
-    Once { session: SessionId(1), sequence: 2, floor: 1 }
+fn once() -> IdempotencyKey {
+    IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 }
 }
 
-fn some_updates() -> Vec<Update> {
+fn some_updates() -> Vec<WriteRequest> {
     let second = Duration::from_secs(1);
     let open = KeyRange { from: Bound::Excluded(key()), to: Bound::Unbounded };
     let put = |expiry| Step::Put { key: key(), value: Bytes::new(), expiry };
@@ -117,16 +117,16 @@ fn some_updates() -> Vec<Update> {
         otherwise: vec![Step::Increment(key(), -1), Step::Clear { range: open, limit: Some(0), reverse: true }],
     };
     vec![
-        Update::Transaction(transaction),
-        Update::Grant(second),
-        Update::KeepAlive(vec![LeaseId(1), LeaseId(2)]),
-        Update::Revoke(LeaseId(3)),
-        Update::Pin { hold: second, revision: Some(Revision(7)) },
-        Update::Unpin(Revision(7)),
+        WriteRequest::Transaction(transaction),
+        WriteRequest::Grant(second),
+        WriteRequest::KeepAlive(vec![LeaseId(1), LeaseId(2)]),
+        WriteRequest::Revoke(LeaseId(3)),
+        WriteRequest::Pin { hold: second, revision: Some(Revision(7)) },
+        WriteRequest::Unpin(Revision(7)),
     ]
 }
 
-fn some_results() -> Vec<Updated> {
+fn some_results() -> Vec<WriteResponse> {
     let results = vec![
         StepResult::Done,
         StepResult::Value(None),
@@ -135,33 +135,33 @@ fn some_results() -> Vec<Updated> {
         StepResult::Integer(-1),
     ];
     vec![
-        Updated::Transaction(Outcome { revision: Revision(8), held: true, results }),
-        Updated::Granted(LeaseId(1)),
-        Updated::KeptAlive(vec![true, false]),
-        Updated::Revoked(2),
-        Updated::Pinned(Revision(3)),
-        Updated::Unpinned,
+        WriteResponse::Transaction(Outcome { revision: Revision(8), held: true, results }),
+        WriteResponse::Granted(LeaseId(1)),
+        WriteResponse::KeptAlive(vec![true, false]),
+        WriteResponse::Revoked(2),
+        WriteResponse::Pinned(Revision(3)),
+        WriteResponse::Unpinned,
     ]
 }
 
-fn some_lookups() -> Vec<Lookup> {
+fn some_lookups() -> Vec<ReadRequest> {
     let (from, to) = (Bound::Included(key()), Bound::Unbounded);
     let scan = ScanSpec { from, to, reverse: true, limit: 7, values: true };
     vec![
-        Lookup::Count(KeyRange::all()),
-        Lookup::TimesToLive(vec![key(), Bytes::new()]),
-        Lookup::Lease(LeaseId(1)),
-        Lookup::Open { scan, hold: Duration::from_secs(1) },
+        ReadRequest::Count(KeyRange::all()),
+        ReadRequest::TimesToLive(vec![key(), Bytes::new()]),
+        ReadRequest::Lease(LeaseId(1)),
+        ReadRequest::Open { scan, hold: Duration::from_secs(1) },
     ]
 }
 
-fn some_found() -> Vec<Found> {
+fn some_found() -> Vec<ReadResponse> {
     let second = Duration::from_secs(1);
     let status = LeaseStatus { ttl: second, remaining: second, keys: vec![key()] };
     vec![
-        Found::Count(5),
-        Found::TimesToLive(vec![None, Some(None), Some(Some(second))]),
-        Found::Lease(Some(status)),
-        Found::Opened(ScanPage { entries: vec![(key(), Bytes::new())], more: true }),
+        ReadResponse::Count(5),
+        ReadResponse::TimesToLive(vec![None, Some(None), Some(Some(second))]),
+        ReadResponse::Lease(Some(status)),
+        ReadResponse::Opened(ScanPage { entries: vec![(key(), Bytes::new())], more: true }),
     ]
 }

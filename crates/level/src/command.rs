@@ -7,8 +7,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Committed, Error, Once, Op, Read, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId, SessionLimits, Txn,
-    UserId, Value,
+    Committed, Error, IdempotencyKey, Op, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId, SessionLimits, Txn,
+    UserId, Value, Versioned,
 };
 
 mod get;
@@ -50,7 +50,7 @@ pub enum Command {
         /// The transaction.
         txn: Txn,
         /// Idempotency key of the transaction.
-        once: Option<Once>,
+        once: Option<IdempotencyKey>,
     },
     /// Opens a session, whose ID is the entry's index.
     OpenSession {
@@ -70,7 +70,7 @@ pub(crate) enum CommandRef<'a> {
     Txn {
         #[serde(borrow)]
         ops: Vec<OpRef<'a>>,
-        once: Option<Once>,
+        once: Option<IdempotencyKey>,
     },
     OpenSession {
         limits: SessionLimits,
@@ -145,11 +145,11 @@ pub enum Query {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueryReply {
     /// Result of `GetMany`, in the order of the keys.
-    Values(Read<Vec<Option<Value>>>),
+    Values(Versioned<Vec<Option<Value>>>),
     /// Result of `ContainsMany`, in the order of the keys.
-    Contained(Read<Vec<bool>>),
+    Contained(Versioned<Vec<bool>>),
     /// Result of `Page`.
-    Page(Read<ScanPage>),
+    Page(Versioned<ScanPage>),
     /// Result of `Hold`.
     Held(Revision),
     /// Result of `Release`.
@@ -211,7 +211,7 @@ pub(crate) fn read_command(bytes: &[u8]) -> Result<CommandRef<'_>> {
 /// Decodes a transaction with a single put: key, value and idempotency key. Returns `None` for any other command.
 ///
 /// Most commands are such transactions, and this takes a tenth of the time of [`read_command`].
-pub(crate) fn read_put(bytes: &[u8]) -> Option<(&[u8], &[u8], Option<Once>)> {
+pub(crate) fn read_put(bytes: &[u8]) -> Option<(&[u8], &[u8], Option<IdempotencyKey>)> {
     // Version, tag of `Txn`, number of operations, tag of `Put`.
     const HEAD: [u8; 17] = [VERSION, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     if bytes.len() > MESSAGE_BYTES_MAX {
@@ -223,7 +223,7 @@ pub(crate) fn read_put(bytes: &[u8]) -> Option<(&[u8], &[u8], Option<Once>)> {
         (0, []) => None,
         (1, once) if once.len() == 24 => {
             let number = |at: usize| once[at..].first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
-            Some(Once { session: SessionId(number(0)?), sequence: number(8)?, floor: number(16)? })
+            Some(IdempotencyKey { session: SessionId(number(0)?), sequence: number(8)?, floor: number(16)? })
         }
         _ => return None,
     };

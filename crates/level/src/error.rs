@@ -59,7 +59,7 @@ pub enum Error {
         retry_after: Duration,
     },
     /// The write may have taken effect, or may still do so.
-    /// Read the affected keys before you repeat it. With the same [`Once`](crate::Once) key, repeating it is always safe.
+    /// Read the affected keys before you repeat it. With the same [`IdempotencyKey`](crate::IdempotencyKey) key, repeating it is always safe.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
     /// The handle or the node is closed. The request had no effect.

@@ -8,7 +8,8 @@ use coracle_storage::SnapshotSource;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ChangeStream, Error, Found, Lookup, Pipeline, Result, Update, Updated, Users, WatchSpec, watch::ended_watch,
+    ChangeStream, Error, Pipeline, ReadRequest, ReadResponse, Result, Users, WatchSpec, WriteRequest, WriteResponse,
+    watch::ended_watch,
 };
 
 /// Version of the store's state: the log index of the entry that wrote it. Revisions rise with every transaction, with gaps.
@@ -50,13 +51,13 @@ pub enum ReadAt {
     Bounded(Duration),
     /// Sees the state of the node that answers, which may be old.
     Stale,
-    /// Sees the state at a revision that [`Kv::snapshot`] or [`Update::Pin`] returned. A node that has not applied the revision yet catches up first.
+    /// Sees the state at a revision that [`Kv::snapshot`] or [`WriteRequest::Pin`] returned. A node that has not applied the revision yet catches up first.
     Revision(Revision),
 }
 
 /// Result of a read, with the revision that it shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Read<T> {
+pub struct Versioned<T> {
     /// The result.
     pub value: T,
     /// Revision of the state that was read.
@@ -133,7 +134,7 @@ pub struct Txn {
 
 /// Idempotency key of a transaction: however often it is committed with the same key, it takes effect once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Once {
+pub struct IdempotencyKey {
     /// The session, from [`Kv::open_session`].
     pub session: SessionId,
     /// Sequence number of the transaction in its session, from 1. Each number belongs to one transaction.
@@ -158,16 +159,16 @@ pub struct Committed {
 #[async_trait]
 pub trait Kv: Send + Sync {
     /// Returns the values of keys in the order of `keys`, all at one revision.
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>>;
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>>;
 
     /// Returns whether each key exists, in the order of `keys`, all at one revision.
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>>;
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>>;
 
     /// Returns one page of a scan.
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>>;
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>>;
 
     /// Commits a transaction. With `once`, a repeated transaction returns the result of the first attempt.
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed>;
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed>;
 
     /// Takes a snapshot: pins the newest revision, and returns the revision for reads with [`ReadAt::Revision`].
     /// The pin expires `hold` after the last read at the revision.
@@ -177,7 +178,7 @@ pub trait Kv: Send + Sync {
     /// Only an admin can release the snapshot of another user.
     async fn release(&self, revision: Revision) -> Result<()>;
 
-    /// Opens a session, for transactions with a [`Once`] key.
+    /// Opens a session, for transactions with a [`IdempotencyKey`] key.
     async fn open_session(&self) -> Result<SessionId>;
 
     /// Closes a session.
@@ -190,13 +191,13 @@ pub trait Kv: Send + Sync {
     }
 
     /// Executes a conditional transaction, or changes a lease or a pin. With `once`, a repeated update returns the result of the first attempt.
-    async fn update(&self, update: Update, once: Option<Once>) -> Result<Updated> {
+    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         let _ = (update, once);
         Err(Error::Unsupported("this store has no conditional updates".to_owned()))
     }
 
     /// Returns facts about keys and leases, or opens a scan.
-    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
         let _ = (at, lookup);
         Err(Error::Unsupported("this store has no lookups".to_owned()))
     }

@@ -33,6 +33,8 @@ mod changes;
 mod codec;
 mod command;
 mod compare;
+mod compat;
+mod db;
 mod deadlines;
 mod error;
 mod kv;
@@ -46,7 +48,6 @@ mod memory;
 mod pipeline;
 mod range;
 mod ranking;
-mod shell;
 mod sublevel;
 mod update;
 mod user;
@@ -70,6 +71,11 @@ pub use compare::{
     COMPARISON_FORMAT, ComparedReplica, Comparer, ComparerOptions, Comparison, ComparisonFeed, Pace, Standing,
     StateHash, Verdict, encode_comparison_start,
 };
+pub use compat::*;
+pub use db::{
+    Clear, HandleOptions, Keys, Lease, Level, OrderedWriter, PendingWrite, Pinned, Projection, Scan, Sessions,
+    Snapshot, TransactionAttempt, Values, Watch, WatchEvent, WriteBatch, Written,
+};
 pub use deadlines::HoldDeadlines;
 pub use error::{Error, Result};
 pub use kv::*;
@@ -87,10 +93,6 @@ pub use memory::MemoryKv;
 pub use pipeline::{Answer, Call, KvPipeline, Pipeline};
 pub use range::KeyRange;
 pub use ranking::{Ranked, RankedScan, RankingKeys, Score};
-pub use shell::{
-    Clear, HandleOptions, Keys, Lease, Level, OrderedWriter, PendingWrite, Pinned, Projection, Scan, Sessions,
-    Snapshot, TransactionAttempt, Values, Watch, WatchEvent, WriteBatch, Written,
-};
 pub use sublevel::{Sublevel, SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, Typed};
 pub use update::*;
 pub use user::{User, UserChange, UserCommand, UserFeed, UserId, UserRole, UserTable, Users};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Error, Expiry, Op, Result, Transaction, Txn, Update,
+    Error, Expiry, Op, Result, Transaction, Txn, WriteRequest,
     command::{expiries, fields},
 };
 
@@ -93,13 +93,13 @@ impl Limits {
     ///
     /// # Errors
     /// [`Error::LimitExceeded`] with the name of the exceeded limit.
-    pub fn check_update(&self, update: &Update) -> Result<()> {
+    pub fn check_update(&self, update: &WriteRequest) -> Result<()> {
         match update {
-            Update::Transaction(transaction) => self.check_transaction(transaction),
-            Update::Grant(ttl) => check_duration("ttl", *ttl, TTL_MAX),
-            Update::KeepAlive(leases) => within("batch_ops_max", self.batch_ops_max, leases.len()),
-            Update::Pin { hold, .. } => check_duration("pin", *hold, PIN_MAX),
-            Update::Revoke(_) | Update::Unpin(_) => Ok(()),
+            WriteRequest::Transaction(transaction) => self.check_transaction(transaction),
+            WriteRequest::Grant(ttl) => check_duration("ttl", *ttl, TTL_MAX),
+            WriteRequest::KeepAlive(leases) => within("batch_ops_max", self.batch_ops_max, leases.len()),
+            WriteRequest::Pin { hold, .. } => check_duration("pin", *hold, PIN_MAX),
+            WriteRequest::Revoke(_) | WriteRequest::Unpin(_) => Ok(()),
         }
     }
 
@@ -152,7 +152,7 @@ impl Limits {
 pub struct SessionLimits {
     /// Maximum number of sessions, per user if there are users. At the limit, opening one closes the user's least recently used one, in the order of the log. Default 10,000.
     pub sessions_max: u32,
-    /// Maximum number of results that a session keeps for repeated writes: those above the client's [`floor`](crate::Once::floor). Default 1,024.
+    /// Maximum number of results that a session keeps for repeated writes: those above the client's [`floor`](crate::IdempotencyKey::floor). Default 1,024.
     pub session_pending_max: u32,
 }
 

@@ -1,13 +1,11 @@
 //! An in-memory [`KvStore`], for [`MemoryKv`](crate::MemoryKv) and tests.
 
-use std::{
-    collections::BTreeMap,
-    sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
-};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, ScanRange};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Rows, and the log index of the last batch. The index is `None` while the rows are being replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,11 +25,11 @@ impl MapStore {
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Map> {
         // No code under this lock panics halfway through a change.
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     fn write_lock(&self) -> RwLockWriteGuard<'_, Map> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.write()
     }
 }
 

@@ -2,23 +2,21 @@
 
 mod watch;
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{Entry, LogTime, Run, TIME_RESOLUTION, Term};
+use coracle_core::{Entry, EntryBatch, LogTime, TIME_RESOLUTION, Term};
 use coracle_storage::{SnapshotSource, StateMachine, StorageError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use self::watch::ExpiringWatch;
 use crate::{
-    ChangeStream, Command, CommandReply, Committed, Error, Expiry, Found, HoldDeadlines, Kv, LevelMachine,
-    LevelOptions, Limits, Lookup, Once, Query, QueryReply, Read, ReadAt, Result, Revision, ScanPage, ScanSpec,
-    SessionId, SessionLimits, Txn, Update, Updated, UserCommand, UserFeed, UserId, UserTable, Users, Value, WatchSpec,
+    ChangeStream, Command, CommandReply, Committed, Error, Expiry, HoldDeadlines, IdempotencyKey, Kv, LevelMachine,
+    LevelOptions, Limits, Query, QueryReply, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec,
+    SessionId, SessionLimits, Txn, UserCommand, UserFeed, UserId, UserTable, Users, Value, Versioned, WatchSpec,
+    WriteRequest, WriteResponse,
     command::{self, decode_answer, decode_reply, encode_command_of, encode_query, encode_query_of},
     map_store::MapStore,
 };
@@ -86,7 +84,7 @@ impl MemoryKv {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // No code under this lock panics halfway through a change.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     fn propose(&self, command: &Command) -> Result<CommandReply> {
@@ -107,7 +105,7 @@ impl Inner {
     fn apply(&mut self, entry: Entry) -> Result<Bytes> {
         let index = self.machine.applied().applied.next();
         let mut replies = Vec::new();
-        self.machine.apply(&[Run::new(index, Term(1), [entry])], &mut replies).map_err(storage_error)?;
+        self.machine.apply(&[EntryBatch::new(index, Term(1), [entry])], &mut replies).map_err(storage_error)?;
         Ok(replies.pop().unwrap_or_default())
     }
 
@@ -155,28 +153,28 @@ impl Inner {
 
 #[async_trait]
 impl Kv for MemoryKv {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         match self.read(at, &Query::GetMany { at: at.revision(), keys })? {
             QueryReply::Values(read) => Ok(read),
             _ => Err(mismatched_reply()),
         }
     }
 
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         match self.read(at, &Query::ContainsMany { at: at.revision(), keys })? {
             QueryReply::Contained(read) => Ok(read),
             _ => Err(mismatched_reply()),
         }
     }
 
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
         match self.read(at, &Query::Page { at: at.revision(), scan })? {
             QueryReply::Page(read) => Ok(read),
             _ => Err(mismatched_reply()),
         }
     }
 
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
         self.limits.check(&txn)?;
         match self.propose(&Command::Txn { txn, once })? {
             CommandReply::Committed(committed) => Ok(committed),
@@ -216,7 +214,7 @@ impl Kv for MemoryKv {
         self.propose(&Command::CloseSession { session }).map(drop)
     }
 
-    async fn update(&self, update: Update, once: Option<Once>) -> Result<Updated> {
+    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         self.limits.check_update(&update)?;
         let mut inner = self.lock();
         inner.expire()?;
@@ -227,16 +225,19 @@ impl Kv for MemoryKv {
         command::decode_updated(&inner.apply(Entry::command(command))?)
     }
 
-    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
         let mut inner = self.lock();
         inner.begin_read(self.user, at)?;
-        let needs_time = matches!(lookup, Lookup::TimesToLive(_) | Lookup::Lease(_) | Lookup::Deadlines(_));
+        let needs_time =
+            matches!(lookup, ReadRequest::TimesToLive(_) | ReadRequest::Lease(_) | ReadRequest::Deadlines(_));
         if needs_time && inner.machine.next_deadline().is_some() {
             inner.update_time()?;
         }
         let query = command::encode_lookup_of(self.user, at.revision(), &lookup);
         let read = command::decode_found(&inner.machine.query(&query).map_err(storage_error)?)?;
-        if let (Lookup::Open { hold, .. }, Found::Opened(ScanPage { more: true, .. })) = (lookup, &read.value) {
+        if let (ReadRequest::Open { hold, .. }, ReadResponse::Opened(ScanPage { more: true, .. })) =
+            (lookup, &read.value)
+        {
             inner.deadlines.hold_of(self.user, read.revision, hold, Instant::now().into_std());
         }
         Ok(read)
@@ -283,13 +284,13 @@ impl Users for MemoryKv {
 }
 
 /// Returns whether an update sets a deadline, which depends on the log's time.
-fn has_deadline(update: &Update) -> bool {
+fn has_deadline(update: &WriteRequest) -> bool {
     match update {
-        Update::Transaction(transaction) => {
+        WriteRequest::Transaction(transaction) => {
             command::expiries(transaction).any(|expiry| matches!(expiry, Expiry::After(_)))
         }
-        Update::Grant(_) | Update::KeepAlive(_) | Update::Pin { .. } => true,
-        Update::Revoke(_) | Update::Unpin(_) => false,
+        WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Pin { .. } => true,
+        WriteRequest::Revoke(_) | WriteRequest::Unpin(_) => false,
     }
 }
 

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 
 use crate::{
-    Committed, Error, Found, Kv, Lookup, Once, Read, ReadAt, Result, ScanPage, ScanSpec, Txn, Update, Updated, Value,
+    Committed, Error, IdempotencyKey, Kv, ReadAt, ReadRequest, ReadResponse, Result, ScanPage, ScanSpec, Txn, Value,
+    Versioned, WriteRequest, WriteResponse,
 };
 
 /// Maximum number of answers that [`KvPipeline`] returns at once. Each of them may be large.
@@ -45,28 +46,28 @@ pub enum Call {
         /// The transaction.
         txn: Txn,
         /// Idempotency key of the transaction.
-        once: Option<Once>,
+        once: Option<IdempotencyKey>,
     },
     /// [`Kv::update`](crate::Kv::update).
     Update {
         /// The update.
-        update: Update,
+        update: WriteRequest,
         /// Idempotency key of the update.
-        once: Option<Once>,
+        once: Option<IdempotencyKey>,
     },
     /// [`Kv::lookup`](crate::Kv::lookup).
     Lookup {
         /// Consistency of the read.
         at: ReadAt,
         /// The request.
-        lookup: Lookup,
+        lookup: ReadRequest,
     },
     /// A write that takes effect only after an earlier write of its session, and fails with [`Error::Unavailable`] otherwise.
     /// It needs a pipeline that [supports ordering](Pipeline::supports_order).
     After {
         /// Sequence number of the earlier write, which must be above the session's floor.
         previous: u64,
-        /// A `Commit` or an `Update` with an idempotency key.
+        /// A `Commit` or an `WriteRequest` with an idempotency key.
         write: Box<Call>,
     },
 }
@@ -76,17 +77,17 @@ pub enum Call {
 #[non_exhaustive]
 pub enum Answer {
     /// Result of `GetMany`.
-    Values(Read<Vec<Option<Value>>>),
+    Values(Versioned<Vec<Option<Value>>>),
     /// Result of `ContainsMany`.
-    Contained(Read<Vec<bool>>),
+    Contained(Versioned<Vec<bool>>),
     /// Result of `Page`.
-    Page(Read<ScanPage>),
+    Page(Versioned<ScanPage>),
     /// Result of `Commit`.
     Committed(Committed),
-    /// Result of `Update`.
-    Updated(Updated),
-    /// Result of `Lookup`.
-    Found(Read<Found>),
+    /// Result of `WriteRequest`.
+    Updated(WriteResponse),
+    /// Result of `ReadRequest`.
+    Found(Versioned<ReadResponse>),
 }
 
 /// Keeps many calls in flight from one task. [`Kv::pipeline`](crate::Kv::pipeline) returns one.

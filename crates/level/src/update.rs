@@ -33,7 +33,7 @@ pub enum Expiry {
     Lease(LeaseId),
     /// The key keeps the expiry that it has. A new key never expires.
     Keep,
-    /// The key is deleted at this time of the log. [`Lookup::Deadlines`] returns such times, so that a copy of a key can end with the key.
+    /// The key is deleted at this time of the log. [`ReadRequest::Deadlines`] returns such times, so that a copy of a key can end with the key.
     At(Duration),
 }
 
@@ -190,31 +190,31 @@ pub enum StepResult {
 /// State-changing request of [`Kv::update`](crate::Kv::update).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Update {
-    /// Executes a conditional transaction: [`Updated::Transaction`].
+pub enum WriteRequest {
+    /// Executes a conditional transaction: [`WriteResponse::Transaction`].
     Transaction(Transaction),
-    /// Grants a lease with this time to live: [`Updated::Granted`].
+    /// Grants a lease with this time to live: [`WriteResponse::Granted`].
     Grant(Duration),
-    /// Renews leases, each for its full time to live: [`Updated::KeptAlive`].
+    /// Renews leases, each for its full time to live: [`WriteResponse::KeptAlive`].
     KeepAlive(Vec<LeaseId>),
-    /// Ends a lease and deletes its keys: [`Updated::Revoked`]. Revoking an unknown lease is not an error.
+    /// Ends a lease and deletes its keys: [`WriteResponse::Revoked`]. Revoking an unknown lease is not an error.
     Revoke(LeaseId),
-    /// Pins the revision of this request on every replica, so that reads with [`ReadAt::Revision`](crate::ReadAt::Revision) see it on any node: [`Updated::Pinned`].
-    /// The pin ends after this time unless [`Update::Pin`] is repeated with the same revision.
+    /// Pins the revision of this request on every replica, so that reads with [`ReadAt::Revision`](crate::ReadAt::Revision) see it on any node: [`WriteResponse::Pinned`].
+    /// The pin ends after this time unless [`WriteRequest::Pin`] is repeated with the same revision.
     Pin {
         /// Time until the pin ends.
         hold: Duration,
         /// Pinned revision to renew; `None` for a new pin.
         revision: Option<Revision>,
     },
-    /// Ends a pin: [`Updated::Unpinned`]. Ending an unknown pin is not an error.
+    /// Ends a pin: [`WriteResponse::Unpinned`]. Ending an unknown pin is not an error.
     Unpin(Revision),
 }
 
-/// Result of an [`Update`].
+/// Result of an [`WriteRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Updated {
+pub enum WriteResponse {
     /// Result of a transaction.
     Transaction(Outcome),
     /// The new lease.
@@ -243,14 +243,14 @@ pub struct Outcome {
 /// Read request of [`Kv::lookup`](crate::Kv::lookup).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Lookup {
-    /// Returns the number of keys in a range: [`Found::Count`].
+pub enum ReadRequest {
+    /// Returns the number of keys in a range: [`ReadResponse::Count`].
     Count(KeyRange),
-    /// Returns the remaining time to live of each key: [`Found::TimesToLive`].
+    /// Returns the remaining time to live of each key: [`ReadResponse::TimesToLive`].
     TimesToLive(Vec<Bytes>),
-    /// Returns the remaining time to live of a lease, and its keys: [`Found::Lease`].
+    /// Returns the remaining time to live of a lease, and its keys: [`ReadResponse::Lease`].
     Lease(LeaseId),
-    /// Returns the first page of a scan and pins its revision on the answering node, like [`Kv::snapshot`](crate::Kv::snapshot) and [`Kv::page`](crate::Kv::page) in one request: [`Found::Opened`].
+    /// Returns the first page of a scan and pins its revision on the answering node, like [`Kv::snapshot`](crate::Kv::snapshot) and [`Kv::page`](crate::Kv::page) in one request: [`ReadResponse::Opened`].
     /// Nothing is pinned if the page is the whole scan.
     Open {
         /// The first page.
@@ -258,14 +258,14 @@ pub enum Lookup {
         /// Time after the last read at which the pin ends.
         hold: Duration,
     },
-    /// Returns the time of the log at which each key expires: [`Found::Deadlines`].
+    /// Returns the time of the log at which each key expires: [`ReadResponse::Deadlines`].
     Deadlines(Vec<Bytes>),
 }
 
-/// Result of a [`Lookup`].
+/// Result of a [`ReadRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Found {
+pub enum ReadResponse {
     /// Number of keys.
     Count(u64),
     /// For each key: `None` if it is absent, `Some(None)` if it does not expire, and the remaining time otherwise.

@@ -5,17 +5,18 @@ use std::{
     fmt,
     ops::Bound,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::{Call, Condition, Error, KeyRange, Kv, Lookup, Op, Result, ScanSpec, Step, Txn, Update};
+use crate::{Call, Condition, Error, KeyRange, Kv, Op, ReadRequest, Result, ScanSpec, Step, Txn, WriteRequest};
 
 /// ID of a user: the revision that added it. A user that is removed and added again gets another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -227,11 +228,13 @@ impl User {
     ///
     /// # Errors
     /// As for [`User::check_keys`].
-    pub fn check_update(&self, update: &Update) -> Result<()> {
+    pub fn check_update(&self, update: &WriteRequest) -> Result<()> {
         let transaction = match update {
-            Update::Transaction(transaction) => transaction,
-            Update::Grant(_) | Update::KeepAlive(_) | Update::Revoke(_) => return self.check_writer(),
-            Update::Pin { .. } | Update::Unpin(_) => return self.check_reader(),
+            WriteRequest::Transaction(transaction) => transaction,
+            WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Revoke(_) => {
+                return self.check_writer();
+            }
+            WriteRequest::Pin { .. } | WriteRequest::Unpin(_) => return self.check_reader(),
         };
         transaction.conditions.iter().try_for_each(|condition| match condition {
             Condition::Exists(key)
@@ -268,12 +271,12 @@ impl User {
     ///
     /// # Errors
     /// As for [`User::check_keys`].
-    pub fn check_lookup(&self, lookup: &Lookup) -> Result<()> {
+    pub fn check_lookup(&self, lookup: &ReadRequest) -> Result<()> {
         match lookup {
-            Lookup::Count(range) => self.check_range(range),
-            Lookup::TimesToLive(keys) | Lookup::Deadlines(keys) => self.check_keys(keys),
-            Lookup::Lease(_) => self.check_reader(),
-            Lookup::Open { scan, .. } => self.check_scan(scan),
+            ReadRequest::Count(range) => self.check_range(range),
+            ReadRequest::TimesToLive(keys) | ReadRequest::Deadlines(keys) => self.check_keys(keys),
+            ReadRequest::Lease(_) => self.check_reader(),
+            ReadRequest::Open { scan, .. } => self.check_scan(scan),
         }
     }
 
@@ -359,7 +362,7 @@ struct Published {
 impl UserFeed {
     /// Returns the users.
     pub fn table(&self) -> Arc<UserTable> {
-        self.0.table.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.table.lock().clone()
     }
 
     /// Returns a number that changes with the table. Read it before the table, so that no later change is missed.
@@ -403,7 +406,7 @@ impl UserFeed {
         if self.0.is_paused.load(Ordering::Relaxed) {
             return;
         }
-        *self.0.table.lock().unwrap_or_else(PoisonError::into_inner) = table;
+        *self.0.table.lock() = table;
         self.0.version.fetch_add(1, Ordering::Release);
         self.0.changed.notify_waiters();
     }
@@ -462,14 +465,14 @@ mod tests {
         let create = |key: &'static str, elements: &'static str| {
             let (key, value, elements) = (Bytes::from(key), Bytes::new(), KeyRange::prefix(elements));
             let then = vec![Step::Create { key, value, elements }];
-            user.check_update(&Update::Transaction(crate::Transaction { then, ..crate::Transaction::default() }))
+            user.check_update(&WriteRequest::Transaction(crate::Transaction { then, ..crate::Transaction::default() }))
         };
         assert_eq!(create("a:1", "!redis!h3:a:1"), Ok(()));
         assert!(create("a:1", "!redis!h3:b:1").is_err() && create("b:1", "!redis!h3:a:1").is_err());
         assert_eq!(user.check_range(&KeyRange::new("".."")), Ok(()), "an empty range has no keys");
         let push = |list: &'static str| {
             let then = vec![Step::Push { list: Bytes::from(list), value: Bytes::new(), front: true }];
-            user.check_update(&Update::Transaction(crate::Transaction { then, ..crate::Transaction::default() }))
+            user.check_update(&WriteRequest::Transaction(crate::Transaction { then, ..crate::Transaction::default() }))
         };
         assert_eq!(push("!redis!l3:a:1"), Ok(()));
         assert!(push("!redis!l3:b:1").is_err() && push("!redis!l3:a:").is_err());
@@ -487,13 +490,13 @@ mod tests {
         let user = with_roles(vec![UserRole::Read(Bytes::new()), UserRole::Write(Bytes::from("b"))]);
         let transact = |then: Vec<Step>, otherwise: Vec<Step>| {
             let conditions = vec![Condition::exists("z")];
-            user.check_update(&Update::Transaction(crate::Transaction { conditions, then, otherwise }))
+            user.check_update(&WriteRequest::Transaction(crate::Transaction { conditions, then, otherwise }))
         };
         assert_eq!(transact(vec![Step::get("a"), Step::put("b1", "v")], vec![Step::del("b")]), Ok(()));
         assert!(transact(vec![Step::put("a", "v")], vec![]).is_err());
         assert!(transact(vec![], vec![Step::Clear { range: KeyRange::all(), limit: None, reverse: false }]).is_err());
         assert_eq!(user.check_writer(), Ok(()));
         assert!(with_roles(vec![UserRole::Read(Bytes::new())]).check_writer().is_err());
-        assert!(with_roles(vec![]).check_lookup(&Lookup::Lease(crate::LeaseId(1))).is_err());
+        assert!(with_roles(vec![]).check_lookup(&ReadRequest::Lease(crate::LeaseId(1))).is_err());
     }
 }

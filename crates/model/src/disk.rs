@@ -3,8 +3,8 @@
 use std::hash::{Hash, Hasher};
 
 use coracle_core::{
-    Base, ClusterId, Entry, EntryKind, HardState, Index, Membership, NodeId, Persist, Recovered, Run, SnapshotMeta,
-    Term,
+    Base, ClusterId, Entry, EntryBatch, EntryKind, HardState, Index, Membership, NodeId, Persist, Recovered,
+    SnapshotMeta, Term,
 };
 
 use crate::ghost::fingerprint;
@@ -90,7 +90,7 @@ impl Disk {
             self.entries.truncate(kept as usize);
         }
         let appended = entries.iter().flat_map(|run| run.entries().iter().map(|entry| (run.term(), entry.clone())));
-        let first = entries.first().map(Run::first);
+        let first = entries.first().map(EntryBatch::first);
         match base {
             Some(base) if self.term_at(base.index) != Some(base.term) => {
                 // The log begins again after the new base.
@@ -132,7 +132,7 @@ impl Disk {
             {
                 memberships.push((index, membership));
             }
-            tail.push(Run::new(index, *term, [entry.clone()]));
+            tail.push(EntryBatch::new(index, *term, [entry.clone()]));
         }
         Recovered {
             hard_state: self.hard_state,
@@ -148,10 +148,10 @@ impl Disk {
     }
 
     /// Returns the entries from `from` to `to`.
-    pub(crate) fn read(&self, from: Index, to: Index) -> Vec<Run> {
+    pub(crate) fn read(&self, from: Index, to: Index) -> Vec<EntryBatch> {
         let indexes = (from.0..=to.0).map(Index);
         indexes
-            .map_while(|index| self.entry(index).map(|(term, entry)| Run::new(index, *term, [entry.clone()])))
+            .map_while(|index| self.entry(index).map(|(term, entry)| EntryBatch::new(index, *term, [entry.clone()])))
             .collect()
     }
 }

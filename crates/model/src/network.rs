@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::{Body, Message, NodeId, Run, Term};
+use coracle_core::{Body, EntryBatch, Message, NodeId, Term};
 
 /// Messages in flight.
 #[derive(Clone, Debug)]
@@ -117,7 +117,7 @@ fn form_of(message: &Message) -> u64 {
     hasher.finish()
 }
 
-pub(crate) fn hash_runs(runs: &[Run], hasher: &mut impl Hasher) {
+pub(crate) fn hash_runs(runs: &[EntryBatch], hasher: &mut impl Hasher) {
     for run in runs {
         for (index, entry) in run.iter() {
             (index, run.term(), entry).hash(hasher);

@@ -2,11 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, SystemTime},
 };
 
 use coracle_core::NodeId;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of peers: any process may connect to a node that does not have its members yet.
 const PEERS_MAX: usize = 1024;
@@ -68,7 +68,7 @@ impl Connections {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Connection>> {
         // Each change is complete before anything can panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -6,15 +6,16 @@ use std::{
     future::ready,
     io,
     ops::RangeInclusive,
-    sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use coracle_core::{ClusterId, EntryKind, Index, Membership, Run, Term};
+use coracle_core::{ClusterId, EntryBatch, EntryKind, Index, Membership, Term};
 use coracle_storage::{
     Applied, ExternalMachine, LoadedState, SnapshotReader, SnapshotSource, StateMachine, StatePosition, StorageError,
 };
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
 use crate::inbox::{Control, Inbox};
@@ -136,11 +137,11 @@ impl<S: ExternalState> StateMachine for External<S> {
         Applied { applied: self.position.index, flushed: self.stored }
     }
 
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<(), StorageError> {
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<(), StorageError> {
         let Some(last) = entries.last() else { return Ok(()) };
         let mut position = StatePosition { term: last.term(), index: last.last(), ..self.position };
         let mut commands = Vec::new();
-        for (index, entry) in entries.iter().flat_map(Run::iter) {
+        for (index, entry) in entries.iter().flat_map(EntryBatch::iter) {
             match entry.kind {
                 EntryKind::Command => commands.push((index, entry.data.clone())),
                 // The first entry of each log is a membership, so a new state gets the cluster's ID.
@@ -367,13 +368,13 @@ impl ExternalLink {
 
     /// Waits before the next attempt. Returns false if there must be none.
     fn pause(&self, pause: Duration) -> bool {
-        let waited = self.ended.wait_timeout_while(self.lock(), pause, |state| !state.has_ended);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock();
+        self.ended.wait_while_for(&mut state, |state| !state.has_ended, pause);
         !state.has_ended
     }
 
     fn lock(&self) -> MutexGuard<'_, LinkState> {
         // Each change is a single assignment, so a panic leaves no partial change.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

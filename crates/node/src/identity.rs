@@ -1,13 +1,11 @@
 //! Identity of a store (C1), and the cluster format that it records (C26).
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use coracle_core::{GroupId, Incarnation, NodeId};
 use coracle_replica::{FormatLog, FormatSnapshots};
 use coracle_storage::{Identity, LogStore, SnapshotStore, StorageError, Store};
+use parking_lot::Mutex;
 
 use crate::{Configuration, StartError};
 
@@ -82,7 +80,7 @@ fn raise_format(
 ) -> impl Fn(u32) -> Result<(), StorageError> + Send + Sync + 'static {
     let (store, identity) = (Arc::downgrade(store), identity.clone());
     move |format| {
-        let mut identity = identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut identity = identity.lock();
         if identity.format() >= format {
             return Ok(());
         }

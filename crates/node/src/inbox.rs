@@ -3,12 +3,13 @@
 use std::{
     collections::BTreeSet,
     mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
 use coracle_core::{Body, Config, Message, NodeId, RejectReason};
 use coracle_replica::{Input, Reply, RequestError, RequestId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -162,7 +163,7 @@ impl Inbox {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Counters and items change together, and nothing in between can panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Wakes the event loop, only once until it takes the items.
@@ -331,7 +332,7 @@ fn message_size(body: &Body) -> usize {
     const FIXED: usize = 64;
     FIXED
         + match body {
-            Body::AppendEntries { entries, .. } => entries.iter().map(coracle_core::Run::size).sum(),
+            Body::AppendEntries { entries, .. } => entries.iter().map(coracle_core::EntryBatch::size).sum(),
             Body::InstallSnapshot(piece) => piece.data.len(),
             Body::Propose { commands, .. } => commands.iter().map(|command| FIXED + command.len()).sum(),
             Body::ProposeResponse { outcomes, .. } => outcomes.len() * FIXED,

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
-use coracle_core::{AppendResult, Body, Message, NodeId, Run, Time};
+use coracle_core::{AppendResult, Body, EntryBatch, Message, NodeId, Time};
 
 use crate::observation::kind;
 
@@ -50,7 +50,7 @@ fn number(message: &Message) -> Option<u64> {
         Body::PreVote { next_term, .. } => next_term.0,
         Body::RequestVote { .. } => message.term.0,
         Body::AppendEntries { prev_log_index, entries, .. } => {
-            prev_log_index.0 + entries.iter().map(Run::len).sum::<usize>() as u64
+            prev_log_index.0 + entries.iter().map(EntryBatch::len).sum::<usize>() as u64
         }
         Body::Heartbeat { round, .. } if *round > 0 => *round,
         Body::ReadIndex { sequence, .. } | Body::Propose { sequence, .. } => *sequence,
@@ -86,7 +86,7 @@ fn answered(message: &Message) -> Option<RangeInclusive<u64>> {
 
 #[cfg(test)]
 mod tests {
-    use coracle_core::{Index, Runs, Term};
+    use coracle_core::{EntryBatches, Index, Term};
 
     use super::*;
 
@@ -100,7 +100,7 @@ mod tests {
 
     fn append(prev_log_index: u64) -> Message {
         let (prev_log_index, leader_commit) = (Index(prev_log_index), Index(0));
-        let entries = Runs::new();
+        let entries = EntryBatches::new();
         message(1, 2, Body::AppendEntries { prev_log_index, prev_log_term: Term(1), leader_commit, entries })
     }
 

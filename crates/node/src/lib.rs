@@ -10,6 +10,7 @@
 mod applied;
 mod bootstrap;
 mod clock;
+mod compat;
 mod connections;
 mod disk_reserve;
 mod error;
@@ -59,6 +60,7 @@ mod tests;
 
 pub use applied::AppliedError;
 pub use bootstrap::{BootstrapControl, JoinError, PromotionError, recorded_machine};
+pub use compat::*;
 pub use coracle_replica::{Consistency, FoundingRefusal, JoinRefusal, JoinRole, LeaveOutError, Reply, RequestError};
 pub use disk_reserve::DiskReserve;
 pub use error::{Configuration, StartError, StopReason};
@@ -75,7 +77,7 @@ pub use node::Node;
 pub use observation::{MessageSummary, Observation};
 pub use observers::{Detail, Observer, Observers};
 pub use operate::TransferError;
-pub use options::{DiscoveredNodes, FoundingMode, GroupOptions, NodeOptions, ProcessOptions, StartOptions};
+pub use options::{BootstrapMode, DiscoveredNodes, GroupOptions, NodeOptions, ProcessOptions, StartOptions};
 pub use peers::PeerStatistics;
 pub use pipeline::Pipeline;
 pub use process::identify;

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_core::{GroupId, Persist, Run};
+use coracle_core::{EntryBatch, GroupId, Persist};
 use coracle_replica::{Completion, GroupWrites, Input, NoSpace};
 use coracle_storage::LogStore;
 
@@ -150,7 +150,7 @@ fn portions(writes: impl Iterator<Item = GroupWrite>) -> Vec<Vec<GroupWrite>> {
     let mut bytes = 0;
     for write in writes {
         let runs = write.persist.entries.iter().chain(&write.persist.repaired);
-        let size: usize = runs.map(Run::size).sum();
+        let size: usize = runs.map(EntryBatch::size).sum();
         bytes += size;
         match portions.last_mut() {
             Some(portion) if bytes <= WRITE_BYTES_MAX => portion.push(write),
@@ -165,11 +165,10 @@ fn portions(writes: impl Iterator<Item = GroupWrite>) -> Vec<Vec<GroupWrite>> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use bytes::Bytes;
-    use coracle_core::{Entry, Index, LogRead, Runs, Term, Ticket};
+    use coracle_core::{Entry, EntryBatches, Index, LogRead, Term, WriteSeq};
     use coracle_storage::{LogBatch, RecoveredLog, Result, StorageError};
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::{inbox::Item, pool::TaskTracker, tests::open_inbox};
@@ -177,11 +176,11 @@ mod tests {
     /// Returns a write of one entry with `len` bytes, and the inbox for its completion.
     fn write_of(group: u64, ticket: u64, len: usize) -> (GroupWrite, Arc<Inbox>) {
         let entry = Entry::command(Bytes::from(vec![0; len]));
-        let entries = Run::new(Index(ticket), Term(1), [entry]).into();
+        let entries = EntryBatch::new(Index(ticket), Term(1), [entry]).into();
         let persist = Persist {
-            ticket: Ticket(ticket),
+            ticket: WriteSeq(ticket),
             truncate_from: None,
-            repaired: Runs::new(),
+            repaired: EntryBatches::new(),
             entries,
             hard_state: None,
             base: None,
@@ -208,7 +207,7 @@ mod tests {
         }
         fn write(&self, batches: &[LogBatch]) -> Result<()> {
             let number = {
-                let mut calls = self.calls.lock().unwrap();
+                let mut calls = self.calls.lock();
                 calls.push(batches.iter().map(|batch| batch.group).collect());
                 calls.len()
             };
@@ -244,7 +243,7 @@ mod tests {
         writer.write(vec![again]);
         inboxes.push(inbox);
         drop(queue);
-        let calls = log.calls.lock().unwrap().len();
+        let calls = log.calls.lock().len();
         (calls, inboxes.iter().map(|inbox| completions(inbox)).collect())
     }
 
@@ -298,7 +297,7 @@ mod tests {
         let groups = |calls: &[&[u64]]| -> Vec<Vec<GroupId>> {
             calls.iter().map(|call| call.iter().map(|group| GroupId(*group)).collect()).collect()
         };
-        assert_eq!(*log.calls.lock().unwrap(), groups(&[&[1], &[1], &[2]]));
+        assert_eq!(*log.calls.lock(), groups(&[&[1], &[1], &[2]]));
     }
 
     #[test]
@@ -310,11 +309,11 @@ mod tests {
         let mut writer =
             Writer { log: &log, queued: &queued, arrived: Vec::new(), portions: VecDeque::new(), failure: None };
         writer.write(vec![first]);
-        assert_eq!(log.calls.lock().unwrap().len(), 1, "the group has ended");
+        assert_eq!(log.calls.lock().len(), 1, "the group has ended");
         // Dropping the last sender ends the wait, too.
         drop(queue);
         writer.write(vec![second]);
-        assert_eq!((log.calls.lock().unwrap().len(), completions(&second_inbox)), (2, "n".to_owned()));
+        assert_eq!((log.calls.lock().len(), completions(&second_inbox)), (2, "n".to_owned()));
         assert!(writer.next().is_none());
     }
 

@@ -6,12 +6,13 @@
 use std::{
     collections::BTreeMap,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     runtime::Handle,
     time::{sleep, timeout},
@@ -20,7 +21,7 @@ use tokio::{
 use crate::{Node, shared_state::SharedNodeState};
 
 /// Maximum time until a request is answered.
-const ANSWER_TIME_MAX: Duration = Duration::from_secs(60);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which an answer is kept, because the sender may not have received it.
 const ANSWER_KEPT: Duration = Duration::from_secs(10);
 /// Maximum number of requests in progress.
@@ -123,7 +124,7 @@ impl Node {
                 interval = (interval * 2).min(INTERVAL_MAX);
             }
         };
-        match timeout(deadline.min(ANSWER_TIME_MAX), asking).await {
+        match timeout(deadline.min(ANSWER_TIMEOUT), asking).await {
             Ok(answered) => answered,
             Err(_) => Err(MemberRequestError::TimedOut { member, reason }),
         }
@@ -168,7 +169,7 @@ impl State {
 impl MemberRequests {
     fn lock(&self) -> MutexGuard<'_, State> {
         // Each change is complete before anything can panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -189,7 +190,7 @@ impl SharedNodeState {
         }
         // The sender repeats a request beyond a limit, like one that is in progress.
         if state.has_room() {
-            state.received.insert(key, Received { answer: None, forget_at: now + 2 * ANSWER_TIME_MAX });
+            state.received.insert(key, Received { answer: None, forget_at: now + 2 * ANSWER_TIMEOUT });
             drop(state);
             let (node, answering) = (self.clone(), handler(request));
             runtime.spawn(async move {

@@ -1,11 +1,9 @@
 //! Numbers of messages to and from each peer, by type.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
 use coracle_core::{Message, NodeId};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::observation::{KINDS, kind};
 
@@ -55,7 +53,7 @@ impl MessageTotals {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerTotals>> {
         // Each change is complete before anything can panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

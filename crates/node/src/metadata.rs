@@ -3,15 +3,11 @@
 //! Each node sets its own. Only the leader changes the membership, so another node announces its metadata to the leader.
 //! It repeats the announcement until the membership has the metadata: the leader may fail before.
 
-use std::{
-    collections::BTreeMap,
-    mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Incarnation, Membership, NodeId, NodeRecord, Status};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
 use crate::{
@@ -156,7 +152,7 @@ impl OwnMetadata {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Each change is complete before anything can panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -6,12 +6,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use coracle_core::{NodeId, NodeRecord};
 use coracle_transport::{Address, Refusal};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Time after which a copy is checked again: the other process may have stopped.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -156,7 +156,7 @@ impl Moves {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Each change is complete before anything can panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_core::{AppendResult, Body, Forwarded, Index, Message, NodeId, NodeRecord, Role, Run, Term};
+use coracle_core::{AppendResult, Body, EntryBatch, Forwarded, Index, Message, NodeId, NodeRecord, Role, Term};
 
 use crate::{NodeEvent, StopReason};
 
@@ -130,7 +130,7 @@ pub struct MessageSummary {
 
 impl MessageSummary {
     pub(crate) fn new(peer: NodeId, message: &Message) -> MessageSummary {
-        let count = |runs: &[Run]| runs.iter().map(Run::len).sum::<usize>();
+        let count = |runs: &[EntryBatch]| runs.iter().map(EntryBatch::len).sum::<usize>();
         let entries = match &message.body {
             Body::AppendEntries { entries, .. } => count(entries),
             Body::FetchEntriesResponse { entries, .. } => count(entries),

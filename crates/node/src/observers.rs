@@ -7,13 +7,14 @@ use std::{
     mem,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU8, Ordering},
     },
     task::{Context, Poll, Waker},
 };
 
 use futures_core::Stream;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::Observation;
 
@@ -161,7 +162,7 @@ impl ObserverList {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Nothing that holds the lock can panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -17,7 +17,7 @@ const MACHINE_NAME_BYTES_MAX: usize = 128;
 /// Ways for a node with an empty store to become part of a cluster. A node that already belongs to one ignores this, and logs a warning if it differs from the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum FoundingMode {
+pub enum BootstrapMode {
     /// Bootstraps a cluster of this node alone.
     Alone,
     /// Bootstraps a cluster with these peers. The list may include this node.
@@ -30,13 +30,13 @@ pub enum FoundingMode {
     Discover(DiscoveredNodes),
 }
 
-impl FoundingMode {
+impl BootstrapMode {
     /// Returns the addresses at which members of the node's cluster may be.
     pub(crate) fn addresses(&self) -> Vec<Address> {
         match self {
-            FoundingMode::Peers(given) | FoundingMode::Join(given) => given.clone(),
-            FoundingMode::Discover(nodes) => nodes.addresses.borrow().clone(),
-            FoundingMode::Alone | FoundingMode::Standby => Vec::new(),
+            BootstrapMode::Peers(given) | BootstrapMode::Join(given) => given.clone(),
+            BootstrapMode::Discover(nodes) => nodes.addresses.borrow().clone(),
+            BootstrapMode::Alone | BootstrapMode::Standby => Vec::new(),
         }
     }
 }
@@ -91,8 +91,8 @@ pub struct GroupOptions {
     /// Address at which clients reach the node. Hints to the leader contain it. May be empty.
     pub client_address: String,
     /// Way for a group without a cluster to become part of one.
-    pub founding: FoundingMode,
-    /// Role to ask for with [`FoundingMode::Join`]. Default: voter.
+    pub founding: BootstrapMode,
+    /// Role to ask for with [`BootstrapMode::Join`]. Default: voter.
     pub join_role: JoinRole,
     /// Options of the replica. The node sets the ID, the seed and the boot nonce itself.
     pub replica: ReplicaOptions,
@@ -120,7 +120,7 @@ impl GroupOptions {
         if !is_valid_group(self.group) {
             problems.push(Configuration::GroupOutOfRange { group: self.group });
         }
-        if self.founding == FoundingMode::Join(Vec::new()) {
+        if self.founding == BootstrapMode::Join(Vec::new()) {
             problems.push(Configuration::Empty { what: "the list of members to join" });
         }
         let replica = [self.replica.raft.validate(), self.replica.validate()];
@@ -141,8 +141,8 @@ pub struct NodeOptions {
     /// Address at which clients reach the node. Hints to the leader contain it. May be empty.
     pub client_address: String,
     /// Way for a node with an empty store to become part of a cluster.
-    pub founding: FoundingMode,
-    /// Role to ask for with [`FoundingMode::Join`]. Default: voter.
+    pub founding: BootstrapMode,
+    /// Role to ask for with [`BootstrapMode::Join`]. Default: voter.
     pub join_role: JoinRole,
     /// The number of the node's group in the store and the transport. Default: 1.
     pub group: GroupId,
@@ -166,7 +166,7 @@ impl NodeOptions {
             addresses,
             bind: Vec::new(),
             client_address: String::new(),
-            founding: FoundingMode::Alone,
+            founding: BootstrapMode::Alone,
             join_role: JoinRole::Voter,
             group: GroupId(1),
             replica: ReplicaOptions::new(Config::new(NodeId(0), 0), 0),

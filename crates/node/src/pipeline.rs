@@ -3,7 +3,7 @@
 use std::{
     mem,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, Waker},
@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::RejectReason;
 use coracle_replica::{Consistency, Input, RequestError, RequestId};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     Node,
@@ -144,7 +145,7 @@ struct QueueState {
 impl OutcomeQueue {
     fn lock(&self) -> MutexGuard<'_, QueueState> {
         // Nothing that holds the lock can panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Moves all outcomes into `taken`, which must be empty. Returns false if there is none: the next one then wakes the task.

@@ -4,12 +4,13 @@ use std::{
     convert::Infallible,
     io, mem,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc},
+    sync::{Arc, mpsc},
     thread,
     time::Duration,
 };
 
 use coracle_replica::{Completion, Input, SnapshotJob};
+use parking_lot::Mutex;
 use tokio::{sync::mpsc as tokio_mpsc, time::timeout};
 
 use crate::inbox::Inbox;
@@ -97,7 +98,7 @@ impl Pool {
     }
 
     fn add_thread(&self) -> io::Result<()> {
-        let mut threads = lock(&self.threads);
+        let mut threads = self.threads.lock();
         if *threads < self.threads_max {
             let (scheduled, token) = (self.scheduled.clone(), self.token.clone());
             thread::Builder::new().name(self.name.to_owned()).spawn(move || {
@@ -113,7 +114,7 @@ impl Pool {
 fn run_tasks(scheduled: &Mutex<mpsc::Receiver<Arc<dyn Task>>>) {
     loop {
         // One thread holds the lock while it waits for a task. The others wait for the lock.
-        let next = lock(scheduled).recv();
+        let next = scheduled.lock().recv();
         let Ok(next) = next else { return };
         next.run();
     }
@@ -165,7 +166,7 @@ impl<T: Send + 'static> Drop for SerialQueue<T> {
 impl<T: Send + 'static> Queue<T> {
     fn update(self: Arc<Self>, change: impl FnOnce(&mut QueueState<T>)) {
         let was_scheduled = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             change(&mut state);
             mem::replace(&mut state.is_scheduled, true)
         };
@@ -181,7 +182,7 @@ impl<T: Send + 'static> Queue<T> {
 
     /// Lets the worker process `items`, and finish if they are the last. A panic ends the worker, and is reported as a failure.
     fn work(&self, items: Vec<T>, is_last: bool) {
-        let mut slot = lock(&self.worker);
+        let mut slot = self.worker.lock();
         let Some(TrackedWorker { worker, .. }) = &mut *slot else { return };
         let mut done = |completion| self.inbox.push_input(Input::Done(completion));
         let worked = catch_unwind(AssertUnwindSafe(|| worker.work(items, &mut done)));
@@ -199,12 +200,12 @@ impl<T: Send + 'static> Queue<T> {
 impl<T: Send + 'static> Task for Queue<T> {
     fn run(self: Arc<Self>) {
         let (items, is_last) = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             (mem::take(&mut state.items), state.is_closed)
         };
         self.work(items, is_last);
         let has_more = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.is_scheduled = !state.items.is_empty() || state.is_closed != is_last;
             state.is_scheduled
         };
@@ -218,7 +219,7 @@ struct OnceTask<F>(Mutex<Option<F>>);
 
 impl<F: FnOnce() + Send> Task for OnceTask<F> {
     fn run(self: Arc<Self>) {
-        let work = lock(&self.0).take();
+        let work = self.0.lock().take();
         if let Some(work) = work {
             work();
         }
@@ -235,7 +236,7 @@ struct SnapshotTask {
 
 impl Task for SnapshotTask {
     fn run(self: Arc<Self>) {
-        let mut slot = lock(&self.job);
+        let mut slot = self.job.lock();
         if self.inbox.is_closed() {
             // The group has ended. Dropping the job deletes the incomplete snapshot.
             *slot = None;
@@ -259,17 +260,12 @@ pub(crate) fn panicked(what: &str) -> Completion {
     Completion::Failed { what: format!("{what} panicked"), is_log: false, is_damage: false }
 }
 
-/// Locks a mutex that no panic can poison: each is caught before it reaches a lock.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Instant;
 
     use bytes::Bytes;
-    use coracle_core::{GroupId, Index, Membership, NodeId, Run, SnapshotMeta, Term};
+    use coracle_core::{EntryBatch, GroupId, Index, Membership, NodeId, SnapshotMeta, Term};
     use coracle_replica::{StateEffect, StateWorker, Work};
     use coracle_storage::{Applied, SnapshotReader, SnapshotSource, StateMachine, Store};
     use coracle_storage_memory::MemoryStore;
@@ -349,7 +345,7 @@ mod tests {
         fn applied(&self) -> Applied {
             Applied { applied: Index(1), flushed: Index(0) }
         }
-        fn apply(&mut self, _: &[Run], _: &mut Vec<Bytes>) -> coracle_storage::Result<()> {
+        fn apply(&mut self, _: &[EntryBatch], _: &mut Vec<Bytes>) -> coracle_storage::Result<()> {
             Ok(())
         }
         fn query(&mut self, _: &[u8]) -> coracle_storage::Result<Bytes> {

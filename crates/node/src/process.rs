@@ -1,14 +1,11 @@
 //! The parts of a process that all its groups share: the store with its identity, the transport, and the threads.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{io, sync::Arc, time::Duration};
 
 use coracle_core::{GroupId, NodeId};
 use coracle_storage::{Identity, Store};
 use coracle_transport::{Address, Route, Transport};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     runtime::Handle,
     sync::{OnceCell, watch},
@@ -52,7 +49,7 @@ pub(crate) struct Resources {
 impl Resources {
     pub(crate) fn identity(&self) -> MutexGuard<'_, Identity> {
         // After a panic, the copy lacks at most one write to the store, which the next bootstrap repeats.
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner)
+        self.identity.lock()
     }
 }
 
@@ -157,7 +154,7 @@ impl Process {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Open>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 

@@ -7,17 +7,14 @@
 //!
 //! If a step fails, the leader's snapshot replaces the state.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{Body, ClusterId, GroupId, Index, InstallSnapshot, Membership, Message, NodeId, Term, Time};
 use coracle_replica::{Completion, Input, RequestId, StateAnswer, StateEffect, Wire, snapshot_of};
 use coracle_storage::{LoadedState, StatePosition, StorageError};
 use coracle_transport::{Transport, TransportError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
@@ -253,7 +250,7 @@ impl StateQuestions {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<StatePosition, Option<Bytes>>> {
         // Each change is complete before anything can panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

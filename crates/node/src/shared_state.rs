@@ -2,13 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use coracle_core::{ClusterId, GroupId, Index, NodeId, NodeRecord, Status, Term};
 use coracle_replica::Founder;
 use coracle_storage::MachineId;
 use coracle_transport::{Address, GroupHello, LogLimit, Refusal, Transport, links::LOG_INTERVAL};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::{
@@ -112,7 +113,7 @@ impl SharedNodeState {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Each change is a single assignment, so a panic leaves no partial change.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns this node's description for other nodes.

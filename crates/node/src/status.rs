@@ -1,12 +1,13 @@
 //! Status of a node for operators.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use coracle_core::{
     CalledOff, ClusterId, GroupId, Incarnation, Index, MemberRole, NodeId, Progress, Role, Status, Term,
 };
 use coracle_storage::{Durability, Store};
 use coracle_transport::PeerStats;
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::{StopReason, node::Shared, shared_state::MembershipState};
@@ -127,7 +128,7 @@ impl StoreInfo {
 
     /// Returns the current durability: the settings of a storage server may change while the node runs.
     fn durability(&self) -> (Durability, Option<&'static str>) {
-        let mut durability = self.durability.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut durability = self.durability.lock();
         if let Some(store) = self.store.upgrade() {
             *durability = (store.durability(), store.durability_doubt());
         }

@@ -3,7 +3,7 @@
 use std::{
     io,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
         mpsc,
     },
@@ -11,9 +11,10 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::{GroupId, Persist, Run};
+use coracle_core::{EntryBatch, GroupId, Persist};
 use coracle_replica::{Completion, LogWorker, SnapshotWorker, StateEffect, StateHealth, StateTime, StateWorker};
 use coracle_storage::{LogStore, SnapshotStore, StateMachine};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::{
@@ -161,7 +162,7 @@ impl InlineState {
 /// Returns the size of the entries to apply.
 fn entry_bytes(effect: &StateEffect) -> usize {
     match effect {
-        StateEffect::Apply { entries } => entries.iter().map(Run::size).sum(),
+        StateEffect::Apply { entries } => entries.iter().map(EntryBatch::size).sum(),
         _ => 0,
     }
 }
@@ -196,7 +197,7 @@ impl Worker<StateEffect> for Offloaded {
 
 /// Locks a state machine. After a panic its group stops, and does not use it again.
 fn lock(runner: &Mutex<StateRunner>) -> MutexGuard<'_, StateRunner> {
-    runner.lock().unwrap_or_else(PoisonError::into_inner)
+    runner.lock()
 }
 
 impl Storage {
@@ -345,13 +346,13 @@ mod tests {
         fn applied(&self) -> Applied {
             Applied { applied: self.applied, flushed: Index(0) }
         }
-        fn apply(&mut self, _: &[Run], _: &mut Vec<Bytes>) -> coracle_storage::Result<()> {
+        fn apply(&mut self, _: &[EntryBatch], _: &mut Vec<Bytes>) -> coracle_storage::Result<()> {
             Ok(())
         }
         fn is_quick_query(&self, query: &[u8]) -> bool {
             query.is_empty()
         }
-        fn is_quick_apply(&self, _: &[Run]) -> bool {
+        fn is_quick_apply(&self, _: &[EntryBatch]) -> bool {
             false
         }
         fn query(&mut self, _: &[u8]) -> coracle_storage::Result<Bytes> {

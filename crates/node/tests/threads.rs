@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use common::{Count, DEADLINE, stores};
-use coracle_core::{GroupId, Index, Run};
+use coracle_core::{EntryBatch, GroupId, Index};
 use coracle_node::{GroupOptions, Groups, ProcessOptions};
 use coracle_storage::{Applied, InMemory, Result, SnapshotSource, StateMachine};
 use coracle_transport::Address;
@@ -27,7 +27,7 @@ impl StateMachine for Slow {
     fn applied(&self) -> Applied {
         self.0.applied()
     }
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<()> {
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         self.0.apply(entries, replies)
     }
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {

@@ -1,10 +1,8 @@
 //! Events, and the list of nodes that they lead to.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::broadcast;
 
 use crate::{Incarnation, Node};
@@ -78,7 +76,7 @@ impl Members {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // No code under this lock panics halfway through a change.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn nodes(&self) -> Vec<Node> {

@@ -11,7 +11,7 @@ use std::{
     future::pending,
     mem,
     pin::{Pin, pin},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -20,6 +20,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{Change, Error, Key};
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Mutex as AsyncMutex, OwnedMutexGuard, oneshot},
     time::{Instant, Sleep, sleep, sleep_until},
@@ -212,7 +213,7 @@ struct Queue {
 impl Waiting {
     fn lock(&self) -> MutexGuard<'_, HashMap<Bytes, Queue>> {
         // No code under this lock panics halfway through a change.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

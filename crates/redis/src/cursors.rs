@@ -3,12 +3,10 @@
 //! A cursor is a hash of the key after which the scan continues, so every node can find the key again.
 //! A node remembers the last cursors that it has returned, and finds the others by a search.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 /// Number of cursors that a node remembers.
 const REMEMBERED: usize = 1024;
@@ -23,7 +21,7 @@ impl Cursors {
     /// Returns the cursor for a scan that continues after a key.
     pub(crate) fn add(&self, key: &[u8]) -> u64 {
         let cursor = cursor(key);
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         if last.len() == REMEMBERED {
             last.pop_front();
         }
@@ -34,7 +32,7 @@ impl Cursors {
 
     /// Returns the key of a cursor, if this node remembers it.
     pub(crate) fn find(&self, cursor: u64) -> Option<Bytes> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.0.lock();
         last.iter().rev().find(|(known, _)| *known == cursor).map(|(_, key)| key.clone())
     }
 }

@@ -4,7 +4,8 @@ use std::{ops::Bound, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Backoff, Condition, Error, KeyRange, Level, Outcome, ReadAt, Revision, Step, StepResult, Transaction, Update, Value,
+    Backoff, Condition, Error, KeyRange, Level, Outcome, ReadAt, Revision, Step, StepResult, Transaction, Value,
+    WriteRequest,
 };
 use futures_util::{
     FutureExt,
@@ -157,7 +158,7 @@ async fn hold(db: &Level, conditions: Vec<Condition>) -> Result<bool, Error> {
 
 /// Executes a transaction that changes nothing. It needs no session, which a read-only user could not open.
 async fn read_in_log(db: &Level, transaction: Transaction) -> Result<Outcome, Error> {
-    work::outcome(db.kv().update(Update::Transaction(transaction), None).await.map_err(error::without_effect)?)
+    work::outcome(db.kv().update(WriteRequest::Transaction(transaction), None).await.map_err(error::without_effect)?)
 }
 
 /// Executes the requests of a transaction. Without `watched` conditions, a transaction that only reads has the consistency `at`.

@@ -5,7 +5,7 @@ use std::{
     fmt,
     ops::Deref,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
@@ -13,8 +13,9 @@ use std::{
 
 use bytes::Bytes;
 use coracle_level::{
-    Error, KeyRange, Kv, Level, OrderedWriter, Outcome, ReadAt, Sessions, Transaction, Update, User, UserId,
+    Error, KeyRange, Kv, Level, OrderedWriter, Outcome, ReadAt, Sessions, Transaction, User, UserId, WriteRequest,
 };
+use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
@@ -131,7 +132,7 @@ impl Node {
     fn of_client(shared: Arc<Shared>, rights: Option<Arc<dyn Rights>>, user: Option<UserId>) -> Node {
         let kv = rights.as_ref().map_or_else(|| shared.kv.clone(), |rights| rights.kv());
         let writer = {
-            let mut pools = shared.pools.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut pools = shared.pools.lock();
             if pools.len() >= POOLS_MAX {
                 pools.clear();
             }
@@ -162,7 +163,7 @@ impl Node {
 
     /// Executes a transaction exactly once, after all earlier writes of the connection.
     pub(crate) async fn write(&self, transaction: Transaction) -> Result<Outcome, Error> {
-        work::outcome(self.writer.update(Update::Transaction(transaction)).await?)
+        work::outcome(self.writer.update(WriteRequest::Transaction(transaction)).await?)
     }
 
     /// Checks that the next command may use the store: it must not run behind a failed write of the same pipeline.

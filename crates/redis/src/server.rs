@@ -33,7 +33,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of clients that receive the reason for their rejection at the same time. Further ones only lose their connection.
 const REJECTIONS_MAX: usize = 16;
 /// Maximum time for a handshake with a rejected client, which has to precede the reason.
-const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves Redis clients on a listener until `stop` is ready. Then completes the commands in flight; the caller limits this time.
 ///
@@ -159,7 +159,7 @@ fn refuse(rejections: &mut JoinSet<()>, mut stream: Box<dyn Stream>, error: Stri
             stream.shutdown().await
         };
         // The client may have closed the connection.
-        let _ = timeout(REJECTION_TIME_MAX, send).await;
+        let _ = timeout(REJECTION_TIMEOUT, send).await;
     });
 }
 

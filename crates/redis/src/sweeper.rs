@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, ops::Bound, sync::Weak, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Condition, Error, Expiry, KeyRange, Level, ReadAt, ScanSpec, Step, StepResult, Transaction, Update, Value,
+    Condition, Error, Expiry, KeyRange, Level, ReadAt, ScanSpec, Step, StepResult, Transaction, Value, WriteRequest,
 };
 use tokio::time::sleep;
 
@@ -108,7 +108,7 @@ async fn remove_some(db: &Level, kind: Kind, key: &Bytes) -> Result<u64, Error> 
         then: Vec::new(),
         otherwise: vec![clear, mark],
     };
-    let updated = db.kv().update(Update::Transaction(transaction), None).await?;
+    let updated = db.kv().update(WriteRequest::Transaction(transaction), None).await?;
     Ok(match work::outcome(updated)?.results.first() {
         Some(StepResult::Removed(elements)) => *elements,
         _ => 0,

@@ -5,7 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    Answer, Call, Condition, Error, Expiry, Op, Outcome, Revision, Step, StepResult, Transaction, Txn, Update, Updated,
+    Answer, Call, Condition, Error, Expiry, Op, Outcome, Revision, Step, StepResult, Transaction, Txn, WriteRequest,
+    WriteResponse,
 };
 
 use crate::{attempt::Attempt, blocking::Blocking, resp::Reply};
@@ -131,7 +132,9 @@ impl Change {
     pub(crate) fn into_call(self) -> Call {
         match self {
             Change::Plain(ops) => Call::Commit { txn: Txn { ops }, once: None },
-            Change::Transaction(transaction) => Call::Update { update: Update::Transaction(transaction), once: None },
+            Change::Transaction(transaction) => {
+                Call::Update { update: WriteRequest::Transaction(transaction), once: None }
+            }
         }
     }
 
@@ -159,9 +162,9 @@ pub(crate) fn written(answer: Answer) -> Result<Written, Error> {
 }
 
 /// Returns the outcome of a transaction.
-pub(crate) fn outcome(updated: Updated) -> Result<Outcome, Error> {
+pub(crate) fn outcome(updated: WriteResponse) -> Result<Outcome, Error> {
     match updated {
-        Updated::Transaction(outcome) => Ok(outcome),
+        WriteResponse::Transaction(outcome) => Ok(outcome),
         _ => Err(mismatched()),
     }
 }

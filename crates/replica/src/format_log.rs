@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_core::{GroupId, Index, LogRead, Membership, Run};
+use coracle_core::{EntryBatch, GroupId, Index, LogRead, Membership};
 use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError};
 
 use crate::store_format::StoreFormat;
@@ -27,7 +27,7 @@ impl FormatLog {
 
 /// Returns the latest cluster format in a batch.
 fn format_of(batch: &LogBatch) -> u32 {
-    let runs = batch.entries.iter().chain(&batch.repaired).map(Run::format);
+    let runs = batch.entries.iter().chain(&batch.repaired).map(EntryBatch::format);
     let base = batch.base.as_ref().and_then(|base| base.membership.as_ref()).map(Membership::format);
     runs.chain(base).max().unwrap_or(1)
 }
@@ -63,9 +63,10 @@ impl std::fmt::Debug for FormatLog {
 
 #[cfg(test)]
 mod tests {
-    use std::{io, sync::Mutex};
+    use std::io;
 
-    use coracle_core::{Base, Entry, EntryKind, NodeId, Runs, Term};
+    use coracle_core::{Base, Entry, EntryBatches, EntryKind, NodeId, Term};
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::testing::MemoryLog;
@@ -76,9 +77,9 @@ mod tests {
         Membership::of_voters([NodeId(1)]).with_format(format)
     }
 
-    fn run(format: u32) -> Runs {
+    fn run(format: u32) -> EntryBatches {
         let data = membership(format).encode();
-        Run::new(Index(2), Term(1), [Entry::noop(), Entry { kind: EntryKind::Membership, data }]).into()
+        EntryBatch::new(Index(2), Term(1), [Entry::noop(), Entry { kind: EntryKind::Membership, data }]).into()
     }
 
     /// Returns the formats that the store was raised to, with the last index of the log at that time.
@@ -87,11 +88,11 @@ mod tests {
         let raised = Arc::new(Mutex::new(Vec::new()));
         let (seen, below) = (raised.clone(), log.clone());
         let guarded = FormatLog::new(log, move |format| {
-            seen.lock().unwrap().push((format, below.recover(GROUP, 0)?.last_index));
+            seen.lock().push((format, below.recover(GROUP, 0)?.last_index));
             Ok(())
         });
         batches.iter().for_each(|batch| guarded.write(std::slice::from_ref(batch)).unwrap());
-        raised.lock().unwrap().clone()
+        raised.lock().clone()
     }
 
     #[test]

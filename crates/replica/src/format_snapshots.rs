@@ -96,9 +96,10 @@ impl SnapshotWriter for Writer {
 
 #[cfg(test)]
 mod tests {
-    use std::{io, sync::Mutex};
+    use std::io;
 
     use coracle_core::{Index, InstallSnapshot, Membership, NodeId, Term};
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::{Completion, SnapshotWorker, testing::MemorySnapshots};
@@ -124,7 +125,7 @@ mod tests {
         let raised = Arc::new(Mutex::new(Vec::new()));
         let (seen, below) = (raised.clone(), snapshots.clone());
         let guarded = Arc::new(FormatSnapshots::new(snapshots, move |format| {
-            seen.lock().unwrap().push((format, below.latest()?.map(|meta| meta.content)));
+            seen.lock().push((format, below.latest()?.map(|meta| meta.content)));
             Ok(())
         }));
         let mut worker = SnapshotWorker::new(guarded.clone());
@@ -132,12 +133,12 @@ mod tests {
             let stored = worker.store(NodeId(1), Term(2), snapshot(format));
             assert!(matches!(stored, Completion::SnapshotStored { whole: true, .. }), "{stored:?}");
         }
-        assert_eq!(*raised.lock().unwrap(), [(2, Some(1))]);
+        assert_eq!(*raised.lock(), [(2, Some(1))]);
         // A snapshot of the node's own state raises the format as well.
         let mut own = guarded.begin().unwrap();
         own.write(DATA).unwrap();
         own.commit(&snapshot(3).meta).unwrap();
-        assert_eq!(*raised.lock().unwrap(), [(2, Some(1)), (3, Some(2))]);
+        assert_eq!(*raised.lock(), [(2, Some(1)), (3, Some(2))]);
     }
 
     #[test]
@@ -147,13 +148,13 @@ mod tests {
         let full = is_full.clone();
         let guarded = FormatSnapshots::new(snapshots.clone(), move |_| {
             let error = StorageError::io("write the identity", io::ErrorKind::StorageFull.into());
-            if *full.lock().unwrap() { Err(error) } else { Ok(()) }
+            if *full.lock() { Err(error) } else { Ok(()) }
         });
         let mut worker = SnapshotWorker::new(Arc::new(guarded));
         let refused = worker.store(NodeId(1), Term(2), snapshot(2));
         assert!(matches!(refused, Completion::SnapshotNotStored { .. }), "{refused:?}");
         assert_eq!(snapshots.latest().unwrap(), None);
-        *is_full.lock().unwrap() = false;
+        *is_full.lock() = false;
         let stored = worker.store(NodeId(1), Term(2), snapshot(2));
         assert!(matches!(stored, Completion::SnapshotStored { whole: true, .. }), "{stored:?}");
     }

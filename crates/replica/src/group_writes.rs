@@ -2,7 +2,7 @@
 
 use std::{mem, slice};
 
-use coracle_core::{GroupId, Persist, Ticket};
+use coracle_core::{GroupId, Persist, WriteSeq};
 use coracle_storage::{LogBatch, LogStore, StorageError};
 
 use crate::{Completion, log_worker::complete};
@@ -12,7 +12,7 @@ use crate::{Completion, log_worker::complete};
 pub struct GroupWrites {
     batches: Vec<LogBatch>,
     /// Ticket of each batch.
-    tickets: Vec<Ticket>,
+    tickets: Vec<WriteSeq>,
 }
 
 /// Result of [`GroupWrites::write`].
@@ -50,7 +50,7 @@ impl GroupWrites {
     }
 
     /// Returns the ticket of each pending write.
-    pub fn tickets(&self) -> impl Iterator<Item = Ticket> {
+    pub fn tickets(&self) -> impl Iterator<Item = WriteSeq> {
         self.tickets.iter().copied()
     }
 
@@ -117,7 +117,7 @@ fn failure(result: &Result<(), StorageError>) -> Option<String> {
 mod tests {
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-    use coracle_core::{Entry, Index, LogRead, Membership, NodeId, Run, Runs, Term};
+    use coracle_core::{Entry, EntryBatch, EntryBatches, Index, LogRead, Membership, NodeId, Term};
     use coracle_storage::RecoveredLog;
 
     use super::*;
@@ -156,10 +156,10 @@ mod tests {
     /// One entry for each group.
     fn writes(groups: impl IntoIterator<Item = u64>) -> GroupWrites {
         let persist = Persist {
-            ticket: Ticket(2),
+            ticket: WriteSeq(2),
             truncate_from: None,
-            repaired: Runs::new(),
-            entries: Run::new(Index(2), Term(1), [Entry::noop()]).into(),
+            repaired: EntryBatches::new(),
+            entries: EntryBatch::new(Index(2), Term(1), [Entry::noop()]).into(),
             hard_state: None,
             base: None,
         };
@@ -167,7 +167,7 @@ mod tests {
     }
 
     fn is_written((_, done): &(GroupId, Completion)) -> bool {
-        matches!(done, Completion::Written { ticket: Ticket(2) })
+        matches!(done, Completion::Written { ticket: WriteSeq(2) })
     }
 
     #[test]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{
-    Event, Fatal, Index, InstallSnapshot, LogRead, MembershipChange, Message, NodeId, Persist, RejectReason, Runs,
-    SnapshotMeta, Term, Ticket, Time,
+    EntryBatches, Event, Fatal, Index, InstallSnapshot, LogRead, MembershipChange, Message, NodeId, Persist,
+    RejectReason, SnapshotMeta, Term, Time, WriteSeq,
 };
 use coracle_storage::Applied;
 
@@ -100,7 +100,7 @@ pub enum Completion {
     /// [`Effect::Write`] is durable.
     Written {
         /// Ticket of the write.
-        ticket: Ticket,
+        ticket: WriteSeq,
     },
     /// There is no space for the write in flight. The write is retried until there is, and then completes with [`Completion::Written`]. This may be reported any number of times.
     NoSpace(NoSpace),
@@ -263,7 +263,7 @@ pub enum StateEffect {
     /// Apply entries. Ends with [`Completion::Applied`].
     Apply {
         /// The entries.
-        entries: Runs,
+        entries: EntryBatches,
     },
     /// Answer a query. Ends with [`Completion::Answered`].
     Query {

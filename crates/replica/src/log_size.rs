@@ -141,17 +141,17 @@ impl Segment {
 
 #[cfg(test)]
 mod tests {
-    use coracle_core::{Base, Entry, Run, Runs, Term, Ticket};
+    use coracle_core::{Base, Entry, EntryBatch, EntryBatches, Term, WriteSeq};
 
     use super::*;
 
     fn write(first: u64, count: usize, bytes: usize) -> Persist {
         let entries: Vec<Entry> = (0..count).map(|_| Entry::command(vec![0; bytes])).collect();
-        let entries = if count == 0 { Vec::new() } else { vec![Run::new(Index(first), Term(1), entries)] };
+        let entries = if count == 0 { Vec::new() } else { vec![EntryBatch::new(Index(first), Term(1), entries)] };
         Persist {
-            ticket: Ticket(1),
+            ticket: WriteSeq(1),
             truncate_from: None,
-            repaired: Runs::new(),
+            repaired: EntryBatches::new(),
             entries: entries.into(),
             hard_state: None,
             base: None,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_core::{GroupId, Index, LogRead, Persist, Ticket};
+use coracle_core::{GroupId, Index, LogRead, Persist, WriteSeq};
 use coracle_storage::{LogBatch, LogStore, StorageError};
 
 use crate::{Completion, replica::SCRUB_READ};
@@ -48,7 +48,7 @@ impl std::fmt::Debug for LogWorker {
     }
 }
 
-pub(crate) fn complete(ticket: Ticket, result: Result<&(), &StorageError>) -> Completion {
+pub(crate) fn complete(ticket: WriteSeq, result: Result<&(), &StorageError>) -> Completion {
     match result {
         Ok(()) => Completion::Written { ticket },
         Err(error) => failed(error),
@@ -61,7 +61,7 @@ fn failed(error: &StorageError) -> Completion {
 
 #[cfg(test)]
 mod tests {
-    use coracle_core::{Entry, Membership, NodeId, Run, Runs, Term};
+    use coracle_core::{Entry, EntryBatch, EntryBatches, Membership, NodeId, Term};
 
     use super::*;
     use crate::testing::MemoryLog;
@@ -71,10 +71,12 @@ mod tests {
     /// Appends `count` entries beginning with `from`, or truncates the log there if `count` is 0.
     fn write(from: u64, count: u64) -> Persist {
         Persist {
-            ticket: Ticket(from),
+            ticket: WriteSeq(from),
             truncate_from: (count == 0).then_some(Index(from)),
-            repaired: Runs::new(),
-            entries: (from..from + count).map(|index| Run::new(Index(index), Term(1), [Entry::noop()])).collect(),
+            repaired: EntryBatches::new(),
+            entries: (from..from + count)
+                .map(|index| EntryBatch::new(Index(index), Term(1), [Entry::noop()]))
+                .collect(),
             hard_state: None,
             base: None,
         }
@@ -84,7 +86,7 @@ mod tests {
     fn c09_read_of_truncated_entries_does_not_fail_the_log() {
         let worker = LogWorker::new(Arc::new(MemoryLog::founded(&Membership::of_voters([NodeId(1)]))), GROUP);
         let done = worker.write(write(2, 3));
-        assert!(matches!(done, Completion::Written { ticket: Ticket(2) }), "{done:?}");
+        assert!(matches!(done, Completion::Written { ticket: WriteSeq(2) }), "{done:?}");
         let read = |from| worker.read(7, Index(from), Index(9), 100);
         assert!(matches!(read(4), Completion::LogRead { request: 7, result: LogRead::Entries(_) }));
         worker.write(write(3, 0));

@@ -174,7 +174,7 @@ fn recovered(found: RecoveredLog, applied: Index) -> Recovered {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coracle_core::{Entry, NodeId, Run};
+    use coracle_core::{Entry, EntryBatch, NodeId};
 
     use super::*;
     use crate::testing::{Disk, List, MemoryLog, MemorySnapshots, list_of};
@@ -190,7 +190,7 @@ mod tests {
         let log = MemoryLog::founded(&membership());
         let entries: Vec<Entry> =
             (2..=last).map(|i| Entry::command(Bytes::copy_from_slice(&i.to_be_bytes()))).collect();
-        let entries = if entries.is_empty() { Vec::new() } else { vec![Run::new(Index(2), Term(1), entries)] };
+        let entries = if entries.is_empty() { Vec::new() } else { vec![EntryBatch::new(Index(2), Term(1), entries)] };
         let hard_state =
             Some(HardState { term: Term(1), voted_for: Some(NodeId(1)), commit_index: Index(2), is_repairing: false });
         write(&log, LogBatch { hard_state, ..LogBatch::append(GROUP, entries) });
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn durable_state_is_kept_when_the_snapshot_is_damaged() {
         let disk = Disk::default();
-        disk.lock().unwrap().1 = Index(4);
+        disk.lock().1 = Index(4);
         let log = log(10);
         let store = snapshot(6, 1);
         store.damage(0);
@@ -320,7 +320,7 @@ mod tests {
     #[test]
     fn durable_state_that_the_log_continues_is_kept() {
         let disk = Disk::default();
-        disk.lock().unwrap().1 = Index(4);
+        disk.lock().1 = Index(4);
         let mut machine = List::new(Some(disk));
         let log = log(10);
         compact(&log, 4);
@@ -372,7 +372,7 @@ mod tests {
         for (durable, damaged, base) in [(Some(6), 4, 6), (Some(2), 4, 6), (None, 4, 6), (Some(6), 8, 0)] {
             let disk = durable.map(|applied| {
                 let disk = Disk::default();
-                disk.lock().unwrap().1 = Index(applied);
+                disk.lock().1 = Index(applied);
                 disk
             });
             let mut machine = List::new(disk);
@@ -388,7 +388,7 @@ mod tests {
     #[test]
     fn c18_log_that_lost_applied_entries_is_damaged() {
         let disk = Disk::default();
-        disk.lock().unwrap().1 = Index(11);
+        disk.lock().1 = Index(11);
         let found = recover(&log(10), &MemorySnapshots::default(), &mut List::new(Some(disk)), GROUP, 1);
         assert!(matches!(found, Err(StorageError::Damaged { .. })), "{found:?}");
     }

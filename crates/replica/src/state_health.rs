@@ -5,7 +5,7 @@
 use std::{
     ops::RangeInclusive,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Index, SnapshotMeta};
 use coracle_storage::{Applied, Rebuild, SnapshotStore, StateMachine, StorageError};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     Completion, RequestId, StateEffect, Work,
@@ -105,7 +106,7 @@ impl StateHealth {
 
     fn lock(&self) -> MutexGuard<'_, Exchange> {
         // Nothing panics under this lock.
-        self.0.exchange.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.exchange.lock()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{io, sync::Arc};
 
 use bytes::{Buf, Bytes};
-use coracle_core::{EntryKind, Run, SnapshotMeta};
+use coracle_core::{EntryBatch, EntryKind, SnapshotMeta};
 use coracle_storage::{Applied, Queried, SnapshotSource, SnapshotStore, SnapshotWriter, StateMachine, StorageError};
 
 use crate::{
@@ -120,8 +120,9 @@ impl StateWorker {
         Some(completion)
     }
 
-    fn apply(&mut self, entries: &[Run]) -> Result<Completion, StorageError> {
-        let commands = entries.iter().flat_map(Run::entries).filter(|entry| entry.kind == EntryKind::Command).count();
+    fn apply(&mut self, entries: &[EntryBatch]) -> Result<Completion, StorageError> {
+        let commands =
+            entries.iter().flat_map(EntryBatch::entries).filter(|entry| entry.kind == EntryKind::Command).count();
         let mut replies = Vec::with_capacity(commands);
         self.machine.apply(entries, &mut replies)?;
         self.time.update(&*self.machine);
@@ -374,7 +375,7 @@ mod tests {
     }
 
     fn apply(worker: &mut StateWorker, index: u64) {
-        let run = Run::new(Index(index), Term(1), [Entry::command(index.to_be_bytes().to_vec())]);
+        let run = EntryBatch::new(Index(index), Term(1), [Entry::command(index.to_be_bytes().to_vec())]);
         worker.run(StateEffect::Apply { entries: run.into() });
     }
 

@@ -28,10 +28,10 @@ mod serve;
 mod exit;
 mod node_state;
 mod out;
+mod quote;
 mod rates;
 mod runtime;
 mod secrets;
-mod shell;
 mod shutdown;
 mod text;
 

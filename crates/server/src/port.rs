@@ -30,7 +30,7 @@ use tokio::{
 
 /// Maximum duration of a TLS handshake, from the accepted connection on.
 #[cfg(feature = "tls")]
-const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after the system could not accept a connection, for example for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of connections that wait to be accepted. The system may have a lower limit: `net.core.somaxconn` on Linux.
@@ -148,7 +148,7 @@ async fn secure(tls: Tls, stream: TcpStream, peer: Peer) -> io::Result<Box<dyn I
         });
         Ok::<_, io::Error>(Box::new(secured.stream) as Box<dyn Io>)
     };
-    tokio::time::timeout(HANDSHAKE_TIME_MAX, handshake).await?
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await?
 }
 
 /// Describes the fault of a client's certificate to the client.

@@ -17,7 +17,7 @@ use tokio::{
 use crate::exit::{Failure, Outcome};
 
 /// Time for requests in flight to complete during a shutdown.
-const COMPLETION_TIME_MAX: Duration = Duration::from_secs(2);
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sources of a request to shut down: signals, and the end of standard input.
 pub(crate) struct ShutdownRequest {
@@ -107,7 +107,7 @@ impl ServingTask {
         let ServingTask { stop, mut task } = self;
         // An error means that the task has already ended.
         let _ = stop.send(());
-        if !task.is_finished() && timeout(COMPLETION_TIME_MAX, &mut task).await.is_err() {
+        if !task.is_finished() && timeout(COMPLETION_TIMEOUT, &mut task).await.is_err() {
             tracing::warn!("aborted clients' requests that were not complete in time");
             task.abort();
         }

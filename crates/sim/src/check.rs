@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_core::{
-    AppendResult, Body, Entry, EntryKind, HardState, Index, LogTime, Membership, Message, NodeId, Run, Term,
+    AppendResult, Body, Entry, EntryBatch, EntryKind, HardState, Index, LogTime, Membership, Message, NodeId, Term,
 };
 
 use crate::{
@@ -198,7 +198,7 @@ impl Ghost {
     }
 
     /// Checks I2 for a run that a node appends after an entry of term `before`.
-    pub(crate) fn check_append(&mut self, node: usize, before: Option<Term>, run: &Run) -> Checked {
+    pub(crate) fn check_append(&mut self, node: usize, before: Option<Term>, run: &EntryBatch) -> Checked {
         let mut before = before;
         for (index, entry) in run.iter() {
             match self.appended.get(&(run.term(), index)) {
@@ -316,7 +316,7 @@ impl Ghost {
     }
 
     /// Checks I4 and C7 for a run that `node` applies after `applied`. `durable` is the log on its disk.
-    pub(crate) fn check_apply(&self, node: usize, applied: Index, run: &Run, durable: &LogState) -> Checked {
+    pub(crate) fn check_apply(&self, node: usize, applied: Index, run: &EntryBatch, durable: &LogState) -> Checked {
         if run.first() != applied.next() {
             return fail(Ordering, format!("n{node} applies {run:?} after {applied}"));
         }

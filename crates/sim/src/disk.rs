@@ -5,14 +5,12 @@ mod kv;
 mod log;
 mod snapshots;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId, Rng};
 use coracle_replica::{FormatLog, FormatSnapshots};
 use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
+use parking_lot::Mutex;
 
 pub(crate) use injector::{DiskOp, FaultInjector};
 pub(crate) use kv::KvDamage;
@@ -70,7 +68,7 @@ impl Disk {
 
     /// Returns the cluster format that a build has to support to open the disk.
     pub(crate) fn format(&self) -> u32 {
-        lock(&self.identity).as_ref().map_or(1, Identity::format)
+        self.identity.lock().as_ref().map_or(1, Identity::format)
     }
 
     /// Returns the log as nodes write it.
@@ -86,7 +84,7 @@ impl Disk {
     fn raise_format(&self) -> impl Fn(u32) -> Result<()> + Send + Sync + 'static {
         let identity = self.identity.clone();
         move |format| {
-            lock(&identity).iter_mut().for_each(|identity| identity.raise_format(format));
+            identity.lock().iter_mut().for_each(|identity| identity.raise_format(format));
             Ok(())
         }
     }
@@ -100,14 +98,14 @@ impl Disk {
     pub(crate) fn crash(&self, rng: &mut Rng, torn: f64) {
         self.injector.crash();
         self.log.crash(rng, torn);
-        for group in lock(&self.groups).values() {
+        for group in self.groups.lock().values() {
             group.kv.crash(rng);
             group.snapshots.crash(rng);
         }
     }
 
     fn with_group<T>(&self, group: GroupId, look: impl FnOnce(&Group) -> T) -> T {
-        look(lock(&self.groups).entry(group).or_insert_with(|| Group::new(&self.injector, self.is_state_rebuilt)))
+        look(self.groups.lock().entry(group).or_insert_with(|| Group::new(&self.injector, self.is_state_rebuilt)))
     }
 
     pub(crate) fn kv_store(&self, group: GroupId) -> Arc<dyn KvStore> {
@@ -128,7 +126,7 @@ impl Disk {
 
     /// Makes the data durable that has replaced all earlier data.
     pub(crate) fn sync_replacement(&self) {
-        for group in lock(&self.groups).values() {
+        for group in self.groups.lock().values() {
             group.kv.sync_replacement();
         }
     }
@@ -144,11 +142,11 @@ impl Store for Disk {
     }
 
     fn identity(&self) -> Result<Option<Identity>> {
-        Ok(lock(&self.identity).clone())
+        Ok(self.identity.lock().clone())
     }
 
     fn set_identity(&self, identity: &Identity) -> Result<()> {
-        *lock(&self.identity) = Some(identity.clone());
+        *self.identity.lock() = Some(identity.clone());
         Ok(())
     }
 
@@ -163,11 +161,6 @@ impl Store for Disk {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         Ok(self.kv_store(group))
     }
-}
-
-/// Locks a mutex. Poisoning is ignored, because the simulator uses one thread and a panic ends the run.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -11,21 +11,18 @@ mod record;
 mod updates;
 mod watchers;
 
-use std::{
-    collections::BTreeSet,
-    ops::Bound,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{Index, Rng, Time};
 use coracle_level::{
-    Command, CommandReply, Committed, ComparisonFeed, Condition, Once, Op, Query, QueryReply, Revision, ScanSpec,
-    SessionId, SessionLimits, Transaction, Txn, Update, decode_answer, decode_command, decode_reply, decode_updated,
-    encode_command, encode_query, encode_update,
+    Command, CommandReply, Committed, ComparisonFeed, Condition, IdempotencyKey, Op, Query, QueryReply, Revision,
+    ScanSpec, SessionId, SessionLimits, Transaction, Txn, WriteRequest, decode_answer, decode_command, decode_reply,
+    decode_updated, encode_command, encode_query, encode_update,
 };
 use coracle_replica::{Consistency, Reply};
 use coracle_storage::{KvStore, StateMachine};
+use parking_lot::Mutex;
 
 use self::{
     audit::Audit,
@@ -37,7 +34,6 @@ use self::{
 };
 use crate::{
     Bug, Counts, Invariant, Operation, Options, Phase, Progress, Request, Violation, Workload, bugs,
-    disk::lock,
     linearizability::{StoreOp, StoreOutput},
 };
 
@@ -81,9 +77,9 @@ impl Client {
         self.sequence
     }
 
-    fn once(&self, sequence: u64) -> Option<Once> {
+    fn once(&self, sequence: u64) -> Option<IdempotencyKey> {
         let floor = self.pending.first().map_or(self.sequence, |first| first - 1);
-        self.session.map(|session| Once { session, sequence, floor })
+        self.session.map(|session| IdempotencyKey { session, sequence, floor })
     }
 }
 
@@ -107,7 +103,7 @@ enum What {
     },
     Update {
         sequence: u64,
-        update: Update,
+        update: WriteRequest,
     },
     Get,
     Scan,
@@ -201,14 +197,14 @@ impl LevelWorkload {
         {
             return self.add(client, What::GetPinned(revision));
         }
-        let update = self.updates.draw(&lock(&self.audit).model, rng);
+        let update = self.updates.draw(&self.audit.lock().model, rng);
         let sequence = self.clients[client].next_sequence();
         self.add(client, What::Update { sequence, update })
     }
 
     /// Returns a condition for some of the writes, if the cluster supports it.
     fn condition(&self, rng: &mut Rng) -> Option<Condition> {
-        let audit = lock(&self.audit);
+        let audit = self.audit.lock();
         let model = &audit.model;
         (model.updates_since().is_some() && rng.chance(0.25)).then(|| updates::condition(model, rng))
     }
@@ -273,7 +269,7 @@ impl LevelWorkload {
                 let Some(condition) = condition else { return Some(encode_command(&Command::Txn { txn, once })) };
                 let then = model::steps(txn);
                 let transaction = Transaction { conditions: vec![condition.clone()], otherwise: then.clone(), then };
-                Some(encode_update(&Update::Transaction(transaction), once))
+                Some(encode_update(&WriteRequest::Transaction(transaction), once))
             }
             What::Update { sequence, update } => Some(encode_update(update, client.once(*sequence))),
             What::Cell { key, op } => cells::command(key, op).map(|command| encode_command(&command)),
@@ -383,7 +379,7 @@ impl Workload for LevelWorkload {
     }
 
     fn comparisons(&self) -> Option<ComparisonFeed> {
-        lock(&self.audit).comparisons.clone()
+        self.audit.lock().comparisons.clone()
     }
 
     fn clients(&self) -> usize {
@@ -430,7 +426,7 @@ impl Workload for LevelWorkload {
         let (is_command, is_pinned) = (what.is_command(), matches!(what, What::GetPinned(_)));
         let mut is_repeated = false;
         if is_command {
-            let executed = lock(&self.audit).check_client(reply);
+            let executed = self.audit.lock().check_client(reply);
             is_repeated = executed != reply.index;
             self.replied(operation, reply, executed)?;
         } else if !is_pinned {
@@ -447,14 +443,14 @@ impl Workload for LevelWorkload {
     }
 
     fn check_machines(&self) -> Result<(), Violation> {
-        match lock(&self.audit).difference() {
+        match self.audit.lock().difference() {
             Some(difference) => self.apply_judgement(Err(Violation::new(Invariant::Model, difference.as_str()))),
             None => Ok(()),
         }
     }
 
     fn milestones(&self) -> Counts {
-        lock(&self.audit).milestones().clone()
+        self.audit.lock().milestones().clone()
     }
 
     fn time(&mut self, now: Time) {

@@ -1,12 +1,9 @@
 //! Trace of a run, with one line for each event.
 
-use std::{
-    collections::VecDeque,
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::VecDeque, fmt, sync::Arc};
 
 use coracle_core::Time;
+use parking_lot::Mutex;
 
 /// Maximum number of lines in a failure report.
 const LINES_MAX: usize = 60;
@@ -46,7 +43,7 @@ impl Trace {
     pub(crate) fn line(&self, now: Time, line: impl FnOnce() -> String) {
         let Some(inner) = &self.0 else { return };
         let line = line();
-        let mut inner = inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = inner.lock();
         if inner.only_faults {
             return inner.fault(now, &line);
         }
@@ -64,7 +61,7 @@ impl Trace {
     /// Returns the last lines, and the time of the last one.
     pub(crate) fn last(&self) -> (Vec<String>, Time) {
         let Some(inner) = &self.0 else { return (Vec::new(), Time::ZERO) };
-        let inner = inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let inner = inner.lock();
         (inner.lines.iter().cloned().collect(), inner.now)
     }
 }

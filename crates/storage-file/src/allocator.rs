@@ -3,11 +3,12 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc},
+    sync::{Arc, mpsc},
     thread::{self, JoinHandle},
 };
 
 use coracle_storage::files::is_full;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::{Disk, DiskFile, ZeroFill};
 
@@ -147,7 +148,7 @@ impl Removals {
 }
 
 fn lock(spare: &Mutex<Spare>) -> MutexGuard<'_, Spare> {
-    spare.lock().unwrap_or_else(PoisonError::into_inner)
+    spare.lock()
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ fn exercise(log: &FileLog, group: GroupId) -> Option<RecoveredLog> {
     for index in (first..=found.last_index.0).take(READS_MAX as usize).map(Index) {
         let is_damaged = recovered(log, group)?.damaged.contains(&index);
         match log.read(group, index, found.last_index, 1 << 20) {
-            Ok(LogRead::Entries(runs)) => assert_eq!(runs.first().map(coracle_core::Run::first), Some(index)),
+            Ok(LogRead::Entries(runs)) => assert_eq!(runs.first().map(coracle_core::EntryBatch::first), Some(index)),
             Ok(LogRead::Damaged { at }) => assert!(at == index && (is_damaged || is_reported_damaged(log, group, at))),
             other => panic!("cannot read entry {index}: {other:?}"),
         }
@@ -131,7 +131,7 @@ fn is_reported_damaged(log: &FileLog, group: GroupId, index: Index) -> bool {
 fn continue_log(log: &FileLog, group: GroupId, found: &RecoveredLog) {
     let term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
     let (next, term) = (found.last_index.next(), Term(term.0.max(1)));
-    let run = coracle_core::Run::new(next, term, [Entry::command("next")]);
+    let run = coracle_core::EntryBatch::new(next, term, [Entry::command("next")]);
     let written = log.write(&[LogBatch::append(group, vec![run])]);
     assert!(written.is_ok(), "cannot append to {found:?}: {written:?}");
     let base = Base { index: next, term, ..found.base.clone() };

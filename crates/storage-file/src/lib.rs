@@ -56,7 +56,7 @@ use std::{
     fmt,
     fs::File,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 use coracle_core::GroupId;
@@ -64,6 +64,7 @@ use coracle_storage::{
     Durability, Identity, KvEngine, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
     files::{self, FileSnapshots},
 };
+use parking_lot::Mutex;
 
 use crate::{
     disk::OsDisk,
@@ -200,7 +201,7 @@ impl Store for FileStore {
 
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>> {
         // Ignore the poison: a panic cannot leave the map half changed.
-        let mut snapshots = self.shared.snapshots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut snapshots = self.shared.snapshots.lock();
         if let Some(found) = snapshots.get(&group) {
             return Ok(found.clone());
         }

@@ -6,11 +6,12 @@ mod writer;
 use std::{
     collections::{HashMap, hash_map::Entry as Slot},
     slice,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::{Arc, OnceLock},
 };
 
-use coracle_core::{GroupId, Index, LogRead, Membership, Run};
+use coracle_core::{EntryBatch, GroupId, Index, LogRead, Membership};
 use coracle_storage::{LogBatch, LogEnd, LogShape, LogStore, RecoveredLog, Result, StorageError};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use self::writer::Writer;
 use crate::{
@@ -55,7 +56,7 @@ struct PlannedWrite {
     /// Shape of each log after the write, if the batches do more than append.
     shapes: HashMap<GroupId, LogShape>,
     /// Entries of the oldest segment that are written again, before the batches.
-    relocated: Vec<(GroupId, Run)>,
+    relocated: Vec<(GroupId, EntryBatch)>,
 }
 
 impl FileLog {
@@ -95,15 +96,15 @@ impl FileLog {
     }
 
     fn groups(&self) -> RwLockReadGuard<'_, Groups> {
-        self.groups.read().unwrap_or_else(PoisonError::into_inner)
+        self.groups.read()
     }
 
     fn groups_mut(&self) -> RwLockWriteGuard<'_, Groups> {
-        self.groups.write().unwrap_or_else(PoisonError::into_inner)
+        self.groups.write()
     }
 
     fn writer(&self) -> MutexGuard<'_, Writer> {
-        self.writer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writer.lock()
     }
 
     /// Checks the batches. If they do more than append, computes the shapes of the logs after them.
@@ -261,7 +262,7 @@ impl FileLog {
     }
 
     /// Reads the most recent entries, after the last damaged one.
-    fn tail(&self, group: GroupId, bytes_max: usize) -> Result<Vec<Run>> {
+    fn tail(&self, group: GroupId, bytes_max: usize) -> Result<Vec<EntryBatch>> {
         loop {
             let locations = match self.groups().get(&group) {
                 Some(log) => log.locations(log.tail_start(bytes_max), log.shape.last_index(), usize::MAX),
@@ -289,7 +290,7 @@ fn check(batch: &LogBatch) -> Result<()> {
     if let Some(base) = batch.base.as_ref().filter(|base| !record::is_sound(base)) {
         return Err(StorageError::Invalid(format!("the membership at index {} has no voters", base.membership_index)));
     }
-    let entries = batch.repaired.iter().chain(&batch.entries).flat_map(Run::entries);
+    let entries = batch.repaired.iter().chain(&batch.entries).flat_map(EntryBatch::entries);
     match entries.map(|entry| entry.data.len()).find(|len| *len >= ENTRY_BYTES_END) {
         Some(len) => {
             Err(StorageError::Invalid(format!("an entry has {len} bytes, expected fewer than {ENTRY_BYTES_END}")))
@@ -299,6 +300,6 @@ fn check(batch: &LogBatch) -> Result<()> {
 }
 
 /// Creates the change that stores entries again at a new location.
-fn relocation((group, run): &(GroupId, Run)) -> RecordRef<'_> {
+fn relocation((group, run): &(GroupId, EntryBatch)) -> RecordRef<'_> {
     RecordRef { replaced: slice::from_ref(run), ..RecordRef::new(*group) }
 }

@@ -4,8 +4,10 @@ use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     disk::{Disk, DiskFile, PAGE_BYTES, ZeroFill},
@@ -156,7 +158,7 @@ impl DiskState {
 
 impl SimDisk {
     pub(crate) fn lock(&self) -> MutexGuard<'_, DiskState> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 
     /// Starts to record the state of the disk after each call, beginning with the present one.

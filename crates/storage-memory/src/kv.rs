@@ -1,13 +1,11 @@
 //! In-memory key-value data.
 
-use std::{
-    ops::Bound,
-    sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
-};
+use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Maximum capacity in bytes that the buffer for new values keeps after an update.
 const VALUE_BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -30,11 +28,11 @@ struct Data {
 
 impl MemoryKvStore {
     fn read(&self) -> RwLockReadGuard<'_, Data> {
-        self.data.read().unwrap_or_else(PoisonError::into_inner)
+        self.data.read()
     }
 
     fn lock(&self) -> RwLockWriteGuard<'_, Data> {
-        self.data.write().unwrap_or_else(PoisonError::into_inner)
+        self.data.write()
     }
 }
 

@@ -15,13 +15,11 @@ mod kv;
 mod log;
 mod snapshot;
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, sync::Arc};
 
 use coracle_core::GroupId;
 use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
+use parking_lot::Mutex;
 
 use crate::{kv::MemoryKvStore, log::MemoryLog, snapshot::MemorySnapshots};
 
@@ -61,11 +59,11 @@ impl Store for MemoryStore {
     }
 
     fn identity(&self) -> Result<Option<Identity>> {
-        Ok(lock(&self.shared.identity).clone())
+        Ok(self.shared.identity.lock().clone())
     }
 
     fn set_identity(&self, identity: &Identity) -> Result<()> {
-        *lock(&self.shared.identity) = Some(identity.clone());
+        *self.shared.identity.lock() = Some(identity.clone());
         Ok(())
     }
 
@@ -74,15 +72,10 @@ impl Store for MemoryStore {
     }
 
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>> {
-        Ok(lock(&self.shared.groups).entry(group).or_default().snapshots.clone())
+        Ok(self.shared.groups.lock().entry(group).or_default().snapshots.clone())
     }
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
-        Ok(lock(&self.shared.groups).entry(group).or_default().kv.clone())
+        Ok(self.shared.groups.lock().entry(group).or_default().kv.clone())
     }
-}
-
-/// Locks a mutex. A panic leaves no partial change: each change moves complete values.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,12 +1,10 @@
 //! In-memory logs.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{PoisonError, RwLock},
-};
+use std::collections::{BTreeMap, VecDeque};
 
-use coracle_core::{Base, EntryKind, GroupId, HardState, Index, LogRead, Membership, Run};
+use coracle_core::{Base, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership};
 use coracle_storage::{Bounded, LogBatch, LogShape, LogStore, RecoveredLog, Result, StorageError};
+use parking_lot::RwLock;
 
 /// Logs of all groups.
 #[derive(Debug, Default)]
@@ -21,17 +19,17 @@ struct GroupLog {
     base: Base,
     shape: LogShape,
     /// Entries after the log start, in ascending order and without gaps.
-    runs: VecDeque<Run>,
+    runs: VecDeque<EntryBatch>,
 }
 
 impl LogStore for MemoryLog {
     fn recover(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog> {
-        let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.groups.read();
         groups.get(&group).map_or_else(|| Ok(RecoveredLog::default()), |log| log.recover(tail_bytes_max))
     }
 
     fn write(&self, batches: &[LogBatch]) -> Result<()> {
-        let mut groups = self.groups.write().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.write();
         if let [batch] = batches
             && let Some(log) = groups.get_mut(&batch.group)
             && log.shape.append(batch)?
@@ -57,7 +55,7 @@ impl LogStore for MemoryLog {
     }
 
     fn read(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) -> Result<LogRead> {
-        let groups = self.groups.read().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.groups.read();
         match groups.get(&group) {
             Some(log) => log.read(from, to, bytes_max),
             None => GroupLog::default().read(from, to, bytes_max),
@@ -85,7 +83,7 @@ impl GroupLog {
             self.hard_state = hard_state;
         }
         self.shape = shape;
-        debug_assert_eq!(self.runs.back().map_or(self.base.index, Run::last), self.shape.last_index());
+        debug_assert_eq!(self.runs.back().map_or(self.base.index, EntryBatch::last), self.shape.last_index());
     }
 
     /// Applies a valid batch that only appends. The shape was updated before.
@@ -103,7 +101,7 @@ impl GroupLog {
     }
 
     /// Replaces the entries at the indexes of `repaired`.
-    fn repair(&mut self, repaired: &Run) {
+    fn repair(&mut self, repaired: &EntryBatch) {
         let (first, last) = (repaired.first(), repaired.last());
         let start = self.runs.partition_point(|run| run.last() < first);
         let end = self.runs.partition_point(|run| run.first() <= last);
@@ -138,7 +136,7 @@ impl GroupLog {
     }
 
     fn memberships(&self) -> Result<Vec<(Index, Membership)>> {
-        let entries = self.runs.iter().flat_map(Run::iter);
+        let entries = self.runs.iter().flat_map(EntryBatch::iter);
         let entries = entries.filter(|(_, entry)| entry.kind == EntryKind::Membership);
         let decode = |(index, entry): (Index, &coracle_core::Entry)| {
             let membership = Membership::decode(entry.data.clone())
@@ -148,13 +146,13 @@ impl GroupLog {
         entries.map(decode).collect()
     }
 
-    fn tail(&self, bytes_max: usize) -> Vec<Run> {
+    fn tail(&self, bytes_max: usize) -> Vec<EntryBatch> {
         let mut size = 0;
         let recent = self.runs.iter().rev().take_while(|run| {
             size += run.size();
             size <= bytes_max
         });
-        let mut tail: Vec<Run> = recent.cloned().collect();
+        let mut tail: Vec<EntryBatch> = recent.cloned().collect();
         tail.reverse();
         tail
     }

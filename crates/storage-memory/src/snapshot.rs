@@ -1,12 +1,11 @@
 //! In-memory snapshots.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_core::SnapshotMeta;
 use coracle_storage::{Result, SnapshotStore, SnapshotWriter, StorageError};
-
-use crate::lock;
+use parking_lot::Mutex;
 
 /// Snapshots of one group. Clones share the same data.
 #[derive(Clone, Debug, Default)]
@@ -23,7 +22,7 @@ struct Contents {
 
 impl SnapshotStore for MemorySnapshots {
     fn latest(&self) -> Result<Option<SnapshotMeta>> {
-        let contents = lock(&self.contents);
+        let contents = self.contents.lock();
         let newest =
             contents.complete.iter().max_by_key(|(meta, _)| (meta.last_included_index, meta.last_included_term));
         Ok(newest.map(|(meta, _)| meta.clone()))
@@ -34,13 +33,13 @@ impl SnapshotStore for MemorySnapshots {
     }
 
     fn resume(&self, meta: &SnapshotMeta) -> Result<Box<dyn SnapshotWriter>> {
-        let partial = lock(&self.contents).partial.take();
+        let partial = self.contents.lock().partial.take();
         let data = partial.filter(|(content, _)| *content == meta.content).map(|(_, data)| data).unwrap_or_default();
         Ok(Box::new(Writer { store: self.clone(), content: Some(meta.content), data }))
     }
 
     fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>> {
-        let contents = lock(&self.contents);
+        let contents = self.contents.lock();
         let Some((_, data)) = contents.complete.iter().find(|(meta, _)| meta.content == content) else {
             return Ok(None);
         };
@@ -50,12 +49,12 @@ impl SnapshotStore for MemorySnapshots {
     }
 
     fn keep_only(&self, content: u64) -> Result<()> {
-        lock(&self.contents).complete.retain(|(meta, _)| meta.content == content);
+        self.contents.lock().complete.retain(|(meta, _)| meta.content == content);
         Ok(())
     }
 
     fn discard(&self, content: u64) -> Result<()> {
-        lock(&self.contents).complete.retain(|(meta, _)| meta.content != content);
+        self.contents.lock().complete.retain(|(meta, _)| meta.content != content);
         Ok(())
     }
 }
@@ -88,7 +87,7 @@ impl SnapshotWriter for Writer {
             );
             return Err(StorageError::damaged(format!("the snapshot {:016x}", meta.content), what));
         }
-        let mut contents = lock(&self.store.contents);
+        let mut contents = self.store.contents.lock();
         contents.complete.retain(|(other, _)| other.content != meta.content);
         // The newest of the older snapshots stays: it may be in transfer to a peer (C8).
         let newest =
@@ -102,7 +101,7 @@ impl SnapshotWriter for Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         if let Some(content) = self.content {
-            lock(&self.store.contents).partial = Some((content, std::mem::take(&mut self.data)));
+            self.store.contents.lock().partial = Some((content, std::mem::take(&mut self.data)));
         }
     }
 }

@@ -17,13 +17,12 @@ use std::{
     collections::{BTreeSet, HashMap, hash_map::Entry},
     io,
     ops::Range,
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
-use crate::{
-    device::{DataFile, read_or_damage},
-    engine::lock,
-};
+use parking_lot::Mutex;
+
+use crate::device::{DataFile, read_or_damage};
 
 pub(crate) const PAGE: usize = 4096;
 const PAGE_BYTES: u64 = PAGE as u64;
@@ -85,7 +84,7 @@ impl Checksummed {
 
     /// Calls `access` with the checksums of a run and those after it.
     fn with_sums<T>(&self, run: &Run, is_changed: bool, access: impl FnOnce(&mut [u8]) -> T) -> io::Result<T> {
-        let Sums { pages, dirty } = &mut *lock(&self.sums);
+        let Sums { pages, dirty } = &mut *self.sums.lock();
         let sums = match pages.entry(run.extent) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {
@@ -120,7 +119,7 @@ impl DataFile for Checksummed {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let extents = len.div_ceil(PAGE_BYTES).saturating_sub(1).div_ceil(EXTENT_PAGES);
         self.file.set_len(len + extents * PAGE_BYTES)?;
-        let mut sums = lock(&self.sums);
+        let mut sums = self.sums.lock();
         sums.pages.retain(|extent, _| *extent < extents);
         sums.dirty.retain(|extent| *extent < extents);
         Ok(())
@@ -161,12 +160,12 @@ impl DataFile for Checksummed {
         loop {
             // Write a copy, so that reads do not wait for the lock meanwhile.
             let (extent, page) = {
-                let mut sums = lock(&self.sums);
+                let mut sums = self.sums.lock();
                 let Some(extent) = sums.dirty.pop_first() else { return Ok(()) };
                 (extent, *sums.pages[&extent])
             };
             if let Err(error) = self.file.write_at(&page, extent_offset(extent)) {
-                lock(&self.sums).dirty.insert(extent);
+                self.sums.lock().dirty.insert(extent);
                 return Err(error);
             }
         }

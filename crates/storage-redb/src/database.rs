@@ -7,13 +7,14 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use coracle_core::{GroupId, Index};
 use coracle_storage::{Result, StorageError};
+use parking_lot::{Mutex, MutexGuard};
 use redb::{
     AccessGuard, Database as Redb, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition,
     TableError, WriteTransaction,
@@ -24,7 +25,6 @@ use crate::{
     copy::FileCopy,
     device::{Backing, Device, Space, is_damage},
     disk::{Disk, with_suffix},
-    engine::lock,
     pack::write_rows,
     reader::Commit,
     rewrite::COPY_SUFFIX,
@@ -178,7 +178,7 @@ impl Database {
     }
 
     fn file(&self) -> Arc<OpenFile> {
-        lock(&self.file).clone()
+        self.file.lock().clone()
     }
 
     pub(crate) fn has_checksums(&self) -> bool {
@@ -217,8 +217,8 @@ impl Database {
 
     /// Waits until no transaction runs, and keeps others from starting.
     pub(crate) fn writer(&self) -> MutexGuard<'_, Writer> {
-        let _next = lock(&self.turnstile);
-        lock(&self.writer)
+        let _next = self.turnstile.lock();
+        self.writer.lock()
     }
 
     /// Commits changes. They are durable when this returns. After an error, the database must not be used any more.
@@ -265,14 +265,14 @@ impl Database {
     /// Continues in a complete copy. Existing views keep reading the old file.
     pub(crate) fn switch(&self, writer: &mut Writer, copy: Arc<Backing>) -> Result<()> {
         let new = OpenFile::new(copy, &self.place, &self.space, Redb::builder().set_cache_size(self.cache_bytes))?;
-        let old = mem::replace(&mut *lock(&self.file), new);
-        lock(&self.replaced).push(old);
+        let old = mem::replace(&mut *self.file.lock(), new);
+        self.replaced.lock().push(old);
         self.load_usage(writer)
     }
 
     /// Closes the replaced files that nobody reads any more. Freeing their space takes too long to leave it to the last reader.
     pub(crate) fn close_replaced(&self) {
-        lock(&self.replaced).retain(|file| Arc::strong_count(file) > 1);
+        self.replaced.lock().retain(|file| Arc::strong_count(file) > 1);
     }
 
     /// Returns the error for a row that does not match its checksum.

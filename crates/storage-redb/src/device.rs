@@ -7,19 +7,17 @@ use std::{
     ops::Bound,
     os::unix::fs::FileExt,
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use coracle_storage::files;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use redb::{BackendError, StorageBackend};
 
-use crate::{
-    checksums::{Checksummed, PAGE},
-    engine::lock,
-};
+use crate::checksums::{Checksummed, PAGE};
 
 /// Time between two attempts to write while there is no space.
 const RETRY: Duration = Duration::from_millis(200);
@@ -139,7 +137,7 @@ struct State {
 
 impl Space {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the size of the file.
@@ -165,12 +163,12 @@ impl Space {
 
     /// Sets the file that is emptied when the disk is full.
     pub(crate) fn set_spare(&self, spare: Option<Arc<Backing>>) {
-        *lock(&self.spare) = spare;
+        *self.spare.lock() = spare;
     }
 
     /// Empties the spare file. Returns whether there was one.
     fn free_spare(&self) -> bool {
-        let mut spare = lock(&self.spare);
+        let mut spare = self.spare.lock();
         spare.take().is_some_and(|spare| {
             spare.detach();
             spare.file.set_len(0).is_ok()
@@ -196,7 +194,7 @@ impl Space {
             if state.missing.replace(bytes).is_none() {
                 tracing::warn!("no space for the key-value data: writes are refused until there is space");
             }
-            drop(self.changed.wait_timeout(state, RETRY).unwrap_or_else(PoisonError::into_inner));
+            self.changed.wait_for(&mut state, RETRY);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::{
     collections::HashMap,
     path::{Path, PathBuf},
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::{self, JoinHandle},
@@ -13,6 +13,7 @@ use std::{
 
 use coracle_core::GroupId;
 use coracle_storage::{Result, StorageError, files};
+use parking_lot::{Condvar, Mutex};
 
 use crate::{
     RedbOptions, aside,
@@ -120,8 +121,8 @@ impl Engine {
     /// Opens the data of a group.
     pub(crate) fn group(&self, id: GroupId) -> Result<Arc<Group>> {
         self.shared.check()?;
-        let _one = lock(&self.shared.opening);
-        if let Some(found) = lock(&self.shared.groups).get(&id) {
+        let _one = self.shared.opening.lock();
+        if let Some(found) = self.shared.groups.lock().get(&id) {
             return Ok(found.clone());
         }
         let database = &self.shared.database;
@@ -144,7 +145,7 @@ impl Engine {
             layers.frozen.push_back((Arc::new(changes), 0));
             (layers.journaled, layers.journal) = (1, chunks);
         }
-        let mut groups = lock(&self.shared.groups);
+        let mut groups = self.shared.groups.lock();
         groups.insert(id, group.clone());
         let bytes = (self.shared.options.buffer_bytes / groups.len()).max(BUFFER_BYTES_MIN);
         self.shared.buffer_bytes.store(bytes, Ordering::Relaxed);
@@ -159,7 +160,7 @@ impl Drop for Engine {
     /// Commits the buffers that are full. The log contains the changes in the others.
     fn drop(&mut self) {
         self.shared.close();
-        lock(&self.shared.queue).is_closing = true;
+        self.shared.queue.lock().is_closing = true;
         self.shared.wake.notify_all();
         for thread in self.threads.drain(..) {
             // The panic was already reported when it occurred.
@@ -171,7 +172,7 @@ impl Drop for Engine {
 impl Shared {
     /// Queues a group with frozen buffers for the commit thread.
     pub(crate) fn queue_commit(&self, group: &Arc<Group>) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if !queue.groups.iter().any(|queued| Arc::ptr_eq(queued, group)) {
             queue.groups.push(group.clone());
         }
@@ -201,14 +202,14 @@ impl Shared {
     fn next(&self, deadline: Instant) -> Option<(Vec<Arc<Group>>, bool)> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let is_idle = |queue: &mut Queue| queue.groups.is_empty() && !queue.is_closing;
-        let waited = self.wake.wait_timeout_while(lock(&self.queue), timeout, is_idle);
-        let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.queue.lock();
+        self.wake.wait_while_for(&mut queue, is_idle, timeout);
         (!queue.groups.is_empty() || !queue.is_closing).then(|| (std::mem::take(&mut queue.groups), queue.is_closing))
     }
 
     /// Returns the open groups.
     pub(crate) fn groups(&self) -> Vec<Arc<Group>> {
-        lock(&self.groups).values().cloned().collect()
+        self.groups.lock().values().cloned().collect()
     }
 
     /// Returns whether buffers may go to the journal.
@@ -232,7 +233,7 @@ impl Shared {
 
     /// Makes the last commit visible to all groups, so that redb can reuse older pages. `committed` returns the number of a group's frozen buffers in it.
     pub(crate) fn refresh(&self, committed: impl Fn(&Group) -> usize) -> Result<()> {
-        let _one = lock(&self.refreshing);
+        let _one = self.refreshing.lock();
         let view: View = self.database.view().map_err(|error| self.fail(error))?;
         // Clone the groups to release the lock: opening a group may wait for a commit.
         for group in self.groups() {
@@ -271,7 +272,7 @@ impl Shared {
 
     /// Stops the engine after an error. A damaged database also gets another name, so that the next start does not use it.
     pub(crate) fn stop(&self, error: &StorageError) {
-        let renaming = lock(&self.renaming);
+        let renaming = self.renaming.lock();
         if self.stopped.set(later_error(error)).is_ok() {
             tracing::error!(place = %self.database.place(), %error, "key-value store stopped");
             if error.is_damage() {
@@ -287,7 +288,7 @@ impl Shared {
 
     /// Moves the database out of the way of a new one, and stops the engine. Does nothing if it was moved before.
     pub(crate) fn set_aside(&self, reason: &str) -> Result<()> {
-        let renaming = lock(&self.renaming);
+        let renaming = self.renaming.lock();
         match self.check() {
             Ok(()) => {
                 aside::keep_diverged(&self.path, reason)?;
@@ -301,12 +302,12 @@ impl Shared {
         self.close();
         self.notify_groups();
         // A rewrite deletes its copy when it ends, and the next engine uses the same name.
-        drop(lock(&self.maintenance.rewriting));
+        drop(self.maintenance.rewriting.lock());
         Ok(())
     }
 
     fn notify_groups(&self) {
-        for group in lock(&self.groups).values() {
+        for group in self.groups.lock().values() {
             group.notify();
         }
     }
@@ -348,9 +349,4 @@ fn later_error(error: &StorageError) -> StorageError {
 /// Returns the name that the database at `path` gets when damage is found in it.
 pub(crate) fn damaged_path(path: &Path) -> PathBuf {
     with_suffix(path, ".damaged")
-}
-
-/// Locks a mutex and ignores its poison: a panic cannot leave this state half changed.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

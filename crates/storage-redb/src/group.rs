@@ -1,14 +1,10 @@
 //! The data of one group: changes in memory on top of committed rows.
 
-use std::{
-    collections::VecDeque,
-    ops::Range,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
 use coracle_core::{GroupId, Index};
 use coracle_storage::Page;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::{changes::Changes, database::Table, gaps::Gaps};
 
@@ -99,12 +95,13 @@ impl Group {
 
     /// Locks the layers and ignores the poison: only the caller's code can panic under this lock, before anything has changed.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Layers> {
-        self.layers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.layers.lock()
     }
 
     /// Waits until a commit ends, but only for a short time, because a commit that waits for space sends no notification.
-    pub(crate) fn wait<'a>(&self, layers: MutexGuard<'a, Layers>) -> MutexGuard<'a, Layers> {
-        self.progress.wait_timeout(layers, WAIT).unwrap_or_else(PoisonError::into_inner).0
+    pub(crate) fn wait<'a>(&self, mut layers: MutexGuard<'a, Layers>) -> MutexGuard<'a, Layers> {
+        self.progress.wait_for(&mut layers, WAIT);
+        layers
     }
 
     /// Wakes all waiting threads.

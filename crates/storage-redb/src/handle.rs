@@ -7,7 +7,7 @@ use std::{
     collections::HashMap,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -15,13 +15,9 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 use coracle_storage::{FlushJob, KvBatch, KvStore, MakeValue, Page, Result, ScanRange, VisitRow};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
-use crate::{
-    RedbOptions, aside,
-    database::Mode,
-    engine::{Engine, lock},
-    kv::RedbKv,
-};
+use crate::{RedbOptions, aside, database::Mode, engine::Engine, kv::RedbKv};
 
 /// The successive engines at one path.
 pub(crate) struct Engines {
@@ -65,7 +61,7 @@ impl Engines {
     }
 
     pub(crate) fn current(&self) -> Arc<Engine> {
-        lock(&self.current).clone()
+        self.current.lock().clone()
     }
 
     /// Stops waiting for space, also in later engines.
@@ -84,7 +80,7 @@ impl Engines {
         self.has_superseded.store(true, Ordering::Relaxed);
         let mode = if current.shared.database.has_checksums() { Mode::Checksums } else { Mode::Plain };
         let new = Arc::new(Engine::open(&self.path, self.options.clone(), mode)?);
-        *lock(&self.current) = new.clone();
+        *self.current.lock() = new.clone();
         if self.is_closed.load(Ordering::SeqCst) {
             new.shared.close();
         }
@@ -96,7 +92,7 @@ impl Engines {
         if !self.has_superseded.load(Ordering::Relaxed) {
             return;
         }
-        let groups = lock(&self.groups);
+        let groups = self.groups.lock();
         let shared = &self.current().shared;
         let known = shared.groups();
         let is_restored = |id| known.iter().any(|group| group.id == id && group.lock().flushed > Index::ZERO);
@@ -120,7 +116,7 @@ pub(crate) struct Handle {
 
 impl Handle {
     pub(crate) fn open(engines: &Arc<Engines>, group: GroupId) -> Result<Handle> {
-        let mut groups = lock(&engines.groups);
+        let mut groups = engines.groups.lock();
         let current = engines.current();
         let attached = match groups.get(&group).and_then(Weak::upgrade) {
             Some(attached) if Arc::ptr_eq(&read(&attached).engine, &current) => attached,
@@ -137,38 +133,38 @@ impl Handle {
 
     /// Sets the data of this group aside, and leaves the other groups alone.
     fn set_group_aside(&self, reason: &str) -> Result<()> {
-        let _one = lock(&self.engines.exporting);
+        let _one = self.engines.exporting.lock();
         let kv = self.read().kv.clone();
         aside::keep_diverged_group(&self.engines.path, self.group, &kv, reason)?;
         kv.replace_begin()?;
         kv.replace_end(Index::ZERO)?;
-        self.attached.write().unwrap_or_else(PoisonError::into_inner).generation += 1;
+        self.attached.write().generation += 1;
         Ok(())
     }
 }
 
 fn read(attached: &RwLock<Attached>) -> RwLockReadGuard<'_, Attached> {
     // Writers assign complete values.
-    attached.read().unwrap_or_else(PoisonError::into_inner)
+    attached.read()
 }
 
 // A method that is not forwarded would silently fall back to its default.
 #[warn(clippy::missing_trait_methods)]
 impl KvStore for Handle {
     fn set_aside(&self, reason: &str) -> Result<bool> {
-        let mut groups = lock(&self.engines.groups);
+        let mut groups = self.engines.groups.lock();
         let old = self.read().engine.clone();
         // If this check fails, the engine has stopped, and `successor` handles that.
         if old.shared.has_other_groups(self.group).unwrap_or(false) && old.shared.check().is_ok() {
             drop(groups);
             match self.set_group_aside(reason) {
-                Err(_) if old.shared.check().is_err() => groups = lock(&self.engines.groups),
+                Err(_) if old.shared.check().is_err() => groups = self.engines.groups.lock(),
                 result => return result.map(|()| true),
             }
         }
         let new = Attached::new(self.engines.successor(&old, reason)?, self.group)?;
         // Calls in progress end soon, because their engine has stopped.
-        let mut attached = self.attached.write().unwrap_or_else(PoisonError::into_inner);
+        let mut attached = self.attached.write();
         *attached = Attached { generation: attached.generation + 1, ..new };
         groups.insert(self.group, Arc::downgrade(&self.attached));
         Ok(true)

@@ -1,7 +1,7 @@
 //! Implements [`KvStore`] for a group.
 
 use std::{
-    sync::{Arc, MutexGuard},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -10,6 +10,7 @@ use coracle_core::Index;
 use coracle_storage::{
     FlushJob, KvBatch, KvOp, KvStore, MakeValue, Page, Result, Rows, ScanRange, StorageError, VisitRow,
 };
+use parking_lot::MutexGuard;
 use redb::ReadableTable;
 
 use crate::{
@@ -29,7 +30,7 @@ const INCOMING_BYTES: usize = 8 << 20;
 const BYTES_FACTOR: usize = 3;
 
 /// Time after which a background flush no longer waits for the end of a batch. A state machine that has failed never completes its batch.
-const STAGING_TIME_MAX: Duration = Duration::from_secs(10);
+const STAGING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of tombstones at the start of a scan above which their range is remembered as a gap.
 const GAP_ROWS: usize = 32;
@@ -99,7 +100,7 @@ impl RedbKv {
             if layers.is_unfrozen(target) && layers.has_room() {
                 if !layers.is_staging {
                     self.freeze(&mut layers);
-                } else if waiting_since.get_or_insert_with(Instant::now).elapsed() < STAGING_TIME_MAX {
+                } else if waiting_since.get_or_insert_with(Instant::now).elapsed() < STAGING_TIMEOUT {
                     layers.is_freeze_due = true;
                 } else {
                     break;

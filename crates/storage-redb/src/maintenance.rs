@@ -2,17 +2,18 @@
 
 use std::{
     sync::{
-        Arc, Condvar, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use coracle_storage::{Result, StorageError, files};
+use parking_lot::{Condvar, Mutex};
 
 use crate::{
     database::Writer,
-    engine::{Shared, lock},
+    engine::Shared,
     group::Group,
     reader::{Commit, Position},
 };
@@ -68,13 +69,14 @@ impl Maintenance {
     }
 
     fn wake(&self) {
-        *lock(&self.is_woken) = true;
+        *self.is_woken.lock() = true;
         self.wake.notify_all();
     }
 
     fn sleep(&self, time: Duration) {
-        let waited = self.wake.wait_timeout_while(lock(&self.is_woken), time, |is_woken| !*is_woken);
-        *waited.unwrap_or_else(PoisonError::into_inner).0 = false;
+        let mut is_woken = self.is_woken.lock();
+        self.wake.wait_while_for(&mut is_woken, |is_woken| !*is_woken, time);
+        *is_woken = false;
     }
 }
 

@@ -8,14 +8,7 @@ use std::{
 
 use coracle_storage::{Result, StorageError, files};
 
-use crate::{
-    copy::FileCopy,
-    database::Writer,
-    device::Backing,
-    disk::with_suffix,
-    engine::{Shared, lock},
-    reader::Position,
-};
+use crate::{copy::FileCopy, database::Writer, device::Backing, disk::with_suffix, engine::Shared, reader::Position};
 
 /// Suffix of the copy's name until it is complete.
 pub(crate) const COPY_SUFFIX: &str = ".copy";
@@ -45,7 +38,7 @@ impl Shared {
 
     /// Rewrites the database, and leaves at least `reserve` bytes free.
     pub(crate) fn rewrite_leaving(&self, reserve: u64) -> Result<()> {
-        let _one = lock(&self.maintenance.rewriting);
+        let _one = self.maintenance.rewriting.lock();
         let (begun, bytes_before) = (Instant::now(), self.file_bytes());
         let mut rewrite = Rewrite::begin(self, reserve)?;
         while !rewrite.step()? {
@@ -160,7 +153,7 @@ impl<'a> Rewrite<'a> {
         if self.backing.is_detached() {
             return Err(full(&self.target, self.needed));
         }
-        let renaming = lock(&shared.renaming);
+        let renaming = shared.renaming.lock();
         shared.check()?;
         // If the rename fails, it is unknown which file has the name. Neither may take another commit then.
         shared.database.detach();

@@ -1,18 +1,15 @@
 //! Key-value data: a sorted set holds the order of the keys, and a hash holds the values.
 
-use std::{
-    collections::BTreeMap,
-    ops::Bound,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError};
+use parking_lot::Mutex;
 use redis::Value;
 
 use crate::{
-    lock, reply,
+    reply,
     script::{Commands, KeyType, Script},
     server::{Lane, Server},
 };
@@ -141,12 +138,12 @@ impl RedisKv {
 impl KvStore for RedisKv {
     fn applied(&self) -> Result<Option<Index>> {
         self.server.check_open()?;
-        let state = lock(&self.state);
+        let state = self.state.lock();
         Ok((!state.is_replacing).then_some(state.applied))
     }
 
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.check_replacing(false)?;
         let rows: BTreeMap<Bytes, Option<Bytes>> = batch
             .into_iter()
@@ -205,13 +202,13 @@ impl KvStore for RedisKv {
 
     fn flush(&self) -> Result<Index> {
         self.server.check_open()?;
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check_replacing(false)?;
         Ok(state.applied)
     }
 
     fn replace_begin(&self) -> Result<()> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let mut commands = Commands::default();
         commands.set(&self.meta_key, REPLACING, "1");
         commands.push("HDEL", &self.meta_key, KeyType::Hash, [APPLIED.into()]);
@@ -223,7 +220,7 @@ impl KvStore for RedisKv {
     }
 
     fn replace_add(&self, page: Page) -> Result<()> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.check_replacing(true)?;
         let mut rows = page.into_iter().peekable();
         while rows.peek().is_some() {
@@ -241,7 +238,7 @@ impl KvStore for RedisKv {
     }
 
     fn replace_end(&self, applied: Index) -> Result<()> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.check_replacing(true)?;
         let mut commands = Commands::default();
         commands.check(&self.meta_key, REPLACING, "1");
@@ -255,7 +252,7 @@ impl KvStore for RedisKv {
     }
 
     fn set_aside(&self, reason: &str) -> Result<bool> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (kept, mut commands) = (self.aside_prefix()?, Commands::default());
         for (suffix, kind) in self.existing(&self.meta_key)? {
             commands.rename(&format!("{}:{suffix}", self.meta_key), &format!("{kept}:{suffix}"), kind);

@@ -81,15 +81,11 @@ mod settings;
 mod snapshot;
 mod url;
 
-use std::{
-    collections::HashMap,
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
 use coracle_core::GroupId;
 use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store};
+use parking_lot::Mutex;
 use redis::{ClientTlsConfig, ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo, TlsCertificates};
 
 /// Client of a Redis server, from the crate `redis`.
@@ -263,7 +259,7 @@ impl Store for RedisStore {
     }
 
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>> {
-        let mut snapshots = lock(&self.shared.snapshots);
+        let mut snapshots = self.shared.snapshots.lock();
         if let Some(found) = snapshots.get(&group) {
             return Ok(found.clone());
         }
@@ -277,7 +273,7 @@ impl Store for RedisStore {
     }
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
-        let mut kv = lock(&self.shared.kv);
+        let mut kv = self.shared.kv.lock();
         if let Some(found) = kv.get(&group) {
             return Ok(found.clone());
         }
@@ -323,9 +319,4 @@ fn token() -> Result<String> {
     getrandom::fill(&mut bytes)
         .map_err(|error| StorageError::io("draw random bytes", std::io::Error::other(error.to_string())))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
-}
-
-/// Locks a mutex. A panic leaves no partial change: each change replaces a complete value.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

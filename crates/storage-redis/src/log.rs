@@ -8,14 +8,14 @@ mod row;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
-use coracle_core::{EntryKind, GroupId, HardState, Index, LogRead, Run};
+use coracle_core::{EntryBatch, EntryKind, GroupId, HardState, Index, LogRead};
 use coracle_storage::{Bounded, LogBatch, LogShape, LogStore, RecoveredLog, Result, StorageError};
+use parking_lot::Mutex;
 
 use crate::{
-    lock,
     script::{Commands, KeyType},
     server::{Lane, Server},
 };
@@ -78,14 +78,14 @@ impl RedisLog {
 
 impl LogStore for RedisLog {
     fn recover(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog> {
-        let mut logs = lock(&self.logs);
+        let mut logs = self.logs.lock();
         let (meta, recovered) = recover::scan(&self.server, group, tail_bytes_max)?;
         logs.insert(group, meta);
         Ok(recovered)
     }
 
     fn write(&self, batches: &[LogBatch]) -> Result<()> {
-        let mut logs = lock(&self.logs);
+        let mut logs = self.logs.lock();
         let mut next: BTreeMap<GroupId, LogMeta> = BTreeMap::new();
         let mut commands = Commands::default();
         for batch in batches {
@@ -130,13 +130,13 @@ impl LogStore for RedisLog {
             }
             let (runs, damaged) = page.runs(at);
             let has_room = runs.iter().all(|run| bounded.take(run));
-            let Some(last) = runs.last().map(Run::last) else {
+            let Some(last) = runs.last().map(EntryBatch::last) else {
                 return Ok(match damaged {
                     Some(at) if is_first => LogRead::Damaged { at },
                     _ => LogRead::Entries(bounded.into_runs()),
                 });
             };
-            left = left.saturating_sub(runs.iter().map(Run::size).sum());
+            left = left.saturating_sub(runs.iter().map(EntryBatch::size).sum());
             if !has_room || damaged.is_some() || last >= to.min(page.last) {
                 return Ok(LogRead::Entries(bounded.into_runs()));
             }
@@ -154,7 +154,7 @@ impl LogMeta {
     /// Returns the metadata after `batch`, or an error if the batch does not fit the log.
     fn after(&self, batch: &LogBatch) -> Result<LogMeta> {
         let shape = self.shape.after(batch)?;
-        let added = batch.entries.iter().flat_map(Run::iter);
+        let added = batch.entries.iter().flat_map(EntryBatch::iter);
         let added = added.filter(|(_, entry)| entry.kind == EntryKind::Membership).map(|(index, _)| index);
         let memberships = self.memberships.as_ref().map(|known| {
             let kept = known.iter().copied().filter(|index| batch.truncate_from.is_none_or(|from| *index < from));
@@ -195,12 +195,13 @@ fn push_rows(commands: &mut Commands, keys: &Keys, before: &LogMeta, after: &Log
         }
         push_runs(commands, keys, batch.group, &batch.repaired);
     }
-    let kept: Vec<Run> = batch.entries.iter().filter_map(|run| run.slice(new.base().next(), Index::MAX)).collect();
+    let kept: Vec<EntryBatch> =
+        batch.entries.iter().filter_map(|run| run.slice(new.base().next(), Index::MAX)).collect();
     push_runs(commands, keys, batch.group, &kept);
     if is_empty { new.base() } else { before.purged }
 }
 
-fn push_runs(commands: &mut Commands, keys: &Keys, group: GroupId, runs: &[Run]) {
+fn push_runs(commands: &mut Commands, keys: &Keys, group: GroupId, runs: &[EntryBatch]) {
     let entries = runs.iter().flat_map(|run| run.iter().map(|(index, entry)| (index, run.term(), entry)));
     let rows = entries.flat_map(|(index, term, entry)| [field(index), row::encode(group, index, term, entry)]);
     commands.push_all("HSET", &keys.rows, KeyType::Hash, rows.collect());

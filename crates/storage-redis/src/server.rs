@@ -4,13 +4,14 @@ use std::{
     collections::HashMap,
     io, mem,
     sync::{
-        Condvar, Mutex, MutexGuard, OnceLock,
+        OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use coracle_storage::{Result, StorageError};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use redis::Value;
 
 use crate::{
@@ -18,7 +19,6 @@ use crate::{
     connection::Connection,
     fence::RenewalThread,
     guarantees::Guarantees,
-    lock,
     open_mark::OpenMark,
     reply::{self, ScriptReply},
     request_error::{RequestError, RequestResult},
@@ -138,22 +138,22 @@ impl Server {
 
     /// Returns the epoch in which this store holds the fence, or `None` before it took the fence.
     pub(crate) fn epoch(&self) -> Option<String> {
-        lock(&self.epoch).clone()
+        self.epoch.lock().clone()
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     pub(crate) fn acknowledged(&self) -> HashMap<String, u64> {
-        lock(&self.acknowledged).clone()
+        self.acknowledged.lock().clone()
     }
 
     /// Allows requests after the fence was taken. `lanes` has the number of the last write in each lane, and `claimed` is the time when the claim was sent.
     pub(crate) fn activate(&self, epoch: String, lanes: HashMap<String, u64>, claimed: Instant) {
-        *lock(&self.acknowledged) = lanes;
+        *self.acknowledged.lock() = lanes;
         self.extend_hold(claimed);
-        *lock(&self.epoch) = Some(epoch);
+        *self.epoch.lock() = Some(epoch);
     }
 
     /// Extends the hold on the fence after a renewal that was sent at `sent`.
@@ -181,7 +181,7 @@ impl Server {
         self.state().stop_reason.get_or_insert(reason);
         let had_stopped = self.has_stopped.swap(true, Ordering::AcqRel);
         self.changed.notify_all();
-        let connection = mem::take(&mut *lock(&self.idle)).pop();
+        let connection = mem::take(&mut *self.idle.lock()).pop();
         if let Some(connection) = connection.filter(|_| !had_stopped) {
             self.release(connection);
         }
@@ -229,11 +229,11 @@ impl Server {
 
     /// Runs commands as the next write of a lane. They were applied exactly once if this returns `Ok`.
     pub(crate) fn write(&self, lane: &Lane, commands: Commands) -> Result<()> {
-        let _writing = lock(&lane.writing);
-        let number = lock(&self.acknowledged).get(&lane.name).copied().unwrap_or(0) + 1;
+        let _writing = lane.writing.lock();
+        let number = self.acknowledged.lock().get(&lane.name).copied().unwrap_or(0) + 1;
         let call = commands.write(&self.owner_key(), &self.lanes_key(), &self.current_epoch()?, &lane.name, number);
         self.call(&call)?;
-        lock(&self.acknowledged).insert(lane.name.clone(), number);
+        self.acknowledged.lock().insert(lane.name.clone(), number);
         Ok(())
     }
 
@@ -250,7 +250,7 @@ impl Server {
             if !matches!(result, Err(RequestError::Disconnected(_))) {
                 self.put_back(connection);
             } else {
-                lock(&self.idle).clear();
+                self.idle.lock().clear();
             }
             result
         })
@@ -312,20 +312,20 @@ impl Server {
 
     /// Waits for the given time, or until the store stops.
     pub(crate) fn pause(&self, pause: Duration) {
-        let state = self.state();
+        let mut state = self.state();
         let is_open = |state: &mut State| state.stop_reason.is_none();
-        drop(self.changed.wait_timeout_while(state, pause, is_open));
+        self.changed.wait_while_for(&mut state, is_open, pause);
     }
 
     /// Returns an idle connection, or a new one after its checks.
     pub(crate) fn connection(&self) -> RequestResult<Connection> {
-        let idle = lock(&self.idle).pop();
+        let idle = self.idle.lock().pop();
         idle.map_or_else(|| self.connect(), Ok)
     }
 
     /// Keeps a connection for the next request.
     pub(crate) fn put_back(&self, connection: Connection) {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         if idle.len() < IDLE_MAX && self.check_open().is_ok() {
             idle.push(connection);
         }

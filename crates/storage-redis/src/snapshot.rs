@@ -1,16 +1,17 @@
 //! Snapshots: each has a hash of pieces, and a catalog lists them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use coracle_core::{GroupId, SnapshotMeta};
 use coracle_storage::{Result, SnapshotStore, SnapshotWriter, StorageError};
 use crc32fast::Hasher;
+use parking_lot::Mutex;
 use redis::Value;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    codec, lock, reply,
+    codec, reply,
     script::{Commands, KeyType},
     server::{Lane, Server},
 };
@@ -76,7 +77,7 @@ impl RedisSnapshots {
             abandoned: Mutex::default(),
             server,
         };
-        let unfinished = lock(&shared.catalog).unfinished.clone();
+        let unfinished = shared.catalog.lock().unfinished.clone();
         if !unfinished.is_empty() {
             shared.change(unfinished, Commands::default(), |catalog| catalog.unfinished.clear())?;
         }
@@ -114,9 +115,9 @@ impl Shared {
         mut commands: Commands,
         change: impl FnOnce(&mut Catalog) -> T,
     ) -> Result<T> {
-        let mut catalog = lock(&self.catalog);
+        let mut catalog = self.catalog.lock();
         let mut next = catalog.clone();
-        delete.append(&mut lock(&self.abandoned));
+        delete.append(&mut self.abandoned.lock());
         delete.iter().for_each(|pieces_id| next.forget(*pieces_id));
         let changed = change(&mut next);
         let kept = |pieces_id: &u64| {
@@ -138,7 +139,7 @@ impl Shared {
     /// # Errors
     /// Fails with [`StorageError::Invalid`] if this snapshot was replaced by another one that is being received.
     fn check_unfinished(&self, pieces_id: u64) -> Result<()> {
-        let catalog = lock(&self.catalog);
+        let catalog = self.catalog.lock();
         let is_partial = catalog.partial.is_some_and(|partial| partial.pieces_id == pieces_id);
         if is_partial || catalog.unfinished.contains(&pieces_id) {
             return Ok(());
@@ -191,7 +192,7 @@ fn read_catalog(server: &Server, group: GroupId) -> Result<(String, Option<Catal
 impl SnapshotStore for RedisSnapshots {
     fn latest(&self) -> Result<Option<SnapshotMeta>> {
         self.shared.server.check_open()?;
-        let catalog = lock(&self.shared.catalog);
+        let catalog = self.shared.catalog.lock();
         let newest = catalog.complete.iter().map(|complete| &complete.meta).max_by_key(|meta| position(meta));
         Ok(newest.cloned())
     }
@@ -207,7 +208,7 @@ impl SnapshotStore for RedisSnapshots {
     }
 
     fn resume(&self, meta: &SnapshotMeta) -> Result<Box<dyn SnapshotWriter>> {
-        let current = lock(&self.shared.catalog).partial.filter(|partial| partial.content == meta.content);
+        let current = self.shared.catalog.lock().partial.filter(|partial| partial.content == meta.content);
         if let Some(Partial { content, pieces_id }) = current {
             let mut writer = self.writer(pieces_id, Some(content));
             if writer.load_stored()? {
@@ -227,7 +228,7 @@ impl SnapshotStore for RedisSnapshots {
     fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>> {
         self.shared.server.check_open()?;
         let complete =
-            lock(&self.shared.catalog).complete.iter().find(|complete| complete.meta.content == content).cloned();
+            self.shared.catalog.lock().complete.iter().find(|complete| complete.meta.content == content).cloned();
         let Some(Complete { meta, pieces_id }) = complete else { return Ok(None) };
         let start = offset.min(meta.size);
         let end = start.saturating_add(len as u64).min(meta.size);
@@ -270,7 +271,7 @@ impl SnapshotStore for RedisSnapshots {
 
 impl RedisSnapshots {
     fn has_complete(&self, content: u64, pieces_id: u64) -> bool {
-        let catalog = lock(&self.shared.catalog);
+        let catalog = self.shared.catalog.lock();
         catalog.complete.iter().any(|complete| complete.meta.content == content && complete.pieces_id == pieces_id)
     }
 }
@@ -393,7 +394,7 @@ impl Drop for Writer {
     /// One of this node's own state is deleted with the next change, or at the next opening: a drop must not wait for a server.
     fn drop(&mut self) {
         if self.content.is_none() && !self.is_done {
-            lock(&self.store.abandoned).push(self.pieces_id);
+            self.store.abandoned.lock().push(self.pieces_id);
         }
     }
 }

@@ -5,11 +5,12 @@ use std::{
     io,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
 use coracle_storage::{Result, StorageError, files};
+use parking_lot::Mutex;
 
 use crate::SledOptions;
 
@@ -91,7 +92,7 @@ impl Engine {
 
     /// Makes everything written so far durable. sled's flush alone does not survive a power loss, because it syncs neither the size of the file nor the drive's cache.
     pub(crate) fn sync(&self) -> Result<()> {
-        let _one = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = self.syncing.lock();
         self.run("flush", || self.db.flush())?;
         (self.sync_file)()
             .map_err(|error| StorageError::io(format!("sync {}/{DATABASE}", self.place), error))

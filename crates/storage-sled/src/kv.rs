@@ -5,16 +5,12 @@ pub(crate) mod fuzzing;
 mod pending;
 mod rows;
 
-use std::{
-    cmp::Ordering,
-    collections::BTreeMap,
-    ops::Bound,
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
-};
+use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sled::{Batch, IVec};
 
 use self::{
@@ -76,13 +72,13 @@ impl SledKv {
     }
 
     fn memory(&self) -> RwLockReadGuard<'_, Memory> {
-        self.memory.read().unwrap_or_else(PoisonError::into_inner)
+        self.memory.read()
     }
 
     /// Locks the state for a change. Fails if the data is being replaced and `is_replacing` is not set, or the other way round.
     fn memory_mut(&self, is_replacing: bool) -> Result<RwLockWriteGuard<'_, Memory>> {
         self.engine.check()?;
-        let memory = self.memory.write().unwrap_or_else(PoisonError::into_inner);
+        let memory = self.memory.write();
         memory.check_replacing(is_replacing)?;
         Ok(memory)
     }
@@ -296,7 +292,7 @@ impl KvStore for SledKv {
 
     fn replace_begin(&self) -> Result<()> {
         self.engine.check()?;
-        let mut memory = self.memory.write().unwrap_or_else(PoisonError::into_inner);
+        let mut memory = self.memory.write();
         memory.pending.clear();
         memory.is_dirty = false;
         self.set_state(&mut memory, State { applied: None })?;
@@ -329,7 +325,7 @@ impl KvStore for SledKv {
 
     fn set_aside(&self, reason: &str) -> Result<bool> {
         // Pending changes may touch damaged rows. They are still in the log, so the copy can do without them.
-        let _ = self.write_pending(&mut self.memory.write().unwrap_or_else(PoisonError::into_inner));
+        let _ = self.write_pending(&mut self.memory.write());
         let tree = self.copy_aside()?;
         tracing::warn!(reason, tree, "set {} aside", self.place);
         self.replace_begin()?;

@@ -44,7 +44,7 @@ use std::{
     collections::HashMap,
     fmt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -53,6 +53,7 @@ use coracle_storage::{
     Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
     files::{self, FileSnapshots, identity},
 };
+use parking_lot::Mutex;
 
 use crate::{engine::Engine, kv::SledKv, log::SledLog};
 
@@ -167,7 +168,7 @@ impl Store for SledStore {
     }
 
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>> {
-        let mut snapshots = lock(&self.shared.snapshots);
+        let mut snapshots = self.shared.snapshots.lock();
         if let Some(found) = snapshots.get(&group) {
             return Ok(found.clone());
         }
@@ -180,7 +181,7 @@ impl Store for SledStore {
     }
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
-        let mut kv = lock(&self.shared.kv);
+        let mut kv = self.shared.kv.lock();
         if let Some(found) = kv.get(&group) {
             return Ok(found.clone());
         }
@@ -188,11 +189,6 @@ impl Store for SledStore {
         kv.insert(group, opened.clone());
         Ok(opened)
     }
-}
-
-/// Locks a mutex and ignores its poison: a panic cannot leave these maps half changed.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -12,12 +12,13 @@ mod rows;
 use std::{
     collections::{BTreeMap, HashMap},
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::Arc,
     time::Duration,
 };
 
-use coracle_core::{EntryKind, GroupId, HardState, Index, LogRead, Run};
+use coracle_core::{EntryBatch, EntryKind, GroupId, HardState, Index, LogRead};
 use coracle_storage::{Bounded, LogBatch, LogShape, LogStore, RecoveredLog, Result, StorageError};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sled::Batch;
 
 use self::record::{Outline, State};
@@ -67,7 +68,7 @@ impl SledLog {
 
     /// Returns the log of a group, and recovers it on first use.
     fn group(&self, id: GroupId) -> Result<Arc<GroupLog>> {
-        let mut groups = lock(&self.groups);
+        let mut groups = self.groups.lock();
         if let Some(group) = groups.get(&id) {
             return Ok(group.clone());
         }
@@ -86,7 +87,7 @@ impl SledLog {
     fn scan(&self, id: GroupId, tree: &sled::Tree, tail_bytes_max: usize) -> Result<(Metadata, RecoveredLog)> {
         let place = format!("the log of group {id} in {}", self.engine.place());
         let (metadata, recovered) = recover::scan(&self.engine, tree, &place, tail_bytes_max)?;
-        if let Some(mark) = lock(&self.marks).mark(id) {
+        if let Some(mark) = self.marks.lock().mark(id) {
             mark.check(&place, metadata.generation, recovered.last_index)?;
         }
         Ok((metadata, recovered))
@@ -109,8 +110,8 @@ impl SledLog {
 
 impl LogStore for SledLog {
     fn recover(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog> {
-        let _one = lock(&self.writing);
-        let mut groups = lock(&self.groups);
+        let _one = self.writing.lock();
+        let mut groups = self.groups.lock();
         let known = groups.get(&group).cloned();
         let tree = known.as_ref().map_or_else(|| self.tree(group), |log| Ok(log.tree.clone()))?;
         let (metadata, recovered) = self.scan(group, &tree, tail_bytes_max)?;
@@ -124,7 +125,7 @@ impl LogStore for SledLog {
     }
 
     fn write(&self, batches: &[LogBatch]) -> Result<()> {
-        let _one = lock(&self.writing);
+        let _one = self.writing.lock();
         self.engine.check()?;
         let groups: Vec<Arc<GroupLog>> = batches.iter().map(|batch| self.group(batch.group)).collect::<Result<_>>()?;
         let shapes = SledLog::shapes(&groups, batches)?;
@@ -134,7 +135,7 @@ impl LogStore for SledLog {
         }
         self.engine.sync()?;
         let durable = batches.iter().zip(&groups).map(|(batch, group)| (batch.group, group.metadata().mark()));
-        lock(&self.marks).update(durable);
+        self.marks.lock().update(durable);
         Ok(())
     }
 
@@ -166,7 +167,8 @@ impl Metadata {
         if let Some(from) = batch.truncate_from {
             memberships.retain(|index| *index < from);
         }
-        let added = batch.entries.iter().flat_map(Run::iter).filter(|(_, entry)| entry.kind == EntryKind::Membership);
+        let added =
+            batch.entries.iter().flat_map(EntryBatch::iter).filter(|(_, entry)| entry.kind == EntryKind::Membership);
         memberships.extend(added.map(|(index, _)| index));
         if let Some(base) = &batch.base {
             memberships.retain(|index| *index > base.index);
@@ -193,11 +195,11 @@ impl Metadata {
 
 impl GroupLog {
     fn metadata(&self) -> RwLockReadGuard<'_, Metadata> {
-        self.metadata.read().unwrap_or_else(PoisonError::into_inner)
+        self.metadata.read()
     }
 
     fn metadata_mut(&self) -> RwLockWriteGuard<'_, Metadata> {
-        self.metadata.write().unwrap_or_else(PoisonError::into_inner)
+        self.metadata.write()
     }
 
     /// Writes a batch without a sync.
@@ -241,10 +243,10 @@ impl GroupLog {
         &self,
         engine: &Engine,
         truncate_from: Option<Index>,
-        repaired: &[Run],
+        repaired: &[EntryBatch],
         changes: &mut Batch,
     ) -> Result<()> {
-        let mut blocks: BTreeMap<Index, Vec<Run>> = BTreeMap::new();
+        let mut blocks: BTreeMap<Index, Vec<EntryBatch>> = BTreeMap::new();
         for run in repaired {
             blocks.extend(self.valid_blocks(engine, run.first(), run.last())?);
         }
@@ -259,14 +261,14 @@ impl GroupLog {
         }
         let last = truncate_from.map_or(Index::MAX, Index::prev);
         let whole = blocks.into_values().flatten().filter_map(|run| run.slice(Index::ZERO, last));
-        let kept: Vec<Run> = whole.flat_map(|run| subtract(run, repaired)).collect();
+        let kept: Vec<EntryBatch> = whole.flat_map(|run| subtract(run, repaired)).collect();
         rows::append(changes, &kept);
         rows::append(changes, repaired);
         Ok(())
     }
 
     /// Returns the valid entries of all blocks that contain entries from `first` to `last`.
-    fn valid_blocks(&self, engine: &Engine, first: Index, last: Index) -> Result<Vec<(Index, Vec<Run>)>> {
+    fn valid_blocks(&self, engine: &Engine, first: Index, last: Index) -> Result<Vec<(Index, Vec<EntryBatch>)>> {
         let begin = rows::block_start(engine, &self.tree, first)?.unwrap_or(first);
         let mut stored = rows::Blocks::new(engine, &self.tree, begin);
         let mut blocks = Vec::new();
@@ -311,7 +313,7 @@ impl GroupLog {
         while next <= to {
             let Some((first, block)) = blocks.next()? else { break };
             // Entries before a damaged one are valid.
-            let holds_next = |run: &Run| run.slice(next, to).filter(|part| part.first() == next);
+            let holds_next = |run: &EntryBatch| run.slice(next, to).filter(|part| part.first() == next);
             let Some(run) = rows::valid_entries(first, block).iter().find_map(holds_next) else { break };
             next = run.last().next();
             if !bounded.take(&run) {
@@ -326,7 +328,7 @@ impl GroupLog {
 }
 
 /// Returns the parts of a run that overlap with none of `others`.
-fn subtract(run: Run, others: &[Run]) -> Vec<Run> {
+fn subtract(run: EntryBatch, others: &[EntryBatch]) -> Vec<EntryBatch> {
     let mut left = Vec::new();
     let mut rest = Some(run);
     for other in others {
@@ -336,11 +338,6 @@ fn subtract(run: Run, others: &[Run]) -> Vec<Run> {
     }
     left.extend(rest);
     left
-}
-
-/// Locks a mutex and ignores its poison: a panic cannot leave this state half changed.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -2,19 +2,18 @@
 //!
 //! It has ordered maps in memory where yours has a database. `Node::builder().store(Arc::new(Maps::default()))` uses it for a node.
 
-use std::{
-    collections::BTreeMap,
-    mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, mem, sync::Arc};
 
 use bytes::Bytes;
-use coracle_core::{Base, Entry, EntryKind, GroupId, HardState, Index, LogRead, Membership, Run, SnapshotMeta, Term};
+use coracle_core::{
+    Base, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership, SnapshotMeta, Term,
+};
 use coracle_storage::{
     Bounded, Durability, Identity, KvBatch, KvOp, KvStore, LogBatch, LogShape, LogStore, Page, RecoveredLog, Result,
     ScanRange, SnapshotStore, SnapshotWriter, StorageError, Store,
     conformance::{self, Subject},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 /// Store of a node. Clones share the data.
 #[derive(Clone, Default)]
@@ -55,7 +54,7 @@ struct Data {
 
 impl Maps {
     fn lock(&self) -> MutexGuard<'_, Tables> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -175,8 +174,8 @@ impl Log {
     }
 
     /// Returns the entries from `from` on. A run may also have several consecutive entries of a term.
-    fn runs(&self, from: Index) -> impl DoubleEndedIterator<Item = Run> {
-        self.entries.range(from..).map(|(index, (term, entry))| Run::new(*index, *term, [entry.clone()]))
+    fn runs(&self, from: Index) -> impl DoubleEndedIterator<Item = EntryBatch> {
+        self.entries.range(from..).map(|(index, (term, entry))| EntryBatch::new(*index, *term, [entry.clone()]))
     }
 }
 

@@ -66,7 +66,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Base, Entry, EntryKind, GroupId, HardState, Index, Membership, NodeId, Run, Term};
+use coracle_core::{Base, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, Membership, NodeId, Term};
 
 use crate::{Durability, LogBatch, Result, StorageError, Store};
 
@@ -235,19 +235,19 @@ fn membership(nodes: u64) -> Membership {
 }
 
 /// Returns `count` commands. The data of each depends on its index and term.
-fn run(first: u64, term: u64, count: u64) -> Run {
+fn run(first: u64, term: u64, count: u64) -> EntryBatch {
     let entries: Vec<Entry> =
         (first..first + count).map(|index| Entry::command(format!("{index}@{term}").repeat(4))).collect();
-    Run::new(Index(first), Term(term), entries)
+    EntryBatch::new(Index(first), Term(term), entries)
 }
 
-fn membership_entry(index: u64, term: u64, nodes: u64) -> Run {
+fn membership_entry(index: u64, term: u64, nodes: u64) -> EntryBatch {
     let entry = Entry { kind: EntryKind::Membership, data: membership(nodes).encode() };
-    Run::new(Index(index), Term(term), [entry])
+    EntryBatch::new(Index(index), Term(term), [entry])
 }
 
-fn large(index: u64, term: u64, bytes: usize) -> Run {
-    Run::new(Index(index), Term(term), [Entry::command(pattern(bytes))])
+fn large(index: u64, term: u64, bytes: usize) -> EntryBatch {
+    EntryBatch::new(Index(index), Term(term), [Entry::command(pattern(bytes))])
 }
 
 /// Returns bytes whose period is not a power of two, so that misplaced blocks are detected.
@@ -259,7 +259,7 @@ fn pattern(bytes: usize) -> Bytes {
     pattern.into()
 }
 
-fn batch(entries: Vec<Run>) -> LogBatch {
+fn batch(entries: Vec<EntryBatch>) -> LogBatch {
     LogBatch::append(GROUP, entries)
 }
 

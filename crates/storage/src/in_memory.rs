@@ -1,7 +1,7 @@
 //! State machines in memory.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use coracle_core::{EntryKind, Index, LogTime, Run, Term};
+use coracle_core::{EntryBatch, EntryKind, Index, LogTime, Term};
 
 use crate::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 
@@ -65,7 +65,7 @@ impl<M: Machine> InMemory<M> {
         InMemory { machine, time: LogTime::ZERO, applied: Index::ZERO, saved: Index::ZERO }
     }
 
-    fn apply_run(&mut self, run: &Run, replies: &mut Vec<Bytes>) {
+    fn apply_run(&mut self, run: &EntryBatch, replies: &mut Vec<Bytes>) {
         for (index, entry) in run.iter() {
             if entry.kind == EntryKind::Command {
                 let context = EntryContext { index, term: run.term(), time: self.time };
@@ -108,8 +108,8 @@ impl<M: Machine> StateMachine for InMemory<M> {
         Applied { applied: self.applied, flushed: self.saved }
     }
 
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<()> {
-        replies.reserve(entries.iter().map(Run::len).sum());
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
+        replies.reserve(entries.iter().map(EntryBatch::len).sum());
         entries.iter().for_each(|run| self.apply_run(run, replies));
         Ok(())
     }
@@ -204,7 +204,7 @@ mod tests {
 
     fn apply(machine: &mut InMemory<Gate>, entries: impl IntoIterator<Item = Entry>) -> VecDeque<Bytes> {
         let mut replies = Vec::new();
-        let run = Run::new(machine.applied.next(), Term(3), entries.into_iter().collect::<Vec<_>>());
+        let run = EntryBatch::new(machine.applied.next(), Term(3), entries.into_iter().collect::<Vec<_>>());
         machine.apply(&[run], &mut replies).unwrap();
         replies.into()
     }

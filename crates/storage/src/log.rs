@@ -1,6 +1,6 @@
 //! Raft logs.
 
-use coracle_core::{Base, GroupId, HardState, Index, LogRead, Membership, Persist, Run, Runs, Term};
+use coracle_core::{Base, EntryBatch, EntryBatches, GroupId, HardState, Index, LogRead, Membership, Persist, Term};
 
 use crate::Result;
 
@@ -14,9 +14,9 @@ pub struct LogBatch {
     pub truncate_from: Option<Index>,
     /// Replaces existing entries, damaged or not, by these.
     /// They are in ascending order. The log must hold each index with the same term before the batch, and the batch must not truncate it.
-    pub repaired: Runs,
+    pub repaired: EntryBatches,
     /// Entries to append. They follow the last entry that remains.
-    pub entries: Runs,
+    pub entries: EntryBatches,
     /// New hard state; `None` keeps the present one.
     pub hard_state: Option<HardState>,
     /// New start of the log: deletes the entry at this index and all earlier ones.
@@ -31,9 +31,9 @@ impl LogBatch {
     }
 
     /// Creates a batch that only appends.
-    pub fn append(group: GroupId, entries: Vec<Run>) -> LogBatch {
+    pub fn append(group: GroupId, entries: Vec<EntryBatch>) -> LogBatch {
         let entries = entries.into();
-        LogBatch { group, truncate_from: None, repaired: Runs::new(), entries, hard_state: None, base: None }
+        LogBatch { group, truncate_from: None, repaired: EntryBatches::new(), entries, hard_state: None, base: None }
     }
 }
 
@@ -51,7 +51,7 @@ pub struct RecoveredLog {
     /// Index of the last entry. If the log has no entries, it is the index of `base`.
     pub last_index: Index,
     /// The most recent entries, up to the last one. They begin after the last damaged entry.
-    pub tail: Vec<Run>,
+    pub tail: Vec<EntryBatch>,
     /// Indexes of damaged entries, in ascending order. Their terms are known, but their data is not what was written.
     pub damaged: Vec<Index>,
     /// Whether a damaged entry may hold a membership that is not in `memberships`.

@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use bytes::Bytes;
-use coracle_core::{Index, LogTime, Run};
+use coracle_core::{EntryBatch, Index, LogTime};
 
 use crate::{ExternalMachine, FlushJob, MachineKind, Result, StorageError};
 
@@ -43,7 +43,7 @@ pub trait StateMachine: Send {
     ///
     /// # Errors
     /// Fails if the state cannot be written. The replica then stops.
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<()>;
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()>;
 
     /// Returns the time of the last applied time entry ([`Entry::log_time`](coracle_core::Entry::log_time)), and [`LogTime::ZERO`] before the first one.
     /// The state includes the time, so a restart and a snapshot keep it. A new leader continues from it.
@@ -158,7 +158,7 @@ pub trait StateMachine: Send {
     }
 
     /// Returns whether applying these entries is fast enough for that thread, like [`is_quick_query`](StateMachine::is_quick_query).
-    fn is_quick_apply(&self, entries: &[Run]) -> bool {
+    fn is_quick_apply(&self, entries: &[EntryBatch]) -> bool {
         let _ = entries;
         true
     }

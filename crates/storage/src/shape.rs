@@ -1,6 +1,6 @@
 //! Rules for writes to a log, for adapters to check. They need only indexes and terms, not entries.
 
-use coracle_core::{Base, Index, Run, Term};
+use coracle_core::{Base, EntryBatch, Index, Term};
 
 use crate::{LogBatch, Result, StorageError};
 
@@ -25,7 +25,7 @@ impl LogEnd {
     ///
     /// # Errors
     /// Fails with [`StorageError::Invalid`] if the run does not follow the last entry.
-    pub fn after(self, run: &Run) -> Result<LogEnd> {
+    pub fn after(self, run: &EntryBatch) -> Result<LogEnd> {
         self.after_span(run.first(), run.last(), run.term())
     }
 
@@ -152,7 +152,7 @@ impl LogShape {
     ///
     /// # Errors
     /// Fails with [`StorageError::Invalid`] if the run does not follow the last entry.
-    pub fn push(&mut self, run: &Run) -> Result<()> {
+    pub fn push(&mut self, run: &EntryBatch) -> Result<()> {
         self.push_span(run.first(), run.last(), run.term())
     }
 
@@ -176,10 +176,10 @@ impl LogShape {
     }
 
     /// Checks that repaired entries are in order, and that the log has an entry of the same term at each index.
-    fn check_repaired(&self, repaired: &[Run]) -> Result<()> {
+    fn check_repaired(&self, repaired: &[EntryBatch]) -> Result<()> {
         let is_sorted = repaired.windows(2).all(|pair| pair[0].last() < pair[1].first());
         let is_held =
-            |run: &Run| [run.first(), run.last()].iter().all(|index| self.term_at(*index) == Some(run.term()));
+            |run: &EntryBatch| [run.first(), run.last()].iter().all(|index| self.term_at(*index) == Some(run.term()));
         match repaired.iter().find(|run| !is_held(run)) {
             Some(run) => {
                 Err(invalid(format!("cannot repair {run:?}: the log has no entries with these indexes and this term")))
@@ -251,7 +251,7 @@ fn invalid(what: String) -> StorageError {
 #[derive(Debug)]
 pub struct Bounded {
     left: usize,
-    taken: Vec<Run>,
+    taken: Vec<EntryBatch>,
     full: bool,
 }
 
@@ -262,7 +262,7 @@ impl Bounded {
     }
 
     /// Adds the entries of `run` that fit. Returns whether there is room for more.
-    pub fn take(&mut self, run: &Run) -> bool {
+    pub fn take(&mut self, run: &EntryBatch) -> bool {
         let mut count = 0;
         for entry in run.entries() {
             let is_first = count == 0 && self.taken.is_empty();
@@ -285,7 +285,7 @@ impl Bounded {
     }
 
     /// Returns the collected entries.
-    pub fn into_runs(self) -> Vec<Run> {
+    pub fn into_runs(self) -> Vec<EntryBatch> {
         self.taken
     }
 }
@@ -296,11 +296,11 @@ mod tests {
 
     use super::*;
 
-    fn run(first: u64, term: u64, count: usize) -> Run {
-        Run::new(Index(first), Term(term), vec![Entry::command("abc"); count])
+    fn run(first: u64, term: u64, count: usize) -> EntryBatch {
+        EntryBatch::new(Index(first), Term(term), vec![Entry::command("abc"); count])
     }
 
-    fn batch(entries: Vec<Run>) -> LogBatch {
+    fn batch(entries: Vec<EntryBatch>) -> LogBatch {
         LogBatch::append(GroupId(1), entries)
     }
 
@@ -397,7 +397,7 @@ mod tests {
             for part in [run(1, 1, 3), run(4, 2, 3)] {
                 bounded.take(&part);
             }
-            let taken: usize = bounded.into_runs().iter().map(Run::len).sum();
+            let taken: usize = bounded.into_runs().iter().map(EntryBatch::len).sum();
             assert_eq!(taken, expected, "{bytes_max} bytes");
         }
     }

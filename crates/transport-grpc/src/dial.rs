@@ -5,7 +5,7 @@ use std::{
     io,
     net::Ipv6Addr,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -18,6 +18,7 @@ use coracle_transport::{
     session::SessionError,
 };
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::timeout,
@@ -43,7 +44,7 @@ pub(crate) struct Dialed {
 impl Dialed {
     /// Returns the error below HTTP/2 if there was one, and `error` otherwise.
     pub(crate) fn explain(&self, error: SessionError) -> SessionError {
-        self.reason.0.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or(error)
+        self.reason.0.lock().take().unwrap_or(error)
     }
 }
 
@@ -53,7 +54,7 @@ struct Reason(Arc<Mutex<Option<SessionError>>>);
 
 impl Reason {
     fn set(&self, error: SessionError) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
+        self.0.lock().get_or_insert(error);
     }
 }
 

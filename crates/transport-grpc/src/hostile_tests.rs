@@ -1,7 +1,7 @@
 //! Processes that break the protocol, and the limits that hold against them.
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -11,6 +11,7 @@ use coracle_transport::{
     Address, Fault, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Transport, links::HTTP2_PREFACE,
     session::Greeting,
 };
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -44,13 +45,13 @@ impl Host for TestHost {
         (group == GroupId(1)).then_some(NodeId(1))
     }
     fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
-        if *self.refuses.lock().unwrap() { Err(Refusal::NoGroup) } else { Ok(()) }
+        if *self.refuses.lock() { Err(Refusal::NoGroup) } else { Ok(()) }
     }
     fn receive(&self, frames: Vec<Frame>) {
-        self.received.lock().unwrap().extend(frames);
+        self.received.lock().extend(frames);
     }
     fn unreachable(&self, _: GroupId, _: NodeId) {
-        *self.lost.lock().unwrap() += 1;
+        *self.lost.lock() += 1;
     }
     fn answer(&self, question: Bytes) -> Bytes {
         question
@@ -112,7 +113,7 @@ impl Node {
     }
 
     fn received(&self) -> Vec<Frame> {
-        self.host.received.lock().unwrap().clone()
+        self.host.received.lock().clone()
     }
 
     async fn raw(&self) -> TcpStream {
@@ -189,7 +190,7 @@ async fn a_handshake_in_the_wrong_order_is_rejected() {
 #[tokio::test]
 async fn a_refused_process_gets_the_reason() {
     let node = Node::start(GrpcOptions::default()).await;
-    *node.host.refuses.lock().unwrap() = true;
+    *node.host.refuses.lock() = true;
     let mut client = Client::connect(&node).await;
     client.send(greeting(Greeting::Hello(hello(2).into()))).await;
     assert_eq!(client.receive().await, greeting(Greeting::Refused(Refusal::NoGroup)));
@@ -399,7 +400,7 @@ async fn a_peer_that_reads_nothing_is_unreachable() {
     };
     eventually("the peer is reported as unreachable", || {
         node.transport.send(large());
-        *node.host.lost.lock().unwrap() > 0
+        *node.host.lost.lock() > 0
     })
     .await;
     assert!(node.transport.faults().of(Fault::Timeout) > 0);

@@ -5,7 +5,7 @@ use std::{
     io,
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, ready},
@@ -17,6 +17,7 @@ use coracle_transport::{
     links::{HTTP2_PREFACE, Io},
     session::{Server, SessionError, Visitor},
 };
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::{OwnedSemaphorePermit, watch},
@@ -82,7 +83,7 @@ pub(crate) struct StreamPermit(Arc<PeerConnection>);
 impl StreamPermit {
     /// Marks the process as admitted, which lifts the limits for other processes.
     pub(crate) fn admit(&self) {
-        drop(self.0.handshake.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.0.handshake.lock().take());
         self.0.is_admitted.send_replace(true);
     }
 }

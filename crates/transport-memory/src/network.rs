@@ -3,12 +3,13 @@
 use std::{
     collections::{HashMap, HashSet},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use coracle_transport::{Address, Host, TransportError};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::transport::{MemoryTransport, Shared};
 
@@ -134,6 +135,6 @@ impl MemoryNetwork {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

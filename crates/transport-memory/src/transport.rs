@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -14,6 +14,7 @@ use coracle_core::{GroupId, NodeId};
 use coracle_transport::{
     Address, Frame, FrameError, Host, Hosted, Inbound, Peer, PeerStats, Route, Sent, Transport, TransportError,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::network::{Listener, MemoryNetwork};
 
@@ -195,7 +196,7 @@ impl Shared {
     /// Passes a frame to the receiving host if its checks allow it. This transport holds no lock during the call.
     fn deliver(&self, frame: Frame, connection: &Connection) -> Option<()> {
         {
-            let mut inbound = connection.inbound.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut inbound = connection.inbound.lock();
             let mut checked = inbound.check(&frame);
             if matches!(checked, Err(FrameError::Sender { .. })) {
                 // The group was opened after the handshake, and is announced before its first frame.
@@ -270,7 +271,7 @@ impl Shared {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

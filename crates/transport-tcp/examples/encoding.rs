@@ -5,7 +5,7 @@
 use std::{env, error::Error, hint::black_box, time::Instant};
 
 use bytes::Bytes;
-use coracle_core::{AppendResult, Body, Entry, GroupId, Index, Message, NodeId, Run, Term};
+use coracle_core::{AppendResult, Body, Entry, EntryBatch, GroupId, Index, Message, NodeId, Term};
 
 const ROUNDS: u32 = 200_000;
 
@@ -15,7 +15,7 @@ fn append(count: usize, len: usize) -> Body {
         prev_log_index: Index(1_000_000),
         prev_log_term: Term(12),
         leader_commit: Index(1_000_000),
-        entries: Run::new(Index(1_000_001), Term(12), entries).into(),
+        entries: EntryBatch::new(Index(1_000_001), Term(12), entries).into(),
     }
 }
 

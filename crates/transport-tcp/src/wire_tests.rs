@@ -1,6 +1,6 @@
 use coracle_core::{
-    AppendResult, Base, Body, ClusterId, Entry, Forwarded, GroupId, Incarnation, Index, InstallSnapshot, Membership,
-    Message, NodeId, Run, SnapshotMeta, Term,
+    AppendResult, Base, Body, ClusterId, Entry, EntryBatch, Forwarded, GroupId, Incarnation, Index, InstallSnapshot,
+    Membership, Message, NodeId, SnapshotMeta, Term,
 };
 use coracle_transport::{
     GroupHello, Hello, Introduction,
@@ -28,7 +28,7 @@ fn meta() -> SnapshotMeta {
 
 /// Returns a message of each kind with the bytes of its body. A change of these bytes needs a new protocol version.
 fn golden() -> Vec<(Body, &'static str)> {
-    let run = Run::new(Index(6), Term(3), vec![Entry::command(&b"xy"[..])]);
+    let run = EntryBatch::new(Index(6), Term(3), vec![Entry::command(&b"xy"[..])]);
     let (index, nonce, sequence) = (Index(5), 300, 4);
     vec![
         (
@@ -92,7 +92,7 @@ fn golden() -> Vec<(Body, &'static str)> {
         (
             Body::FetchEntriesResponse {
                 first: index,
-                entries: vec![Run::new(index, Term(3), vec![Entry::command(&b"xy"[..])])],
+                entries: vec![EntryBatch::new(index, Term(3), vec![Entry::command(&b"xy"[..])])],
                 base: Some(Box::new(Base {
                     index: Index(4),
                     term: Term(2),

@@ -263,10 +263,9 @@ impl Inbound {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use bytes::Bytes;
     use coracle_core::{Body, Message};
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -274,7 +273,7 @@ mod tests {
 
     impl Host for TestHost {
         fn hello(&self) -> Hello {
-            self.0.lock().unwrap().clone()
+            self.0.lock().clone()
         }
         fn hosts(&self, group: GroupId) -> Option<NodeId> {
             self.hello().groups.iter().find(|hosted| hosted.group == group).map(|hosted| hosted.node)
@@ -341,7 +340,7 @@ mod tests {
         assert_eq!(unknown_sender, Err(FrameError::Sender { group: GroupId(7), node: NodeId(2) }));
         let misdirected = inbound.check(&frame(5, 3));
         assert_eq!(misdirected, Err(FrameError::Receiver { group: GroupId(5), node: NodeId(1) }));
-        *ours.0.lock().unwrap() = hello(&[(1, 1), (5, 1)]);
+        *ours.0.lock() = hello(&[(1, 1), (5, 1)]);
         assert_eq!(inbound.check(&frame(5, 3)), Ok(()), "the group was opened after the handshake");
         inbound.announce(&hello(&[(5, 2)])).unwrap();
         assert!(matches!(inbound.check(&frame(1, 3)), Err(FrameError::Sender { .. })));
@@ -412,7 +411,7 @@ mod tests {
             self.0.admit(theirs)
         }
         fn admit_process(&self, theirs: &GroupHello, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
-            self.1.lock().unwrap().push(addresses.to_vec());
+            self.1.lock().push(addresses.to_vec());
             if boot_nonce == 1 { Ok(()) } else { Err(Refusal::Copied { node: theirs.node }) }
         }
         fn receive(&self, _: Vec<Frame>) {}
@@ -425,7 +424,7 @@ mod tests {
     #[test]
     fn c01_the_host_checks_each_process_with_its_addresses() {
         let ours = Arc::new(OneProcessHost(host(&[(1, 1)]), Mutex::default()));
-        let seen = || std::mem::take(&mut *ours.1.lock().unwrap());
+        let seen = || std::mem::take(&mut *ours.1.lock());
         let addresses = vec![Address::memory(7)];
         let introduction = Introduction { hello: hello(&[(1, 2)]), addresses: addresses.clone() };
         let mut inbound = Inbound::from_introduction(ours.clone(), &introduction).unwrap();
@@ -444,7 +443,7 @@ mod tests {
         let ours = host(&[(1, 1), (5, 1)]);
         let mut inbound = Inbound::admit(ours.clone(), &hello(&[(1, 2), (5, 2)])).unwrap();
         assert_eq!(inbound.check(&frame(5, 3)), Ok(()));
-        *ours.0.lock().unwrap() = hello(&[(1, 1)]);
+        *ours.0.lock() = hello(&[(1, 1)]);
         let closed = inbound.check(&frame(5, 3)).unwrap_err();
         assert_eq!((closed.is_fatal(), closed.fault()), (false, Fault::Receiver));
         assert_eq!(inbound.check(&frame(1, 3)), Ok(()));

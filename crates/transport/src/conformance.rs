@@ -101,7 +101,7 @@ enum Verdict {
 }
 
 /// Time limit of a check.
-const CHECK_TIME_MAX: Duration = Duration::from_secs(120);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 macro_rules! run {
     ($report:ident, $factory:ident: $($module:ident::{$($check:ident),+ $(,)?}),+ $(,)?) => {
@@ -141,12 +141,12 @@ pub async fn transport(factory: impl Factory + 'static) -> Report {
 /// Runs a check in a task of its own, so that the message of its panic can be extended by its name.
 async fn run_check(name: &str, check: impl Future<Output = Verdict> + Send + 'static) -> Verdict {
     let mut task = tokio::spawn(check);
-    match tokio::time::timeout(CHECK_TIME_MAX, &mut task).await {
+    match tokio::time::timeout(CHECK_TIMEOUT, &mut task).await {
         Ok(Ok(verdict)) => verdict,
         Ok(Err(error)) => panic!("the transport fails {name}: {}", reason(error)),
         Err(_) => {
             task.abort();
-            panic!("the transport fails {name}: it did not end within {CHECK_TIME_MAX:?}")
+            panic!("the transport fails {name}: it did not end within {CHECK_TIMEOUT:?}")
         }
     }
 }

@@ -1,12 +1,11 @@
 //! Faults of other processes: always counted, and logged within limits.
 
 use std::{
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 /// The reason why a transport closed or refused a connection, or dropped a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -90,7 +89,7 @@ impl LogLimit {
 
     /// Returns whether a line may be written: if so, the number of lines that were suppressed since the last one.
     pub fn permit(&self) -> Option<u64> {
-        let mut window = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.state.lock();
         if window.since.elapsed() >= self.interval {
             window.since = Instant::now();
             window.lines = 0;
@@ -121,7 +120,7 @@ mod tests {
     fn lines_beyond_the_limit_are_suppressed_and_counted() {
         let limit = LogLimit::new(2, Duration::from_secs(3600));
         assert_eq!([limit.permit(), limit.permit(), limit.permit()], [Some(0), Some(0), None]);
-        limit.state.lock().unwrap().since = Instant::now().checked_sub(Duration::from_secs(3601)).unwrap();
+        limit.state.lock().since = Instant::now().checked_sub(Duration::from_secs(3601)).unwrap();
         assert_eq!(limit.permit(), Some(1));
     }
 }

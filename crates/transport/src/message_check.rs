@@ -1,6 +1,8 @@
 //! Checks that a correct replica could have sent a message.
 
-use coracle_core::{AppendResult, Body, EntryKind, Forwarded, Index, InstallSnapshot, Membership, Message, Run, Term};
+use coracle_core::{
+    AppendResult, Body, EntryBatch, EntryKind, Forwarded, Index, InstallSnapshot, Membership, Message, Term,
+};
 
 /// The reason why no correct replica can have sent a message: it is forged or damaged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -89,7 +91,7 @@ fn check_order(from: Term, to: Term) -> Result<(), Impossible> {
 }
 
 /// Checks entries. Decoding has already checked that the batches are consecutive.
-fn check_entries(prev_log_term: Term, entries: &[Run], term: Term) -> Result<(), Impossible> {
+fn check_entries(prev_log_term: Term, entries: &[EntryBatch], term: Term) -> Result<(), Impossible> {
     let mut last = prev_log_term;
     for run in entries {
         check_index(run.first())?;
@@ -126,7 +128,7 @@ fn check_snapshot(piece: &InstallSnapshot, term: Term) -> Result<(), Impossible>
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coracle_core::{Base, Entry, NodeId, Runs, SnapshotMeta};
+    use coracle_core::{Base, Entry, EntryBatches, NodeId, SnapshotMeta};
 
     use super::*;
 
@@ -141,9 +143,9 @@ mod tests {
             prev_log_index: Index(1),
             prev_log_term: Term(prev_log_term),
             leader_commit: Index(0),
-            entries: Runs::from(entries),
+            entries: EntryBatches::from(entries),
         };
-        let run = |term, entry| vec![Run::new(Index(2), Term(term), vec![entry])];
+        let run = |term, entry| vec![EntryBatch::new(Index(2), Term(term), vec![entry])];
         let damaged = Entry { kind: EntryKind::Membership, data: Bytes::from_static(b"?") };
         let base = Base { index: Index(9), term: Term(6), ..Base::default() };
         let meta = SnapshotMeta {

@@ -1,11 +1,9 @@
 //! The peers of a transport without queues, and their counters.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::HashMap;
 
 use coracle_core::{GroupId, NodeId};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{Host, Peer, PeerStats};
 
@@ -87,6 +85,6 @@ impl PeerTable {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<(GroupId, NodeId), Entry>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock()
     }
 }

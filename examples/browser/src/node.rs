@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_core::{
-    Config, EntryKind, Event, HardState, Index, Input, LogRead, Membership, Message, NodeId, Outcome, Output, Persist,
-    ProposalId, Raft, Recovered, Role, Run, Term, Time,
+    Config, EntryBatch, EntryKind, Event, HardState, Index, Input, LogRead, Membership, Message, NodeId, Outcome,
+    Output, Persist, ProposalId, Raft, Recovered, Role, Term, Time,
 };
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ struct Disk {
     /// Membership in the first entry of the log. The example never changes it.
     membership: Membership,
     hard_state: HardState,
-    log: Vec<Run>,
+    log: Vec<EntryBatch>,
 }
 
 /// Part of a node that a stop loses.
@@ -159,13 +159,15 @@ impl Node {
 
 impl Process {
     /// Executes committed entries. Returns the index of the last one.
-    fn apply(&mut self, entries: &[Run]) -> Option<Index> {
-        for (_, entry) in entries.iter().flat_map(Run::iter).filter(|(_, entry)| entry.kind == EntryKind::Command) {
+    fn apply(&mut self, entries: &[EntryBatch]) -> Option<Index> {
+        for (_, entry) in
+            entries.iter().flat_map(EntryBatch::iter).filter(|(_, entry)| entry.kind == EntryKind::Command)
+        {
             if let Ok((key, value)) = serde_json::from_slice(&entry.data) {
                 self.values.insert(key, value);
             }
         }
-        entries.last().map(Run::last)
+        entries.last().map(EntryBatch::last)
     }
 
     /// Describes the outcome of `count` proposals, from `first` on.
@@ -205,7 +207,7 @@ impl Disk {
         Recovered {
             hard_state: self.hard_state,
             terms,
-            last_index: self.log.last().map_or(Index::ZERO, Run::last),
+            last_index: self.log.last().map_or(Index::ZERO, EntryBatch::last),
             tail: self.log.clone(),
             ..Recovered::founded(self.membership.clone())
         }

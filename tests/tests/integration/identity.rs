@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use coracle::{
     StorageUrl,
     core::NodeId,
-    level::{Kv, Once, Op, Txn},
+    level::{IdempotencyKey, Kv, Op, Txn},
     open_store,
     storage::Identity,
 };
@@ -52,7 +52,7 @@ async fn c22_clients_stay_with_their_cluster_when_one_of_its_nodes_bootstraps_an
     let session = client.open_session().await.unwrap();
     let put = |key: &'static str, sequence| {
         let ops = vec![Op::Put { key: key.into(), value: "1".into() }];
-        (Txn { ops }, Some(Once { session, sequence, floor: 0 }))
+        (Txn { ops }, Some(IdempotencyKey { session, sequence, floor: 0 }))
     };
     let (txn, once) = put("before", 1);
     client.commit(txn, once).await.unwrap();

@@ -29,8 +29,8 @@ use coracle::{
     StoppedNode, StorageUrl, StoreOptions,
     client::{Client, ClientOptions, Credentials},
     level::{
-        Error, Expiry, Kv, LeaseId, Level, LevelMachine, LevelOptions, Once, Op, Query, Revision, SessionId, Txn,
-        Update, Updated, decode_answer, encode_query, read_backup,
+        Error, Expiry, IdempotencyKey, Kv, LeaseId, Level, LevelMachine, LevelOptions, Op, Query, Revision, SessionId,
+        Txn, WriteRequest, WriteResponse, decode_answer, encode_query, read_backup,
     },
     open_store,
     storage::StateMachine,
@@ -154,13 +154,15 @@ fn storage(name: &str, data: &Path, redis: Option<&Redis>) -> String {
 }
 
 /// Returns the write that each session has made once.
-fn visit(session: SessionId) -> (Txn, Option<Once>) {
+fn visit(session: SessionId) -> (Txn, Option<IdempotencyKey>) {
     let ops = vec![Op::Increment { key: "app:visits".into(), by: 1 }];
-    (Txn { ops }, Some(Once { session, sequence: 1, floor: 0 }))
+    (Txn { ops }, Some(IdempotencyKey { session, sequence: 1, floor: 0 }))
 }
 
 async fn grant(client: &Client) -> LeaseId {
-    let Ok(Updated::Granted(lease)) = client.update(Update::Grant(YEAR), None).await else { panic!("no lease") };
+    let Ok(WriteResponse::Granted(lease)) = client.update(WriteRequest::Grant(YEAR), None).await else {
+        panic!("no lease")
+    };
     lease
 }
 
@@ -199,10 +201,10 @@ async fn write_tail(single: &Single) {
     db.put_with("app:revoked", "1", Expiry::Lease(lease)).await.unwrap();
     single.admin(&["user", "change", "demoted", "--role", "write:other:"]);
     // Format 4 denies this, because the user may no longer write the key.
-    assert_eq!(demoted.update(Update::Revoke(lease), None).await, Ok(Updated::Revoked(1)));
+    assert_eq!(demoted.update(WriteRequest::Revoke(lease), None).await, Ok(WriteResponse::Revoked(1)));
 
-    let pin = Update::Pin { hold: Duration::from_secs(86_400), revision: None };
-    let Ok(Updated::Pinned(pin)) = removed.update(pin, None).await else { panic!("no pin") };
+    let pin = WriteRequest::Pin { hold: Duration::from_secs(86_400), revision: None };
+    let Ok(WriteResponse::Pinned(pin)) = removed.update(pin, None).await else { panic!("no pin") };
     let session = removed.open_session().await.unwrap();
     // In format 4, this releases the pin and the session.
     single.admin(&["user", "remove", "removed"]);
@@ -271,7 +273,10 @@ async fn check_all(single: &Single) {
     let id = async |key| std::str::from_utf8(&db.get(key).await.unwrap().unwrap()).unwrap().parse::<u64>().unwrap();
     let (txn, once) = visit(SessionId(id("id/session").await));
     assert_eq!(app.commit(txn, once).await.unwrap().integers, [1], "the session returns the original reply");
-    assert_eq!(app.update(Update::Revoke(LeaseId(id("id/lease").await)), None).await, Ok(Updated::Revoked(1)));
+    assert_eq!(
+        app.update(WriteRequest::Revoke(LeaseId(id("id/lease").await)), None).await,
+        Ok(WriteResponse::Revoked(1))
+    );
     assert!(matches!(Level::new(app).get("binary").await, Err(Error::PermissionDenied(_))));
     let demoted = Level::new(single.client(Some("demoted")));
     assert!(matches!(demoted.put("app:key", "1").await, Err(Error::PermissionDenied(_))));

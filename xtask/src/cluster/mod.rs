@@ -91,7 +91,7 @@ impl Options {
 /// Maximum number of attempts to start on free ports. Another process may take a port before the node does.
 const PORT_ATTEMPTS: usize = 5;
 /// Maximum time until a new cluster has a leader.
-const LEADER_TIME_MAX: Duration = Duration::from_secs(30);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     check_storage(options)?;
@@ -129,7 +129,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         board.show(&mut nodes, faults);
     }
     let view = View::new(is_interactive && io::stderr().is_terminal());
-    let leader = state::wait_for_leader(&binary, &nodes, LEADER_TIME_MAX)?;
+    let leader = state::wait_for_leader(&binary, &nodes, LEADER_TIMEOUT)?;
     view.print(&format!("node {} is the leader", leader.number));
     let scenario = Scenario {
         binary: &binary,

@@ -16,9 +16,9 @@ use anyhow::{Context, Error, Result, anyhow, bail};
 use super::{faults::Faults, links::Links, peer_transport::PeerTransport};
 use crate::process::{stdout_of, tail};
 
-const READY_TIME_MAX: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for a node to shut down; an orderly shutdown takes less.
-const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 const LOG_LINES_SHOWN: usize = 15;
 
 /// Ports of a node on loopback.
@@ -212,13 +212,13 @@ impl Node {
     pub(super) fn wait_until_ready(&mut self) -> Result<(), StartError> {
         let number = self.number;
         let Some(process) = &mut self.process else { return Err(anyhow!("node {number} was not started").into()) };
-        let left = READY_TIME_MAX.saturating_sub(process.started.elapsed());
+        let left = READY_TIMEOUT.saturating_sub(process.started.elapsed());
         let problem = match process.ready.recv_timeout(left) {
             Ok(id) => {
                 self.id = Some(id);
                 return Ok(());
             }
-            Err(RecvTimeoutError::Timeout) => format!("was not ready within {} s", READY_TIME_MAX.as_secs()),
+            Err(RecvTimeoutError::Timeout) => format!("was not ready within {} s", READY_TIMEOUT.as_secs()),
             Err(RecvTimeoutError::Disconnected) => match process.child.wait() {
                 Ok(status) => format!("ended with {status} before it was ready"),
                 Err(error) => format!("closed its output before it was ready, and its exit status is unknown: {error}"),
@@ -294,7 +294,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         drop(self.stdin.take());
         let start = Instant::now();
-        while start.elapsed() < SHUTDOWN_TIME_MAX {
+        while start.elapsed() < SHUTDOWN_TIMEOUT {
             if !matches!(self.child.try_wait(), Ok(None)) {
                 return;
             }

@@ -12,8 +12,8 @@ use anyhow::{Context, Result, bail};
 
 use crate::{process::tail, redis};
 
-const START_TIME_MAX: Duration = Duration::from_secs(20);
-const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_LINES_SHOWN: usize = 10;
 
 /// Shell script that runs a server, and ends it when standard input closes. That also happens when this process is killed.
@@ -60,7 +60,7 @@ impl Servers {
 
     fn wait(&mut self, number: usize, log: &Path) -> Result<()> {
         let start = Instant::now();
-        while start.elapsed() < START_TIME_MAX {
+        while start.elapsed() < START_TIMEOUT {
             // The server creates its socket when it is ready.
             if self.socket(number).exists() {
                 return Ok(());
@@ -76,7 +76,7 @@ impl Drop for Servers {
         self.running.iter_mut().for_each(|child| drop(child.stdin.take()));
         let start = Instant::now();
         for child in &mut self.running {
-            while start.elapsed() < SHUTDOWN_TIME_MAX && matches!(child.try_wait(), Ok(None)) {
+            while start.elapsed() < SHUTDOWN_TIMEOUT && matches!(child.try_wait(), Ok(None)) {
                 thread::sleep(Duration::from_millis(10));
             }
             // An error means that the process has just ended.

@@ -21,7 +21,7 @@ use super::{
 const DOWN_MIN: Duration = Duration::from_secs(1);
 /// Time after which the killed node is restarted even without a new leader.
 const DOWN_MAX: Duration = Duration::from_secs(5);
-const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Settings of the scenario.
 pub(super) struct Scenario<'a> {
@@ -112,7 +112,7 @@ impl Scenario<'_> {
         }
         let start = Instant::now();
         let mut goal = 0;
-        while start.elapsed() < CATCH_UP_TIME_MAX {
+        while start.elapsed() < CATCH_UP_TIMEOUT {
             let states = query(self.binary, &endpoints(nodes))?;
             view.show(nodes, &states);
             if goal == 0 {
@@ -129,7 +129,7 @@ impl Scenario<'_> {
         }
         bail!(
             "the node did not apply index {goal} within {} s; its log is {}",
-            CATCH_UP_TIME_MAX.as_secs(),
+            CATCH_UP_TIMEOUT.as_secs(),
             nodes[index].log().display()
         )
     }

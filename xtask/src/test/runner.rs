@@ -4,12 +4,12 @@ use std::{
     collections::VecDeque,
     path::PathBuf,
     process::Stdio,
-    sync::{Mutex, PoisonError},
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, bail};
+use parking_lot::Mutex;
 
 use super::{
     deadline::late_tests,
@@ -44,7 +44,7 @@ fn run_with(suites: Vec<Suite>, jobs: usize, run: impl Fn(&Suite, &[String]) -> 
             scope.spawn(|| {
                 while let Some(suite) = next(&waiting) {
                     let outcome = run(&suite, &[]);
-                    let mut finished = finished.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut finished = finished.lock();
                     finished.0.add(report(&suite, &outcome));
                     if !outcome.succeeded {
                         finished.1.push((suite, outcome));
@@ -53,7 +53,7 @@ fn run_with(suites: Vec<Suite>, jobs: usize, run: impl Fn(&Suite, &[String]) -> 
             });
         }
     });
-    let (mut counts, failures) = finished.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let (mut counts, failures) = finished.into_inner();
     let mut broken = Vec::new();
     let mut unstable = Vec::new();
     for (suite, outcome) in failures {
@@ -83,7 +83,7 @@ fn run_with(suites: Vec<Suite>, jobs: usize, run: impl Fn(&Suite, &[String]) -> 
 }
 
 fn next(waiting: &Mutex<VecDeque<Suite>>) -> Option<Suite> {
-    waiting.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+    waiting.lock().pop_front()
 }
 
 fn run(suite: &Suite, only: &[String], variables: &Variables) -> Outcome {
@@ -132,13 +132,13 @@ mod tests {
     fn attempts(outputs: [&str; 2]) -> (bool, Vec<Vec<String>>) {
         let selected = Mutex::new(Vec::new());
         let result = run_with(vec![Suite::command("suite", &[])], 1, |_, only| {
-            let mut selected = selected.lock().unwrap();
+            let mut selected = selected.lock();
             let output = outputs[selected.len()].to_owned();
             selected.push(only.to_vec());
             let succeeded = output.starts_with("test result: ok");
             Outcome { succeeded, status: String::new(), output, duration: Duration::ZERO }
         });
-        (result.is_ok(), selected.into_inner().unwrap())
+        (result.is_ok(), selected.into_inner())
     }
 
     #[test]

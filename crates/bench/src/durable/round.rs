@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Entry, GroupId, Index, Run, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
 use coracle_storage::LogBatch;
 use cpu_time::ProcessTime;
 
@@ -64,7 +64,7 @@ impl Writer {
     fn chunk(&mut self) -> Vec<LogBatch> {
         let batch = |_| {
             let entries = vec![Entry::command(self.data.clone()); self.load.batch];
-            let run = Run::new(self.next, Term(1), entries);
+            let run = EntryBatch::new(self.next, Term(1), entries);
             self.next = run.last().next();
             LogBatch::append(GroupId(1), vec![run])
         };

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::Run;
+use coracle_core::EntryBatch;
 use coracle_storage::{LogBatch, LogStore, Store};
 use coracle_storage_file::{FileOptions, FileStore};
 use coracle_storage_memory::MemoryStore;
@@ -92,7 +92,7 @@ impl Subject for Plain {
 
     fn write(&mut self, batch: &LogBatch) -> io::Result<()> {
         self.buffer.clear();
-        for entry in batch.entries.iter().flat_map(Run::entries) {
+        for entry in batch.entries.iter().flat_map(EntryBatch::entries) {
             self.buffer.extend_from_slice(&entry.data);
         }
         self.file.write_all_at(&self.buffer, self.position)?;

@@ -18,7 +18,7 @@ use coracle::{
     storage::{InMemory, Machine},
     transport::Address,
 };
-use coracle_node::{FoundingMode, Groups, Node, ProcessOptions};
+use coracle_node::{BootstrapMode, Groups, Node, ProcessOptions};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
@@ -144,7 +144,7 @@ async fn start_group(processes: &[Groups], number: u64) -> Result<Vec<Node>, Fai
     for process in processes {
         let process = process.clone();
         let mut options = GroupOptions::new(GroupId(number));
-        options.founding = FoundingMode::Peers((1..=3).map(Address::memory).collect());
+        options.founding = BootstrapMode::Peers((1..=3).map(Address::memory).collect());
         starting.spawn(async move { process.start(options, Box::new(InMemory::new(Sum::default()))).await });
     }
     let started: Result<Vec<Node>, _> = starting.join_all().await.into_iter().collect();

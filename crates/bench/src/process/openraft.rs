@@ -8,7 +8,7 @@ use std::{
     io::Cursor,
     ops::{Bound, RangeBounds},
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -27,6 +27,7 @@ use openraft::{
     },
     storage::{LogFlushed, RaftLogStorage, RaftStateMachine},
 };
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Failure, Settings, Subject};
 
@@ -140,7 +141,7 @@ impl LogData {
 
 impl Log {
     fn lock(&self) -> MutexGuard<'_, LogData> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -226,7 +227,7 @@ struct State {
 
 impl Machine {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn snapshot(&self) -> Snapshot<Types> {

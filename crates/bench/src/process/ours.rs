@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_node::{FoundingMode, Node, NodeOptions};
+use coracle_node::{BootstrapMode, Node, NodeOptions};
 use coracle_storage::{InMemory, Machine};
 use coracle_storage_memory::MemoryStore;
 use coracle_transport::Address;
@@ -87,7 +87,7 @@ impl Subject for Ours {
 
 fn options(settings: &Settings, at: u64) -> NodeOptions {
     let mut options = NodeOptions::new("bench", vec![Address::memory(at)]);
-    options.founding = FoundingMode::Peers((1..=3).map(Address::memory).collect());
+    options.founding = BootstrapMode::Peers((1..=3).map(Address::memory).collect());
     let raft = &mut options.replica.raft;
     raft.heartbeat_interval = settings.heartbeat;
     (raft.election_timeout_min, raft.election_timeout_max) = settings.election_timeout;

@@ -5,8 +5,9 @@
 use std::time::Duration;
 
 use coracle_level::{
-    Answer, Call, Change, Changes, Condition, Error, Expiry, Found, KeyRange, LeaseId, LeaseStatus, Lookup, Once,
-    Outcome, Read, ReadAt, Result, Revision, Step, StepResult, Transaction, Update, Updated, WatchSpec,
+    Answer, Call, Change, Changes, Condition, Error, Expiry, IdempotencyKey, KeyRange, LeaseId, LeaseStatus, Outcome,
+    ReadAt, ReadRequest, ReadResponse, Result, Revision, Step, StepResult, Transaction, Versioned, WatchSpec,
+    WriteRequest, WriteResponse,
 };
 
 use super::{
@@ -24,19 +25,19 @@ use crate::{
 };
 
 /// Converts an update and its idempotency key to a request.
-pub fn update_to_wire(update: Update, once: Option<Once>) -> pb::UpdateRequest {
+pub fn update_to_wire(update: WriteRequest, once: Option<IdempotencyKey>) -> pb::UpdateRequest {
     let update = match update {
-        Update::Transaction(transaction) => Some(PbUpdate::Transaction(transaction_to_wire(transaction))),
-        Update::Grant(ttl) => Some(PbUpdate::Grant(pb::GrantLease { ttl_ms: ttl_ms(ttl) })),
-        Update::KeepAlive(leases) => {
+        WriteRequest::Transaction(transaction) => Some(PbUpdate::Transaction(transaction_to_wire(transaction))),
+        WriteRequest::Grant(ttl) => Some(PbUpdate::Grant(pb::GrantLease { ttl_ms: ttl_ms(ttl) })),
+        WriteRequest::KeepAlive(leases) => {
             let leases = leases.into_iter().map(|lease| lease.0).collect();
             Some(PbUpdate::KeepAlive(pb::KeepAlive { leases }))
         }
-        Update::Revoke(lease) => Some(PbUpdate::Revoke(lease.0)),
-        Update::Pin { hold, revision } => {
+        WriteRequest::Revoke(lease) => Some(PbUpdate::Revoke(lease.0)),
+        WriteRequest::Pin { hold, revision } => {
             Some(PbUpdate::Pin(pb::Pin { hold_ms: ttl_ms(hold), revision: revision.map(|revision| revision.0) }))
         }
-        Update::Unpin(revision) => Some(PbUpdate::Unpin(revision.0)),
+        WriteRequest::Unpin(revision) => Some(PbUpdate::Unpin(revision.0)),
         _ => None,
     };
     pb::UpdateRequest { once: once.map(once_to_wire), update }
@@ -46,30 +47,30 @@ pub fn update_to_wire(update: Update, once: Option<Once>) -> pb::UpdateRequest {
 ///
 /// # Errors
 /// [`Error::Unsupported`] if the kind of the update, or of one of its conditions or steps, is unknown.
-pub fn update_from_wire(request: pb::UpdateRequest) -> Result<(Update, Option<Once>)> {
+pub fn update_from_wire(request: pb::UpdateRequest) -> Result<(WriteRequest, Option<IdempotencyKey>)> {
     let update = match request.update {
-        Some(PbUpdate::Transaction(transaction)) => Update::Transaction(transaction_from_wire(transaction)?),
-        Some(PbUpdate::Grant(grant)) => Update::Grant(Duration::from_millis(grant.ttl_ms)),
-        Some(PbUpdate::KeepAlive(keep)) => Update::KeepAlive(keep.leases.into_iter().map(LeaseId).collect()),
-        Some(PbUpdate::Revoke(lease)) => Update::Revoke(LeaseId(lease)),
+        Some(PbUpdate::Transaction(transaction)) => WriteRequest::Transaction(transaction_from_wire(transaction)?),
+        Some(PbUpdate::Grant(grant)) => WriteRequest::Grant(Duration::from_millis(grant.ttl_ms)),
+        Some(PbUpdate::KeepAlive(keep)) => WriteRequest::KeepAlive(keep.leases.into_iter().map(LeaseId).collect()),
+        Some(PbUpdate::Revoke(lease)) => WriteRequest::Revoke(LeaseId(lease)),
         Some(PbUpdate::Pin(pin)) => {
-            Update::Pin { hold: Duration::from_millis(pin.hold_ms), revision: pin.revision.map(Revision) }
+            WriteRequest::Pin { hold: Duration::from_millis(pin.hold_ms), revision: pin.revision.map(Revision) }
         }
-        Some(PbUpdate::Unpin(revision)) => Update::Unpin(Revision(revision)),
+        Some(PbUpdate::Unpin(revision)) => WriteRequest::Unpin(Revision(revision)),
         _ => return Err(unknown("update")),
     };
     Ok((update, request.once.map(once_from_wire)))
 }
 
 /// Converts the result of an update to its response.
-pub fn updated_to_wire(updated: Updated) -> pb::UpdateResponse {
+pub fn updated_to_wire(updated: WriteResponse) -> pb::UpdateResponse {
     let updated = match updated {
-        Updated::Transaction(outcome) => Some(PbUpdated::Transaction(outcome_to_wire(outcome))),
-        Updated::Granted(lease) => Some(PbUpdated::Granted(lease.0)),
-        Updated::KeptAlive(renewed) => Some(PbUpdated::KeptAlive(pb::KeptAlive { renewed })),
-        Updated::Revoked(keys) => Some(PbUpdated::Revoked(keys)),
-        Updated::Pinned(revision) => Some(PbUpdated::Pinned(revision.0)),
-        Updated::Unpinned => Some(PbUpdated::Unpinned(pb::Empty {})),
+        WriteResponse::Transaction(outcome) => Some(PbUpdated::Transaction(outcome_to_wire(outcome))),
+        WriteResponse::Granted(lease) => Some(PbUpdated::Granted(lease.0)),
+        WriteResponse::KeptAlive(renewed) => Some(PbUpdated::KeptAlive(pb::KeptAlive { renewed })),
+        WriteResponse::Revoked(keys) => Some(PbUpdated::Revoked(keys)),
+        WriteResponse::Pinned(revision) => Some(PbUpdated::Pinned(revision.0)),
+        WriteResponse::Unpinned => Some(PbUpdated::Unpinned(pb::Empty {})),
         _ => None,
     };
     pb::UpdateResponse { updated }
@@ -79,14 +80,14 @@ pub fn updated_to_wire(updated: Updated) -> pb::UpdateResponse {
 ///
 /// # Errors
 /// [`Error::Unknown`] if the response has an unknown kind of result. The update took effect.
-pub fn updated_from_wire(response: pb::UpdateResponse) -> Result<Updated> {
+pub fn updated_from_wire(response: pb::UpdateResponse) -> Result<WriteResponse> {
     Ok(match response.updated {
-        Some(PbUpdated::Transaction(outcome)) => Updated::Transaction(outcome_from_wire(outcome)?),
-        Some(PbUpdated::Granted(lease)) => Updated::Granted(LeaseId(lease)),
-        Some(PbUpdated::KeptAlive(kept)) => Updated::KeptAlive(kept.renewed),
-        Some(PbUpdated::Revoked(keys)) => Updated::Revoked(keys),
-        Some(PbUpdated::Pinned(revision)) => Updated::Pinned(Revision(revision)),
-        Some(PbUpdated::Unpinned(pb::Empty {})) => Updated::Unpinned,
+        Some(PbUpdated::Transaction(outcome)) => WriteResponse::Transaction(outcome_from_wire(outcome)?),
+        Some(PbUpdated::Granted(lease)) => WriteResponse::Granted(LeaseId(lease)),
+        Some(PbUpdated::KeptAlive(kept)) => WriteResponse::KeptAlive(kept.renewed),
+        Some(PbUpdated::Revoked(keys)) => WriteResponse::Revoked(keys),
+        Some(PbUpdated::Pinned(revision)) => WriteResponse::Pinned(Revision(revision)),
+        Some(PbUpdated::Unpinned(pb::Empty {})) => WriteResponse::Unpinned,
         _ => return Err(unknown_result()),
     })
 }
@@ -209,12 +210,12 @@ fn outcome_from_wire(outcome: pb::TransactionOutcome) -> Result<Outcome> {
 ///
 /// # Errors
 /// [`Error::Protocol`] if the gRPC interface does not support the consistency `at`.
-pub fn lookup_to_wire(at: ReadAt, lookup: Lookup) -> Result<pb::LookupRequest> {
+pub fn lookup_to_wire(at: ReadAt, lookup: ReadRequest) -> Result<pb::LookupRequest> {
     let lookup = match lookup {
-        Lookup::Count(range) => Some(PbLookup::Count(range_to_wire(range))),
-        Lookup::TimesToLive(keys) => Some(PbLookup::TimesToLive(pb::Keys { keys })),
-        Lookup::Lease(lease) => Some(PbLookup::Lease(lease.0)),
-        Lookup::Open { scan, hold } => {
+        ReadRequest::Count(range) => Some(PbLookup::Count(range_to_wire(range))),
+        ReadRequest::TimesToLive(keys) => Some(PbLookup::TimesToLive(pb::Keys { keys })),
+        ReadRequest::Lease(lease) => Some(PbLookup::Lease(lease.0)),
+        ReadRequest::Open { scan, hold } => {
             let page = pb::PageRequest { at: None, ..scan_to_wire(ReadAt::Linearizable, scan)? };
             Some(PbLookup::Open(pb::OpenScan { page: Some(page), hold_ms: whole_ms(hold) }))
         }
@@ -227,15 +228,15 @@ pub fn lookup_to_wire(at: ReadAt, lookup: Lookup) -> Result<pb::LookupRequest> {
 ///
 /// # Errors
 /// [`Error::Unsupported`] if the kind of the lookup is unknown. [`Error::Protocol`] if the consistency is unknown or contradictory.
-pub fn lookup_from_wire(request: pb::LookupRequest) -> Result<(ReadAt, Lookup)> {
+pub fn lookup_from_wire(request: pb::LookupRequest) -> Result<(ReadAt, ReadRequest)> {
     let lookup = match request.lookup {
-        Some(PbLookup::Count(range)) => Lookup::Count(range_from_wire(Some(range))),
-        Some(PbLookup::TimesToLive(keys)) => Lookup::TimesToLive(keys.keys),
-        Some(PbLookup::Lease(lease)) => Lookup::Lease(LeaseId(lease)),
+        Some(PbLookup::Count(range)) => ReadRequest::Count(range_from_wire(Some(range))),
+        Some(PbLookup::TimesToLive(keys)) => ReadRequest::TimesToLive(keys.keys),
+        Some(PbLookup::Lease(lease)) => ReadRequest::Lease(LeaseId(lease)),
         Some(PbLookup::Open(pb::OpenScan { page: Some(pb::PageRequest { at: Some(_), .. }), .. })) => {
             return Err(Error::Protocol("the page of an opened scan cannot have an `at` of its own".to_owned()));
         }
-        Some(PbLookup::Open(open)) => Lookup::Open {
+        Some(PbLookup::Open(open)) => ReadRequest::Open {
             scan: scan_from_wire(open.page.unwrap_or_default()),
             hold: Duration::from_millis(open.hold_ms),
         },
@@ -245,18 +246,18 @@ pub fn lookup_from_wire(request: pb::LookupRequest) -> Result<(ReadAt, Lookup)> 
 }
 
 /// Converts the result of a lookup to its response.
-pub fn found_to_wire(read: Read<Found>) -> pb::LookupResponse {
+pub fn found_to_wire(read: Versioned<ReadResponse>) -> pb::LookupResponse {
     let revision = read.revision;
     let found = match read.value {
-        Found::Count(keys) => Some(PbFound::Count(keys)),
-        Found::TimesToLive(keys) => {
+        ReadResponse::Count(keys) => Some(PbFound::Count(keys)),
+        ReadResponse::TimesToLive(keys) => {
             let time = |key: Option<Option<Duration>>| pb::TimeToLive {
                 exists: key.is_some(),
                 remaining_ms: key.flatten().map(whole_ms),
             };
             Some(PbFound::TimesToLive(pb::TimesToLive { keys: keys.into_iter().map(time).collect() }))
         }
-        Found::Lease(status) => {
+        ReadResponse::Lease(status) => {
             let lease = status.map(|LeaseStatus { ttl, remaining, keys }| pb::LeaseStatus {
                 ttl_ms: whole_ms(ttl),
                 remaining_ms: whole_ms(remaining),
@@ -264,7 +265,7 @@ pub fn found_to_wire(read: Read<Found>) -> pb::LookupResponse {
             });
             Some(PbFound::Lease(pb::MaybeLease { lease }))
         }
-        Found::Opened(page) => Some(PbFound::Page(page_to_wire(Read { value: page, revision }))),
+        ReadResponse::Opened(page) => Some(PbFound::Page(page_to_wire(Versioned { value: page, revision }))),
         _ => None,
     };
     pb::LookupResponse { revision: revision.0, found }
@@ -274,22 +275,22 @@ pub fn found_to_wire(read: Read<Found>) -> pb::LookupResponse {
 ///
 /// # Errors
 /// [`Error::Protocol`] if the response has an unknown kind of result.
-pub fn found_from_wire(response: pb::LookupResponse) -> Result<Read<Found>> {
+pub fn found_from_wire(response: pb::LookupResponse) -> Result<Versioned<ReadResponse>> {
     let value = match response.found {
-        Some(PbFound::Count(keys)) => Found::Count(keys),
+        Some(PbFound::Count(keys)) => ReadResponse::Count(keys),
         Some(PbFound::TimesToLive(times)) => {
             let time = |key: pb::TimeToLive| key.exists.then(|| key.remaining_ms.map(Duration::from_millis));
-            Found::TimesToLive(times.keys.into_iter().map(time).collect())
+            ReadResponse::TimesToLive(times.keys.into_iter().map(time).collect())
         }
-        Some(PbFound::Lease(lease)) => Found::Lease(lease.lease.map(|lease| LeaseStatus {
+        Some(PbFound::Lease(lease)) => ReadResponse::Lease(lease.lease.map(|lease| LeaseStatus {
             ttl: Duration::from_millis(lease.ttl_ms),
             remaining: Duration::from_millis(lease.remaining_ms),
             keys: lease.keys,
         })),
-        Some(PbFound::Page(page)) => Found::Opened(page_from_wire(page).value),
+        Some(PbFound::Page(page)) => ReadResponse::Opened(page_from_wire(page).value),
         _ => return Err(Error::Protocol("the response to a lookup has an unknown kind of result".to_owned())),
     };
-    Ok(Read { value, revision: Revision(response.revision) })
+    Ok(Versioned { value, revision: Revision(response.revision) })
 }
 
 /// Converts a watch to a request.

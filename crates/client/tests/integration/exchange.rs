@@ -5,15 +5,15 @@ use std::sync::atomic::Ordering;
 use crate::common::{Mode, Node, Streams, eventually, leader, put};
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions, status};
-use coracle_level::{Error, Kv, Once, Op, ReadAt, Revision, SessionId, Txn};
+use coracle_level::{Error, IdempotencyKey, Kv, Op, ReadAt, Revision, SessionId, Txn};
 use tonic::Status;
 
 fn txn() -> Txn {
     Txn { ops: vec![put("k", "v")] }
 }
 
-fn once() -> Option<Once> {
-    Some(Once { session: SessionId(3), sequence: 1, floor: 0 })
+fn once() -> Option<IdempotencyKey> {
+    Some(IdempotencyKey { session: SessionId(3), sequence: 1, floor: 0 })
 }
 
 async fn connect(node: &Node) -> Client {

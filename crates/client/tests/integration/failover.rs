@@ -8,7 +8,7 @@ use std::{
 use crate::common::{Mode, Node, eventually, follower, leader, put, unused_address};
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions, ConnectError, pb};
-use coracle_level::{Error, Kv, Once, Op, ReadAt, Revision, SessionId, Txn};
+use coracle_level::{Error, IdempotencyKey, Kv, Op, ReadAt, Revision, SessionId, Txn};
 
 fn options() -> ClientOptions {
     let mut options = ClientOptions::default();
@@ -26,8 +26,8 @@ fn txn() -> Txn {
     Txn { ops: vec![put("k", "v")] }
 }
 
-fn once() -> Option<Once> {
-    Some(Once { session: SessionId(3), sequence: 1, floor: 0 })
+fn once() -> Option<IdempotencyKey> {
+    Some(IdempotencyKey { session: SessionId(3), sequence: 1, floor: 0 })
 }
 
 async fn get(client: &Client, at: ReadAt) -> Result<Option<Bytes>, Error> {

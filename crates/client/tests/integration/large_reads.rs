@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use coracle_client::{Client, ClientOptions};
-use coracle_level::{Found, KeyRange, Kv, Lookup, ReadAt, Result};
+use coracle_level::{KeyRange, Kv, ReadAt, ReadRequest, ReadResponse, Result};
 use tokio::task::JoinHandle;
 
 use crate::common::{Mode, Node, eventually};
@@ -22,9 +22,9 @@ fn connect(nodes: &[&Node]) -> Client {
     Client::connect_lazy(nodes.iter().map(|node| node.address()), options).unwrap()
 }
 
-fn count(client: &Client, at: ReadAt) -> JoinHandle<Result<Found>> {
+fn count(client: &Client, at: ReadAt) -> JoinHandle<Result<ReadResponse>> {
     let client = client.clone();
-    tokio::spawn(async move { client.lookup(at, Lookup::Count(KeyRange::all())).await.map(|read| read.value) })
+    tokio::spawn(async move { client.lookup(at, ReadRequest::Count(KeyRange::all())).await.map(|read| read.value) })
 }
 
 #[tokio::test]
@@ -38,7 +38,7 @@ async fn running_count_is_not_retried() {
     assert_eq!(node.state.lookups.load(SeqCst), 2);
     node.state.slow.notify_waiters();
     for counted in counts {
-        assert_eq!(counted.await.unwrap(), Ok(Found::Count(5)));
+        assert_eq!(counted.await.unwrap(), Ok(ReadResponse::Count(5)));
     }
 }
 
@@ -55,7 +55,7 @@ async fn count_moves_on_from_a_node_that_hangs_or_dies() {
             first.set(Mode::Hang)
         }
         eventually("the count has moved", async || counted.is_finished()).await;
-        assert_eq!(counted.await.unwrap(), Ok(Found::Count(5)));
+        assert_eq!(counted.await.unwrap(), Ok(ReadResponse::Count(5)));
     }
 }
 

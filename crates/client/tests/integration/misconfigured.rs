@@ -12,7 +12,7 @@ use std::{
 };
 
 use coracle_client::{Client, ClientOptions, ConnectError};
-use coracle_level::{Error, Kv, Once, SessionId, Txn};
+use coracle_level::{Error, IdempotencyKey, Kv, SessionId, Txn};
 use tokio::time::timeout;
 
 use crate::common::{Node, eventually, put};
@@ -180,7 +180,7 @@ async fn client_that_has_reached_its_cluster_waits_for_it_to_return() {
     port.set(Behaviour::OtherProtocol);
     node.kill();
     let before = port.connections();
-    let once = Once { session: SessionId(3), sequence: 1, floor: 0 };
+    let once = IdempotencyKey { session: SessionId(3), sequence: 1, floor: 0 };
     let commit = tokio::spawn(async move { client.commit(txn(), Some(once)).await });
     eventually("the client has tried the endpoint again", async || port.connections() > before + 2).await;
     let node = Node::start();

@@ -5,7 +5,9 @@ use std::{future::poll_fn, sync::atomic::Ordering};
 use crate::common::Node;
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions};
-use coracle_level::{Change, Changes, Error, KeyRange, Kv, LeaseId, Lookup, ReadAt, Revision, Update, WatchSpec};
+use coracle_level::{
+    Change, Changes, Error, KeyRange, Kv, LeaseId, ReadAt, ReadRequest, Revision, WatchSpec, WriteRequest,
+};
 
 fn is_unsupported<T: std::fmt::Debug>(result: &Result<T, Error>) {
     assert!(matches!(result, Err(Error::Unsupported(why)) if why.contains("version")), "{result:?}");
@@ -17,8 +19,8 @@ async fn older_version_is_the_reason_of_unsupported_operations() {
     let client = Client::connect([node.address()], ClientOptions::default()).await.unwrap();
     // The first call opens a stream, and later ones become single requests.
     for _ in 0..2 {
-        is_unsupported(&client.update(Update::Revoke(LeaseId(1)), None).await);
-        is_unsupported(&client.lookup(ReadAt::Stale, Lookup::Count(KeyRange::all())).await);
+        is_unsupported(&client.update(WriteRequest::Revoke(LeaseId(1)), None).await);
+        is_unsupported(&client.lookup(ReadAt::Stale, ReadRequest::Count(KeyRange::all())).await);
     }
     let mut watch = client.watch(WatchSpec { range: KeyRange::all(), after: None, values: true });
     is_unsupported(&poll_fn(|cx| watch.as_mut().poll_next(cx)).await.unwrap());

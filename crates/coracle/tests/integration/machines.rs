@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle::{
     BackupReader, BuildError, Builder, Configuration, Consistency, FoundingRefusal, Groups, JoinError, JoinRefusal,
     JoinRole, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode, StorageUrl, StoreOptions,
-    core::{Base, GroupId, Index, NodeId, Run},
+    core::{Base, EntryBatch, GroupId, Index, NodeId},
     level::{LevelMachine, LevelOptions, Query, encode_query},
     open_store, restore,
     storage::{
@@ -176,7 +176,7 @@ impl StateMachine for Wrapper {
     fn applied(&self) -> Applied {
         self.0.applied()
     }
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> storage::Result<()> {
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> storage::Result<()> {
         self.0.apply(entries, replies)
     }
     fn query(&mut self, query: &[u8]) -> storage::Result<Bytes> {

@@ -7,7 +7,7 @@ use coracle::{
     MemoryNetwork, Node, StoppedNode, StorageUrl, StoreOptions,
     level::{BackupCopy, LevelMachine, LevelOptions},
 };
-use coracle_core::{Entry, EntryKind, GroupId, Index, Membership, NodeId, Run, Term};
+use coracle_core::{Entry, EntryBatch, EntryKind, GroupId, Index, Membership, NodeId, Term};
 use coracle_storage::{KvEngine, StateMachine};
 use coracle_storage_redb::{RedbEngine, RedbOptions};
 
@@ -25,7 +25,7 @@ fn c26_database_is_migrated_only_when_format_5_is_applied() {
         let kv = RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GroupId(1)).unwrap();
         let mut machine = LevelMachine::open(kv.clone(), LevelOptions::default()).unwrap();
         let data = Membership::of_voters([NodeId(1)]).with_format(format).encode();
-        let run = Run::new(Index(index), Term(1), vec![Entry { kind: EntryKind::Membership, data }]);
+        let run = EntryBatch::new(Index(index), Term(1), vec![Entry { kind: EntryKind::Membership, data }]);
         machine.apply(&[run], &mut Vec::new()).unwrap();
         kv.flush().unwrap();
         // Closing completes the migration of a small file.

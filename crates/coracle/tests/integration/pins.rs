@@ -7,7 +7,8 @@ use bytes::Bytes;
 use coracle::{
     MemoryNetwork, Node,
     level::{
-        Call, Error, KeyRange, Kv, KvPipeline, Lookup, ReadAt, Revision, ScanSpec, UserChange, UserCommand, UserRole,
+        Call, Error, KeyRange, Kv, KvPipeline, ReadAt, ReadRequest, Revision, ScanSpec, UserChange, UserCommand,
+        UserRole,
     },
 };
 use tokio::time::timeout;
@@ -36,8 +37,8 @@ async fn read_all_ways(node: &Node, revision: Revision) -> Vec<Result<(), Error>
         Call::GetMany { at, keys: keys.clone() },
         Call::ContainsMany { at, keys },
         Call::Page { at, scan: first_key() },
-        Call::Lookup { at, lookup: Lookup::Count(KeyRange::all()) },
-        Call::Lookup { at, lookup: Lookup::Open { scan: first_key(), hold: HOUR } },
+        Call::Lookup { at, lookup: ReadRequest::Count(KeyRange::all()) },
+        Call::Lookup { at, lookup: ReadRequest::Open { scan: first_key(), hold: HOUR } },
     ];
     let mut pipelines = [node.kv().pipeline().unwrap(), Box::new(KvPipeline::new(node.kv()))];
     let mut answers = Vec::new();
@@ -100,7 +101,7 @@ async fn fill_snapshots(node: &Node, kv: &dyn Kv) -> Vec<Revision> {
     let mut revisions = Vec::new();
     loop {
         node.db().put("b", "").await.unwrap();
-        let scan = Lookup::Open { scan: first_key(), hold: HOUR };
+        let scan = ReadRequest::Open { scan: first_key(), hold: HOUR };
         let taken = match revisions.len() % 2 {
             0 => kv.snapshot(HOUR).await,
             _ => kv.lookup(ReadAt::Linearizable, scan).await.map(|read| read.revision),

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use coracle::{
     MemoryNetwork, Node,
     level::{
-        Answer, Call, Error, Found, KeyRange, Level, Lookup, Outcome, Prefix, ReadAt, ScanSpec, Step, Transaction,
-        Update, Updated, WatchSpec,
+        Answer, Call, Error, KeyRange, Level, Outcome, Prefix, ReadAt, ReadRequest, ReadResponse, ScanSpec, Step,
+        Transaction, WatchSpec, WriteRequest, WriteResponse,
     },
     storage::{InMemory, Machine},
 };
@@ -71,9 +71,9 @@ async fn lookups_wait_for_the_format_of_a_new_cluster() {
     for node in &nodes {
         // There is a leader once a read has succeeded.
         assert_eq!(node.db().get("key").await.unwrap(), None);
-        let lookup = Lookup::TimesToLive(vec![Bytes::from("key")]);
+        let lookup = ReadRequest::TimesToLive(vec![Bytes::from("key")]);
         let found = node.kv().lookup(ReadAt::Stale, lookup).await.unwrap();
-        assert_eq!(found.value, Found::TimesToLive(vec![None]));
+        assert_eq!(found.value, ReadResponse::TimesToLive(vec![None]));
     }
 }
 
@@ -83,15 +83,15 @@ async fn pipeline_answers_updates_and_lookups() {
     let kv = nodes[0].kv();
     let mut pipeline = kv.pipeline().unwrap();
     let then = vec![Step::put("a", "1"), Step::put("b", "2"), Step::put("c", "3")];
-    let update = Update::Transaction(Transaction { then, ..Transaction::default() });
+    let update = WriteRequest::Transaction(Transaction { then, ..Transaction::default() });
     let mut answers = Vec::new();
     let KeyRange { from, to } = KeyRange::all();
     let scan = ScanSpec { from, to, reverse: false, limit: 2, values: true };
     let calls = [
         Call::Update { update: update.clone(), once: None },
         Call::Update { update, once: None },
-        Call::Lookup { at: ReadAt::Linearizable, lookup: Lookup::Count(KeyRange::all()) },
-        Call::Lookup { at: ReadAt::Linearizable, lookup: Lookup::Open { scan, hold: Duration::from_secs(60) } },
+        Call::Lookup { at: ReadAt::Linearizable, lookup: ReadRequest::Count(KeyRange::all()) },
+        Call::Lookup { at: ReadAt::Linearizable, lookup: ReadRequest::Open { scan, hold: Duration::from_secs(60) } },
     ];
     for (number, call) in (0..).zip(calls) {
         pipeline.push(number, call);
@@ -101,9 +101,12 @@ async fn pipeline_answers_updates_and_lookups() {
     }
     let answers: Vec<_> = answers.into_iter().map(|(number, answer)| (number, answer.unwrap())).collect();
     for answer in &answers[..2] {
-        assert!(matches!(&answer.1, Answer::Updated(Updated::Transaction(Outcome { held: true, .. }))), "{answer:?}");
+        assert!(
+            matches!(&answer.1, Answer::Updated(WriteResponse::Transaction(Outcome { held: true, .. }))),
+            "{answer:?}"
+        );
     }
-    assert!(matches!(&answers[2], (2, Answer::Found(read)) if read.value == coracle::level::Found::Count(3)));
+    assert!(matches!(&answers[2], (2, Answer::Found(read)) if read.value == coracle::level::ReadResponse::Count(3)));
     let Answer::Found(opened) = &answers[3].1 else { panic!("{:?}", answers[3]) };
     // The scan has more keys, so its revision stays readable.
     kv.contains_many(ReadAt::Revision(opened.revision), Vec::new()).await.unwrap();

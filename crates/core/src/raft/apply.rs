@@ -3,7 +3,7 @@
 use alloc::collections::VecDeque;
 
 use super::{Raft, RoleState};
-use crate::{Event, Fatal, Index, LogRead, Output, Run, Runs};
+use crate::{EntryBatch, EntryBatches, Event, Fatal, Index, LogRead, Output};
 
 /// Progress of the state machine.
 #[derive(Clone, Debug)]
@@ -76,8 +76,8 @@ impl Raft {
     }
 
     #[inline(always)]
-    fn send_to_apply(&mut self, entries: Runs, bytes: usize) {
-        let Some(last) = entries.last().map(Run::last) else { return };
+    fn send_to_apply(&mut self, entries: EntryBatches, bytes: usize) {
+        let Some(last) = entries.last().map(EntryBatch::last) else { return };
         self.outputs.ready.push(Output::Apply { entries });
         self.applying.sent = last;
         self.applying.outstanding.push_back((last, bytes));
@@ -97,7 +97,7 @@ impl Raft {
         let next = self.applying.sent.next();
         match result {
             LogRead::Entries(entries) if self.log.holds(next, &entries) => {
-                let bytes = entries.iter().map(Run::size).sum();
+                let bytes = entries.iter().map(EntryBatch::size).sum();
                 self.send_to_apply(entries.into(), bytes);
             }
             // A snapshot replaces the requested entries.

@@ -23,7 +23,7 @@ use super::{
     snapshot::Installing,
     transfer::Transfer,
 };
-use crate::{Config, Entry, Index, Run, Term, Time, log::Log};
+use crate::{Config, Entry, EntryBatch, Index, Term, Time, log::Log};
 
 /// Comparable part of the canonical form.
 trait Form: Eq + Hash + Debug {}
@@ -65,7 +65,7 @@ impl Clock {
 }
 
 /// Returns the entries of all runs. Their division into runs has no meaning.
-fn entries_of<'a>(runs: impl IntoIterator<Item = &'a Run>) -> Vec<(Index, Term, &'a Entry)> {
+fn entries_of<'a>(runs: impl IntoIterator<Item = &'a EntryBatch>) -> Vec<(Index, Term, &'a Entry)> {
     runs.into_iter().flat_map(|run| run.iter().map(|(index, entry)| (index, run.term(), entry))).collect()
 }
 

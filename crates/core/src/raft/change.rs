@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 
 use super::{Raft, RoleState, leader::Leader, promotion::ChangeStep, proposals::ProposalBatch};
 use crate::{
-    CallOff, CalledOff, Entry, EntryKind, Event, MemberRole, Membership, MembershipChange, NodeId, NodeRecord,
-    ProposalId, RejectReason, Run, Time,
+    CallOff, CalledOff, Entry, EntryBatch, EntryKind, Event, MemberRole, Membership, MembershipChange, NodeId,
+    NodeRecord, ProposalId, RejectReason, Time,
 };
 
 /// Maximum size of a membership in bytes. Other limits do not apply to it.
@@ -204,7 +204,7 @@ impl Raft {
             leader.proposals.push_back(ProposalBatch::one(id, first_index, entry.size()));
             leader.uncommitted_bytes += entry.size();
         }
-        if self.log.append(Run::new(first_index, self.term, [entry])).is_err() {
+        if self.log.append(EntryBatch::new(first_index, self.term, [entry])).is_err() {
             unreachable!("a membership of this node is valid");
         }
         self.on_membership_changed();

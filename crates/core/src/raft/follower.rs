@@ -1,7 +1,7 @@
 //! Requests from a leader (Raft §5.3).
 
 use super::{Raft, RoleState};
-use crate::{AppendResult, Body, Event, Fatal, Index, NodeId, Run, Runs, Term, Time};
+use crate::{AppendResult, Body, EntryBatch, EntryBatches, Event, Fatal, Index, NodeId, Term, Time};
 
 /// State of a follower for the current term.
 #[derive(Clone, Debug)]
@@ -78,9 +78,9 @@ impl Raft {
         prev_log_index: Index,
         prev_log_term: Term,
         leader_commit: Index,
-        entries: Runs,
+        entries: EntryBatches,
     ) {
-        let end = entries.last().map_or(prev_log_index, Run::last);
+        let end = entries.last().map_or(prev_log_index, EntryBatch::last);
         let is_whole = if self.is_next(prev_log_index, prev_log_term, &entries) {
             entries.into_iter().next().is_none_or(|run| self.append_next(run))
         } else {
@@ -104,7 +104,7 @@ impl Raft {
 
     /// Returns whether the entries are a single run right after this log. Nearly all requests are, and they need neither a comparison nor a truncation.
     #[inline(always)]
-    fn is_next(&self, prev: Index, prev_term: Term, entries: &[Run]) -> bool {
+    fn is_next(&self, prev: Index, prev_term: Term, entries: &[EntryBatch]) -> bool {
         let [run] = entries else { return false };
         prev == self.log.last_index()
             && prev_term == self.log.last_term()
@@ -115,7 +115,7 @@ impl Raft {
 
     /// Appends a run right after this log. Returns false if a membership in it is invalid.
     #[inline]
-    fn append_next(&mut self, run: Run) -> bool {
+    fn append_next(&mut self, run: EntryBatch) -> bool {
         let membership = run.may_hold_membership().then(|| self.log.membership().0);
         let is_whole = self.log.append(run).is_ok();
         if membership.is_some_and(|before| before != self.log.membership().0) {
@@ -125,7 +125,7 @@ impl Raft {
     }
 
     /// Returns a description of the fault if no correct leader sends these entries: they have gaps or falling terms, or contradict committed entries.
-    fn find_entries_fault(&self, prev: Index, prev_term: Term, entries: &[Run]) -> Option<&'static str> {
+    fn find_entries_fault(&self, prev: Index, prev_term: Term, entries: &[EntryBatch]) -> Option<&'static str> {
         if let Some(first) = entries.first() {
             let follows = entries.windows(2).all(|pair| pair[1].follows(&pair[0]));
             if first.first() != prev.next() || first.term() < prev_term || !follows {
@@ -140,7 +140,7 @@ impl Raft {
             index >= base && index <= self.commit_index && self.log.term_at(index) != Some(term)
         };
         // The term of the base is known, and the terms after it are not lower.
-        let committed_part = |run: &Run| run.slice(base, self.commit_index);
+        let committed_part = |run: &EntryBatch| run.slice(base, self.commit_index);
         let contradicted = contradicts(prev, prev_term)
             || entries.iter().filter_map(committed_part).any(|run| self.log.find_conflict(&run).is_some());
         contradicted.then_some("entries that contradict committed entries")
@@ -148,7 +148,7 @@ impl Raft {
 
     /// Appends the entries that this log lacks. It truncates the log only at a conflict, so that a delayed, shorter request deletes nothing.
     /// Returns false if a membership is invalid. The entries before it are appended.
-    fn append_missing(&mut self, entries: Runs) -> bool {
+    fn append_missing(&mut self, entries: EntryBatches) -> bool {
         let mut is_membership_changed = false;
         let mut is_whole = true;
         for run in entries {

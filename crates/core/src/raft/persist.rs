@@ -4,7 +4,7 @@ use alloc::{boxed::Box, collections::VecDeque, vec::Vec};
 use core::mem;
 
 use super::{Dirty, Raft, RoleState, rules};
-use crate::{Base, Body, Event, HardState, Index, Message, Output, Persist, RejectReason, Ticket, Time};
+use crate::{Base, Body, Event, HardState, Index, Message, Output, Persist, RejectReason, Time, WriteSeq};
 
 /// Maximum number of messages that wait for a durable write.
 const WITHHELD_MAX: usize = 1024;
@@ -12,7 +12,7 @@ const WITHHELD_MAX: usize = 1024;
 /// State of the log on disk.
 #[derive(Clone, Debug)]
 pub(super) struct Persistence {
-    pub(super) last_ticket: Ticket,
+    pub(super) last_ticket: WriteSeq,
     /// Write that is issued and not durable yet.
     pub(super) writing: Option<Write>,
     /// Highest index whose last write is durable, even if the entry is damaged. A truncation lowers it immediately (C4).
@@ -39,7 +39,7 @@ pub(super) struct Persistence {
 
 #[derive(Clone, Debug)]
 pub(super) struct Write {
-    pub(super) ticket: Ticket,
+    pub(super) ticket: WriteSeq,
     pub(super) vote_version: u64,
     /// Last index of the log once the write is durable, without entries that were truncated since.
     pub(super) last_index: Index,
@@ -49,7 +49,7 @@ pub(super) struct Write {
 impl Persistence {
     pub(super) fn new(base_index: Index, last_index: Index) -> Persistence {
         Persistence {
-            last_ticket: Ticket(0),
+            last_ticket: WriteSeq(0),
             writing: None,
             durable: last_index,
             issued: last_index,
@@ -177,7 +177,7 @@ impl Raft {
     }
 
     #[inline(always)]
-    pub(super) fn on_persisted(&mut self, ticket: Ticket) {
+    pub(super) fn on_persisted(&mut self, ticket: WriteSeq) {
         let was_vote_durable = self.persistence.is_vote_durable();
         let p = &mut self.persistence;
         if let Some(write) = p.writing.take_if(|write| write.ticket <= ticket) {

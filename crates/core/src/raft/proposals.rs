@@ -5,7 +5,9 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 
 use super::{Raft, RoleState, leader::Leader, outputs::Dirty};
-use crate::{Entry, Index, LogTime, Outcome, Output, ProposalId, RejectReason, Run, Time, log_time::TIME_FORMAT};
+use crate::{
+    Entry, EntryBatch, Index, LogTime, Outcome, Output, ProposalId, RejectReason, Time, log_time::TIME_FORMAT,
+};
 
 /// Consecutive proposals with consecutive log positions.
 #[derive(Clone, Debug)]
@@ -41,7 +43,7 @@ impl Raft {
             return self.reject_proposals(first, count, RejectReason::NoSpace);
         }
         let first_index = self.log.last_index().next();
-        let run = Run::new(first_index, self.term, commands.into_iter().map(Entry::command));
+        let run = EntryBatch::new(first_index, self.term, commands.into_iter().map(Entry::command));
         let bytes = run.size();
         if leader.unapplied_bytes >= self.config.unapplied_bytes_max {
             // The state machine cannot keep up. More proposals would only increase its lag.
@@ -68,7 +70,7 @@ impl Raft {
             return None;
         }
         let index = self.log.last_index().next();
-        if self.log.append(Run::new(index, self.term, [Entry::time(time)])).is_err() {
+        if self.log.append(EntryBatch::new(index, self.term, [Entry::time(time)])).is_err() {
             unreachable!("a time entry contains no membership");
         }
         self.outputs.dirty = self.outputs.dirty.max(Dirty::Entries);

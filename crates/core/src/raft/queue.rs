@@ -62,12 +62,13 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::{Entry, Index, Run, Term};
+    use crate::{Entry, EntryBatch, Index, Term};
 
     #[test]
     fn outputs_are_freed_with_the_queue() {
         let data = Bytes::from(vec![1; 8]);
-        let apply = || Output::Apply { entries: Run::new(Index(1), Term(1), [Entry::command(data.clone())]).into() };
+        let apply =
+            || Output::Apply { entries: EntryBatch::new(Index(1), Term(1), [Entry::command(data.clone())]).into() };
         let mut queue = Queue::default();
         queue.push(apply());
         queue.push(apply());

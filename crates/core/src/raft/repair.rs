@@ -12,8 +12,8 @@ use alloc::{
 
 use super::{Raft, RoleState, caretaker::ELECTION_TIMEOUTS};
 use crate::{
-    Base, Body, ConfigError, Event, Fatal, Index, LogRead, NodeId, Output, Recovered, RejectReason, Run, Runs,
-    SnapshotMeta, Term, Ticket, Time,
+    Base, Body, ConfigError, EntryBatch, EntryBatches, Event, Fatal, Index, LogRead, NodeId, Output, Recovered,
+    RejectReason, SnapshotMeta, Term, Time, WriteSeq,
 };
 
 /// Maximum number of damaged entries. A log with more of them is rejected.
@@ -29,13 +29,13 @@ pub(super) struct Repair {
     /// Damaged entries whose data is missing.
     pub(super) missing: BTreeSet<Index>,
     /// Damaged entries whose data has arrived but is not being written yet.
-    pub(super) received: BTreeMap<Index, Run>,
+    pub(super) received: BTreeMap<Index, EntryBatch>,
     pub(super) received_bytes: usize,
     /// Damaged entries whose data, or whose compaction, is in the write `issued_ticket`.
     pub(super) issued: BTreeSet<Index>,
     /// Damaged entries before a new start of the log that is not written yet.
     pub(super) compacted: BTreeSet<Index>,
-    pub(super) issued_ticket: Ticket,
+    pub(super) issued_ticket: WriteSeq,
     /// Whether there is no damage, nothing to write and nothing to report. It saves a look at this state for each message. It can be false without need.
     pub(super) is_idle: bool,
     /// Value of `HardState::is_repairing` in the last write.
@@ -143,12 +143,12 @@ impl Repair {
 
     /// Returns the repaired entries for the write `ticket`. Its hard state shows whether more data is missing.
     #[inline]
-    pub(super) fn issue(&mut self, ticket: Ticket) -> Runs {
-        if self.is_idle { Runs::new() } else { self.issue_received(ticket) }
+    pub(super) fn issue(&mut self, ticket: WriteSeq) -> EntryBatches {
+        if self.is_idle { EntryBatches::new() } else { self.issue_received(ticket) }
     }
 
     #[cold]
-    fn issue_received(&mut self, ticket: Ticket) -> Runs {
+    fn issue_received(&mut self, ticket: WriteSeq) -> EntryBatches {
         self.is_flagged = self.is_data_missing();
         self.received_bytes = 0;
         let received = core::mem::take(&mut self.received);
@@ -158,7 +158,7 @@ impl Repair {
         received.into_values().collect()
     }
 
-    pub(super) fn on_persisted(&mut self, ticket: Ticket) {
+    pub(super) fn on_persisted(&mut self, ticket: WriteSeq) {
         if !self.is_idle && self.issued_ticket <= ticket {
             self.issued.clear();
         }
@@ -170,7 +170,7 @@ impl Repair {
         self.issued.split_off(&from);
         self.compacted.split_off(&from);
         let gone = self.received.split_off(&from);
-        self.received_bytes -= gone.values().map(Run::size).sum::<usize>();
+        self.received_bytes -= gone.values().map(EntryBatch::size).sum::<usize>();
     }
 
     /// Records that the log begins after `base`. The entries up to there remain damaged until that is durable.
@@ -182,7 +182,7 @@ impl Repair {
         gone.append(&mut core::mem::replace(&mut self.issued, issued));
         let received = self.received.split_off(&kept);
         gone.extend(core::mem::replace(&mut self.received, received).into_keys());
-        self.received_bytes = self.received.values().map(Run::size).sum();
+        self.received_bytes = self.received.values().map(EntryBatch::size).sum();
         self.compacted.append(&mut gone);
     }
 
@@ -196,7 +196,7 @@ impl Repair {
         self.missing.insert(index);
     }
 
-    fn add_received(&mut self, index: Index, entry: Run) {
+    fn add_received(&mut self, index: Index, entry: EntryBatch) {
         self.is_idle = false;
         self.missing.remove(&index);
         self.received_bytes += entry.size();
@@ -349,7 +349,7 @@ impl Raft {
         }
     }
 
-    fn send_fetched(&mut self, to: NodeId, first: Index, entries: Vec<Run>) {
+    fn send_fetched(&mut self, to: NodeId, first: Index, entries: Vec<EntryBatch>) {
         self.send(to, Body::FetchEntriesResponse { first, entries, base: None });
     }
 
@@ -387,7 +387,7 @@ impl Raft {
         &mut self,
         from: NodeId,
         first: Index,
-        entries: &[Run],
+        entries: &[EntryBatch],
         base: Option<Box<Base>>,
     ) {
         let is_awaited =
@@ -416,7 +416,7 @@ impl Raft {
     }
 
     /// Takes the data of missing entries from `entries`. Any sender will do, because entries with the same index and term have the same data. Returns the number of entries taken.
-    pub(super) fn take_missing(&mut self, from: NodeId, entries: &[Run]) -> usize {
+    pub(super) fn take_missing(&mut self, from: NodeId, entries: &[EntryBatch]) -> usize {
         let mut taken = 0;
         if self.repair.missing.is_empty() {
             return taken;
@@ -434,7 +434,7 @@ impl Raft {
     }
 
     /// Takes the data of one missing entry. Returns false if the entry does not belong to this log, or if there is no room.
-    fn take_one(&mut self, from: NodeId, entry: Run) -> bool {
+    fn take_one(&mut self, from: NodeId, entry: EntryBatch) -> bool {
         let index = entry.first();
         let is_full = !self.repair.received.is_empty()
             && self.repair.received_bytes + entry.size() > self.config.append_bytes_max;

@@ -4,7 +4,7 @@ use alloc::collections::VecDeque;
 use core::time::Duration;
 
 use super::{Raft, RoleState, rules};
-use crate::{AppendResult, Body, Incarnation, Index, LogRead, NodeId, Output, Run, Runs, Term, Time};
+use crate::{AppendResult, Body, EntryBatch, EntryBatches, Incarnation, Index, LogRead, NodeId, Output, Term, Time};
 
 /// State of a peer as its leader sees it.
 #[derive(Clone, Debug)]
@@ -265,7 +265,7 @@ impl Raft {
         let (entries, bytes) = match self.log.slice(from, last_index, bytes_max) {
             Some(found) => found,
             // A probe works without entries.
-            None if peer.state != PeerState::Replicate => (Runs::new(), 0),
+            None if peer.state != PeerState::Replicate => (EntryBatches::new(), 0),
             None => {
                 self.last_log_request += 1;
                 let request = self.last_log_request;
@@ -274,7 +274,7 @@ impl Raft {
                 return false;
             }
         };
-        let last = entries.last().map(Run::last);
+        let last = entries.last().map(EntryBatch::last);
         let is_more = peer.state == PeerState::Replicate && last.is_some_and(|last| last < last_index);
         self.send_entries(slot, prev_log_term, entries, last, bytes);
         is_more
@@ -282,7 +282,14 @@ impl Raft {
 
     /// Sends the next entries to a peer, up to `last`, or a probe without entries.
     #[inline(always)]
-    fn send_entries(&mut self, slot: usize, prev_log_term: Term, entries: Runs, last: Option<Index>, bytes: usize) {
+    fn send_entries(
+        &mut self,
+        slot: usize,
+        prev_log_term: Term,
+        entries: EntryBatches,
+        last: Option<Index>,
+        bytes: usize,
+    ) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let peer = &mut leader.peers[slot];
         let (to, prev_log_index, leader_commit) = (peer.id, peer.next_index.prev(), self.commit_index);
@@ -306,7 +313,7 @@ impl Raft {
         match result {
             LogRead::Entries(entries) if rules::may_send(&self.config, &self.log, peer.next_index, &entries) => {
                 let Some(prev_log_term) = self.log.term_at(peer.next_index.prev()) else { return };
-                let (last, bytes) = (entries.last().map(Run::last), entries.iter().map(Run::size).sum());
+                let (last, bytes) = (entries.last().map(EntryBatch::last), entries.iter().map(EntryBatch::size).sum());
                 self.send_entries(slot, prev_log_term, entries.into(), last, bytes);
             }
             // The entries were replaced or compacted since the request. The next computation decides again what to send.

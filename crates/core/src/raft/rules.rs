@@ -6,8 +6,8 @@ use core::time::Duration;
 
 use super::{Raft, RoleState, election::Campaign, leader::Leader};
 use crate::{
-    Body, Bug, Config, Entry, HardState, Index, Membership, Message, NodeId, Outcome, RejectReason, Run, SnapshotMeta,
-    Term, Time, log::Log, quorum::Quorum,
+    Body, Bug, Config, Entry, EntryBatch, HardState, Index, Membership, Message, NodeId, Outcome, RejectReason,
+    SnapshotMeta, Term, Time, log::Log, quorum::Quorum,
 };
 
 /// Returns the quorum of `membership`, which comes into force after the quorum `before`.
@@ -96,7 +96,7 @@ impl Raft {
 impl Raft {
     /// Returns the first index at which this log conflicts with `run`. Only entries from there on may be truncated: a delayed request can be shorter than the log.
     #[inline]
-    pub(super) fn first_conflict(&self, run: &Run) -> Option<Index> {
+    pub(super) fn first_conflict(&self, run: &EntryBatch) -> Option<Index> {
         let conflict = self.log.find_conflict(run);
         if self.config.has_bug(Bug::TruncateOnAppend) && run.first() <= self.log.last_index() {
             return conflict.or(Some(run.first()));
@@ -142,7 +142,7 @@ impl Raft {
         if self.config.has_bug(Bug::NoNoop) {
             return;
         }
-        let run = Run::new(self.log.last_index().next(), self.term, [Entry::noop()]);
+        let run = EntryBatch::new(self.log.last_index().next(), self.term, [Entry::noop()]);
         if self.log.append(run).is_err() {
             unreachable!("a no-op contains no membership");
         }
@@ -166,7 +166,7 @@ impl Raft {
 }
 
 /// Returns whether entries that were read from disk are still in the log, in which case they may be sent (C9).
-pub(super) fn may_send(config: &Config, log: &Log, first: Index, entries: &[Run]) -> bool {
+pub(super) fn may_send(config: &Config, log: &Log, first: Index, entries: &[EntryBatch]) -> bool {
     log.holds(first, entries) || config.has_bug(Bug::UncheckedLogRead)
 }
 

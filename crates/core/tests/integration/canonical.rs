@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use coracle_core::{
-    AppendResult, Body, Config, Input, Membership, Message, NodeId, Output, ProposalId, Raft, ReadId, Recovered, Run,
-    Time,
+    AppendResult, Body, Config, EntryBatch, Input, Membership, Message, NodeId, Output, ProposalId, Raft, ReadId,
+    Recovered, Time,
 };
 
 const NODE: NodeId = NodeId(1);
@@ -44,7 +44,7 @@ fn response(request: Message) -> Option<Message> {
         Body::PreVote { next_term, .. } => Body::PreVoteResponse { next_term, granted: true },
         Body::RequestVote { .. } => Body::RequestVoteResponse { granted: true },
         Body::AppendEntries { prev_log_index, entries, .. } => {
-            let index = entries.last().map_or(prev_log_index, Run::last);
+            let index = entries.last().map_or(prev_log_index, EntryBatch::last);
             Body::AppendEntriesResponse { result: AppendResult::Matched { index }, needs_snapshot: false }
         }
         Body::Heartbeat { round, .. } if round > 0 => Body::HeartbeatResponse { round, promise: 0 },

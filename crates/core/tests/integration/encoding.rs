@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use coracle_core::{
-    ClusterId, DecodeError, Entry, EntryKind, Incarnation, Index, MemberRole, Membership, NodeId, NodeRecord, Run,
-    Term, decode_runs, encode_runs, encoded_len, salvage_run,
+    ClusterId, DecodeError, Entry, EntryBatch, EntryKind, Incarnation, Index, MemberRole, Membership, NodeId,
+    NodeRecord, Term, decode_runs, encode_runs, encoded_len, salvage_run,
 };
 use proptest::prelude::*;
 
@@ -11,16 +11,16 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn encode(runs: &[Run]) -> Bytes {
+fn encode(runs: &[EntryBatch]) -> Bytes {
     let mut out = Vec::new();
     encode_runs(runs, &mut out);
     assert_eq!(out.len(), encoded_len(runs));
     out.into()
 }
 
-fn two_runs() -> Vec<Run> {
-    let first = Run::new(Index(7), Term(3), [Entry::noop(), Entry::command("ab")]);
-    vec![first, Run::new(Index(9), Term(4), [Entry::command("")])]
+fn two_runs() -> Vec<EntryBatch> {
+    let first = EntryBatch::new(Index(7), Term(3), [Entry::noop(), Entry::command("ab")]);
+    vec![first, EntryBatch::new(Index(9), Term(4), [Entry::command("")])]
 }
 
 fn membership() -> Membership {
@@ -194,7 +194,7 @@ fn decoding_rejects_invalid_memberships() {
     }
 }
 
-fn runs() -> impl Strategy<Value = Vec<Run>> {
+fn runs() -> impl Strategy<Value = Vec<EntryBatch>> {
     let entry = (0u8..3, proptest::collection::vec(any::<u8>(), 0..40)).prop_map(|(kind, data)| Entry {
         kind: [EntryKind::Noop, EntryKind::Command, EntryKind::Membership][kind as usize],
         data: data.into(),
@@ -204,7 +204,7 @@ fn runs() -> impl Strategy<Value = Vec<Run>> {
         let (mut index, mut term, mut out) = (Index(first), Term(1), Vec::new());
         for (rise, entries) in runs {
             term = Term(term.0 + rise);
-            let run = Run::new(index, term, entries);
+            let run = EntryBatch::new(index, term, entries);
             index = run.last().next();
             out.push(run);
         }
@@ -230,22 +230,22 @@ proptest! {
             let (from, to) = (run.first().plus(from), run.first().plus(from + len));
             let expected: Vec<_> = run.iter().filter(|(index, _)| *index >= from && *index <= to).collect();
             let slice = run.slice(from, to);
-            prop_assert_eq!(slice.iter().flat_map(Run::iter).collect::<Vec<_>>(), expected);
-            let sizes = slice.iter().flat_map(Run::entries).map(Entry::size);
-            prop_assert_eq!(slice.iter().map(Run::size).sum::<usize>(), sizes.sum::<usize>());
+            prop_assert_eq!(slice.iter().flat_map(EntryBatch::iter).collect::<Vec<_>>(), expected);
+            let sizes = slice.iter().flat_map(EntryBatch::entries).map(Entry::size);
+            prop_assert_eq!(slice.iter().map(EntryBatch::size).sum::<usize>(), sizes.sum::<usize>());
         }
     }
 }
 
 /// Returns first index, term and entries of each run. Runs are equal even if one is a slice of another run.
-fn content(runs: &[Run]) -> Vec<(Index, Term, Vec<Entry>)> {
+fn content(runs: &[EntryBatch]) -> Vec<(Index, Term, Vec<Entry>)> {
     runs.iter().map(|run| (run.first(), run.term(), run.entries().to_vec())).collect()
 }
 
 #[test]
 fn salvage_returns_all_undamaged_entries() {
     let entries: Vec<Entry> = (0..4).map(|i| Entry::command(format!("data {i}"))).collect();
-    let run = Run::new(Index(7), Term(3), entries);
+    let run = EntryBatch::new(Index(7), Term(3), entries);
     let whole = encode(std::slice::from_ref(&run)).to_vec();
     let part = |first: Index, last: Index| run.slice(first, last).unwrap();
     assert_eq!(content(&salvage_run(whole.clone().into())), content(std::slice::from_ref(&run)));

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{LogTime, Run};
+use coracle_core::{EntryBatch, LogTime};
 
 use crate::{
     Change, KeyRange, Revision, Value,
@@ -54,7 +54,7 @@ pub(super) struct Block {
     /// Effect of each entry. There is at least one.
     effects: EffectList,
     /// The entries, if any effect refers to them. They are shared with the log in memory, so keeping them copies nothing.
-    run: Option<Run>,
+    run: Option<EntryBatch>,
     bytes: usize,
     /// Time of the log at the last entry. Reading a clock for each run would cost more.
     time: LogTime,
@@ -205,7 +205,7 @@ impl Effects {
     }
 
     /// Ends a run. Returns its effects, unless there are none.
-    pub(super) fn end_run(&mut self, run: &Run, time: LogTime) -> Option<Block> {
+    pub(super) fn end_run(&mut self, run: &EntryBatch, time: LogTime) -> Option<Block> {
         let Effects { current, mut done, has_puts, list_bytes } = mem::take(self);
         if !has_puts && list_bytes == 0 {
             return None;

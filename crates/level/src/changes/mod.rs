@@ -7,13 +7,10 @@ mod index;
 mod stream;
 mod ticker;
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::Waker,
-};
+use std::{fmt, sync::Arc, task::Waker};
 
-use coracle_core::{LogTime, Run};
+use coracle_core::{EntryBatch, LogTime};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::{
     history::{Block, Effect, Effects, History},
@@ -97,7 +94,7 @@ impl ChangeFeed {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // No code under this lock panics halfway through a change.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -213,7 +210,7 @@ impl ChangeRecorder {
     }
 
     /// Ends a run at a time of the log.
-    pub(crate) fn end_run(&mut self, run: &Run, time: LogTime) {
+    pub(crate) fn end_run(&mut self, run: &EntryBatch, time: LogTime) {
         if self.is_on {
             self.blocks.extend(self.effects.end_run(run, time));
         }

@@ -31,7 +31,7 @@ impl Source {
             let ops = vec![Op::Put { key: key.clone(), value: vec![b'v'; value].into() }];
             Entry::command(encode_command(&Command::Txn { txn: Txn { ops }, once: None }))
         };
-        let run = Run::new(Index(self.revision + 1), Term(1), keys.iter().map(entry).collect::<Vec<_>>());
+        let run = EntryBatch::new(Index(self.revision + 1), Term(1), keys.iter().map(entry).collect::<Vec<_>>());
         for following in (0..keys.len()).rev() {
             self.revision += 1;
             self.recorder.put(Revision(self.revision), 1);

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use super::{MESSAGE_BYTES_MAX, VERSION, split_bytes};
-use crate::{Read, Revision, Value};
+use crate::{Revision, Value, Versioned};
 
 /// Beginning of the query: version, tag of `GetMany`, no revision, number of keys.
 const QUERY: [u8; 14] = [VERSION, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
@@ -48,7 +48,7 @@ pub(crate) fn encode_get_answer(value: Option<(&[u8], [u64; 3])>, revision: Revi
 }
 
 /// Decodes the answer. Returns `None` for any other answer.
-pub(super) fn read_get_answer(answer: &[u8]) -> Option<Read<Vec<Option<Value>>>> {
+pub(super) fn read_get_answer(answer: &[u8]) -> Option<Versioned<Vec<Option<Value>>>> {
     if answer.len() > MESSAGE_BYTES_MAX {
         return None;
     }
@@ -64,7 +64,7 @@ pub(super) fn read_get_answer(answer: &[u8]) -> Option<Read<Vec<Option<Value>>>>
         _ => return None,
     };
     let revision = Revision(take_number(&mut rest)?);
-    rest.is_empty().then(|| Read { value: vec![value], revision })
+    rest.is_empty().then(|| Versioned { value: vec![value], revision })
 }
 
 fn take_number(bytes: &mut &[u8]) -> Option<u64> {
@@ -128,7 +128,7 @@ mod tests {
             let parts =
                 value.as_ref().map(|value| (&value.value[..], [value.created.0, value.modified.0, value.version]));
             let answer = encode_get_answer(parts, revision);
-            let expected = Ok(QueryReply::Values(Read { value: vec![value.clone()], revision }));
+            let expected = Ok(QueryReply::Values(Versioned { value: vec![value.clone()], revision }));
             assert_eq!(answer, encode_answer(&expected));
             assert!(read_get_answer(&answer).is_some());
             for_variants(&answer, |answer| {

@@ -8,7 +8,7 @@ use super::{
     BUFFER_BYTES, CommandRef, OpRef, decode, decode_update, encode, is_update, read_command, read_put, split_previous,
     split_user,
 };
-use crate::{Result, Step, Update};
+use crate::{Result, Step, WriteRequest};
 
 /// First byte of the command.
 const QUOTA: u8 = 7;
@@ -37,7 +37,7 @@ pub fn may_grow(command: &[u8]) -> bool {
         return true;
     }
     if is_update(command) {
-        let Ok((Update::Transaction(transaction), _)) = decode_update(command) else { return false };
+        let Ok((WriteRequest::Transaction(transaction), _)) = decode_update(command) else { return false };
         return steps_may_grow(&transaction.then) || steps_may_grow(&transaction.otherwise);
     }
     let Ok(CommandRef::Txn { ops, .. }) = read_command(command) else { return false };
@@ -88,7 +88,7 @@ mod tests {
         let key = || Bytes::from("k");
         let ops = |ops| Command::Txn { txn: Txn { ops }, once: None };
         let steps = |then, otherwise| {
-            encode_update(&Update::Transaction(Transaction { conditions: Vec::new(), then, otherwise }), None)
+            encode_update(&WriteRequest::Transaction(Transaction { conditions: Vec::new(), then, otherwise }), None)
         };
         let put = |len| Step::Put { key: key(), value: vec![0; len].into(), expiry: Expiry::Never };
         let clear = || Step::Clear { range: KeyRange::prefix(b"a"), limit: None, reverse: false };
@@ -106,7 +106,7 @@ mod tests {
         for harmless in [
             encode_command(&ops(vec![Op::Delete { key: key() }])),
             encode_command(&Command::OpenSession { limits: SessionLimits::default() }),
-            encode_update(&Update::KeepAlive(vec![LeaseId(1)]), None),
+            encode_update(&WriteRequest::KeepAlive(vec![LeaseId(1)]), None),
             steps(vec![clear(), put(16)], vec![Step::Get(key())]),
             steps(vec![Step::Expire { key: key(), expiry: Expiry::After(Duration::from_secs(1)) }], vec![]),
             encode_quota(None),

@@ -23,7 +23,7 @@ fn golden_commands() -> Vec<(Command, &'static str)> {
         Op::Delete { key: key("b") },
         Op::Increment { key: key(""), by: -2 },
     ];
-    let once = Some(Once { session: SessionId(7), sequence: 3, floor: 1 });
+    let once = Some(IdempotencyKey { session: SessionId(7), sequence: 3, floor: 1 });
     vec![
         (
             Command::Txn { txn: Txn { ops }, once },
@@ -104,17 +104,17 @@ fn golden_answers() -> Vec<(Result<QueryReply>, &'static str)> {
     let page = ScanPage { entries: vec![(key("k"), key("v"))], more: true };
     vec![
         (
-            Ok(QueryReply::Values(Read { value: vec![Some(value), None], revision: Revision(6) })),
+            Ok(QueryReply::Values(Versioned { value: vec![Some(value), None], revision: Revision(6) })),
             "01 00000000 00000000 0200000000000000 \
              01 0100000000000000 76 0100000000000000 0200000000000000 0200000000000000 \
              00 0600000000000000",
         ),
         (
-            Ok(QueryReply::Contained(Read { value: vec![true, false], revision: Revision(6) })),
+            Ok(QueryReply::Contained(Versioned { value: vec![true, false], revision: Revision(6) })),
             "01 00000000 01000000 0200000000000000 01 00 0600000000000000",
         ),
         (
-            Ok(QueryReply::Page(Read { value: page, revision: Revision(6) })),
+            Ok(QueryReply::Page(Versioned { value: page, revision: Revision(6) })),
             "01 00000000 02000000 0100000000000000 0100000000000000 6b 0100000000000000 76 01 0600000000000000",
         ),
         (Ok(QueryReply::Held(Revision(6))), "01 00000000 03000000 0600000000000000"),
@@ -176,7 +176,7 @@ fn truncated_and_extended_commands_are_rejected() {
 }
 
 /// Returns the expected result of [`read_put`].
-fn single_put(command: &Command) -> Option<(&[u8], &[u8], Option<Once>)> {
+fn single_put(command: &Command) -> Option<(&[u8], &[u8], Option<IdempotencyKey>)> {
     match command {
         Command::Txn { txn: Txn { ops }, once } => match &ops[..] {
             [Op::Put { key, value }] => Some((key, value, *once)),
@@ -188,7 +188,7 @@ fn single_put(command: &Command) -> Option<(&[u8], &[u8], Option<Once>)> {
 
 #[test]
 fn read_put_agrees_with_the_full_decoder() {
-    let once = Some(Once { session: SessionId(1), sequence: 2, floor: 1 });
+    let once = Some(IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 });
     let put = |len: usize, once| Command::Txn {
         txn: Txn { ops: vec![Op::Put { key: Bytes::from_static(b"k"), value: vec![b'v'; len].into() }] },
         once,

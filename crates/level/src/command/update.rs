@@ -4,10 +4,10 @@
 //!
 //! | Message | Contents |
 //! |---|---|
-//! | Command | [`Update`], `Option<Once>` |
-//! | Reply to a command | `Result<Updated>` |
-//! | Query | `Option<Revision>`, [`Lookup`] |
-//! | Answer to a query | `Result<Read<Found>>` |
+//! | Command | [`WriteRequest`], `Option<IdempotencyKey>` |
+//! | Reply to a command | `Result<WriteResponse>` |
+//! | Query | `Option<Revision>`, [`ReadRequest`] |
+//! | Answer to a query | `Result<Versioned<ReadResponse>>` |
 
 use std::ops::Bound;
 
@@ -16,8 +16,8 @@ use serde::de::DeserializeOwned;
 
 use super::{BUFFER_BYTES, append, decode, encode, user};
 use crate::{
-    Condition, Error, Expiry, Found, KeyRange, Lookup, Once, Read, Result, Revision, Step, Transaction, Update,
-    Updated, UserId,
+    Condition, Error, Expiry, IdempotencyKey, KeyRange, ReadRequest, ReadResponse, Result, Revision, Step, Transaction,
+    UserId, Versioned, WriteRequest, WriteResponse,
 };
 
 /// Version of these encodings, in their first byte.
@@ -39,13 +39,13 @@ pub(crate) fn unsupported() -> Error {
 }
 
 /// Encodes an update and its idempotency key, for the log.
-pub fn encode_update(update: &Update, once: Option<Once>) -> Bytes {
+pub fn encode_update(update: &WriteRequest, once: Option<IdempotencyKey>) -> Bytes {
     encode_update_of(None, update, once)
 }
 
 /// Encodes an update and its idempotency key, for the log. Replicas execute the update of a user only if the user may do that, from cluster format 3 on.
-pub fn encode_update_of(user: Option<UserId>, update: &Update, once: Option<Once>) -> Bytes {
-    let bytes = if let Update::Transaction(transaction) = update { transaction_bytes(transaction) } else { 0 };
+pub fn encode_update_of(user: Option<UserId>, update: &WriteRequest, once: Option<IdempotencyKey>) -> Bytes {
+    let bytes = if let WriteRequest::Transaction(transaction) = update { transaction_bytes(transaction) } else { 0 };
     append(user::begin(user, BUFFER_BYTES + bytes), VERSION, &(update, once))
 }
 
@@ -53,12 +53,12 @@ pub fn encode_update_of(user: Option<UserId>, update: &Update, once: Option<Once
 ///
 /// # Errors
 /// [`Error::Protocol`] if the bytes are not exactly one update of this version.
-pub fn decode_update(bytes: &[u8]) -> Result<(Update, Option<Once>)> {
+pub fn decode_update(bytes: &[u8]) -> Result<(WriteRequest, Option<IdempotencyKey>)> {
     decode(VERSION, "update", bytes)
 }
 
 /// Encodes the reply to an update.
-pub fn encode_updated(reply: &Result<Updated>) -> Bytes {
+pub fn encode_updated(reply: &Result<WriteResponse>) -> Bytes {
     encode(VERSION, reply, BUFFER_BYTES)
 }
 
@@ -66,12 +66,12 @@ pub fn encode_updated(reply: &Result<Updated>) -> Bytes {
 ///
 /// # Errors
 /// The error in the reply, or [`Error::Protocol`] if the bytes are not a reply.
-pub fn decode_updated(bytes: &[u8]) -> Result<Updated> {
+pub fn decode_updated(bytes: &[u8]) -> Result<WriteResponse> {
     decode_result("reply to an update", bytes)
 }
 
 /// Encodes a lookup at a pinned revision, or at the newest one.
-pub fn encode_lookup(at: Option<Revision>, lookup: &Lookup) -> Bytes {
+pub fn encode_lookup(at: Option<Revision>, lookup: &ReadRequest) -> Bytes {
     encode(VERSION, &(at, lookup), BUFFER_BYTES)
 }
 
@@ -79,12 +79,12 @@ pub fn encode_lookup(at: Option<Revision>, lookup: &Lookup) -> Bytes {
 ///
 /// # Errors
 /// [`Error::Protocol`] if the bytes are not exactly one lookup of this version.
-pub fn decode_lookup(bytes: &[u8]) -> Result<(Option<Revision>, Lookup)> {
+pub fn decode_lookup(bytes: &[u8]) -> Result<(Option<Revision>, ReadRequest)> {
     decode(VERSION, "lookup", bytes)
 }
 
 /// Encodes the answer to a lookup.
-pub fn encode_found(answer: &Result<Read<Found>>) -> Bytes {
+pub fn encode_found(answer: &Result<Versioned<ReadResponse>>) -> Bytes {
     encode(VERSION, answer, BUFFER_BYTES)
 }
 
@@ -92,7 +92,7 @@ pub fn encode_found(answer: &Result<Read<Found>>) -> Bytes {
 ///
 /// # Errors
 /// The error in the answer, or [`Error::Protocol`] if the bytes are not an answer.
-pub fn decode_found(bytes: &[u8]) -> Result<Read<Found>> {
+pub fn decode_found(bytes: &[u8]) -> Result<Versioned<ReadResponse>> {
     decode_result("answer to a lookup", bytes)
 }
 

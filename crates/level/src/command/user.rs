@@ -10,7 +10,7 @@
 use bytes::Bytes;
 
 use super::{BUFFER_BYTES, decode, encode, encode_lookup, encode_query, encode_reply, encode_updated, is_update};
-use crate::{Error, Lookup, Query, Result, Revision, User, UserCommand, UserId};
+use crate::{Error, Query, ReadRequest, Result, Revision, User, UserCommand, UserId};
 
 /// First byte of a command about users, and of its reply.
 const VERSION: u8 = 3;
@@ -69,7 +69,7 @@ pub fn encode_query_of(user: UserId, query: &Query) -> Bytes {
 }
 
 /// Encodes a lookup on behalf of a user, who then holds the revision that the lookup pins.
-pub fn encode_lookup_of(user: UserId, at: Option<Revision>, lookup: &Lookup) -> Bytes {
+pub fn encode_lookup_of(user: UserId, at: Option<Revision>, lookup: &ReadRequest) -> Bytes {
     with_user(user, &encode_lookup(at, lookup))
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn encode_failure(command: &[u8], error: Error) -> Bytes {
 mod tests {
     use super::*;
     use crate::{
-        Command, SessionId, Update, UserChange, UserRole, encode_command, encode_command_of, encode_update,
+        Command, SessionId, UserChange, UserRole, WriteRequest, encode_command, encode_command_of, encode_update,
         encode_update_of,
     };
 
@@ -108,7 +108,7 @@ mod tests {
         let bytes = encode_command_of(user, &command);
         assert_eq!(bytes[..HEAD_BYTES], *b"\x04\x02\x01\0\0\0\0\0\0");
         assert_eq!(split_user(&bytes), (user, &encode_command(&command)[..]));
-        let update = Update::Grant(std::time::Duration::from_secs(1));
+        let update = WriteRequest::Grant(std::time::Duration::from_secs(1));
         let plain = encode_update(&update, None);
         assert_eq!(split_user(&encode_update_of(user, &update, None)), (user, &plain[..]));
         for other in [&plain[..], b"", b"\x04\0"] {

@@ -3,13 +3,14 @@
 use std::{
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use coracle_core::{LogTime, NodeId};
 use coracle_storage::{Result, StorageError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{
@@ -90,7 +91,7 @@ impl ComparisonFeed {
     /// # Errors
     /// Describes why the state could not be read. The replica then reports that it has no hash.
     pub fn hash_piece(&self) -> std::result::Result<(), String> {
-        let mut hashing = lock(&self.0.hashing);
+        let mut hashing = self.0.hashing.lock();
         let Some(result) = hashing.as_mut().and_then(|next| next().transpose()) else { return Ok(()) };
         *hashing = None;
         let mut state = self.state();
@@ -104,7 +105,7 @@ impl ComparisonFeed {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0.state)
+        self.0.state.lock()
     }
 
     /// Returns the index and the log time of the last command that was not part of a comparison.
@@ -141,7 +142,7 @@ impl ComparisonFeed {
 
     /// Publishes the table after a round has started or ended. `job` hashes the copy with the given ID.
     pub(crate) fn switch_round(&self, table: &Table, job: Option<(u64, Hashing)>) {
-        let mut hashing = lock(&self.0.hashing);
+        let mut hashing = self.0.hashing.lock();
         let mut state = self.state();
         state.report = job.as_ref().map(|(copy, _)| Report { hash: None, copy: *copy });
         state.is_hashing = job.is_some();
@@ -165,9 +166,4 @@ impl fmt::Debug for ComparisonFeed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ComparisonFeed").field("latest", &self.latest()).finish_non_exhaustive()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // After a panic, the worst outcome is a missing report.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

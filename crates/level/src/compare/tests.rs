@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::{
-    Config, Entry, EntryKind, Index, LogTime, MemberRole, Membership, NodeId, Progress, Raft, Recovered, Role, Run,
-    Status, Term, Time,
+    Config, Entry, EntryBatch, EntryKind, Index, LogTime, MemberRole, Membership, NodeId, Progress, Raft, Recovered,
+    Role, Status, Term, Time,
 };
 use coracle_storage::{KvOp, KvStore, StateMachine};
 
@@ -15,8 +15,8 @@ use super::{
     *,
 };
 use crate::{
-    BackupCopy, Command, Error, LevelMachine, LevelOptions, Once, Op, Query, SessionId, SessionLimits, Txn, Update,
-    UserId, decode_reply, encode_command, encode_ordered, encode_query, encode_query_of, encode_update,
+    BackupCopy, Command, Error, IdempotencyKey, LevelMachine, LevelOptions, Op, Query, SessionId, SessionLimits, Txn,
+    UserId, WriteRequest, decode_reply, encode_command, encode_ordered, encode_query, encode_query_of, encode_update,
     map_store::MapStore,
 };
 
@@ -156,7 +156,7 @@ impl Replica {
     fn catch_up(&mut self, log: &[Entry]) {
         for batch in log[self.machine.applied().applied.0 as usize..].chunks([1, 3, 100][self.id as usize - 1]) {
             if self.is_up && !self.is_condemned {
-                let run = Run::new(self.machine.applied().applied.next(), Term(1), batch.to_vec());
+                let run = EntryBatch::new(self.machine.applied().applied.next(), Term(1), batch.to_vec());
                 self.is_condemned = self.machine.apply(&[run], &mut Vec::new()).is_err();
             }
         }
@@ -231,7 +231,7 @@ impl Group {
     }
 }
 
-fn put(key: &'static str, once: Option<Once>) -> Bytes {
+fn put(key: &'static str, once: Option<IdempotencyKey>) -> Bytes {
     encode_command(&Command::Txn { txn: Txn { ops: vec![Op::Put { key: key.into(), value: "v".into() }] }, once })
 }
 
@@ -240,9 +240,10 @@ fn c29_hash_ignores_batching_local_pins_snapshots_and_later_writes() {
     let mut group = Group::new();
     group.replicas[1].machine.query(&encode_query(&Query::Hold)).unwrap();
     let session = SessionId(group.log.len() as u64 + 1);
-    let pin = encode_update(&Update::Pin { hold: INTERVAL, revision: None }, None);
+    let pin = encode_update(&WriteRequest::Pin { hold: INTERVAL, revision: None }, None);
     group.append([encode_command(&Command::OpenSession { limits: SessionLimits::default() }), put("b", None), pin]);
-    let writes = |from: u64| (from..from + 7).map(|sequence| put("a", Some(Once { session, sequence, floor: 0 })));
+    let writes =
+        |from: u64| (from..from + 7).map(|sequence| put("a", Some(IdempotencyKey { session, sequence, floor: 0 })));
     group.append(writes(1));
     let snapshot = group.replicas[0].snapshot();
     group.replicas[2].machine.install(Index(group.log.len() as u64), &mut &snapshot[..]).unwrap();
@@ -344,13 +345,16 @@ fn c26_comparison_commands_need_format_5_and_no_client_envelope() {
     let start = encode_comparison_start(false);
     let of_user = [&encode_query_of(UserId::ANYONE, &Query::Hold)[..9], &start].concat();
     let session = encode_command(&Command::OpenSession { limits: SessionLimits::default() });
-    let write = put("a", Some(Once { session: SessionId(2), sequence: 1, floor: 0 }));
+    let write = put("a", Some(IdempotencyKey { session: SessionId(2), sequence: 1, floor: 0 }));
     for (format, command) in [(4, start.clone()), (5, of_user.into()), (5, encode_ordered(SessionId(2), 1, &start))] {
         let mut replica = Replica::open(1, Arc::new(MapStore::new()), Time::ZERO);
         let switch = Entry { kind: EntryKind::Membership, data: voters(3).with_format(format).encode() };
         let entries = [switch].into_iter().chain([session.clone(), write.clone(), command].map(Entry::command));
         let mut replies = Vec::new();
-        replica.machine.apply(&[Run::new(Index(1), Term(1), entries.collect::<Vec<_>>())], &mut replies).unwrap();
+        replica
+            .machine
+            .apply(&[EntryBatch::new(Index(1), Term(1), entries.collect::<Vec<_>>())], &mut replies)
+            .unwrap();
         let refusal = Error::Protocol("invalid command: it has version 6, expected 1".to_owned());
         assert_eq!(decode_reply(&replies[2]), Err(refusal));
         assert_eq!((replica.store.get(b"v").unwrap(), replica.machine.comparisons().hashing()), (None, None));

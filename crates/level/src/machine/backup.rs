@@ -2,15 +2,12 @@
 //!
 //! A backup has the format of the other [snapshots](super::snapshot).
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use coracle_core::LogTime;
 use coracle_storage::{Page, Result, SnapshotReader, SnapshotSource, StorageError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::{
@@ -70,7 +67,7 @@ impl BackupFeed {
 
     fn lock(&self) -> MutexGuard<'_, Requests> {
         // Each change is complete before anything can panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

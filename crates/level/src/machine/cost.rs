@@ -3,7 +3,7 @@
 //! The size of a request says little about its cost: a few bytes can count or delete a large range. An estimate only
 //! selects the thread, and never changes a result.
 
-use coracle_core::{EntryKind, LogTime, Run};
+use coracle_core::{EntryBatch, EntryKind, LogTime};
 use coracle_storage::ScanRange;
 
 use super::{
@@ -11,7 +11,7 @@ use super::{
     layout::{self, FIRST_SCAN_ROWS},
 };
 use crate::{
-    Condition, KeyRange, LeaseId, Lookup, Query, Ranked, RankingKeys, Step, Update,
+    Condition, KeyRange, LeaseId, Query, Ranked, RankingKeys, ReadRequest, Step, WriteRequest,
     command::{self, decode_lookup, decode_query, decode_update},
 };
 
@@ -39,8 +39,8 @@ impl Estimate<'_> {
         Estimate { machine, remaining: BUDGET, may_have_deleted: false }
     }
 
-    pub(super) fn entries(&mut self, entries: &[Run]) -> Option<()> {
-        entries.iter().flat_map(Run::entries).try_for_each(|entry| match entry.kind {
+    pub(super) fn entries(&mut self, entries: &[EntryBatch]) -> Option<()> {
+        entries.iter().flat_map(EntryBatch::entries).try_for_each(|entry| match entry.kind {
             EntryKind::Command => self.command(command::split_user(command::split_previous(&entry.data).1).1),
             _ => entry.log_time().map_or(Some(()), |time| self.expiry(time)),
         })
@@ -55,11 +55,13 @@ impl Estimate<'_> {
         // A page has a size limit, but at a pinned revision it also skips any number of newer keys.
         if command::is_update(query) {
             return match decode_lookup(query) {
-                Ok((Some(_), Lookup::Count(_) | Lookup::Open { .. })) => None,
-                Ok((None, Lookup::Count(range))) => self.range(&range),
-                Ok((_, Lookup::TimesToLive(keys) | Lookup::Deadlines(keys))) => self.charge(READ * keys.len()),
-                Ok((_, Lookup::Lease(lease))) => self.lease(lease),
-                Ok((None, Lookup::Open { .. })) | Err(_) => Some(()),
+                Ok((Some(_), ReadRequest::Count(_) | ReadRequest::Open { .. })) => None,
+                Ok((None, ReadRequest::Count(range))) => self.range(&range),
+                Ok((_, ReadRequest::TimesToLive(keys) | ReadRequest::Deadlines(keys))) => {
+                    self.charge(READ * keys.len())
+                }
+                Ok((_, ReadRequest::Lease(lease))) => self.lease(lease),
+                Ok((None, ReadRequest::Open { .. })) | Err(_) => Some(()),
             };
         }
         match decode_query(query) {
@@ -88,19 +90,19 @@ impl Estimate<'_> {
             return Some(());
         }
         match decode_update(data) {
-            Ok((Update::Transaction(transaction), _)) => {
+            Ok((WriteRequest::Transaction(transaction), _)) => {
                 transaction.conditions.iter().try_for_each(|condition| match condition {
                     Condition::Unchanged(range, _) if range.single_key().is_none() => self.range(range),
                     _ => Some(()),
                 })?;
                 transaction.then.iter().chain(&transaction.otherwise).try_for_each(|step| self.step(step))
             }
-            Ok((Update::Revoke(lease), _)) => {
+            Ok((WriteRequest::Revoke(lease), _)) => {
                 self.may_have_deleted = true;
                 self.lease(lease)
             }
             // A renewal checks the owner's roles for each key, unless the result is cached.
-            Ok((Update::KeepAlive(leases), _)) => leases.into_iter().try_for_each(|id| {
+            Ok((WriteRequest::KeepAlive(leases), _)) => leases.into_iter().try_for_each(|id| {
                 let lease = self.machine.expiry.leases.live(id.0, LogTime::ZERO);
                 self.charge(lease.filter(|it| it.owner.is_some() && it.is_writable.is_none()).map_or(0, |it| it.keys))
             }),

@@ -8,7 +8,7 @@ use coracle_core::{Index, Membership};
 use coracle_storage::{KvStore, Result};
 
 use super::{LevelMachine, layout, size};
-use crate::{Error, Expiry, Step, Update};
+use crate::{Error, Expiry, Step, WriteRequest};
 
 /// First format with conditional updates, expiry, leases, replicated pins and watches.
 pub(super) const UPDATES: u32 = 2;
@@ -49,8 +49,8 @@ pub(super) fn decode(value: &[u8]) -> Result<u32> {
 }
 
 /// Returns whether an update has steps that replicas of format 2 do not decode. They do nothing with such a command.
-pub(super) fn needs_collections(update: &Update) -> bool {
-    let Update::Transaction(transaction) = update else { return false };
+pub(super) fn needs_collections(update: &WriteRequest) -> bool {
+    let WriteRequest::Transaction(transaction) = update else { return false };
     let mut steps = transaction.then.iter().chain(&transaction.otherwise);
     steps.any(|step| match step {
         Step::Get(_) | Step::Delete(_) | Step::Increment(..) | Step::Clear { .. } => false,

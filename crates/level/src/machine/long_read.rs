@@ -17,7 +17,7 @@ use super::{
     transaction::{Failure, separate},
 };
 use crate::{
-    Error, Found, KeyRange, QueryReply, Read, Revision, ScanPage, UserId, Value,
+    Error, KeyRange, QueryReply, ReadResponse, Revision, ScanPage, UserId, Value, Versioned,
     command::{encode_answer, encode_found},
     limits::within,
 };
@@ -107,7 +107,7 @@ impl LongRead {
         let pinned = is_pinned.then_some(PinnedRevision { revision: revision.0, pins: &self.pins });
         let view = View { kv: &*self.kv, pinned, expired_at: self.expired_at };
         let reply = |reply| Some(encode_answer(&Ok(reply)));
-        let found = |value| Some(encode_found(&Ok(Read { value, revision })));
+        let found = |value| Some(encode_found(&Ok(Versioned { value, revision })));
         Ok(match &mut self.task {
             Task::Values { keys, values, bytes, bytes_max } => {
                 for key in &keys[values.len()..] {
@@ -124,7 +124,7 @@ impl LongRead {
                     }
                     values.push(value.map(Into::into));
                 }
-                reply(QueryReply::Values(Read { value: std::mem::take(values), revision }))
+                reply(QueryReply::Values(Versioned { value: std::mem::take(values), revision }))
             }
             Task::Contains { keys, found } => {
                 for key in &keys[found.len()..] {
@@ -135,10 +135,10 @@ impl LongRead {
                     budget.spend(1, value.as_ref().map_or(0, |value| value.value.len()));
                     found.push(value.is_some());
                 }
-                reply(QueryReply::Contained(Read { value: std::mem::take(found), revision }))
+                reply(QueryReply::Contained(Versioned { value: std::mem::take(found), revision }))
             }
             Task::Page(pager) => {
-                scan_page(pager, view, budget)?.and_then(|value| reply(QueryReply::Page(Read { value, revision })))
+                scan_page(pager, view, budget)?.and_then(|value| reply(QueryReply::Page(Versioned { value, revision })))
             }
             Task::Open { pager, user, actor, holds_max } => {
                 let Some(page) = scan_page(pager, view, budget)? else { return Ok(None) };
@@ -146,13 +146,13 @@ impl LongRead {
                     let pin = self.pin.get_or_insert_with(|| self.pins.pin_for_read(revision.0));
                     pin.hold(*user, actor.clone()?, *holds_max, self.expired_at)?;
                 }
-                found(Found::Opened(page))
+                found(ReadResponse::Opened(page))
             }
             Task::Count { pager, count } => {
                 let more = pager.advance(view, budget)?;
                 *count += pager.take_entries().len();
                 within("counted_keys_max", COUNTED_KEYS_MAX, *count)?;
-                if more == Some(false) { found(Found::Count(*count as u64)) } else { None }
+                if more == Some(false) { found(ReadResponse::Count(*count as u64)) } else { None }
             }
         })
     }

@@ -38,7 +38,7 @@ mod tests;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_core::{EntryKind, Index, LogTime, Run};
+use coracle_core::{EntryBatch, EntryKind, Index, LogTime};
 use coracle_storage::{
     Applied, FlushJob, KvStore, Page, Queried, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine,
     StorageError,
@@ -63,7 +63,7 @@ use self::{
     users::Users,
 };
 use crate::{
-    ChangeFeed, CommandReply, Committed, Error, Limits, Once, Revision, SessionId, UserFeed,
+    ChangeFeed, CommandReply, Committed, Error, IdempotencyKey, Limits, Revision, SessionId, UserFeed,
     changes::ChangeRecorder,
     command::{self, CommandRef, OpRef, encode_reply, read_command, read_put},
 };
@@ -244,7 +244,7 @@ impl LevelMachine {
         Ok(encode_reply(&reply))
     }
 
-    fn execute_ops(&mut self, index: u64, ops: &[OpRef<'_>], once: Option<Once>) -> Result<Bytes> {
+    fn execute_ops(&mut self, index: u64, ops: &[OpRef<'_>], once: Option<IdempotencyKey>) -> Result<Bytes> {
         let execute =
             |machine: &mut LevelMachine| Ok(encode_reply(&machine.transact(index, ops)?.map(CommandReply::Committed)));
         match once {
@@ -257,7 +257,7 @@ impl LevelMachine {
     fn execute_once(
         &mut self,
         index: u64,
-        once: Once,
+        once: IdempotencyKey,
         reply_bytes: usize,
         execute: impl FnOnce(&mut LevelMachine) -> Result<Bytes>,
         encode_error: impl FnOnce(Error) -> Bytes,
@@ -334,7 +334,7 @@ impl StateMachine for LevelMachine {
         Applied { applied: self.applied, flushed: self.flushed }
     }
 
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<()> {
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         self.is_any_pinned = self.pins.is_any_pinned();
         for entry_batch in entries {
             if entry_batch.first() != self.applied.next() {
@@ -496,7 +496,7 @@ impl StateMachine for LevelMachine {
         cost::Estimate::new(self).query(query).is_some()
     }
 
-    fn is_quick_apply(&self, entries: &[Run]) -> bool {
+    fn is_quick_apply(&self, entries: &[EntryBatch]) -> bool {
         cost::Estimate::new(self).entries(entries).is_some()
     }
 }

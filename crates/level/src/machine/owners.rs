@@ -18,7 +18,7 @@ use super::{
     leases,
     transaction::Failure,
 };
-use crate::{Error, Expiry, LeaseId, Update, UserId, command, limits::within};
+use crate::{Error, Expiry, LeaseId, UserId, WriteRequest, command, limits::within};
 
 /// Kind of the rows of owners.
 pub(super) const OWNER: u8 = b'o';
@@ -120,12 +120,12 @@ impl LevelMachine {
     }
 
     /// Checks that the actor may use the leases and the pin that an update names.
-    pub(super) fn check_owners(&mut self, update: &Update) -> std::result::Result<(), Failure> {
+    pub(super) fn check_owners(&mut self, update: &WriteRequest) -> std::result::Result<(), Failure> {
         if self.actor == Actor::Anyone {
             return Ok(());
         }
         match update {
-            Update::Transaction(transaction) => {
+            WriteRequest::Transaction(transaction) => {
                 for expiry in command::expiries(transaction) {
                     let Expiry::Lease(lease) = expiry else { continue };
                     self.check_lease_owner(lease)?;
@@ -135,20 +135,20 @@ impl LevelMachine {
                     }
                 }
             }
-            Update::KeepAlive(leases) => leases.iter().try_for_each(|lease| self.check_lease_owner(*lease))?,
-            Update::Revoke(lease) => {
+            WriteRequest::KeepAlive(leases) => leases.iter().try_for_each(|lease| self.check_lease_owner(*lease))?,
+            WriteRequest::Revoke(lease) => {
                 self.check_lease_owner(*lease)?;
                 if !self.may_write_keys_of(*lease)? {
                     let why = format!("revoking lease {lease} would delete a key that the user cannot write");
                     return Err(Error::PermissionDenied(why).into());
                 }
             }
-            Update::Pin { revision: Some(revision), .. } | Update::Unpin(revision) => {
+            WriteRequest::Pin { revision: Some(revision), .. } | WriteRequest::Unpin(revision) => {
                 if self.pins.is_replicated(revision.0) && !self.actor.may_use(|| self.pins.owner(revision.0)) {
                     return Err(foreign("pin", revision.0).into());
                 }
             }
-            Update::Grant(_) | Update::Pin { revision: None, .. } => {}
+            WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } => {}
         }
         Ok(())
     }
@@ -172,8 +172,8 @@ impl LevelMachine {
     }
 
     /// Returns whether renewing the leases in an update has to read their keys from the store.
-    pub(super) fn renewal_reads_keys(&self, update: &Update) -> bool {
-        let (Actor::Limited(_), Update::KeepAlive(leases)) = (self.actor, update) else { return false };
+    pub(super) fn renewal_reads_keys(&self, update: &WriteRequest) -> bool {
+        let (Actor::Limited(_), WriteRequest::KeepAlive(leases)) = (self.actor, update) else { return false };
         let live = |id: &LeaseId| self.expiry.leases.live(id.0, self.expiry.time());
         leases.iter().filter_map(live).any(|lease| lease.is_writable.is_none())
     }

@@ -3,14 +3,12 @@
 //! Pins of clients and of snapshot readers belong to one replica, and a restart ends them.
 //! Replicated pins come from the log, and end by its time. Each has a row: the key is `p` and the revision, the value a version byte and the deadline.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::LogTime;
 use coracle_storage::{KvStore, Page, Result};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     batch::Batch,
@@ -79,7 +77,7 @@ impl PinTable {
 impl Pins {
     fn table(&self) -> MutexGuard<'_, PinTable> {
         // No code under this lock panics halfway through a change.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Removes one pin of a client of `user`, if there is one.
@@ -241,7 +239,7 @@ impl Pins {
 
     /// Locks the writing of batches, or waits until the current batch is written.
     pub(super) fn lock_write(&self) -> MutexGuard<'_, ()> {
-        self.write.lock().unwrap_or_else(PoisonError::into_inner)
+        self.write.lock()
     }
 }
 

@@ -15,7 +15,8 @@ use super::{
     transaction::{Failure, separate},
 };
 use crate::{
-    Error, Found, KeyRange, LeaseId, LeaseStatus, Lookup, Query, QueryReply, Read, Revision, ScanSpec, UserId,
+    Error, KeyRange, LeaseId, LeaseStatus, Query, QueryReply, ReadRequest, ReadResponse, Revision, ScanSpec, UserId,
+    Versioned,
     command::{self, decode_query, encode_answer},
     limits::within,
 };
@@ -115,27 +116,27 @@ impl LevelMachine {
         Pager::new(KeyRange { from, to }, reverse, limits)
     }
 
-    fn look_up(&self, user: UserId, at: Option<Revision>, lookup: Lookup) -> Answer<Queried> {
+    fn look_up(&self, user: UserId, at: Option<Revision>, lookup: ReadRequest) -> Answer<Queried> {
         if self.format < format::UPDATES {
             return Err(command::unsupported().into());
         }
         let revision = self.read_revision(at)?;
         let value = match lookup {
-            Lookup::Count(range) => return Ok(self.begin_read(at, Task::count(range))?),
-            Lookup::TimesToLive(keys) => {
-                Found::TimesToLive(self.times_to_live(at, &keys, self.expiry.probable_time())?)
+            ReadRequest::Count(range) => return Ok(self.begin_read(at, Task::count(range))?),
+            ReadRequest::TimesToLive(keys) => {
+                ReadResponse::TimesToLive(self.times_to_live(at, &keys, self.expiry.probable_time())?)
             }
-            Lookup::Deadlines(keys) => Found::Deadlines {
+            ReadRequest::Deadlines(keys) => ReadResponse::Deadlines {
                 now: self.expiry.probable_time().since(LogTime::ZERO),
                 keys: self.times_to_live(at, &keys, LogTime::ZERO)?,
             },
-            Lookup::Lease(lease) => Found::Lease(self.lease(lease)?),
-            Lookup::Open { scan, hold: _ } => {
+            ReadRequest::Lease(lease) => ReadResponse::Lease(self.lease(lease)?),
+            ReadRequest::Open { scan, hold: _ } => {
                 let (pager, actor, holds_max) = (self.pager(scan), self.users.actor(user), self.options.holds_max);
                 return Ok(self.begin_read(at, Task::Open { pager, user, actor, holds_max })?);
             }
         };
-        Ok(Queried::Answer(command::encode_found(&Ok(Read { value, revision }))))
+        Ok(Queried::Answer(command::encode_found(&Ok(Versioned { value, revision }))))
     }
 
     /// Returns the time from `since` until each key expires.

@@ -12,7 +12,7 @@ use super::{
     owners,
     replies::{self, Kept, Replies},
 };
-use crate::{Error, Once, SessionId, SessionLimits, UserId};
+use crate::{Error, IdempotencyKey, SessionId, SessionLimits, UserId};
 
 /// Maximum size of the replies that a session keeps in a cluster of format 1.
 const PENDING_BYTES_MAX: usize = 1 << 20;
@@ -197,7 +197,13 @@ impl Sessions {
     }
 
     /// Decides whether to execute the write in the entry at `index`, whose reply has at most `reply_bytes`.
-    pub(super) fn admit(&mut self, index: u64, once: Once, reply_bytes: usize, batch: &mut Batch) -> Admission {
+    pub(super) fn admit(
+        &mut self,
+        index: u64,
+        once: IdempotencyKey,
+        reply_bytes: usize,
+        batch: &mut Batch,
+    ) -> Admission {
         let id = once.session.0;
         let expired = Admission::Rejected(Error::SessionExpired(once.session));
         let Some(session) = self.table.get_mut(&id) else { return expired };
@@ -233,7 +239,7 @@ impl Sessions {
     }
 
     /// Keeps the reply to an executed write.
-    pub(super) fn keep_reply(&mut self, index: u64, once: Once, reply: &[u8], batch: &mut Batch) {
+    pub(super) fn keep_reply(&mut self, index: u64, once: IdempotencyKey, reply: &[u8], batch: &mut Batch) {
         let Some(session) = self.table.get_mut(&once.session.0) else { return };
         let may_share = self.format >= format::ORDER;
         let before = session.charge();
@@ -319,8 +325,8 @@ impl Session {
 mod tests {
     use super::*;
 
-    fn once(session: u64, sequence: u64, floor: u64) -> Once {
-        Once { session: SessionId(session), sequence, floor }
+    fn once(session: u64, sequence: u64, floor: u64) -> IdempotencyKey {
+        IdempotencyKey { session: SessionId(session), sequence, floor }
     }
 
     fn limits(sessions_max: u32, session_pending_max: u32) -> SessionLimits {
@@ -345,7 +351,7 @@ mod tests {
         }
 
         /// Executes a write if it is admitted. Returns its reply, or a short text for any other decision.
-        fn write(&mut self, once: Once) -> String {
+        fn write(&mut self, once: IdempotencyKey) -> String {
             self.index += 1;
             match self.sessions.admit(self.index, once, 3, &mut self.batch) {
                 Admission::Execute => {

@@ -9,13 +9,11 @@
 //! Data written before the format switch is counted in key order, one bounded step per time entry, so that writes never
 //! wait for a full scan. The cursor is replicated state: all replicas have the same partial total at the same index.
 
-use std::{
-    ops::Bound,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{ops::Bound, sync::Arc};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_storage::{KvStore, Result, ScanRange};
+use parking_lot::Mutex;
 
 use super::{
     LevelMachine,
@@ -56,7 +54,7 @@ pub struct SizeFeed(Arc<Mutex<Option<DataSize>>>);
 impl SizeFeed {
     /// Returns the size after the last applied entry, or `None` before the switch to cluster format 5.
     pub fn get(&self) -> Option<DataSize> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 
@@ -165,7 +163,7 @@ impl LevelMachine {
         let Size { bytes, quota, ref uncounted, .. } = self.size;
         let size = DataSize { bytes, is_counting: uncounted.is_some(), quota: (quota != NO_QUOTA).then_some(quota) };
         let size = (self.format >= format::QUOTA).then_some(size);
-        *self.size_feed.0.lock().unwrap_or_else(PoisonError::into_inner) = size;
+        *self.size_feed.0.lock() = size;
     }
 
     /// Returns whether older data remains to be counted. The leader keeps writing time entries meanwhile.

@@ -20,7 +20,7 @@ use coracle_storage::KvOp;
 use self::support::{Recording, install, key, put, read_all, scan_all, txn};
 use super::*;
 use crate::{
-    Command, Op, Query, QueryReply, Read, ScanPage, ScanSpec, SessionLimits, Txn, Value, command::encode_command,
+    Command, Op, Query, QueryReply, ScanPage, ScanSpec, SessionLimits, Txn, Value, Versioned, command::encode_command,
     decode_answer, decode_reply, encode_query, map_store::MapStore,
 };
 use coracle_core::{Entry, Membership, NodeId, Term};
@@ -31,7 +31,7 @@ fn machine() -> LevelMachine {
 
 fn apply(machine: &mut LevelMachine, entries: Vec<Entry>) -> Vec<crate::Result<CommandReply>> {
     let mut replies = Vec::new();
-    machine.apply(&[Run::new(machine.applied.next(), Term(1), entries)], &mut replies).unwrap();
+    machine.apply(&[EntryBatch::new(machine.applied.next(), Term(1), entries)], &mut replies).unwrap();
     replies.iter().map(|reply| decode_reply(reply)).collect()
 }
 
@@ -91,7 +91,7 @@ fn c26_cluster_format_follows_the_log() {
     }
     assert_eq!(formats, [(1, false), (2, true), (3, true)]);
     let mut other = self::machine();
-    other.apply(&[Run::new(Index(1), Term(1), vec![Entry::noop(); 6])], &mut Vec::new()).unwrap();
+    other.apply(&[EntryBatch::new(Index(1), Term(1), vec![Entry::noop(); 6])], &mut Vec::new()).unwrap();
     assert_ne!(other.state_hash(), machine.state_hash(), "the hash includes the format");
     let snapshot = read_all(&mut *machine.snapshot().unwrap(), 1 << 20);
     install(&mut other, Index(6), &snapshot).unwrap();
@@ -153,7 +153,7 @@ fn c20_invalid_command_returns_an_error_and_changes_nothing() {
 #[test]
 fn entries_after_a_gap_are_rejected() {
     let mut machine = machine();
-    let gap = machine.apply(&[Run::new(Index(2), Term(1), vec![Entry::noop()])], &mut Vec::new());
+    let gap = machine.apply(&[EntryBatch::new(Index(2), Term(1), vec![Entry::noop()])], &mut Vec::new());
     assert!(matches!(gap, Err(StorageError::Invalid(_))));
 }
 
@@ -300,7 +300,7 @@ fn c22_session_survives_a_snapshot_and_a_restart() {
         apply(&mut first, vec![Entry::command(encode_command(&open))]),
         [Ok(CommandReply::SessionOpened(SessionId(1)))]
     );
-    let once = Some(Once { session: SessionId(1), sequence: 1, floor: 0 });
+    let once = Some(IdempotencyKey { session: SessionId(1), sequence: 1, floor: 0 });
     let write = Command::Txn { txn: Txn { ops: vec![Op::Increment { key: key("n"), by: 1 }] }, once };
     let reply = apply(&mut first, vec![Entry::command(encode_command(&write))]);
     let bytes = read_all(&mut *first.snapshot().unwrap(), 1);
@@ -323,7 +323,7 @@ fn c22_repeated_write_returns_its_first_error() {
     let open = Command::OpenSession { limits: SessionLimits::default() };
     apply(&mut machine, vec![Entry::command(encode_command(&open))]);
     commit(&mut machine, vec![put("n", "x")]).unwrap();
-    let once = Some(Once { session: SessionId(1), sequence: 1, floor: 0 });
+    let once = Some(IdempotencyKey { session: SessionId(1), sequence: 1, floor: 0 });
     let write = Command::Txn { txn: Txn { ops: vec![Op::Increment { key: key("n"), by: 1 }] }, once };
     let first = apply(&mut machine, vec![Entry::command(encode_command(&write))]);
     commit(&mut machine, vec![put("n", "1")]).unwrap();
@@ -360,7 +360,7 @@ fn volatile_store_has_no_rows_of_sessions() {
     let open = Command::OpenSession { limits: SessionLimits::default() };
     apply(&mut machine, vec![Entry::command(encode_command(&open))]);
     let write = |sequence, floor| {
-        let once = Some(Once { session: SessionId(1), sequence, floor });
+        let once = Some(IdempotencyKey { session: SessionId(1), sequence, floor });
         let ops = vec![Op::Increment { key: key("n"), by: 1 }];
         vec![Entry::command(encode_command(&Command::Txn { txn: Txn { ops }, once }))]
     };

@@ -15,8 +15,8 @@ use super::{
     transaction::{self, Changes, Failure, Transaction, separate},
 };
 use crate::{
-    Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, Update, Updated, command,
-    limits::within,
+    Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest, WriteResponse,
+    command, limits::within,
 };
 
 /// Maximum number of keys that the conditions of a transaction read in ranges.
@@ -71,24 +71,28 @@ impl LevelMachine {
         }
     }
 
-    fn update(&mut self, index: u64, update: &Update) -> std::result::Result<Updated, Failure> {
+    fn update(&mut self, index: u64, update: &WriteRequest) -> std::result::Result<WriteResponse, Failure> {
         Limits::CEILING.check_update(update)?;
         self.check_owners(update)?;
         Ok(match update {
-            Update::Transaction(transaction) => Updated::Transaction(self.transact_conditionally(index, transaction)?),
-            Update::Grant(ttl) => {
+            WriteRequest::Transaction(transaction) => {
+                WriteResponse::Transaction(self.transact_conditionally(index, transaction)?)
+            }
+            WriteRequest::Grant(ttl) => {
                 let deadline = self.expiry.deadline(*ttl);
                 self.expiry.leases.add(index, *ttl, deadline, self.actor, &mut self.batch)?;
-                Updated::Granted(LeaseId(index))
+                WriteResponse::Granted(LeaseId(index))
             }
-            Update::KeepAlive(leases) => {
-                Updated::KeptAlive(leases.iter().map(|lease| self.keep_alive(*lease)).collect::<Result<_>>()?)
+            WriteRequest::KeepAlive(leases) => {
+                WriteResponse::KeptAlive(leases.iter().map(|lease| self.keep_alive(*lease)).collect::<Result<_>>()?)
             }
-            Update::Revoke(lease) => Updated::Revoked(self.revoke(index, *lease)? as u64),
-            Update::Pin { hold, revision } => Updated::Pinned(self.pin_replicated(index, *hold, *revision)?),
-            Update::Unpin(revision) => {
+            WriteRequest::Revoke(lease) => WriteResponse::Revoked(self.revoke(index, *lease)? as u64),
+            WriteRequest::Pin { hold, revision } => {
+                WriteResponse::Pinned(self.pin_replicated(index, *hold, *revision)?)
+            }
+            WriteRequest::Unpin(revision) => {
                 self.pins.unpin(revision.0, &mut self.batch);
-                Updated::Unpinned
+                WriteResponse::Unpinned
             }
         })
     }
@@ -262,9 +266,9 @@ impl LevelMachine {
 }
 
 /// Returns whether an update reads ranges of rows in the store, which then needs all changes of earlier entries.
-fn reads_ranges(update: &Update) -> bool {
+fn reads_ranges(update: &WriteRequest) -> bool {
     match update {
-        Update::Transaction(transaction) => {
+        WriteRequest::Transaction(transaction) => {
             let mut steps = transaction.then.iter().chain(&transaction.otherwise);
             let reads_range = |condition: &Condition| match condition {
                 Condition::Unchanged(range, _) => range.single_key().is_none(),
@@ -276,7 +280,9 @@ fn reads_ranges(update: &Update) -> bool {
             };
             steps.any(is_range) || transaction.conditions.iter().any(reads_range)
         }
-        Update::Revoke(_) => true,
-        Update::Grant(_) | Update::KeepAlive(_) | Update::Pin { .. } | Update::Unpin(_) => false,
+        WriteRequest::Revoke(_) => true,
+        WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Pin { .. } | WriteRequest::Unpin(_) => {
+            false
+        }
     }
 }

@@ -23,7 +23,8 @@ use super::{
     owners::{self, Actor, OWNER},
 };
 use crate::{
-    Command, Error, Expiry, Limits, Once, Update, User, UserChange, UserCommand, UserFeed, UserId, UserRole, UserTable,
+    Command, Error, Expiry, IdempotencyKey, Limits, User, UserChange, UserCommand, UserFeed, UserId, UserRole,
+    UserTable, WriteRequest,
     command::{self, decode_command, decode_update, encode_administered},
     limits::within,
 };
@@ -256,25 +257,25 @@ impl LevelMachine {
         user.check_update(&update)?;
         self.check_session(user, once)?;
         match &update {
-            Update::Transaction(transaction) => {
+            WriteRequest::Transaction(transaction) => {
                 for expiry in command::expiries(transaction) {
                     if let Expiry::Lease(lease) = expiry {
                         self.check_owner(user, lease.0)?;
                     }
                 }
             }
-            Update::KeepAlive(leases) => leases.iter().try_for_each(|lease| self.check_owner(user, lease.0))?,
-            Update::Revoke(lease) => self.check_owner(user, lease.0)?,
-            Update::Pin { revision: Some(revision), .. } | Update::Unpin(revision) => {
+            WriteRequest::KeepAlive(leases) => leases.iter().try_for_each(|lease| self.check_owner(user, lease.0))?,
+            WriteRequest::Revoke(lease) => self.check_owner(user, lease.0)?,
+            WriteRequest::Pin { revision: Some(revision), .. } | WriteRequest::Unpin(revision) => {
                 self.check_owner(user, revision.0)?;
             }
-            Update::Grant(_) | Update::Pin { revision: None, .. } => return Ok(true),
+            WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } => return Ok(true),
         }
         Ok(false)
     }
 
     /// Checks that a write does not use the session of another user. Its reply could be the one to a write of that user.
-    fn check_session(&self, user: &User, once: Option<Once>) -> crate::Result<()> {
+    fn check_session(&self, user: &User, once: Option<IdempotencyKey>) -> crate::Result<()> {
         match once {
             Some(once) if self.check_owner(user, once.session.0).is_err() => Err(Error::SessionExpired(once.session)),
             _ => Ok(()),

@@ -18,15 +18,15 @@ fn put(name: &'static str, value: &'static str, expiry: Expiry) -> Step {
 }
 
 async fn transact(kv: &MemoryKv, conditions: Vec<Condition>, then: Vec<Step>, otherwise: Vec<Step>) -> Result<Outcome> {
-    match kv.update(Update::Transaction(Transaction { conditions, then, otherwise }), None).await? {
-        Updated::Transaction(outcome) => Ok(outcome),
+    match kv.update(WriteRequest::Transaction(Transaction { conditions, then, otherwise }), None).await? {
+        WriteResponse::Transaction(outcome) => Ok(outcome),
         other => panic!("expected a transaction's outcome, got {other:?}"),
     }
 }
 
 async fn grant(kv: &MemoryKv, ttl: Duration) -> LeaseId {
-    match kv.update(Update::Grant(ttl), None).await {
-        Ok(Updated::Granted(lease)) => lease,
+    match kv.update(WriteRequest::Grant(ttl), None).await {
+        Ok(WriteResponse::Granted(lease)) => lease,
         other => panic!("expected a lease, got {other:?}"),
     }
 }
@@ -89,7 +89,8 @@ async fn keys_expire_by_their_time_to_live_and_with_their_lease() {
     ];
     transact(&kv, vec![], steps, vec![]).await.unwrap();
     let keys = ["ttl", "leased", "renewed", "stays", "none"].map(key).to_vec();
-    let Found::TimesToLive(left) = kv.lookup(ReadAt::Stale, Lookup::TimesToLive(keys.clone())).await.unwrap().value
+    let ReadResponse::TimesToLive(left) =
+        kv.lookup(ReadAt::Stale, ReadRequest::TimesToLive(keys.clone())).await.unwrap().value
     else {
         panic!("expected times to live")
     };
@@ -98,18 +99,18 @@ async fn keys_expire_by_their_time_to_live_and_with_their_lease() {
     kv.commit(Txn { ops: vec![crate::Op::Put { key: key("renewed"), value: key("2") }] }, None).await.unwrap();
 
     tokio::time::advance(SECOND / 2).await;
-    let kept = kv.update(Update::KeepAlive(vec![lease, LeaseId(999)]), None).await;
-    assert_eq!(kept, Ok(Updated::KeptAlive(vec![true, false])));
+    let kept = kv.update(WriteRequest::KeepAlive(vec![lease, LeaseId(999)]), None).await;
+    assert_eq!(kept, Ok(WriteResponse::KeptAlive(vec![true, false])));
     tokio::time::advance(SECOND).await;
     let present = |kv: &MemoryKv| kv.contains_many(ReadAt::Stale, keys.clone()).now_or_never().unwrap().unwrap().value;
     assert_eq!(present(&kv), [false, true, true, true, false]);
-    let status = kv.lookup(ReadAt::Stale, Lookup::Lease(lease)).await.unwrap().value;
+    let status = kv.lookup(ReadAt::Stale, ReadRequest::Lease(lease)).await.unwrap().value;
     assert!(
-        matches!(status, Found::Lease(Some(LeaseStatus { ttl, keys, .. })) if ttl == 2 * SECOND && keys == ["leased"])
+        matches!(status, ReadResponse::Lease(Some(LeaseStatus { ttl, keys, .. })) if ttl == 2 * SECOND && keys == ["leased"])
     );
     tokio::time::advance(2 * SECOND).await;
     assert_eq!(present(&kv), [false, false, true, true, false]);
-    assert_eq!(kv.lookup(ReadAt::Stale, Lookup::Lease(lease)).await.unwrap().value, Found::Lease(None));
+    assert_eq!(kv.lookup(ReadAt::Stale, ReadRequest::Lease(lease)).await.unwrap().value, ReadResponse::Lease(None));
     let late = transact(&kv, vec![], vec![put("late", "1", Expiry::Lease(lease))], vec![]).await;
     assert_eq!(late, Err(Error::LeaseExpired(lease)));
 }
@@ -119,8 +120,8 @@ async fn copy_of_a_key_expires_with_it() {
     let kv = MemoryKv::new();
     transact(&kv, vec![], vec![put("a", "1", Expiry::After(SECOND))], vec![]).await.unwrap();
     let deadline = async |name| {
-        let found = kv.lookup(ReadAt::Stale, Lookup::Deadlines(vec![key(name)])).await.unwrap().value;
-        let Found::Deadlines { now, keys } = found else { panic!("expected deadlines: {found:?}") };
+        let found = kv.lookup(ReadAt::Stale, ReadRequest::Deadlines(vec![key(name)])).await.unwrap().value;
+        let ReadResponse::Deadlines { now, keys } = found else { panic!("expected deadlines: {found:?}") };
         let deadline = keys[0].unwrap().unwrap();
         assert!(deadline > now);
         deadline
@@ -162,11 +163,11 @@ async fn watch_reports_changes_and_expirations_in_order() {
 async fn pin_keeps_a_revision_until_its_deadline() {
     let kv = MemoryKv::new();
     transact(&kv, vec![], vec![put("a", "old", Expiry::Never)], vec![]).await.unwrap();
-    let pin = |revision| kv.update(Update::Pin { hold: SECOND, revision }, None);
-    let Ok(Updated::Pinned(pinned)) = pin(None).await else { panic!("expected a pin") };
+    let pin = |revision| kv.update(WriteRequest::Pin { hold: SECOND, revision }, None);
+    let Ok(WriteResponse::Pinned(pinned)) = pin(None).await else { panic!("expected a pin") };
     transact(&kv, vec![], vec![put("a", "new", Expiry::Never)], vec![]).await.unwrap();
     tokio::time::advance(SECOND / 2).await;
-    assert_eq!(pin(Some(pinned)).await, Ok(Updated::Pinned(pinned)));
+    assert_eq!(pin(Some(pinned)).await, Ok(WriteResponse::Pinned(pinned)));
     tokio::time::advance(SECOND).await;
     assert_eq!(value(&kv, ReadAt::Revision(pinned), "a").await.unwrap().unwrap(), "old");
     tokio::time::advance(SECOND).await;
@@ -181,25 +182,25 @@ async fn opened_scan_pins_its_revision_only_if_pages_follow() {
     for (limit, more) in [(1, true), (2, false)] {
         let KeyRange { from, to } = KeyRange::all();
         let scan = ScanSpec { from, to, reverse: false, limit, values: true };
-        let opened = kv.lookup(ReadAt::Linearizable, Lookup::Open { scan, hold: SECOND }).await.unwrap();
-        assert!(matches!(opened.value, Found::Opened(page) if page.more == more));
+        let opened = kv.lookup(ReadAt::Linearizable, ReadRequest::Open { scan, hold: SECOND }).await.unwrap();
+        assert!(matches!(opened.value, ReadResponse::Opened(page) if page.more == more));
         let read = value(&kv, ReadAt::Revision(opened.revision), "b").await;
         assert_eq!(read.is_ok(), more);
         kv.release(opened.revision).await.unwrap();
     }
-    let count = kv.lookup(ReadAt::Stale, Lookup::Count(KeyRange::prefix("b"))).await.unwrap();
-    assert_eq!(count.value, Found::Count(1));
+    let count = kv.lookup(ReadAt::Stale, ReadRequest::Count(KeyRange::prefix("b"))).await.unwrap();
+    assert_eq!(count.value, ReadResponse::Count(1));
 }
 
 #[tokio::test]
 async fn repeated_update_returns_its_first_result() {
     let kv = MemoryKv::new();
     let session = kv.open_session().await.unwrap();
-    let once = Some(Once { session, sequence: 1, floor: 0 });
+    let once = Some(IdempotencyKey { session, sequence: 1, floor: 0 });
     let then = vec![Step::Increment(key("n"), 1)];
-    let update = Update::Transaction(Transaction { then, ..Transaction::default() });
+    let update = WriteRequest::Transaction(Transaction { then, ..Transaction::default() });
     let first = kv.update(update.clone(), once).await;
-    assert!(matches!(&first, Ok(Updated::Transaction(outcome)) if outcome.results == [StepResult::Integer(1)]));
+    assert!(matches!(&first, Ok(WriteResponse::Transaction(outcome)) if outcome.results == [StepResult::Integer(1)]));
     assert_eq!(kv.update(update, once).await, first);
     assert_eq!(value(&kv, ReadAt::Linearizable, "n").await.unwrap().unwrap(), "1");
 }

@@ -3,13 +3,14 @@
 use std::{
     future::Future,
     pin::Pin,
-    sync::{Mutex, PoisonError, Weak},
+    sync::Weak,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use coracle_storage::StateMachine;
 use futures_core::Stream;
+use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     time::{Instant, Sleep, sleep_until},
@@ -34,7 +35,7 @@ impl ExpiringWatch {
     /// Deletes the keys that have expired. Returns the time at which the next one does.
     fn expire(&self) -> Option<Instant> {
         let store = self.store.upgrade()?;
-        let mut inner = store.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = store.lock();
         // The next operation on the store reports an error.
         let _ = inner.expire();
         let next = inner.machine.next_deadline()?;

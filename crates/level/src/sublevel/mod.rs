@@ -19,7 +19,7 @@ use crate::{
     Clear, Codec, Counter, Encode, EncodeRange, Expiry, KeyCodec, Level, PendingWrite, ReadAt, Result, Revision, Scan,
     WriteBatch, Written,
     codec::{encode_after, strip_prefix},
-    shell::Hooks,
+    db::Hooks,
 };
 
 /// Part of a store whose keys begin with a name, and have the codec `K`. Its values have the codec `V`. [`Level::sublevel`] opens it.

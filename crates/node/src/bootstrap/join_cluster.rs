@@ -12,7 +12,7 @@ use super::{
     moved::{START_CHECK_MAX, ask_all, question_for},
     persist::Restored,
 };
-use crate::{FoundingMode, GroupOptions, inbox::Control, known_peers::MembershipHint, shared_state::MembershipState};
+use crate::{BootstrapMode, GroupOptions, inbox::Control, known_peers::MembershipHint, shared_state::MembershipState};
 
 /// Time between two rounds of requests.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub(super) async fn join_cluster(
     state.begin_joining();
     let accepted = async {
         match &options.founding {
-            FoundingMode::Join(members) => {
+            BootstrapMode::Join(members) => {
                 request_until_accepted(state, transport, members, options.join_role, missing).await
             }
             _ => loop {
@@ -54,7 +54,7 @@ pub(super) async fn check_own_cluster(
     transport: &Arc<dyn Transport>,
     restored: &Restored,
 ) -> Result<(), JoinRefusal> {
-    let FoundingMode::Join(members) = &options.founding else { return Ok(()) };
+    let BootstrapMode::Join(members) = &options.founding else { return Ok(()) };
     if restored.first_membership().is_none_or(|first| first.node(own.id).is_none()) {
         return Ok(());
     }
@@ -177,7 +177,7 @@ pub(super) async fn request_round(
 
 impl Background {
     /// Repeats the request until this node is a member: the leader that accepted it may have lost its leadership.
-    pub(super) async fn keep_joining(mut self, founding: FoundingMode, role: JoinRole) {
+    pub(super) async fn keep_joining(mut self, founding: BootstrapMode, role: JoinRole) {
         let mut reported = None;
         while self.state.membership() == MembershipState::Joining && self.wait(REQUEST_INTERVAL).await {
             let membership = self.status.borrow().membership.clone();

@@ -1,15 +1,12 @@
 //! Requests of nodes that ask to join the cluster, on the members' side.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use coracle_core::{
     Index, MemberRole, Membership, MembershipChange, NodeId, NodeRecord, Progress, RejectReason, Status,
 };
 use coracle_replica::{Asked, Input, JoinAnswer, JoinRefusal, JoinRequest, RequestError, RequestId, Verdict};
+use parking_lot::Mutex;
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
     time::Instant,
@@ -135,7 +132,7 @@ impl JoinRequests {
 
     /// Proposes the change, unless one for the node is in progress. Returns an answer if the change is refused or has to wait.
     fn propose(&self, inbox: &Inbox, record: NodeRecord, now: Instant) -> Option<JoinAnswer> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let id = record.id;
         match state.pending.get_mut(&id).map(oneshot::Receiver::try_recv) {
             Some(Err(TryRecvError::Empty)) => return None,
@@ -242,7 +239,7 @@ mod tests {
         let after = |id: u64| start + Duration::from_millis(id);
         let proposed = (0..10_000).filter(|id| is_proposed(&requests, &inbox, *id, after(*id))).count();
         assert_eq!(proposed, BURST_MAX as usize + 9);
-        assert!(requests.state.lock().unwrap().limiter.backoffs.len() <= proposed);
+        assert!(requests.state.lock().limiter.backoffs.len() <= proposed);
     }
 
     #[test]

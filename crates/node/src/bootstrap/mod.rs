@@ -61,7 +61,7 @@ pub(crate) use self::{
     state::BootstrapState,
 };
 use crate::{
-    Configuration, DiscoveredNodes, FoundingMode, GroupOptions, StartError,
+    BootstrapMode, Configuration, DiscoveredNodes, GroupOptions, StartError,
     inbox::Inbox,
     process::{Resources, blocking},
     shared_state::{MembershipState, SharedNodeState},
@@ -105,15 +105,15 @@ pub(crate) async fn bootstrap(
         return Err(StorageError::damaged("the log", what).into());
     }
     let peers: &[Address] = match &options.founding {
-        FoundingMode::Alone => {
+        BootstrapMode::Alone => {
             tracing::info!("no peers are given: bootstrapping a cluster of this node alone");
             &[]
         }
-        FoundingMode::Peers(peers) => peers,
-        FoundingMode::Join(_) | FoundingMode::Standby => {
+        BootstrapMode::Peers(peers) => peers,
+        BootstrapMode::Join(_) | BootstrapMode::Standby => {
             return join(options, limit, resources, state, transport).await;
         }
-        FoundingMode::Discover(nodes) => return discover(options, nodes, limit, resources, state, transport).await,
+        BootstrapMode::Discover(nodes) => return discover(options, nodes, limit, resources, state, transport).await,
     };
     let forming = form_cluster::form_cluster(&state.bootstrap, transport, peers);
     let (first, membership) = match timeout(limit, forming).await {
@@ -168,13 +168,13 @@ async fn join(
     state: &Arc<SharedNodeState>,
     transport: &Arc<dyn Transport>,
 ) -> Result<(), StartError> {
-    if let FoundingMode::Join(members) = &options.founding
+    if let BootstrapMode::Join(members) = &options.founding
         && members.iter().all(|address| state.own().addresses.contains(&address.to_string()))
     {
         return Err(Configuration::Empty { what: "the list of other nodes to join" }.into());
     }
     let mut missing: Vec<Missing> = match &options.founding {
-        FoundingMode::Join(members) => {
+        BootstrapMode::Join(members) => {
             members.iter().map(|address| (address.to_string(), "no answer yet".to_owned())).collect()
         }
         _ => Vec::new(),
@@ -228,7 +228,7 @@ fn records(membership: &Membership) -> BTreeMap<NodeId, NodeRecord> {
 fn warn_of_ignored_options(options: &GroupOptions, state: &SharedNodeState, restored: &Restored) {
     let own = state.own();
     match (&options.founding, restored.first_membership()) {
-        (FoundingMode::Peers(peers), Some(first)) => {
+        (BootstrapMode::Peers(peers), Some(first)) => {
             let peers: Vec<String> = peers.iter().map(Address::to_string).collect();
             if list_differs(&peers, own.id, &first) {
                 tracing::warn!(
@@ -236,12 +236,12 @@ fn warn_of_ignored_options(options: &GroupOptions, state: &SharedNodeState, rest
                 );
             }
         }
-        (FoundingMode::Peers(_), None) => {
+        (BootstrapMode::Peers(_), None) => {
             tracing::warn!(
                 "this node joined an existing cluster: it only looks at the listed peers for members that have moved"
             );
         }
-        (FoundingMode::Join(_) | FoundingMode::Standby, _) if restored.membership != MembershipState::Joining => {
+        (BootstrapMode::Join(_) | BootstrapMode::Standby, _) if restored.membership != MembershipState::Joining => {
             tracing::warn!("ignored the options to join a cluster: this node already belongs to one");
         }
         _ => {}
@@ -305,7 +305,7 @@ impl Background {
             tokio::spawn(self.clone().measure_disk(reserve).in_current_span());
         }
         let founding = &options.founding;
-        if let FoundingMode::Join(_) | FoundingMode::Discover(_) = founding {
+        if let BootstrapMode::Join(_) | BootstrapMode::Discover(_) = founding {
             tokio::spawn(self.clone().keep_joining(founding.clone(), options.join_role).in_current_span());
         }
         tokio::spawn(self.look_after_members(MovedMembers::new(founding.clone())).in_current_span());

@@ -28,7 +28,7 @@ use tracing::Instrument;
 
 use super::{Background, inquire, reach};
 use crate::{
-    FoundingMode,
+    BootstrapMode,
     inbox::{Control, Request, Waiter},
     moves::{Announced, Claim, texts},
     shared_state::SharedNodeState,
@@ -147,7 +147,7 @@ pub(crate) fn is_current(change: &MembershipChange, membership: &Membership) -> 
 /// Follows the members that have moved or have new metadata, this node among them.
 pub(super) struct MovedMembers {
     /// Has further addresses at which members may be.
-    founding: FoundingMode,
+    founding: BootstrapMode,
     checks: JoinSet<()>,
     /// At most one search for members.
     search: JoinSet<()>,
@@ -159,7 +159,7 @@ pub(super) struct MovedMembers {
 }
 
 impl MovedMembers {
-    pub(super) fn new(founding: FoundingMode) -> MovedMembers {
+    pub(super) fn new(founding: BootstrapMode) -> MovedMembers {
         let [checks, search, change, announcement] = [(); 4].map(|()| JoinSet::new());
         MovedMembers { founding, checks, search, searched_at: None, change, announcement }
     }

@@ -4,7 +4,7 @@
 //! The side log is written together with the group's log.
 
 use bytes::Bytes;
-use coracle_core::{Base, ClusterId, Entry, EntryKind, GroupId, Index, Membership, Recovered, Run, Term};
+use coracle_core::{Base, ClusterId, Entry, EntryBatch, EntryKind, GroupId, Index, Membership, Recovered, Term};
 use coracle_replica::Founder;
 use coracle_storage::{LogBatch, LogStore, MachineId, RecoveredLog, StorageError};
 
@@ -157,7 +157,7 @@ fn repair_first_entry(
         return Ok(false);
     };
     let entry = Entry { kind: EntryKind::Membership, data };
-    let repaired = Run::new(Index(1), Term(1), [entry]).into();
+    let repaired = EntryBatch::new(Index(1), Term(1), [entry]).into();
     log.write(&[LogBatch { repaired, ..LogBatch::append(group, Vec::new()) }])?;
     tracing::warn!("repaired the first entry of the log, which was damaged, from its copy");
     Ok(true)

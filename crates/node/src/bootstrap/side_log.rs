@@ -4,7 +4,7 @@
 //! Either entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
 
 use bytes::Bytes;
-use coracle_core::{Entry, EntryKind, GroupId, HardState, Index, LogRead, Run, Term};
+use coracle_core::{Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Term};
 use coracle_replica::Wire;
 use coracle_storage::{LogBatch, LogStore, MachineId, StorageError};
 
@@ -60,7 +60,7 @@ pub(super) fn replacing_batch(group: GroupId, entries: Vec<Entry>) -> LogBatch {
     LogBatch {
         truncate_from: Some(Index(1)),
         hard_state: Some(HardState { term: Term(1), commit_index: Index(1), ..HardState::default() }),
-        ..LogBatch::append(group, vec![Run::new(Index(1), Term(1), entries)])
+        ..LogBatch::append(group, vec![EntryBatch::new(Index(1), Term(1), entries)])
     }
 }
 

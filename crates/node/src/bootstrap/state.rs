@@ -1,9 +1,6 @@
 //! Progress of a node's bootstrap, and the answers that other nodes get meanwhile.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, MemberRole, NodeRecord, Time};
@@ -12,6 +9,7 @@ use coracle_replica::{
     Step, with_format_max,
 };
 use coracle_storage::MachineId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::known_peers::MembershipHint;
@@ -58,7 +56,7 @@ impl BootstrapState {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Each change is complete before anything can panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the ID of the node's cluster, once the store has it.

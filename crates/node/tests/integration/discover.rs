@@ -6,7 +6,7 @@ use crate::{
     common::{Count, cluster, options, start, stores, wait_until},
     join::spawn_start,
 };
-use coracle_node::{DiscoveredNodes, FoundingMode, Node, NodeOptions, NodeRuntime, StartError, StartOptions};
+use coracle_node::{BootstrapMode, DiscoveredNodes, Node, NodeOptions, NodeRuntime, StartError, StartOptions};
 use coracle_storage::InMemory;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
@@ -15,7 +15,7 @@ use tokio::{runtime::Handle, sync::watch};
 /// Returns the options of a node at `/memory/AT` that searches at the addresses in the channel.
 fn searching(at: u64, found: &watch::Sender<Vec<Address>>, founders: usize) -> NodeOptions {
     let nodes = DiscoveredNodes { addresses: found.subscribe(), founders };
-    NodeOptions { founding: FoundingMode::Discover(nodes), ..options(at, 1) }
+    NodeOptions { founding: BootstrapMode::Discover(nodes), ..options(at, 1) }
 }
 
 async fn wait_for_voters(node: &Node, count: usize) {

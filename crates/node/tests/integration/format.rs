@@ -4,7 +4,7 @@ use crate::common;
 use std::sync::Arc;
 
 use coracle_core::{ConfigError, Event, FORMAT_MAX};
-use coracle_node::{Configuration, FoundingMode, JoinRefusal, Node, NodeEvent, NodeOptions, StartError, StopReason};
+use coracle_node::{BootstrapMode, Configuration, JoinRefusal, Node, NodeEvent, NodeOptions, StartError, StopReason};
 use coracle_storage::Store;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
@@ -78,7 +78,7 @@ async fn c26_nodes_without_the_clusters_format_cannot_join() {
         "a new cluster of one node begins with the latest format"
     );
     let mut old = earlier(2, 1);
-    old.founding = FoundingMode::Join(vec![Address::memory(1)]);
+    old.founding = BootstrapMode::Join(vec![Address::memory(1)]);
     let Err(StartError::NotTakenIn(refusal)) = start(&network, &stores[1], old.clone()).await else {
         panic!("expected a refusal")
     };

@@ -9,7 +9,7 @@ use std::{
 use crate::common::{Count, DEADLINE, DiskStore, Mode, stores, wait_until};
 use coracle_core::{GroupId, Index};
 use coracle_node::{
-    Configuration, Consistency, FoundingMode, GroupOptions, Groups, Node, ProcessOptions, StartError, StopReason,
+    BootstrapMode, Configuration, Consistency, GroupOptions, Groups, Node, ProcessOptions, StartError, StopReason,
 };
 use coracle_storage::{InMemory, Store};
 use coracle_transport::Address;
@@ -32,7 +32,7 @@ async fn open_all(network: &MemoryNetwork, stores: &[Arc<DiskStore>]) -> Vec<Gro
 /// Returns the options of a group on `of` processes at `/memory/1` and so on.
 fn options(group: u64, of: u64) -> GroupOptions {
     let mut options = GroupOptions::new(GroupId(group));
-    options.founding = FoundingMode::Peers((1..=of).map(Address::memory).collect());
+    options.founding = BootstrapMode::Peers((1..=of).map(Address::memory).collect());
     options.replica.raft.heartbeat_interval = Duration::from_millis(50);
     options.replica.raft.election_timeout_min = Duration::from_millis(300);
     options.replica.raft.election_timeout_max = Duration::from_millis(600);

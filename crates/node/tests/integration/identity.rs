@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use crate::common::{DEADLINE, options, start, stores, wait_until};
 use coracle_core::{
-    ClusterId, Entry, EntryKind, GroupId, HardState, Incarnation, Index, Membership, NodeId, Run, Term,
+    ClusterId, Entry, EntryBatch, EntryKind, GroupId, HardState, Incarnation, Index, Membership, NodeId, Term,
 };
 use coracle_node::{Configuration, StartError, StopReason};
 use coracle_replica::{Answer, AnswerState, Inquiry, Question, Wire};
@@ -54,7 +54,7 @@ async fn c02_a_crash_before_the_first_entry_is_in_the_log_does_not_prevent_a_boo
     let entry = Entry { kind: EntryKind::Membership, data: Membership::of_voters([NodeId(9)]).encode() };
     let copy = LogBatch {
         hard_state: Some(HardState { term: Term(1), commit_index: Index(1), ..HardState::default() }),
-        ..LogBatch::append(GroupId(1 | 1 << 63), vec![Run::new(Index(1), Term(1), [entry])])
+        ..LogBatch::append(GroupId(1 | 1 << 63), vec![EntryBatch::new(Index(1), Term(1), [entry])])
     };
     store.log().write(&[copy]).unwrap();
     let node = start(&network, &store, options(1, 1)).await.unwrap();

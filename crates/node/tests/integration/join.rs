@@ -9,7 +9,7 @@ use std::{
 use crate::common::{DEADLINE, DiskStore, Mode, cluster, options, start, stores, wait_until};
 use coracle_core::{CallOff, Event, GroupId, Incarnation, MembershipChange, NodeId, Recovered, RejectReason};
 use coracle_node::{
-    FoundingMode, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, PromotionError, RequestError,
+    BootstrapMode, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, PromotionError, RequestError,
     StartError,
 };
 use coracle_replica::{Answer, AnswerState, Inquiry, Question, Wire};
@@ -18,16 +18,16 @@ use coracle_transport::{Address, Transport};
 use coracle_transport_memory::MemoryNetwork;
 use tokio::task::JoinHandle;
 
-fn options_with(at: u64, mode: FoundingMode) -> NodeOptions {
+fn options_with(at: u64, mode: BootstrapMode) -> NodeOptions {
     NodeOptions { founding: mode, ..options(at, 1) }
 }
 
 pub(crate) fn standby(at: u64) -> NodeOptions {
-    options_with(at, FoundingMode::Standby)
+    options_with(at, BootstrapMode::Standby)
 }
 
 fn joiner(at: u64, members: &[u64]) -> NodeOptions {
-    options_with(at, FoundingMode::Join(members.iter().copied().map(Address::memory).collect()))
+    options_with(at, BootstrapMode::Join(members.iter().copied().map(Address::memory).collect()))
 }
 
 /// Spawns the start of a node, which may have to wait for others.
@@ -243,7 +243,7 @@ async fn c02_nodes_of_other_clusters_cannot_join() {
     let (network, stores) = (MemoryNetwork::new(), stores(3));
     let first = start(&network, &stores[0], options(1, 1)).await.unwrap();
     let second =
-        start(&network, &stores[1], NodeOptions { founding: FoundingMode::Alone, ..options(2, 1) }).await.unwrap();
+        start(&network, &stores[1], NodeOptions { founding: BootstrapMode::Alone, ..options(2, 1) }).await.unwrap();
     first.wait_for_leader(DEADLINE).await.unwrap();
     let refused = join(std::slice::from_ref(&first), 2, JoinRole::Voter).await.unwrap_err();
     let JoinError::Refused { refusal: JoinRefusal::OtherCluster { cluster }, .. } = refused else {
@@ -266,7 +266,7 @@ async fn a_follower_cannot_add_nodes_and_a_node_that_bootstraps_cannot_be_added(
     assert!(matches!(refused, JoinError::NotLeader { .. }), "{refused}");
     let refused = leading.join(&Address::memory(9), JoinRole::Voter).await.unwrap_err();
     assert!(matches!(refused, JoinError::Unreachable { .. }), "{refused}");
-    let bootstrapping = options_with(4, FoundingMode::Peers(vec![Address::memory(9)]));
+    let bootstrapping = options_with(4, BootstrapMode::Peers(vec![Address::memory(9)]));
     let waiting = spawn_start(&network, &stores[3], bootstrapping);
     let refused = join(&nodes, 4, JoinRole::Voter).await.unwrap_err();
     assert!(matches!(refused, JoinError::Refused { refusal: JoinRefusal::Founding, .. }), "{refused}");

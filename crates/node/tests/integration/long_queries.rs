@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Index, Run};
+use coracle_core::{EntryBatch, Index};
 use coracle_node::{Node, StopReason};
 use coracle_replica::Consistency;
 use coracle_storage::{
@@ -56,7 +56,7 @@ impl StateMachine for Machine {
     fn applied(&self) -> Applied {
         self.count.applied()
     }
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<()> {
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         self.count.apply(entries, replies)
     }
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {

@@ -8,7 +8,7 @@ use crate::{
 };
 use coracle_core::{GroupId, NodeId};
 use coracle_node::{
-    FoundingMode, FoundingRefusal, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, StartError,
+    BootstrapMode, FoundingRefusal, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, StartError,
 };
 use coracle_storage::{LogBatch, RecoveredLog, Store};
 use coracle_transport::Address;
@@ -17,7 +17,7 @@ use coracle_transport_memory::MemoryNetwork;
 /// Returns the options of a node at `/memory/AT` that finds its peers at these addresses.
 fn options_at(at: u64, peers: &[u64]) -> NodeOptions {
     let peers = peers.iter().copied().map(Address::memory).collect();
-    NodeOptions { founding: FoundingMode::Peers(peers), ..options(at, 1) }
+    NodeOptions { founding: BootstrapMode::Peers(peers), ..options(at, 1) }
 }
 
 /// Returns the position of a node that does not lead.

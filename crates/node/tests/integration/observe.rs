@@ -13,7 +13,7 @@ use crate::{
 };
 use coracle_core::{NodeId, Role};
 use coracle_node::{
-    AppliedError, BootstrapControl, Consistency, Detail, FoundingMode, JoinRole, LeaveOutError, Node, NodeOptions,
+    AppliedError, BootstrapControl, BootstrapMode, Consistency, Detail, JoinRole, LeaveOutError, Node, NodeOptions,
     NodeRuntime, Observation, Observer, StartError, StartOptions, StopReason,
 };
 use coracle_storage::InMemory;
@@ -43,9 +43,9 @@ async fn start_with(
 async fn a_bootstrap_times_out_and_names_the_nodes_without_an_answer() {
     let elsewhere = || vec![Address::memory(8), Address::memory(9)];
     let cases = [
-        (FoundingMode::Peers(elsewhere()), &["/memory/8", "/memory/9"][..]),
-        (FoundingMode::Join(elsewhere()), &["/memory/8", "/memory/9"][..]),
-        (FoundingMode::Standby, &[][..]),
+        (BootstrapMode::Peers(elsewhere()), &["/memory/8", "/memory/9"][..]),
+        (BootstrapMode::Join(elsewhere()), &["/memory/8", "/memory/9"][..]),
+        (BootstrapMode::Standby, &[][..]),
     ];
     for (founding, expected) in cases {
         let (network, store) = (MemoryNetwork::new(), stores(1).remove(0));

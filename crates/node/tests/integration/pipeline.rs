@@ -14,7 +14,7 @@ use std::{
 
 use crate::common::{DEADLINE, Mode, cluster, cluster_with, options, stores, wait_until};
 use bytes::Bytes;
-use coracle_core::{EntryKind, Index, RejectReason, Run};
+use coracle_core::{EntryBatch, EntryKind, Index, RejectReason};
 use coracle_node::{Consistency, Detail, Node, Observation, Pipeline, Reply, RequestError};
 use coracle_storage::{Applied, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 use coracle_storage_memory::MemoryStore;
@@ -117,12 +117,12 @@ impl StateMachine for Failing {
     fn applied(&self) -> Applied {
         Applied { applied: self.applied, flushed: Index::ZERO }
     }
-    fn apply(&mut self, entries: &[Run], _: &mut Vec<Bytes>) -> coracle_storage::Result<()> {
-        self.has_failed |= entries.iter().flat_map(Run::entries).any(|entry| entry.kind == EntryKind::Command);
+    fn apply(&mut self, entries: &[EntryBatch], _: &mut Vec<Bytes>) -> coracle_storage::Result<()> {
+        self.has_failed |= entries.iter().flat_map(EntryBatch::entries).any(|entry| entry.kind == EntryKind::Command);
         if self.has_failed {
             return Err(StorageError::Invalid("a failure of the test".to_owned()));
         }
-        self.applied = entries.last().map_or(self.applied, Run::last);
+        self.applied = entries.last().map_or(self.applied, EntryBatch::last);
         Ok(())
     }
     fn query(&mut self, _: &[u8]) -> coracle_storage::Result<Bytes> {

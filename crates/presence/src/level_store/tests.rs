@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use coracle_level::{
-    ChangeStream, Committed, Found, Lookup, MemoryKv, Once, Prefix, Read, ReadAt, Revision, ScanPage, ScanSpec,
-    SessionId, Txn, Update as KvUpdate, Updated, Value, WatchSpec,
+    ChangeStream, Committed, IdempotencyKey, MemoryKv, Prefix, ReadAt, ReadRequest, ReadResponse, Revision, ScanPage,
+    ScanSpec, SessionId, Txn, Update as KvUpdate, Value, Versioned, WatchSpec, WriteResponse,
 };
 use tokio::time::timeout;
 
@@ -16,20 +16,20 @@ struct SlowKv(MemoryKv);
 
 #[async_trait]
 impl Kv for SlowKv {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> KvResult<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> KvResult<Versioned<Vec<Option<Value>>>> {
         self.0.get_many(at, keys).await
     }
 
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> KvResult<Read<Vec<bool>>> {
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> KvResult<Versioned<Vec<bool>>> {
         self.0.contains_many(at, keys).await
     }
 
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> KvResult<Read<ScanPage>> {
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> KvResult<Versioned<ScanPage>> {
         sleep(Duration::from_millis(400)).await;
         self.0.page(at, scan).await
     }
 
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> KvResult<Committed> {
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> KvResult<Committed> {
         self.0.commit(txn, once).await
     }
 
@@ -50,11 +50,11 @@ impl Kv for SlowKv {
         self.0.close_session(session).await
     }
 
-    async fn update(&self, update: KvUpdate, once: Option<Once>) -> KvResult<Updated> {
+    async fn update(&self, update: KvUpdate, once: Option<IdempotencyKey>) -> KvResult<WriteResponse> {
         self.0.update(update, once).await
     }
 
-    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> KvResult<Read<Found>> {
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> KvResult<Versioned<ReadResponse>> {
         self.0.lookup(at, lookup).await
     }
 

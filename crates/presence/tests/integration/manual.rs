@@ -20,7 +20,8 @@ fn blocks_of_the_manual_are_in_this_file() {
         let text = fs::read_to_string(docs.join(page)).unwrap();
         let blocks = text.split("```rust\n").skip(1).filter_map(|rest| rest.split("```").next());
         // The other examples for migrating are tests of the crate `coracle`.
-        let blocks: Vec<&str> = blocks.filter(|block| page == "guides/presence.md" || block.contains("Presence::")).collect();
+        let blocks: Vec<&str> =
+            blocks.filter(|block| page == "guides/presence.md" || block.contains("Presence::")).collect();
         assert_eq!(blocks.len(), count, "{page}");
         for block in blocks {
             let indented = |line: &str| if line.is_empty() { "\n".to_owned() } else { format!("    {line}\n") };

@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, ops::Bound, slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Condition, Error, Expiry, Found, KeyRange, Lookup, ReadAt, Revision, ScanPage, ScanSpec, Snapshot, Step,
-    Transaction,
+    Condition, Error, Expiry, KeyRange, ReadAt, ReadRequest, ReadResponse, Revision, ScanPage, ScanSpec, Snapshot,
+    Step, Transaction,
 };
 use futures_util::future;
 use tokio::sync::OwnedSemaphorePermit;
@@ -356,10 +356,14 @@ impl Attempt {
 
     /// Returns the number of keys in a range of the store. Other writes to the range are no conflict.
     pub(crate) async fn range_len(&mut self, mut range: KeyRange) -> Result<usize, Error> {
-        match self.node.db.kv().lookup(self.next_read()?, Lookup::Count(range.clone())).await {
+        match self.node.db.kv().lookup(self.next_read()?, ReadRequest::Count(range.clone())).await {
             Ok(read) => {
                 self.saw(read.revision);
-                return if let Found::Count(keys) = read.value { Ok(keys as usize) } else { Err(work::mismatched()) };
+                return if let ReadResponse::Count(keys) = read.value {
+                    Ok(keys as usize)
+                } else {
+                    Err(work::mismatched())
+                };
             }
             // One lookup counts a limited number of keys, and none in cluster format 1.
             Err(Error::LimitExceeded { .. } | Error::Unsupported(_)) => {}
@@ -386,10 +390,10 @@ impl Attempt {
             None => false,
         };
         self.reads.push(KeyRange::key(key));
-        let lookup = Lookup::Deadlines(vec![key.clone()]);
+        let lookup = ReadRequest::Deadlines(vec![key.clone()]);
         let read = self.node.db.kv().lookup(self.next_read()?, lookup).await?;
         self.saw(read.revision);
-        let Found::Deadlines { now, keys } = read.value else { return Err(work::mismatched()) };
+        let ReadResponse::Deadlines { now, keys } = read.value else { return Err(work::mismatched()) };
         self.log_time = Some(now);
         let found = keys.into_iter().next().flatten().map(|deadline| deadline.map_or(Expiry::Never, Expiry::At));
         Ok(if is_put { found.or(Some(Expiry::Never)) } else { found })

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Answer, Call, Error, KvPipeline, Pipeline, ReadAt, Step, Transaction, Update};
+use coracle_level::{Answer, Call, Error, KvPipeline, Pipeline, ReadAt, Step, Transaction, WriteRequest};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::Instant;
 
@@ -252,7 +252,7 @@ impl Flow {
         let keys = reads.iter().flat_map(|(_, read)| read.keys.iter().cloned());
         let call = if is_logged {
             let transaction = Transaction { then: keys.map(Step::Get).collect(), ..Transaction::default() };
-            Call::Update { update: Update::Transaction(transaction), once: None }
+            Call::Update { update: WriteRequest::Transaction(transaction), once: None }
         } else {
             Call::GetMany { at: self.at, keys: keys.collect() }
         };

@@ -15,14 +15,14 @@ use crate::{access::Credentials, command::Arguments, error, resp::Reply};
 /// Name of the user if a client sends only a password.
 const DEFAULT_USER: &str = "default";
 /// Maximum time until a client has logged in, so that strangers cannot occupy all connections.
-const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Ends the login. The next request logs the client in again if it needs no credentials.
     pub(super) fn log_out(&mut self) {
         if self.login.is_some() {
             self.denied = Some(Error::Unauthenticated("the client has sent no credentials".to_owned()));
-            self.login_end = Instant::now() + LOGIN_TIME_MAX;
+            self.login_end = Instant::now() + LOGIN_TIMEOUT;
             self.decoder.set_limits(FIRST_REQUEST);
         }
     }

@@ -51,7 +51,7 @@ const WRITE_BYTES: usize = 256 << 10;
 /// Maximum size of the buffers of all connections.
 const BUFFERS_MAX: usize = 512 << 20;
 /// Maximum time for a client to accept a part of its replies.
-const WRITE_TIME_MAX: Duration = Duration::from_secs(120);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// See the module.
 pub(crate) struct Connection<S> {
@@ -399,7 +399,7 @@ async fn within_limit<T>(slot: &Slot, is_idle: bool, write: impl Future<Output =
     }
     slot.record_progress(is_idle);
     tokio::select! {
-        written = timeout(WRITE_TIME_MAX, write) => written.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
+        written = timeout(WRITE_TIMEOUT, write) => written.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
         () = poll_fn(|cx| slot.poll_giving_way(cx)) => {
             Err(io::Error::other("the client does not read its replies, and others need the room"))
         }

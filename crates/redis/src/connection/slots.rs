@@ -4,7 +4,7 @@ use std::{
     cmp::Reverse,
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
@@ -12,6 +12,7 @@ use std::{
 };
 
 use futures_util::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Minimum time that a connection has to be idle before it can be closed for others. Its client connects again when necessary.
@@ -62,7 +63,7 @@ impl Default for Slots {
 
 impl Slots {
     fn open(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Usage>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     /// Returns the time since the start, in nanoseconds.

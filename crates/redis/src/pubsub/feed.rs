@@ -21,7 +21,7 @@ use crate::{
 /// Pause between two checks that the node still follows its cluster.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which such a check fails. An ordinary election is over long before.
-const PROBE_TIME_MAX: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a read that has failed during a check.
 const PROBE_RETRY: Duration = Duration::from_millis(100);
 
@@ -143,7 +143,7 @@ async fn until_cut_off(hub: &Weak<Hub>, db: &Level) {
                 sleep(PROBE_RETRY).await;
             }
         };
-        if has_subscribers && timeout(PROBE_TIME_MAX, probe).await.is_err() {
+        if has_subscribers && timeout(PROBE_TIMEOUT, probe).await.is_err() {
             return;
         }
     }

@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap,
     ops::Bound,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -18,6 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_level::{Level, Revision};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::watch, time::timeout};
 
 pub(crate) use self::mailbox::Mailbox;
@@ -37,7 +38,7 @@ const EVENTS: &[u8] = b"__key";
 /// Beginning of the channel with the events of one key.
 const KEYSPACE: &[u8] = b"__keyspace@0__:";
 /// Maximum time for the delivery of the messages that were published before the end of a subscription.
-const DELIVERY_TIME_MAX: Duration = Duration::from_secs(1);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of channels or patterns that are visited while the hub is locked. The runtime's thread may wait for the lock.
 const PAGE_LEN: usize = 256;
 
@@ -108,12 +109,12 @@ impl Hub {
         }
         let (published, mut delivered) = (self.published.load(Ordering::Relaxed), self.delivered.subscribe());
         // The watch may have to wait for a node.
-        let _ = timeout(DELIVERY_TIME_MAX, delivered.wait_for(|revision| *revision >= published)).await;
+        let _ = timeout(DELIVERY_TIMEOUT, delivered.wait_for(|revision| *revision >= published)).await;
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         // No code under this lock panics halfway through a change.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Sends a message to the subscribers of a channel. A keyspace event names its `key`.

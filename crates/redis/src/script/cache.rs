@@ -2,10 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use coracle_level::{User, UserId, UserRole};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     parse::{Statement, parse},
@@ -37,7 +38,7 @@ struct Entry {
 
 impl Scripts {
     fn lock(&self) -> MutexGuard<'_, Cache> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn get(&self, hash: &str) -> Option<Arc<[Statement]>> {

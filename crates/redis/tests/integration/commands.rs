@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Found, Kv, Level, Lookup, MemoryKv, ReadAt};
+use coracle_level::{Kv, Level, MemoryKv, ReadAt, ReadRequest, ReadResponse};
 use tokio::{
     task::yield_now,
     time::{self, sleep, timeout},
@@ -151,8 +151,8 @@ async fn keys_end_after_their_time_to_live() {
 
 /// Returns the time of the log at which a key expires.
 async fn deadline(kv: &dyn Kv, key: &'static str) -> Duration {
-    match kv.lookup(ReadAt::Linearizable, Lookup::Deadlines(vec![Bytes::from(key)])).await.unwrap().value {
-        Found::Deadlines { keys, .. } => keys[0].unwrap().unwrap(),
+    match kv.lookup(ReadAt::Linearizable, ReadRequest::Deadlines(vec![Bytes::from(key)])).await.unwrap().value {
+        ReadResponse::Deadlines { keys, .. } => keys[0].unwrap().unwrap(),
         other => panic!("expected a deadline: {other:?}"),
     }
 }

@@ -11,8 +11,8 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    ChangeStream, Committed, Error, Found, Kv, Lookup, MemoryKv, Once, Read, ReadAt, Result, Revision, ScanPage,
-    ScanSpec, SessionId, Txn, Update, Updated, Value, WatchSpec,
+    ChangeStream, Committed, Error, IdempotencyKey, Kv, MemoryKv, ReadAt, ReadRequest, ReadResponse, Result, Revision,
+    ScanPage, ScanSpec, SessionId, Txn, Value, Versioned, WatchSpec, WriteRequest, WriteResponse,
 };
 use futures_util::{StreamExt, stream};
 use tokio::{sync::Notify, time};
@@ -35,21 +35,21 @@ impl FailingStore {
 
 #[async_trait]
 impl Kv for FailingStore {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         self.check()?;
         self.kv.get_many(at, keys).await
     }
 
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         self.check()?;
         self.kv.contains_many(at, keys).await
     }
 
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
         self.kv.page(at, scan).await
     }
 
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
         self.kv.commit(txn, once).await
     }
 
@@ -69,11 +69,11 @@ impl Kv for FailingStore {
         self.kv.close_session(session).await
     }
 
-    async fn update(&self, update: Update, once: Option<Once>) -> Result<Updated> {
+    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         self.kv.update(update, once).await
     }
 
-    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
         self.kv.lookup(at, lookup).await
     }
 

@@ -13,8 +13,9 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    Answer, Call, ChangeStream, Committed, Error, Found, Kv, KvPipeline, Lookup, MemoryKv, Once, Op, Pipeline, Read,
-    ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId, Txn, Update, Updated, Value, WatchSpec,
+    Answer, Call, ChangeStream, Committed, Error, IdempotencyKey, Kv, KvPipeline, MemoryKv, Op, Pipeline, ReadAt,
+    ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec, SessionId, Txn, Value, Versioned, WatchSpec,
+    WriteRequest, WriteResponse,
 };
 use tokio::{
     sync::{Mutex, Semaphore},
@@ -80,22 +81,22 @@ impl SlowStore {
 
 #[async_trait]
 impl Kv for SlowStore {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         self.reads.fetch_add(1, Ordering::Relaxed);
         self.count().await;
         self.kv.get_many(at, keys).await
     }
 
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         self.kv.contains_many(at, keys).await
     }
 
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
         self.count().await;
         self.kv.page(at, scan).await
     }
 
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
         self.write(self.kv.commit(txn, once)).await
     }
 
@@ -115,14 +116,14 @@ impl Kv for SlowStore {
         self.kv.close_session(session).await
     }
 
-    async fn update(&self, update: Update, once: Option<Once>) -> Result<Updated> {
+    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         if self.is_first_version.load(Ordering::Relaxed) {
             return Err(Error::Unsupported("the cluster has format 1".to_owned()));
         }
         self.write(self.kv.update(update, once)).await
     }
 
-    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
         self.kv.lookup(at, lookup).await
     }
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use coracle_core::{EntryKind, Index, Input as RaftInput, Run, Runs};
+use coracle_core::{EntryBatch, EntryBatches, EntryKind, Index, Input as RaftInput};
 use coracle_storage::Applied;
 
 use super::Replica;
@@ -17,7 +17,7 @@ pub(super) struct Applying {
     /// Last index that was submitted to the state machine.
     pub(super) submitted: Index,
     /// Entries that were submitted and not yet applied, in order.
-    entries: VecDeque<Runs>,
+    entries: VecDeque<EntryBatches>,
 }
 
 impl Applying {
@@ -27,8 +27,8 @@ impl Applying {
 }
 
 impl Replica {
-    pub(super) fn on_apply(&mut self, entries: Runs) {
-        let Some(last) = entries.last().map(Run::last) else { return };
+    pub(super) fn on_apply(&mut self, entries: EntryBatches) {
+        let Some(last) = entries.last().map(EntryBatch::last) else { return };
         self.applying.submitted = last;
         self.times.note_entries(&entries);
         self.applying.entries.push_back(entries.clone());
@@ -40,7 +40,7 @@ impl Replica {
         let entries = self.applying.entries.pop_front().unwrap_or_default();
         let commands = entries
             .iter()
-            .flat_map(Run::iter)
+            .flat_map(EntryBatch::iter)
             .filter(|(_, entry)| entry.kind == EntryKind::Command)
             .map(|(index, _)| index);
         for (index, reply) in commands.zip(replies) {

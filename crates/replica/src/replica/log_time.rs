@@ -1,6 +1,6 @@
 //! The log time (C27): a leader's time entries, and the clock readings that carry the time between entries to the next leader.
 
-use coracle_core::{Body, Bug, EntryKind, Index, LogTime, Message, Run, TIME_RESOLUTION, Term, Time};
+use coracle_core::{Body, Bug, EntryBatch, EntryKind, Index, LogTime, Message, TIME_RESOLUTION, Term, Time};
 
 use super::Replica;
 use crate::{
@@ -50,7 +50,7 @@ impl LogTimes {
     }
 
     /// Records entries that are submitted to the state machine.
-    pub(super) fn note_entries(&mut self, entries: &[Run]) {
+    pub(super) fn note_entries(&mut self, entries: &[EntryBatch]) {
         for run in entries {
             if run.term() > self.command_term && run.entries().iter().any(|entry| entry.kind == EntryKind::Command) {
                 self.command_term = run.term();

@@ -46,7 +46,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use coracle_core::{
     Body, ConfigError, Fatal, Index, Input as RaftInput, Message, NodeId, Output, Raft, RejectReason, Status, Term,
-    Ticket, Time,
+    Time, WriteSeq,
 };
 
 pub(crate) use self::scrub::{SCRUB_PEER, SCRUB_READ};
@@ -120,7 +120,7 @@ struct Leadership {
 struct DurableTerm {
     term: Term,
     /// Terms whose writes are in flight.
-    pending: VecDeque<(Ticket, Term)>,
+    pending: VecDeque<(WriteSeq, Term)>,
 }
 
 impl Replica {
@@ -467,7 +467,7 @@ impl DurableTerm {
         }
     }
 
-    fn written(&mut self, ticket: Ticket) {
+    fn written(&mut self, ticket: WriteSeq) {
         while let Some((_, term)) = pop_front_if(&mut self.pending, |(issued, _)| *issued <= ticket) {
             self.term = term;
         }

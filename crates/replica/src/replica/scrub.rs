@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_core::{Index, LogRead, NodeId, Run, Time};
+use coracle_core::{EntryBatch, Index, LogRead, NodeId, Time};
 
 use super::Replica;
 use crate::{Completion, Effect};
@@ -90,7 +90,7 @@ impl Replica {
         match (completion, self.scrub.position) {
             (Completion::LogRead { request: SCRUB_READ, result }, Position::Log { next, last }) => {
                 let next = match result {
-                    LogRead::Entries(entries) => entries.last().map_or(last, Run::last).next(),
+                    LogRead::Entries(entries) => entries.last().map_or(last, EntryBatch::last).next(),
                     LogRead::Compacted => next,
                     LogRead::Damaged { at } => self.on_scrubbed_damage(*at),
                 };

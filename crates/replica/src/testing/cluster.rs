@@ -8,8 +8,8 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{
-    Base, Body, Config, Entry, FORMAT_MAX, GroupId, Index, LogTime, Membership, Message, NodeId, Persist, Rng, Run,
-    Time,
+    Base, Body, Config, Entry, EntryBatch, FORMAT_MAX, GroupId, Index, LogTime, Membership, Message, NodeId, Persist,
+    Rng, Time,
 };
 
 use coracle_storage::{LoadedState, LogBatch, LogStore, StateMachine};
@@ -226,7 +226,7 @@ impl Cluster {
     /// Returns the times in the node's log.
     pub(crate) fn log_times(&self, id: NodeId) -> Vec<LogTime> {
         let found = self.nodes[&id].log.recover(GROUP, usize::MAX).unwrap();
-        found.tail.iter().flat_map(Run::entries).filter_map(Entry::log_time).collect()
+        found.tail.iter().flat_map(EntryBatch::entries).filter_map(Entry::log_time).collect()
     }
 
     pub(crate) fn list(&mut self, id: NodeId) -> Vec<u64> {

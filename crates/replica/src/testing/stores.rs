@@ -1,16 +1,16 @@
 //! Minimal stores in memory, and a state machine.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use coracle_core::{Base, Entry, EntryKind, GroupId, HardState, Index, LogRead, Membership, Run, SnapshotMeta, Term};
+use coracle_core::{
+    Base, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership, SnapshotMeta, Term,
+};
 use coracle_storage::{
     Applied, LogBatch, LogStore, RecoveredLog, Result, SnapshotReader, SnapshotSource, SnapshotStore, SnapshotWriter,
     StateMachine, StorageError,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 /// Log of one group.
 #[derive(Debug, Default)]
@@ -33,13 +33,13 @@ impl LogState {
         self.base.index.plus(self.entries.len() as u64)
     }
 
-    fn runs(&self, from: Index) -> Vec<Run> {
-        let mut runs: Vec<Run> = Vec::new();
+    fn runs(&self, from: Index) -> Vec<EntryBatch> {
+        let mut runs: Vec<EntryBatch> = Vec::new();
         let mut index = self.base.index;
         for (term, entry) in &self.entries {
             index = index.next();
             if index >= from {
-                runs.push(Run::new(index, *term, [entry.clone()]));
+                runs.push(EntryBatch::new(index, *term, [entry.clone()]));
             }
         }
         runs
@@ -50,7 +50,7 @@ impl LogState {
             self.entries.truncate((from.0 - self.base.index.next().0) as usize);
             self.damaged.split_off(&from);
         }
-        for (index, entry) in batch.repaired.iter().flat_map(Run::iter) {
+        for (index, entry) in batch.repaired.iter().flat_map(EntryBatch::iter) {
             self.entries[(index.0 - self.base.index.next().0) as usize].1 = entry.clone();
             self.damaged.remove(&index);
         }
@@ -95,7 +95,7 @@ impl MemoryLog {
     }
 
     fn lock(&self) -> MutexGuard<'_, LogState> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 }
 
@@ -107,7 +107,7 @@ impl LogStore for MemoryLog {
         terms.dedup_by_key(|(_, term)| *term);
         let memberships = all
             .iter()
-            .flat_map(Run::iter)
+            .flat_map(EntryBatch::iter)
             .filter(|(index, entry)| entry.kind == EntryKind::Membership && !state.damaged.contains(index))
             .map(|(index, entry)| (index, Membership::decode(entry.data.clone()).unwrap()))
             .collect();
@@ -170,18 +170,18 @@ struct Writer {
 impl MemorySnapshots {
     /// Returns the number of complete snapshots.
     pub(crate) fn count(&self) -> usize {
-        self.whole.lock().unwrap().len()
+        self.whole.lock().len()
     }
 
     /// Changes a byte in each complete snapshot.
     pub(crate) fn damage(&self, at: usize) {
-        let contents: Vec<u64> = self.whole.lock().unwrap().iter().map(|(meta, _)| meta.content).collect();
+        let contents: Vec<u64> = self.whole.lock().iter().map(|(meta, _)| meta.content).collect();
         contents.into_iter().for_each(|content| self.damage_one(content, at));
     }
 
     /// Changes a byte in the snapshot with this content ID.
     pub(crate) fn damage_one(&self, content: u64, at: usize) {
-        for (_, data) in self.whole.lock().unwrap().iter_mut().filter(|(meta, _)| meta.content == content) {
+        for (_, data) in self.whole.lock().iter_mut().filter(|(meta, _)| meta.content == content) {
             let mut bytes = data.to_vec();
             bytes[at] ^= 4;
             *data = bytes.into();
@@ -195,7 +195,7 @@ impl MemorySnapshots {
 
 impl SnapshotStore for MemorySnapshots {
     fn latest(&self) -> Result<Option<SnapshotMeta>> {
-        let whole = self.whole.lock().unwrap();
+        let whole = self.whole.lock();
         Ok(whole.iter().max_by_key(|(meta, _)| meta.last_included_index).map(|(meta, _)| meta.clone()))
     }
 
@@ -204,12 +204,12 @@ impl SnapshotStore for MemorySnapshots {
     }
 
     fn resume(&self, meta: &SnapshotMeta) -> Result<Box<dyn SnapshotWriter>> {
-        let part = self.part.lock().unwrap().take().filter(|(known, _)| known == meta);
+        let part = self.part.lock().take().filter(|(known, _)| known == meta);
         Ok(self.writer(Some(meta.clone()), part.map(|(_, data)| data).unwrap_or_default()))
     }
 
     fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>> {
-        let whole = self.whole.lock().unwrap();
+        let whole = self.whole.lock();
         Ok(whole.iter().find(|(meta, _)| meta.content == content).map(|(_, data)| {
             let from = (offset as usize).min(data.len());
             data.slice(from..(from + len).min(data.len()))
@@ -217,12 +217,12 @@ impl SnapshotStore for MemorySnapshots {
     }
 
     fn keep_only(&self, content: u64) -> Result<()> {
-        self.whole.lock().unwrap().retain(|(meta, _)| meta.content == content);
+        self.whole.lock().retain(|(meta, _)| meta.content == content);
         Ok(())
     }
 
     fn discard(&self, content: u64) -> Result<()> {
-        self.whole.lock().unwrap().retain(|(meta, _)| meta.content != content);
+        self.whole.lock().retain(|(meta, _)| meta.content != content);
         Ok(())
     }
 }
@@ -235,19 +235,19 @@ impl SnapshotWriter for Writer {
     fn write(&mut self, data: &[u8]) -> Result<()> {
         self.data.extend_from_slice(data);
         if let Some(meta) = &self.received {
-            *self.part.lock().unwrap() = Some((meta.clone(), self.data.clone()));
+            *self.part.lock() = Some((meta.clone(), self.data.clone()));
         }
         Ok(())
     }
 
     fn commit(self: Box<Self>, meta: &SnapshotMeta) -> Result<()> {
         if self.received.is_some() {
-            *self.part.lock().unwrap() = None;
+            *self.part.lock() = None;
         }
         if meta.size != self.data.len() as u64 || meta.checksum != crc32fast::hash(&self.data) {
             return Err(StorageError::damaged("a snapshot", "its size or checksum is wrong"));
         }
-        let mut whole = self.whole.lock().unwrap();
+        let mut whole = self.whole.lock();
         whole.retain(|(other, _)| other.content != meta.content);
         whole.push((meta.clone(), self.data.into()));
         Ok(())
@@ -272,7 +272,7 @@ pub(crate) struct List {
 impl List {
     /// Creates the state machine from its flushed state.
     pub(crate) fn new(disk: Option<Disk>) -> List {
-        let (commands, applied) = disk.as_ref().map(|disk| disk.lock().unwrap().clone()).unwrap_or_default();
+        let (commands, applied) = disk.as_ref().map(|disk| disk.lock().clone()).unwrap_or_default();
         List { commands, applied, flushed: applied, disk, is_cleared: false }
     }
 }
@@ -295,7 +295,7 @@ impl StateMachine for List {
         Applied { applied: self.applied, flushed: self.flushed }
     }
 
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<()> {
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         for run in entries {
             assert_eq!(run.first(), self.applied.next(), "entries are missing or repeated");
             self.applied = run.last();
@@ -320,7 +320,7 @@ impl StateMachine for List {
 
     fn flush(&mut self) -> Result<Index> {
         if let Some(disk) = &self.disk {
-            *disk.lock().unwrap() = (self.commands.clone(), self.applied);
+            *disk.lock() = (self.commands.clone(), self.applied);
             self.flushed = self.applied;
         }
         Ok(self.flushed)

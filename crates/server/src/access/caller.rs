@@ -1,10 +1,11 @@
 //! Clients that have logged in.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use coracle::level::{Error, Kv, Result, User, UserId, UserTable};
+use parking_lot::Mutex;
 
-use super::{AccessControl, NEW_STATE_TIME_MAX, REFRESH_TIME_MAX, denied, store::CheckedKv};
+use super::{AccessControl, NEW_STATE_TIMEOUT, REFRESH_TIMEOUT, denied, store::CheckedKv};
 
 /// Client that has logged in. Clones are cheap, and share the roles that were read last.
 #[derive(Clone)]
@@ -80,7 +81,7 @@ impl Caller {
     pub(crate) fn user(&self) -> Result<Arc<User>> {
         let State { access, login, latest } = &*self.0;
         let version = access.version();
-        let mut latest = latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = latest.lock();
         if let Some((known, user)) = &*latest
             && *known == version
         {
@@ -111,7 +112,7 @@ impl Caller {
     pub(crate) async fn check_admin(&self) -> Result<()> {
         let access = &self.0.access;
         // A new node has no users until its state has arrived, although the cluster may have some.
-        let time_max = if access.table().is_empty() { NEW_STATE_TIME_MAX } else { REFRESH_TIME_MAX };
+        let time_max = if access.table().is_empty() { NEW_STATE_TIMEOUT } else { REFRESH_TIMEOUT };
         let is_latest = access.refresh(time_max).await;
         self.check_role()?;
         if is_latest {
@@ -128,7 +129,7 @@ impl Caller {
     pub(crate) async fn check_admin_of_node(&self) -> Result<()> {
         if self.check_role().is_err() {
             // The state of this node may be older than the role.
-            self.0.access.refresh(REFRESH_TIME_MAX).await;
+            self.0.access.refresh(REFRESH_TIMEOUT).await;
         }
         self.check_role()
     }

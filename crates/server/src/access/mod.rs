@@ -32,9 +32,9 @@ use crate::{exit::Outcome, port::Peer};
 /// Name that clients send if they only have a password, as in Redis.
 const NAMELESS: &str = "default";
 /// Maximum time to wait for the latest users, which only the leader knows.
-const REFRESH_TIME_MAX: Duration = Duration::from_secs(1);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for a node without users, whose state may not have arrived yet.
-const NEW_STATE_TIME_MAX: Duration = Duration::from_secs(5);
+const NEW_STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Access control of a node. Clones are cheap.
 #[derive(Clone)]
@@ -70,7 +70,7 @@ impl AccessControl {
         // The state of this node may be older than the user.
         let names_user = credentials.is_some() || peer.certified_user().is_ok();
         if names_user && matches!(login, Err(Error::Unauthenticated(_))) {
-            self.refresh(REFRESH_TIME_MAX).await;
+            self.refresh(REFRESH_TIMEOUT).await;
             if self.version() != version {
                 login = self.authenticate(peer, credentials).await;
             }

@@ -1,13 +1,9 @@
 //! Checks passwords without blocking other requests.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-    thread,
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, thread, time::Duration};
 
 use coracle::level::{Error, Result};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::secret;
@@ -64,7 +60,7 @@ impl PasswordChecks {
         // The permit belongs to the check, which continues if the client gives up.
         let check = tokio::task::spawn_blocking(move || {
             let is_valid = secret::is_password(&password, &stored);
-            let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = known.lock();
             if known.len() >= KNOWN_MAX {
                 known.clear();
             }
@@ -76,6 +72,6 @@ impl PasswordChecks {
     }
 
     fn known(&self, mark: &str) -> Option<bool> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(mark).copied()
+        self.known.lock().get(mark).copied()
     }
 }

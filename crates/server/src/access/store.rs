@@ -13,8 +13,9 @@ use std::{
 
 use bytes::Bytes;
 use coracle::level::{
-    Answer, Call, ChangeStream, Changes, Committed, Error, Found, KeyRange, Kv, Lookup, Once, Pipeline, Read, ReadAt,
-    Result, Revision, ScanPage, ScanSpec, SessionId, Txn, Update, Updated, User, Value, WatchSpec, ended_watch,
+    Answer, Call, ChangeStream, Changes, Committed, Error, IdempotencyKey, KeyRange, Kv, Pipeline, ReadAt, ReadRequest,
+    ReadResponse, Result, Revision, ScanPage, ScanSpec, SessionId, Txn, User, Value, Versioned, WatchSpec,
+    WriteRequest, WriteResponse, ended_watch,
 };
 use futures_util::{Stream, future::BoxFuture};
 
@@ -54,23 +55,23 @@ fn changed() -> Error {
 }
 
 /// Checks the keys of a lease, which are a result of the lookup.
-fn check_found(user: &User, read: &Read<Found>) -> Result<()> {
-    if let Found::Lease(Some(lease)) = &read.value { user.check_keys(&lease.keys) } else { Ok(()) }
+fn check_found(user: &User, read: &Versioned<ReadResponse>) -> Result<()> {
+    if let ReadResponse::Lease(Some(lease)) = &read.value { user.check_keys(&lease.keys) } else { Ok(()) }
 }
 
 #[tonic::async_trait]
 impl Kv for CheckedKv {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         let user = self.check(|user| user.check_keys(&keys))?;
         self.confirm(&user, self.kv.get_many(at, keys).await?)
     }
 
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         let user = self.check(|user| user.check_keys(&keys))?;
         self.confirm(&user, self.kv.contains_many(at, keys).await?)
     }
 
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
         let user = self.check(|user| user.check_scan(&scan))?;
         self.confirm(&user, self.kv.page(at, scan).await?)
     }
@@ -79,7 +80,7 @@ impl Kv for CheckedKv {
     fn commit<'life0, 'async_trait>(
         &'life0 self,
         txn: Txn,
-        once: Option<Once>,
+        once: Option<IdempotencyKey>,
     ) -> BoxFuture<'async_trait, Result<Committed>>
     where
         'life0: 'async_trait,
@@ -117,12 +118,12 @@ impl Kv for CheckedKv {
         Some(Box::new(CheckedPipeline { caller, pipeline, user: None, in_flight: 0, rejected: Vec::new() }))
     }
 
-    async fn update(&self, update: Update, once: Option<Once>) -> Result<Updated> {
+    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         self.check(|user| user.check_update(&update))?;
         self.kv.update(update, once).await
     }
 
-    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
         let user = self.check(|user| user.check_lookup(&lookup))?;
         let read = self.kv.lookup(at, lookup).await?;
         check_found(&user, &read)?;

@@ -4,8 +4,8 @@ use std::future::pending;
 
 use bytes::Bytes;
 use coracle::level::{
-    Committed, KeyRange, MemoryKv, Once, Op, Read, Revision, ScanPage, ScanSpec, SessionId, Txn, UserChange,
-    UserCommand, UserRole, Value, WatchSpec,
+    Committed, IdempotencyKey, KeyRange, MemoryKv, Op, Revision, ScanPage, ScanSpec, SessionId, Txn, UserChange,
+    UserCommand, UserRole, Value, Versioned, WatchSpec,
 };
 use futures_util::{FutureExt, StreamExt};
 
@@ -180,19 +180,19 @@ struct Leaderless(MemoryKv);
 
 #[tonic::async_trait]
 impl Kv for Leaderless {
-    async fn get_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         pending().await
     }
 
-    async fn contains_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         pending().await
     }
 
-    async fn page(&self, _: ReadAt, _: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, _: ReadAt, _: ScanSpec) -> Result<Versioned<ScanPage>> {
         pending().await
     }
 
-    async fn commit(&self, _: Txn, _: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, _: Txn, _: Option<IdempotencyKey>) -> Result<Committed> {
         pending().await
     }
 

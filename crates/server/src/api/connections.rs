@@ -49,7 +49,7 @@ const CANCELLED_MAX: usize = 4096;
 /// Maximum number of connections beyond the limit. They stay open until their clients have the reason for the rejection, or know that they are closed for others. Further ones are closed at once.
 pub(crate) const REJECTIONS_MAX: usize = 16;
 /// Maximum time for a surplus client to send a request, and to read the reason.
-const REJECTION_TIME_MAX: Duration = Duration::from_secs(1);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Protocol of the connections inside TLS.
 const HTTP2: &[u8] = b"h2";
@@ -77,7 +77,7 @@ pub(crate) async fn serve<S, B>(
     let surplus = SurplusConnections::new(&limits);
     // Each connection has a receiver until it ends.
     let connections = watch::Sender::new(false);
-    let confirmation_time_max = goaway::CONFIRMATION_TIME_MAX.min(limits.idle_time_max);
+    let confirmation_time_max = goaway::CONFIRMATION_TIMEOUT.min(limits.idle_time_max);
     let acceptor = Acceptor::new(listener);
     let mut stop = pin!(stop);
     loop {
@@ -162,14 +162,14 @@ impl SurplusConnections {
             let reason = format!("this node has {connections_max} client connections, which is its limit");
             ready(Ok(status::from_error(&LevelError::Unavailable(reason)).into_http()))
         };
-        let stream = ClientStream::new(security.accept(stream).0, REJECTION_TIME_MAX, REJECTION_TIME_MAX);
+        let stream = ClientStream::new(security.accept(stream).0, REJECTION_TIMEOUT, REJECTION_TIMEOUT);
         let activity = stream.activity();
         let service = service_fn(reject);
         let service = service_fn(move |request| grpc::respond(&service, request));
         let connection = self.http.serve_connection(TokioIo::new(stream), service);
         tokio::spawn(async move {
             // An error can be ignored, since the connection ends in any case.
-            let _ = goaway::serve(connection, &activity, pending(), REJECTION_TIME_MAX).await;
+            let _ = goaway::serve(connection, &activity, pending(), REJECTION_TIMEOUT).await;
             drop(permit);
         });
     }

@@ -3,7 +3,7 @@
 //! A connection keeps its last login, so that further requests with the same credentials cost nothing.
 //! Health checks and reflection are open to everybody: probes often support neither credentials nor TLS.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use coracle::{
     client::pb::{
@@ -12,6 +12,7 @@ use coracle::{
     },
     level::Result,
 };
+use parking_lot::Mutex;
 use tonic::codegen::http::{HeaderValue, Request, header::AUTHORIZATION};
 
 use super::{
@@ -123,7 +124,7 @@ impl Gate {
 
     /// Returns the latest client if it has logged in with the same header, and still has access.
     fn latest(&self, authorization: Option<&HeaderValue>) -> Option<Arc<LoggedIn>> {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let latest = self.latest.lock().clone()?;
         Some(latest).filter(|client| client.authorization.as_ref() == authorization && client.caller.user().is_ok())
     }
 
@@ -149,7 +150,7 @@ impl Gate {
         let caller = self.access.log_in(&self.peer, credentials.as_ref()).await?;
         let api = Arc::new(self.open.with_kv(caller.kv()));
         let client = Arc::new(LoggedIn { authorization, caller, api });
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&client));
+        *self.latest.lock() = Some(Arc::clone(&client));
         Ok(client)
     }
 }

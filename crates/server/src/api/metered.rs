@@ -5,7 +5,7 @@ mod watch;
 use std::{
     pin::Pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
@@ -15,6 +15,7 @@ use std::{
 use bytes::Buf;
 use coracle::{client::status, level::Error};
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     time::{Instant, Sleep, sleep},
@@ -202,7 +203,7 @@ impl Activity {
     pub(crate) fn idle_since(&self) -> Option<Instant> {
         // Requests update the time before the counts, so that it has to be read after them.
         let is_idle = self.0.in_flight.load(Ordering::Acquire) == self.0.answered.load(Ordering::Acquire);
-        is_idle.then(|| *self.0.last_use.lock().unwrap_or_else(PoisonError::into_inner))
+        is_idle.then(|| *self.0.last_use.lock())
     }
 
     /// Returns the number of bytes of all requests in flight and unread answers.
@@ -211,7 +212,7 @@ impl Activity {
     }
 
     fn touch(&self) {
-        *self.0.last_use.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.0.last_use.lock() = Instant::now();
     }
 
     /// Returns whether more than one request is in flight.

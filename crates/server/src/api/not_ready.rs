@@ -37,7 +37,7 @@ use crate::port::{Peer, PortSecurity};
 /// Maximum number of bytes of a request. The only ones that are read have at most one address.
 const REQUEST_BYTES_MAX: usize = 4096;
 /// Maximum time until such a request has arrived.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 type HttpResult = Result<http::Response<Body>, Infallible>;
 
@@ -83,7 +83,7 @@ async fn in_time(response: impl Future<Output = HttpResult>) -> HttpResult {
         let reason = "the request did not arrive in time".to_owned();
         Ok(status::from_error(&Error::Unavailable(reason)).into_http())
     };
-    time::timeout(REQUEST_TIME_MAX, response).await.unwrap_or_else(late)
+    time::timeout(REQUEST_TIMEOUT, response).await.unwrap_or_else(late)
 }
 
 /// gRPC service for the operator of a node that waits for listed peers.

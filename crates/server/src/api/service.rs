@@ -485,7 +485,7 @@ mod tests {
 
     /// Client transport that fails all calls and records their paths.
     #[derive(Clone, Default)]
-    struct PathRecorder(Arc<std::sync::Mutex<Vec<String>>>);
+    struct PathRecorder(Arc<parking_lot::Mutex<Vec<String>>>);
 
     impl Service<http::Request<Body>> for PathRecorder {
         type Response = http::Response<Body>;
@@ -497,7 +497,7 @@ mod tests {
         }
 
         fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-            self.0.lock().unwrap().push(request.uri().path().to_owned());
+            self.0.lock().push(request.uri().path().to_owned());
             std::future::ready(Ok(Status::unavailable("").into_http()))
         }
     }
@@ -521,7 +521,7 @@ mod tests {
         assert!(maintenance.backup(pb::BackupRequest {}).await.is_err());
         let kv = [COMMIT, GET_MANY, CONTAINS_MANY, PAGE, EXCHANGE];
         let store = [UPDATE, LOOKUP, WATCH, WATCH_MANY, STORE_EXCHANGE];
-        assert_eq!(*paths.0.lock().unwrap(), [&kv[..], &store, &[BACKUP]].concat());
+        assert_eq!(*paths.0.lock(), [&kv[..], &store, &[BACKUP]].concat());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{goaway::CONFIRMATION_TIME_MAX, metered::Activity};
+use super::{goaway::CONFIRMATION_TIMEOUT, metered::Activity};
 
 /// Maximum number of connections that were closed for new ones, and wait until their clients have confirmed it. They do not count toward the limit.
 pub(super) const CLOSING_MAX: usize = 8;
@@ -19,8 +19,8 @@ const SWEEP_MIN: usize = 16;
 const UNREAD_BYTES_MIN: usize = 64 << 10;
 /// Time until the next search for unread answers if there were none. A search looks at all connections.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Time until the next search after a connection was closed. It returns its bytes within [`CONFIRMATION_TIME_MAX`], and an earlier search would close another one for the same bytes.
-const SEARCH_INTERVAL_AFTER_END: Duration = CONFIRMATION_TIME_MAX.saturating_mul(2);
+/// Time until the next search after a connection was closed. It returns its bytes within [`CONFIRMATION_TIMEOUT`], and an earlier search would close another one for the same bytes.
+const SEARCH_INTERVAL_AFTER_END: Duration = CONFIRMATION_TIMEOUT.saturating_mul(2);
 
 /// Open connections. They are closed when this is dropped.
 pub(crate) struct ConnectionSlots {

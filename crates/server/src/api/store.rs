@@ -5,7 +5,7 @@ use coracle::{
         pb::{self, store_server},
         wire,
     },
-    level::Lookup,
+    level::ReadRequest,
 };
 use tonic::{Request, Response, Streaming};
 
@@ -18,8 +18,8 @@ use super::{
 };
 
 /// Sets the defaults and limits of an opened scan, as for a page and a snapshot.
-pub(super) fn complete_lookup(mut lookup: Lookup) -> Lookup {
-    if let Lookup::Open { scan, hold } = &mut lookup {
+pub(super) fn complete_lookup(mut lookup: ReadRequest) -> ReadRequest {
+    if let ReadRequest::Open { scan, hold } = &mut lookup {
         complete_scan(scan, false);
         *hold = snapshot_lease(*hold);
     }

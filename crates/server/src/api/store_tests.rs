@@ -9,9 +9,9 @@ use coracle::{
         pb::{self, store_client::StoreClient},
     },
     level::{
-        Change, Changes, Condition, Error, Expiry, Found, HandleOptions, Key, KeyRange, Kv, Level, Lookup, MemoryKv,
-        Once, Outcome, Prefix, Read, ReadAt, Revision, ScanSpec, Step, StepResult, Transaction, Update, Updated,
-        WatchSpec,
+        Change, Changes, Condition, Error, Expiry, HandleOptions, IdempotencyKey, Key, KeyRange, Kv, Level, MemoryKv,
+        Outcome, Prefix, ReadAt, ReadRequest, ReadResponse, Revision, ScanSpec, Step, StepResult, Transaction,
+        Versioned, WatchSpec, WriteRequest, WriteResponse,
     },
 };
 use futures_util::{Stream, StreamExt};
@@ -48,9 +48,13 @@ async fn next_changes(watch: &mut (impl Stream<Item = Result<Changes, Error>> + 
     }
 }
 
-fn put_if_absent(key: &'static str) -> Update {
+fn put_if_absent(key: &'static str) -> WriteRequest {
     let then = vec![Step::put(key, "v"), Step::increment("n", 1)];
-    Update::Transaction(Transaction { conditions: vec![Condition::absent(key)], then, otherwise: vec![Step::get(key)] })
+    WriteRequest::Transaction(Transaction {
+        conditions: vec![Condition::absent(key)],
+        then,
+        otherwise: vec![Step::get(key)],
+    })
 }
 
 #[tokio::test]
@@ -58,13 +62,13 @@ async fn c22_repeated_update_returns_the_first_result() {
     let served = start_with(Arc::new(MemoryKv::new()), ApiLimits::default()).await;
     let client = connect(&[&served]).await;
     let session = client.open_session().await.unwrap();
-    let once = |sequence| Some(Once { session, sequence, floor: 0 });
+    let once = |sequence| Some(IdempotencyKey { session, sequence, floor: 0 });
     let first = client.update(put_if_absent("k"), once(1)).await.unwrap();
-    let Updated::Transaction(Outcome { held: true, results, .. }) = &first else { panic!("{first:?}") };
+    let WriteResponse::Transaction(Outcome { held: true, results, .. }) = &first else { panic!("{first:?}") };
     assert_eq!(results[..], [StepResult::Done, StepResult::Integer(1)]);
     assert_eq!(client.update(put_if_absent("k"), once(1)).await, Ok(first));
     let second = client.update(put_if_absent("k"), once(2)).await.unwrap();
-    let Updated::Transaction(Outcome { held: false, results, .. }) = &second else { panic!("{second:?}") };
+    let WriteResponse::Transaction(Outcome { held: false, results, .. }) = &second else { panic!("{second:?}") };
     assert!(matches!(&results[..], [StepResult::Value(Some(value))] if value.value == "v"), "{results:?}");
 }
 
@@ -97,8 +101,10 @@ async fn lookups_and_their_errors_arrive_unchanged() {
     level.put("c", "3").await.unwrap();
     assert_eq!(level.count(..).await.unwrap(), 3);
     let keys = ["b", "c", "d"].map(Bytes::from).to_vec();
-    let found = client.lookup(ReadAt::Linearizable, Lookup::TimesToLive(keys)).await.unwrap().value;
-    assert!(matches!(&found, Found::TimesToLive(times) if matches!(times[..], [Some(Some(_)), Some(None), None])));
+    let found = client.lookup(ReadAt::Linearizable, ReadRequest::TimesToLive(keys)).await.unwrap().value;
+    assert!(
+        matches!(&found, ReadResponse::TimesToLive(times) if matches!(times[..], [Some(Some(_)), Some(None), None]))
+    );
     assert_eq!(lease.status().await.unwrap().unwrap().keys, ["a"]);
     let id = lease.id();
     assert_eq!(lease.revoke().await.unwrap(), 1);
@@ -114,8 +120,9 @@ async fn opened_scan_stays_at_its_revision() {
         level.put(key, "old").await.unwrap();
     }
     let scan = ScanSpec { from: Bound::Unbounded, to: Bound::Unbounded, reverse: false, limit: 2, values: true };
-    let open = Lookup::Open { scan: scan.clone(), hold: Duration::from_secs(60) };
-    let Read { value: Found::Opened(first), revision } = client.lookup(ReadAt::Linearizable, open).await.unwrap()
+    let open = ReadRequest::Open { scan: scan.clone(), hold: Duration::from_secs(60) };
+    let Versioned { value: ReadResponse::Opened(first), revision } =
+        client.lookup(ReadAt::Linearizable, open).await.unwrap()
     else {
         panic!("expected a page")
     };

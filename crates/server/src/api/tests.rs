@@ -17,7 +17,7 @@ use coracle::{
         status, wire,
     },
     core::{Index, NodeId, Term},
-    level::{Error, Kv, Level, MemoryKv, Once, Op, ReadAt, Revision, ScanSpec, SessionId, Txn},
+    level::{Error, IdempotencyKey, Kv, Level, MemoryKv, Op, ReadAt, Revision, ScanSpec, SessionId, Txn},
     transport::Address,
 };
 use tokio::{
@@ -256,14 +256,14 @@ async fn c22_repeated_commit_takes_effect_once() {
     let client = &served.client;
     let session = client.open_session().await.unwrap();
     let txn = Txn { ops: vec![Op::Increment { key: bytes("n"), by: 1 }] };
-    let once = Some(Once { session, sequence: 1, floor: 0 });
+    let once = Some(IdempotencyKey { session, sequence: 1, floor: 0 });
     let first = client.commit(txn.clone(), once).await.unwrap();
     let second = client.commit(txn.clone(), once).await.unwrap();
     assert_eq!((first.integers.clone(), first), (vec![1], second));
     client.close_session(session).await.unwrap();
-    let once = Some(Once { session, sequence: 2, floor: 1 });
+    let once = Some(IdempotencyKey { session, sequence: 2, floor: 1 });
     assert_eq!(client.commit(txn.clone(), once).await, Err(Error::SessionExpired(session)));
-    let once = Some(Once { session: SessionId(12345), sequence: 1, floor: 0 });
+    let once = Some(IdempotencyKey { session: SessionId(12345), sequence: 1, floor: 0 });
     assert_eq!(client.commit(txn, once).await, Err(Error::SessionExpired(SessionId(12345))));
 }
 

@@ -3,11 +3,13 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, Wake, Waker},
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Numbers of the parts that have woken, in this order. Each part is in the queue at most once.
 #[derive(Default)]
@@ -25,7 +27,7 @@ struct State {
 impl WokenParts {
     fn lock(&self) -> MutexGuard<'_, State> {
         // Each change is a single call, so a panic leaves no partial change.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Returns the next part to poll. If there is none, the next one wakes the task of `cx`.

@@ -17,7 +17,7 @@ use coracle::StorageUrl;
 use toml::{Table, Value};
 
 use super::Cli;
-use crate::{secrets::hide_logins, shell::quote};
+use crate::{quote::quote, secrets::hide_logins};
 
 /// ID of the argument without a name.
 const ADDRESSES: &str = "addresses";

@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use coracle::level::{
-    Condition, Error, Expiry, Found, KeyRange, Kv, LeaseId, Level, Lookup, ReadAt, Revision, Step, StepResult,
-    Transaction, Value,
+    Condition, Error, Expiry, KeyRange, Kv, LeaseId, Level, ReadAt, ReadRequest, ReadResponse, Revision, Step,
+    StepResult, Transaction, Value,
 };
 use coracle_redis::copy::without_reserved;
 use serde_json::{Value as Json, json};
@@ -216,9 +216,9 @@ pub(crate) struct TtlArgs {
 /// `coracle ttl`: prints the time until a key expires.
 pub(crate) async fn ttl(cluster: &ClusterArgs, args: TtlArgs) -> Outcome {
     let key = args.notation.bytes(&args.key)?;
-    let lookup = Lookup::TimesToLive(vec![key.clone()]);
+    let lookup = ReadRequest::TimesToLive(vec![key.clone()]);
     let found = connect::client(cluster)?.lookup(ReadAt::Linearizable, lookup).await?.value;
-    let Found::TimesToLive(times) = found else { return Err(connect::mismatched().into()) };
+    let ReadResponse::TimesToLive(times) = found else { return Err(connect::mismatched().into()) };
     let remaining = times.first().copied().flatten().ok_or_else(|| missing(&key))?;
     let millis = remaining.map(|remaining| remaining.as_millis());
     let text = millis.map_or_else(|| "never".to_owned(), |millis| format!("{millis}ms"));
@@ -235,9 +235,9 @@ pub(crate) struct CountArgs {
 
 /// `coracle count`: counts the keys in a range.
 pub(crate) async fn count(cluster: &ClusterArgs, args: CountArgs) -> Outcome {
-    let lookup = Lookup::Count(args.range.range()?);
+    let lookup = ReadRequest::Count(args.range.range()?);
     match connect::client(cluster)?.lookup(args.reads.at(), lookup).await?.value {
-        Found::Count(keys) => out::result(cluster, json!({ "count": keys }), keys),
+        ReadResponse::Count(keys) => out::result(cluster, json!({ "count": keys }), keys),
         _ => Err(connect::mismatched().into()),
     }
 }

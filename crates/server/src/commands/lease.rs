@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use coracle::{
     client::Client,
-    level::{Error, Found, Kv, LeaseId, LeaseStatus, Lookup, ReadAt, Update, Updated},
+    level::{Error, Kv, LeaseId, LeaseStatus, ReadAt, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
 };
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -124,7 +124,7 @@ async fn renew_repeatedly(cluster: &ClusterArgs, client: &Client, leases: &[Leas
 }
 
 async fn renew(client: &Client, leases: &[LeaseId]) -> Result<(), Error> {
-    let Updated::KeptAlive(renewed) = client.update(Update::KeepAlive(leases.to_vec()), None).await? else {
+    let WriteResponse::KeptAlive(renewed) = client.update(WriteRequest::KeepAlive(leases.to_vec()), None).await? else {
         return Err(connect::mismatched());
     };
     let expired = leases.iter().zip(renewed).find(|(_, is_renewed)| !is_renewed);
@@ -132,8 +132,8 @@ async fn renew(client: &Client, leases: &[LeaseId]) -> Result<(), Error> {
 }
 
 async fn status(client: &Client, lease: LeaseId) -> Result<LeaseStatus, Error> {
-    match client.lookup(ReadAt::Linearizable, Lookup::Lease(lease)).await?.value {
-        Found::Lease(status) => status.ok_or(Error::LeaseExpired(lease)),
+    match client.lookup(ReadAt::Linearizable, ReadRequest::Lease(lease)).await?.value {
+        ReadResponse::Lease(status) => status.ok_or(Error::LeaseExpired(lease)),
         _ => Err(connect::mismatched()),
     }
 }

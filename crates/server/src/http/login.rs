@@ -1,8 +1,9 @@
 //! Connections of the HTTP port, and the users on whose behalf they read.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use coracle::level::{Error, Result, UserId};
+use parking_lot::Mutex;
 use tonic::codegen::http::{
     HeaderMap, HeaderValue,
     header::{AUTHORIZATION, HOST},
@@ -60,13 +61,13 @@ impl Connection {
         let caller = served.access.log_in(&self.peer, credentials.as_ref()).await?;
         // An operator's token for recovery has no rights here.
         caller.user()?;
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Some((header.cloned(), caller.clone()));
+        *self.latest.lock() = Some((header.cloned(), caller.clone()));
         Ok(caller)
     }
 
     /// Returns the last login if it had the same header, and is still valid.
     fn known(&self, header: Option<&HeaderValue>) -> Option<Caller> {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest = self.latest.lock();
         let (known, caller) = latest.as_ref()?;
         (known.as_ref() == header && caller.user().is_ok()).then(|| caller.clone())
     }

@@ -24,7 +24,7 @@ use crate::{
 /// Maximum number of connections. Browsers make up to six.
 const CONNECTIONS_MAX: usize = 256;
 /// Maximum time until the head of a request has arrived. Idle connections are closed after it, too.
-const HEAD_TIME_MAX: Duration = Duration::from_secs(30);
+const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes that wait for a client, before its updates are skipped.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
@@ -86,7 +86,7 @@ impl HttpPort {
 async fn accept(listener: TcpListener, security: PortSecurity, state: Arc<PortState>, connections_max: usize) {
     let (acceptor, log) = (Acceptor::new(listener), LogLimit::new(1, LOG_INTERVAL));
     let mut protocol = http1::Builder::new();
-    protocol.timer(TokioTimer::new()).header_read_timeout(HEAD_TIME_MAX).max_buf_size(BUFFER_BYTES_MAX);
+    protocol.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
     // The connections end with this task.
     let (mut slots, scheduler) = (ConnectionSlots::new(connections_max), Scheduler::default());
     loop {

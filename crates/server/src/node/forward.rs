@@ -17,9 +17,9 @@ use super::LocalNode;
 use crate::api::{NodeControl, OperatorResult, to_status};
 
 /// Maximum time for a list or for measurements. Without the leader's list of members, a node answers with its own.
-const READ_TIME_MAX: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for a change. The leader may wait for other nodes.
-const CHANGE_TIME_MAX: Duration = Duration::from_secs(45);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 
 // First byte of a request. The message of the gRPC interface follows.
 pub(super) const MEMBERS: u8 = 1;
@@ -50,7 +50,7 @@ impl LocalNode {
     ) -> Option<OperatorResult<A>> {
         let leader = self.node.status().leader.filter(|leader| *leader != self.node.id())?;
         let request = [&[kind][..], &request.encode_to_vec()].concat();
-        let time_max = if kind == MEMBERS { READ_TIME_MAX } else { CHANGE_TIME_MAX };
+        let time_max = if kind == MEMBERS { READ_TIMEOUT } else { CHANGE_TIMEOUT };
         match self.node.ask_member(leader, request, time_max).await {
             Ok(answer) => Some(decode_answer(&answer)),
             Err(MemberRequestError::Unsupported { .. }) => None,
@@ -60,7 +60,7 @@ impl LocalNode {
 
     /// Requests the measurements of another member. Returns `None` if it does not answer in time, or has a version without them.
     pub(crate) async fn measure_member(&self, member: NodeId) -> Option<pb::Measurements> {
-        let answer = self.node.ask_member(member, vec![MEASURE], READ_TIME_MAX).await.ok()?;
+        let answer = self.node.ask_member(member, vec![MEASURE], READ_TIMEOUT).await.ok()?;
         decode_answer(&answer).ok()
     }
 

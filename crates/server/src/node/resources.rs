@@ -4,13 +4,14 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use coracle::storage::files;
+use parking_lot::Mutex;
 
 /// Time after which the values are read again.
 const AGE_MAX: Duration = Duration::from_secs(1);
@@ -49,12 +50,12 @@ impl ResourceMonitor {
 
     /// Returns the latest values, and has another thread read new ones if they are old. A disk that does not respond therefore delays nobody.
     pub(crate) fn latest(&self) -> Resources {
-        let (read_at, latest) = *self.0.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let (read_at, latest) = *self.0.latest.lock();
         if read_at.elapsed() >= AGE_MAX && !self.0.is_reading.swap(true, Ordering::AcqRel) {
             let state = Arc::clone(&self.0);
             tokio::task::spawn_blocking(move || {
                 let resources = Resources::read(state.directory.as_deref());
-                *state.latest.lock().unwrap_or_else(PoisonError::into_inner) = (Instant::now(), resources);
+                *state.latest.lock() = (Instant::now(), resources);
                 state.is_reading.store(false, Ordering::Release);
             });
         }

@@ -10,8 +10,8 @@ use coracle::{
 use super::next_steps::{self, Steps};
 use crate::{
     exit::{Code, Failure, Outcome, start_code},
+    quote::{holder, quote},
     serve::args::ServeArgs,
-    shell::{holder, quote},
 };
 
 /// Returns the failure for a node that did not start.

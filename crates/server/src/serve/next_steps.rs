@@ -14,8 +14,8 @@ use coracle::{
 
 use crate::{
     cli::WAYS,
+    quote::{holder, quote, rename},
     serve::args::{DEFAULT_DIRECTORY, ServeArgs},
-    shell::{holder, quote, rename},
 };
 
 /// An explanation, and the commands.

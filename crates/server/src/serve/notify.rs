@@ -15,7 +15,7 @@ use tokio::time;
 use crate::exit::Failure;
 
 /// Maximum time to wait for a busy manager. Without READY=1, a service would never start.
-const SEND_TIME_MAX: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// File with the control groups of this process on Linux.
 const CGROUPS: &str = "/proc/self/cgroup";
 
@@ -62,7 +62,7 @@ fn connect(name: &OsStr) -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     socket.connect_addr(&address(name)?)?;
     // A manager that does not read must not block a thread of the runtime for long.
-    socket.set_write_timeout(Some(SEND_TIME_MAX))?;
+    socket.set_write_timeout(Some(SEND_TIMEOUT))?;
     Ok(socket)
 }
 

@@ -7,10 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Body, Entry, EntryKind, Index, LogTime, Message, Run};
+use coracle_core::{Body, Entry, EntryBatch, EntryKind, Index, LogTime, Message};
 use coracle_level::{
-    ChangeStream, Changes, Condition, Expiry, Query, QueryReply, Step, Update, Value, decode_answer, decode_update,
-    encode_query, encode_update,
+    ChangeStream, Changes, Condition, Expiry, Query, QueryReply, Step, Value, WriteRequest, decode_answer,
+    decode_update, encode_query, encode_update,
 };
 use coracle_storage::{
     Applied, KvBatch, KvStore, Page, Rebuild, Result, ScanRange, SnapshotReader, SnapshotSource, StateMachine,
@@ -57,7 +57,7 @@ pub(crate) fn tamper(
 }
 
 impl Tampered {
-    fn change(&mut self, run: &Run) -> Run {
+    fn change(&mut self, run: &EntryBatch) -> EntryBatch {
         let Tampered { machine, change } = self;
         let change = |(index, entry): (Index, &Entry)| match entry.kind {
             EntryKind::Command => {
@@ -65,7 +65,7 @@ impl Tampered {
             }
             EntryKind::Noop | EntryKind::Membership => entry.clone(),
         };
-        Run::new(run.first(), run.term(), run.iter().map(change).collect::<Vec<_>>())
+        EntryBatch::new(run.first(), run.term(), run.iter().map(change).collect::<Vec<_>>())
     }
 }
 
@@ -74,8 +74,8 @@ impl StateMachine for Tampered {
         self.machine.applied()
     }
 
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<()> {
-        let entries: Vec<Run> = entries.iter().map(|run| self.change(run)).collect();
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
+        let entries: Vec<EntryBatch> = entries.iter().map(|run| self.change(run)).collect();
         self.machine.apply(&entries, replies)
     }
 
@@ -130,7 +130,7 @@ impl StateMachine for Tampered {
 
 /// Replaces the conditions of a transaction by their result before the batch.
 fn check_early(machine: &mut dyn StateMachine, _: Index, command: &Bytes) -> Option<Bytes> {
-    let (Update::Transaction(mut transaction), once) = decode_update(command).ok()? else { return None };
+    let (WriteRequest::Transaction(mut transaction), once) = decode_update(command).ok()? else { return None };
     for condition in &mut transaction.conditions {
         let (Condition::Exists(key)
         | Condition::Absent(key)
@@ -146,7 +146,7 @@ fn check_early(machine: &mut dyn StateMachine, _: Index, command: &Bytes) -> Opt
         *condition =
             if holds(condition, read.value.pop()?) { Condition::Absent(never) } else { Condition::Exists(never) };
     }
-    Some(encode_update(&Update::Transaction(transaction), once))
+    Some(encode_update(&WriteRequest::Transaction(transaction), once))
 }
 
 fn holds(condition: &Condition, value: Option<Value>) -> bool {
@@ -160,13 +160,13 @@ fn holds(condition: &Condition, value: Option<Value>) -> bool {
 
 /// Halves the times to live in a transaction.
 fn expire_early(_: &mut dyn StateMachine, _: Index, command: &Bytes) -> Option<Bytes> {
-    let (Update::Transaction(mut transaction), once) = decode_update(command).ok()? else { return None };
+    let (WriteRequest::Transaction(mut transaction), once) = decode_update(command).ok()? else { return None };
     for step in transaction.then.iter_mut().chain(&mut transaction.otherwise) {
         if let Step::Put { expiry: Expiry::After(ttl), .. } = step {
             *ttl /= 2;
         }
     }
-    Some(encode_update(&Update::Transaction(transaction), once))
+    Some(encode_update(&WriteRequest::Transaction(transaction), once))
 }
 
 /// Stream that loses the first changes.

@@ -3,14 +3,12 @@
 use std::{
     io::{IsTerminal, Write, stderr},
     process::ExitCode,
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
 use coracle_sim::{Failure, Options, Plan, Report, run_seed};
+use parking_lot::Mutex;
 
 use super::{Arguments, failing, quietly};
 
@@ -73,7 +71,7 @@ impl Batch {
             // Deletes the progress line.
             drop(write!(stderr(), "\r\x1b[K"));
         }
-        let sum = shared.sum.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let sum = shared.sum.into_inner();
         Sum { took: shared.begun.elapsed(), ..sum }
     }
 }
@@ -88,7 +86,7 @@ impl Shared<'_> {
                 return;
             }
             let result = run_seed(self.batch.from.wrapping_add(seed), &self.batch.options);
-            let mut sum = self.sum.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sum = self.sum.lock();
             match result {
                 Ok(report) => sum.report.add(&report),
                 Err(failure) => {

@@ -1,14 +1,10 @@
 //! Injection of disk faults.
 
-use std::{
-    io,
-    sync::{Mutex, MutexGuard},
-};
+use std::io;
 
 use coracle_core::Rng;
 use coracle_storage::{Result, StorageError};
-
-use super::lock;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Operation that may fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +69,7 @@ struct State {
 
 impl FaultInjector {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        self.0.lock()
     }
 
     /// Makes the next operation of this kind fail.

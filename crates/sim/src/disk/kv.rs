@@ -1,20 +1,13 @@
 //! Ordered map on the simulated disk.
 
-use std::{
-    collections::BTreeMap,
-    mem,
-    ops::Bound,
-    sync::{Arc, Mutex, MutexGuard},
-};
+use std::{collections::BTreeMap, mem, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{Index, Rng};
 use coracle_storage::{KvBatch, KvOp, KvStore, MakeValue, Page, Result, ScanRange, StorageError};
+use parking_lot::{Mutex, MutexGuard};
 
-use super::{
-    injector::{DiskOp, FaultInjector},
-    lock,
-};
+use super::injector::{DiskOp, FaultInjector};
 
 /// Maximum number of batches that are not durable. Beyond that the oldest become durable by themselves, as in a real store.
 const JOURNAL_MAX: usize = 512;
@@ -100,23 +93,23 @@ impl SimKv {
     }
 
     pub(super) fn damage(&self, damage: KvDamage) {
-        lock(&self.damage).get_or_insert(damage);
+        self.damage.lock().get_or_insert(damage);
     }
 
     pub(super) fn is_damaged(&self) -> bool {
-        lock(&self.damage).is_some()
+        self.damage.lock().is_some()
     }
 
     /// Returns the injected damage or error of an operation, if there is one.
     fn operate(&self, op: DiskOp) -> Result<()> {
-        if lock(&self.damage).take_if(|damage| *damage == KvDamage::Row).is_some() {
+        if self.damage.lock().take_if(|damage| *damage == KvDamage::Row).is_some() {
             return Err(StorageError::damaged("the simulated map", "a row is wrong"));
         }
         self.check_health().and_then(|()| self.injector.operate(op))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Makes the data durable that has replaced all earlier data.
@@ -127,7 +120,7 @@ impl SimKv {
     pub(super) fn crash(&self, rng: &mut Rng) {
         let mut state = self.state();
         // A start sets damaged data aside.
-        if lock(&self.damage).take() == Some(KvDamage::Storage) || self.is_rebuilt {
+        if self.damage.lock().take() == Some(KvDamage::Storage) || self.is_rebuilt {
             *state = State::default();
             return;
         }
@@ -249,12 +242,12 @@ impl KvStore for SimKv {
     }
 
     fn set_aside(&self, _: &str) -> Result<bool> {
-        (*self.state(), *lock(&self.damage)) = (State::default(), None);
+        (*self.state(), *self.damage.lock()) = (State::default(), None);
         Ok(true)
     }
 
     fn check_health(&self) -> Result<()> {
-        match *lock(&self.damage) {
+        match *self.damage.lock() {
             Some(KvDamage::Storage) => Err(StorageError::damaged("the simulated map", "a checksum is wrong")),
             _ => Ok(()),
         }

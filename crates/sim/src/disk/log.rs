@@ -3,16 +3,16 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     mem,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
 };
 
-use coracle_core::{Base, Entry, EntryKind, GroupId, HardState, Index, LogRead, Membership, Recovered, Rng, Run, Term};
+use coracle_core::{
+    Base, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership, Recovered, Rng, Term,
+};
 use coracle_storage::{LogBatch, LogStore, RecoveredLog, Result, StorageError};
+use parking_lot::{Mutex, MutexGuard};
 
-use super::{
-    injector::{DiskOp, FaultInjector},
-    lock,
-};
+use super::injector::{DiskOp, FaultInjector};
 
 /// Contents of a log at one time.
 #[derive(Clone, Debug, Default)]
@@ -137,7 +137,7 @@ impl LogState {
         Ok(())
     }
 
-    fn repair(&mut self, repaired: &Run) -> Result<()> {
+    fn repair(&mut self, repaired: &EntryBatch) -> Result<()> {
         for (index, entry) in repaired.iter() {
             if self.entry(index) != Some(&(repaired.term(), entry.clone())) {
                 return Err(invalid(format!("{repaired:?} differs from the original entry at {index}")));
@@ -147,7 +147,7 @@ impl LogState {
         Ok(())
     }
 
-    fn restarts_log(&self, base: &Base, entries: &[Run]) -> bool {
+    fn restarts_log(&self, base: &Base, entries: &[EntryBatch]) -> bool {
         base.index > self.last() && entries.first().is_none_or(|run| run.first() == base.index.next())
     }
 
@@ -184,7 +184,7 @@ impl LogState {
         Ok(LogRead::Entries(self.runs(from, last)))
     }
 
-    fn runs(&self, from: Index, to: Index) -> Vec<Run> {
+    fn runs(&self, from: Index, to: Index) -> Vec<EntryBatch> {
         let mut runs: Vec<(Index, Term, Vec<Entry>)> = Vec::new();
         for index in from.0..=to.0 {
             let Some((term, entry)) = self.entry(Index(index)) else { break };
@@ -193,7 +193,7 @@ impl LogState {
                 _ => runs.push((Index(index), *term, vec![entry.clone()])),
             }
         }
-        runs.into_iter().map(|(first, term, entries)| Run::new(first, term, entries)).collect()
+        runs.into_iter().map(|(first, term, entries)| EntryBatch::new(first, term, entries)).collect()
     }
 
     fn recover(&self, tail_bytes_max: usize) -> Result<RecoveredLog> {
@@ -285,7 +285,7 @@ impl SimLog {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Passes the durable state to `look`.
@@ -402,7 +402,7 @@ impl LogStore for SimLog {
 
 #[cfg(test)]
 mod tests {
-    use coracle_core::{NodeId, Runs};
+    use coracle_core::{EntryBatches, NodeId};
 
     use super::{super::GROUP, *};
 
@@ -411,7 +411,7 @@ mod tests {
     }
 
     fn append(first: u64, term: u64, count: usize) -> LogBatch {
-        LogBatch::append(GROUP, vec![Run::new(Index(first), Term(term), vec![Entry::command("x"); count])])
+        LogBatch::append(GROUP, vec![EntryBatch::new(Index(first), Term(term), vec![Entry::command("x"); count])])
     }
 
     #[test]
@@ -447,7 +447,7 @@ mod tests {
         let log = log();
         log.write(&[append(2, 1, 3)]).unwrap();
         let base = Base { index: Index(3), term: Term(1), ..Base::default() };
-        log.write(&[LogBatch { entries: Runs::new(), base: Some(base), ..append(5, 1, 1) }]).unwrap();
+        log.write(&[LogBatch { entries: EntryBatches::new(), base: Some(base), ..append(5, 1, 1) }]).unwrap();
         assert_eq!(log.read(GROUP, Index(3), Index(4), 100).unwrap(), LogRead::Compacted);
         assert!(matches!(log.read(GROUP, Index(4), Index(9), 100).unwrap(), LogRead::Entries(runs) if runs.len() == 1));
         assert!(log.read(GROUP, Index(5), Index(5), 100).is_err());

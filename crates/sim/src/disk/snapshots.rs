@@ -1,18 +1,13 @@
 //! Snapshots on the simulated disk.
 
-use std::{
-    mem,
-    sync::{Arc, Mutex},
-};
+use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{Rng, SnapshotMeta};
 use coracle_storage::{Result, SnapshotStore, SnapshotWriter, StorageError};
+use parking_lot::Mutex;
 
-use super::{
-    injector::{DiskOp, FaultInjector},
-    lock,
-};
+use super::injector::{DiskOp, FaultInjector};
 
 /// Maximum number of complete snapshots.
 const WHOLE_MAX: usize = 2;
@@ -53,11 +48,11 @@ impl SimSnapshots {
 
     /// Returns the latest cluster format of a complete snapshot.
     pub(super) fn format(&self) -> u32 {
-        lock(&self.state).whole.iter().map(|(meta, _)| meta.membership.format()).max().unwrap_or(1)
+        self.state.lock().whole.iter().map(|(meta, _)| meta.membership.format()).max().unwrap_or(1)
     }
 
     pub(super) fn crash(&self, rng: &mut Rng) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some((_, data)) = &mut state.received {
             let keep = rng.below(data.len() as u64 + 1) as usize;
             data.truncate(keep);
@@ -67,7 +62,7 @@ impl SimSnapshots {
 
 impl SnapshotStore for SimSnapshots {
     fn latest(&self) -> Result<Option<SnapshotMeta>> {
-        Ok(lock(&self.state).whole.last().map(|(meta, _)| meta.clone()))
+        Ok(self.state.lock().whole.last().map(|(meta, _)| meta.clone()))
     }
 
     fn begin(&self) -> Result<Box<dyn SnapshotWriter>> {
@@ -75,7 +70,7 @@ impl SnapshotStore for SimSnapshots {
     }
 
     fn resume(&self, meta: &SnapshotMeta) -> Result<Box<dyn SnapshotWriter>> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.received.as_ref().is_none_or(|(content, _)| *content != meta.content) {
             state.received = Some((meta.content, Vec::new()));
         }
@@ -84,19 +79,19 @@ impl SnapshotStore for SimSnapshots {
 
     fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>> {
         self.injector.operate(DiskOp::SnapshotRead)?;
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let Some((_, data)) = state.whole.iter().find(|(meta, _)| meta.content == content) else { return Ok(None) };
         let from = (offset as usize).min(data.len());
         Ok(Some(data.slice(from..from.saturating_add(len).min(data.len()))))
     }
 
     fn keep_only(&self, content: u64) -> Result<()> {
-        lock(&self.state).whole.retain(|(meta, _)| meta.content == content);
+        self.state.lock().whole.retain(|(meta, _)| meta.content == content);
         Ok(())
     }
 
     fn discard(&self, content: u64) -> Result<()> {
-        lock(&self.state).whole.retain(|(meta, _)| meta.content != content);
+        self.state.lock().whole.retain(|(meta, _)| meta.content != content);
         Ok(())
     }
 }
@@ -125,7 +120,7 @@ impl SnapshotWriter for Own {
     }
 
     fn commit(self: Box<Self>, meta: &SnapshotMeta) -> Result<()> {
-        lock(&self.store).add(meta, self.data)
+        self.store.lock().add(meta, self.data)
     }
 }
 
@@ -138,7 +133,7 @@ struct Received {
 
 impl Received {
     fn with<T>(&self, change: impl FnOnce(&mut Vec<u8>) -> T) -> Result<T> {
-        match &mut lock(&self.store).received {
+        match &mut self.store.lock().received {
             Some((content, data)) if *content == self.content => Ok(change(data)),
             _ => Err(StorageError::Invalid("another snapshot is being received".into())),
         }
@@ -157,7 +152,7 @@ impl SnapshotWriter for Received {
 
     fn commit(self: Box<Self>, meta: &SnapshotMeta) -> Result<()> {
         let data = self.with(mem::take)?;
-        let mut state = lock(&self.store);
+        let mut state = self.store.lock();
         state.received = None;
         state.add(meta, data)
     }

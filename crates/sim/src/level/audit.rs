@@ -1,23 +1,21 @@
 //! Audit of all replicas: their replies, answers, states and watches have to agree with the model.
 
-use std::{
-    ops::Bound,
-    sync::{Arc, Mutex},
-};
+use std::{ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use coracle_core::{EntryKind, Index, LogTime, Run};
+use coracle_core::{EntryBatch, EntryKind, Index, LogTime};
 use coracle_level::{
     ChangeFeed, ComparisonFeed, LevelMachine, LevelOptions, Query, ScanSpec, decode_answer, encode_query,
 };
 use coracle_replica::Reply;
 use coracle_storage::{Applied, FlushJob, KvStore, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine};
+use parking_lot::Mutex;
 
 use super::{
     model::{Model, compare},
     watchers::Watchers,
 };
-use crate::{Bug, Counts, bugs, disk::lock};
+use crate::{Bug, Counts, bugs};
 
 /// Model of the store, and the differences that the replicas have shown.
 pub(super) struct Audit {
@@ -81,16 +79,16 @@ impl Audit {
     }
 
     /// Replays the entries that no other replica has applied before.
-    fn replay(&mut self, entries: &[Run]) {
-        for (index, entry) in entries.iter().flat_map(Run::iter) {
+    fn replay(&mut self, entries: &[EntryBatch]) {
+        for (index, entry) in entries.iter().flat_map(EntryBatch::iter) {
             if index.0 == self.model.newest() + 1 {
                 self.model.replay(entry);
             }
         }
     }
 
-    fn check_replies(&mut self, entries: &[Run], replies: &[Bytes]) {
-        let commands = entries.iter().flat_map(Run::iter).filter(|(_, entry)| entry.kind == EntryKind::Command);
+    fn check_replies(&mut self, entries: &[EntryBatch], replies: &[Bytes]) {
+        let commands = entries.iter().flat_map(EntryBatch::iter).filter(|(_, entry)| entry.kind == EntryKind::Command);
         for ((index, _), reply) in commands.zip(replies) {
             let checked = self.model.check_reply(index.0, reply);
             self.note(checked);
@@ -113,7 +111,7 @@ impl Audit {
 /// Opens an audited state machine on the data of a disk.
 pub(super) fn open(kv: Arc<dyn KvStore>, audit: &Arc<Mutex<Audit>>, bug: Option<Bug>) -> Result<Box<dyn StateMachine>> {
     let machine = LevelMachine::open(kv, LevelOptions::default())?;
-    let mut opened = lock(audit);
+    let mut opened = audit.lock();
     opened.opened += 1;
     opened.comparisons = Some(machine.comparisons());
     let number = opened.opened;
@@ -126,7 +124,7 @@ pub(super) fn open(kv: Arc<dyn KvStore>, audit: &Arc<Mutex<Audit>>, bug: Option<
 impl Audited {
     fn checked_query(&mut self, query: &[u8]) -> Result<Bytes> {
         let answer = self.machine.query(query)?;
-        lock(&self.audit).check_answer(self.machine.applied().applied, query, &answer);
+        self.audit.lock().check_answer(self.machine.applied().applied, query, &answer);
         Ok(answer)
     }
 }
@@ -136,12 +134,12 @@ impl StateMachine for Audited {
         self.machine.applied()
     }
 
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<()> {
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         // Entries count even if the state machine fails, because some of their changes may already be on the disk.
-        lock(&self.audit).replay(entries);
+        self.audit.lock().replay(entries);
         let before = replies.len();
         self.machine.apply(entries, replies)?;
-        let mut audit = lock(&self.audit);
+        let mut audit = self.audit.lock();
         audit.check_replies(entries, &replies[before..]);
         if self.machine.applied().applied >= self.required {
             audit.read_watches(&self.replica, self.machine.applied().applied);
@@ -164,7 +162,8 @@ impl StateMachine for Audited {
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
         let (applied, required) = (self.machine.applied().applied, self.required);
         if applied < required {
-            lock(&self.audit)
+            self.audit
+                .lock()
                 .note(Err(format!("a query reads the state at {applied}, but it was at {required} before")));
         }
         self.checked_query(query)
@@ -190,14 +189,14 @@ impl StateMachine for Audited {
         self.machine.install(index, snapshot)?;
         if index >= self.required {
             self.replica.start = index.0;
-            lock(&self.audit).read_watches(&self.replica, index);
+            self.audit.lock().read_watches(&self.replica, index);
         }
         Ok(())
     }
 
     /// Returns the hash of the state, after a comparison of all keys at all pinned revisions and at the newest one.
     fn state_hash(&mut self) -> Option<u64> {
-        let pinned: Vec<_> = lock(&self.audit).model.pinned(self.machine.applied().applied.0).map(Some).collect();
+        let pinned: Vec<_> = self.audit.lock().model.pinned(self.machine.applied().applied.0).map(Some).collect();
         for at in pinned.into_iter().chain([None]) {
             let (from, to) = (Bound::Unbounded, Bound::Unbounded);
             let scan = ScanSpec { from, to, reverse: false, limit: 10_000, values: true };
@@ -218,7 +217,7 @@ impl StateMachine for Audited {
         self.machine.set_aside(reason, required)?;
         (self.required, self.replica.start) = (required, required.0);
         if required > Index::ZERO {
-            let audit = &mut *lock(&self.audit);
+            let audit = &mut *self.audit.lock();
             let ended = audit.watchers.replica_rebuilds(&audit.model, self.replica.number);
             audit.note(ended);
         }
@@ -232,6 +231,6 @@ impl StateMachine for Audited {
 
 impl Drop for Audited {
     fn drop(&mut self) {
-        lock(&self.audit).watchers.replica_stopped(self.replica.number);
+        self.audit.lock().watchers.replica_stopped(self.replica.number);
     }
 }

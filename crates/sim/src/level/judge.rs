@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coracle_level::{Committed, Read, Revision, ScanPage, Value};
+use coracle_level::{Committed, Revision, ScanPage, Value, Versioned};
 
 use super::{counter_key, register_key};
 use crate::{
@@ -115,7 +115,7 @@ impl Judge {
     pub(super) fn got(
         &mut self,
         since: &Seen,
-        read: &Read<Vec<Option<Value>>>,
+        read: &Versioned<Vec<Option<Value>>>,
         is_last: bool,
     ) -> Result<(), Violation> {
         let keys = self.begun.len();
@@ -138,7 +138,7 @@ impl Judge {
     }
 
     /// Checks a scan of all counters and registers, whose last attempt began at `since`.
-    pub(super) fn scanned(&mut self, since: &Seen, read: &Read<ScanPage>) -> Result<(), Violation> {
+    pub(super) fn scanned(&mut self, since: &Seen, read: &Versioned<ScanPage>) -> Result<(), Violation> {
         self.is_fresh(since, read.revision)?;
         let entries = &read.value.entries;
         if read.value.more || !entries.is_sorted() {

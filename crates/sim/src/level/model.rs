@@ -9,9 +9,10 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Entry, EntryKind, LogTime, Membership, TIME_RESOLUTION};
 use coracle_level::{
-    Change, Command, CommandReply, Committed, Condition, Error, Expiry, KeyRange, LeaseId, LevelMachine, Once, Op,
-    Outcome, Query, QueryReply, Read, Result, Revision, ScanPage, ScanSpec, SessionId, Step, StepResult, Transaction,
-    Txn, Update, Updated, Value, decode_command, decode_query, decode_reply, decode_update, decode_updated,
+    Change, Command, CommandReply, Committed, Condition, Error, Expiry, IdempotencyKey, KeyRange, LeaseId,
+    LevelMachine, Op, Outcome, Query, QueryReply, Result, Revision, ScanPage, ScanSpec, SessionId, Step, StepResult,
+    Transaction, Txn, Value, Versioned, WriteRequest, WriteResponse, decode_command, decode_query, decode_reply,
+    decode_update, decode_updated,
 };
 
 use crate::linearizability::integer;
@@ -95,7 +96,7 @@ struct Reply {
 #[derive(Clone, Debug)]
 enum Expected {
     Command(Result<CommandReply>),
-    Update(Result<Updated>),
+    Update(Result<WriteResponse>),
     /// A command of a replica comparison, which changes no key. Its reply only has to be the same on all replicas.
     Comparison,
 }
@@ -212,7 +213,7 @@ impl Model {
         let reply = |expected| Reply { expected, executed: index, seen: None };
         let (update, once, is_plain) = match decode_command(data) {
             Ok(Command::Txn { txn, once }) => {
-                (Update::Transaction(Transaction { then: steps(txn), ..Transaction::default() }), once, true)
+                (WriteRequest::Transaction(Transaction { then: steps(txn), ..Transaction::default() }), once, true)
             }
             Ok(Command::OpenSession { .. }) => {
                 self.sessions.insert(SessionId(index), Session::default());
@@ -247,7 +248,7 @@ impl Model {
     }
 
     /// Returns the index of the entry that executes a write of a session: `index`, or that of an earlier attempt.
-    fn admit(&mut self, index: u64, once: Once) -> Result<u64> {
+    fn admit(&mut self, index: u64, once: IdempotencyKey) -> Result<u64> {
         let session = self.sessions.get_mut(&once.session).filter(|session| once.sequence > session.floor);
         let session = session.ok_or(Error::SessionExpired(once.session))?;
         session.floor = session.floor.max(once.floor);
@@ -257,15 +258,15 @@ impl Model {
         })
     }
 
-    fn update(&mut self, index: u64, update: Update) -> Result<Updated> {
+    fn update(&mut self, index: u64, update: WriteRequest) -> Result<WriteResponse> {
         let now = self.time_at(index - 1);
         Ok(match update {
-            Update::Transaction(transaction) => Updated::Transaction(self.transact(index, transaction)?),
-            Update::Grant(ttl) => {
+            WriteRequest::Transaction(transaction) => WriteResponse::Transaction(self.transact(index, transaction)?),
+            WriteRequest::Grant(ttl) => {
                 self.leases.insert(LeaseId(index), Deadline { ttl, at: deadline(now, ttl) });
-                Updated::Granted(LeaseId(index))
+                WriteResponse::Granted(LeaseId(index))
             }
-            Update::KeepAlive(leases) => {
+            WriteRequest::KeepAlive(leases) => {
                 let mut renewed = Vec::new();
                 for lease in leases {
                     let lease = self.leases.get_mut(&lease);
@@ -274,28 +275,28 @@ impl Model {
                         lease.at = deadline(now, lease.ttl);
                     }
                 }
-                Updated::KeptAlive(renewed)
+                WriteResponse::KeptAlive(renewed)
             }
-            Update::Revoke(lease) => {
+            WriteRequest::Revoke(lease) => {
                 let owned = self.delete_if(|ends| ends == Ends::WithLease(lease));
                 let count = owned.len() as u64;
                 self.leases.remove(&lease);
                 self.commit(index, owned, true);
-                Updated::Revoked(count)
+                WriteResponse::Revoked(count)
             }
-            Update::Pin { hold, revision } => {
+            WriteRequest::Pin { hold, revision } => {
                 let pinned = revision.unwrap_or(Revision(index));
                 if revision.is_some() && !self.pinned(index).any(|alive| alive == pinned) {
                     return Err(Error::SnapshotGone(pinned));
                 }
                 self.pins.insert(pinned.0, Pin { deadline: deadline(now, hold), ended: None });
-                Updated::Pinned(pinned)
+                WriteResponse::Pinned(pinned)
             }
-            Update::Unpin(revision) => {
+            WriteRequest::Unpin(revision) => {
                 if let Some(pin) = self.pins.get_mut(&revision.0) {
                     pin.ended.get_or_insert(index);
                 }
-                Updated::Unpinned
+                WriteResponse::Unpinned
             }
             other => return Err(missing(&other)),
         })
@@ -430,9 +431,9 @@ impl Model {
         Some(Ok(match query {
             Query::GetMany { keys, .. } => {
                 let value = |key| self.at(revision, key).cloned();
-                QueryReply::Values(Read { value: keys.iter().map(value).collect(), revision })
+                QueryReply::Values(Versioned { value: keys.iter().map(value).collect(), revision })
             }
-            Query::Page { scan, .. } => QueryReply::Page(Read { value: self.page(revision, &scan), revision }),
+            Query::Page { scan, .. } => QueryReply::Page(Versioned { value: self.page(revision, &scan), revision }),
             _ => return None,
         }))
     }
@@ -473,13 +474,13 @@ pub(super) fn steps(txn: Txn) -> Vec<Step> {
 }
 
 /// Returns the reply to a transaction without conditions, which has a revision even if it changes nothing.
-fn committed(index: u64, updated: Updated) -> CommandReply {
+fn committed(index: u64, updated: WriteResponse) -> CommandReply {
     CommandReply::Committed(Committed { revision: Revision(index), integers: integers(&updated) })
 }
 
 /// Returns the new value of each increment in a transaction.
-pub(super) fn integers(updated: &Updated) -> Vec<i64> {
-    let Updated::Transaction(outcome) = updated else { return Vec::new() };
+pub(super) fn integers(updated: &WriteResponse) -> Vec<i64> {
+    let WriteResponse::Transaction(outcome) = updated else { return Vec::new() };
     let integer = |result: &StepResult| if let StepResult::Integer(sum) = result { Some(*sum) } else { None };
     outcome.results.iter().filter_map(integer).collect()
 }
@@ -505,7 +506,7 @@ mod tests {
     use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
 
     use super::*;
-    use crate::{FaultMix, LevelWorkload, Options, disk::lock, run_with};
+    use crate::{FaultMix, LevelWorkload, Options, run_with};
 
     /// Returns the name of an enum's variant.
     fn variant(value: &dyn fmt::Debug) -> String {
@@ -526,10 +527,10 @@ mod tests {
             .unwrap_or_else(|failure| panic!("{failure}"));
             let audit: Option<Arc<_>> = audit.into_inner();
             let audit = audit.expect("a workload");
-            let model = &lock(&audit).model;
+            let model = &audit.lock().model;
             for reply in model.log.iter().filter_map(|entry| entry.reply.as_ref()) {
                 match &reply.expected {
-                    Expected::Update(Ok(Updated::Transaction(outcome))) => {
+                    Expected::Update(Ok(WriteResponse::Transaction(outcome))) => {
                         found.insert(format!("held {}", outcome.held));
                         found.extend(outcome.results.iter().map(|result| variant(result)));
                     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::Rng;
-use coracle_level::{Condition, Expiry, KeyRange, LeaseId, Revision, Step, Transaction, Update, Updated};
+use coracle_level::{Condition, Expiry, KeyRange, LeaseId, Revision, Step, Transaction, WriteRequest, WriteResponse};
 
 use super::model::Model;
 
@@ -22,10 +22,10 @@ pub(super) struct Updates {
 
 impl Updates {
     /// Remembers a new lease or pin.
-    pub(super) fn remember(&mut self, updated: &Updated) {
+    pub(super) fn remember(&mut self, updated: &WriteResponse) {
         match updated {
-            Updated::Granted(lease) => self.leases.push(*lease),
-            Updated::Pinned(revision) => self.pins.push(*revision),
+            WriteResponse::Granted(lease) => self.leases.push(*lease),
+            WriteResponse::Pinned(revision) => self.pins.push(*revision),
             _ => return,
         }
         self.leases.drain(..self.leases.len().saturating_sub(REMEMBERED));
@@ -43,15 +43,15 @@ impl Updates {
     }
 
     /// Returns a random update. Its conditions often hold, because they come from the newest state in `model`.
-    pub(super) fn draw(&self, model: &Model, rng: &mut Rng) -> Update {
+    pub(super) fn draw(&self, model: &Model, rng: &mut Rng) -> WriteRequest {
         match rng.below(16) {
-            0 => Update::Grant(duration(rng)),
-            1 => Update::KeepAlive(vec![self.lease(rng), self.lease(rng)]),
-            2 => Update::Revoke(self.lease(rng)),
-            3 => Update::Pin { hold: duration(rng), revision: None },
-            4 => Update::Pin { hold: duration(rng), revision: self.pinned(rng) },
-            5 => Update::Unpin(self.pinned(rng).unwrap_or_default()),
-            _ => Update::Transaction(Transaction {
+            0 => WriteRequest::Grant(duration(rng)),
+            1 => WriteRequest::KeepAlive(vec![self.lease(rng), self.lease(rng)]),
+            2 => WriteRequest::Revoke(self.lease(rng)),
+            3 => WriteRequest::Pin { hold: duration(rng), revision: None },
+            4 => WriteRequest::Pin { hold: duration(rng), revision: self.pinned(rng) },
+            5 => WriteRequest::Unpin(self.pinned(rng).unwrap_or_default()),
+            _ => WriteRequest::Transaction(Transaction {
                 conditions: (0..rng.below(3)).map(|_| condition(model, rng)).collect(),
                 then: (0..=rng.below(3)).map(|_| self.step(rng)).collect(),
                 otherwise: (0..rng.below(3)).map(|_| self.step(rng)).collect(),

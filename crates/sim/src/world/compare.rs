@@ -18,7 +18,7 @@ const TICK: Duration = Duration::from_millis(50);
 /// Time between periodic comparisons.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Extra time for finding and rebuilding a diverged replica after faults have stopped.
-pub(super) const REPAIR_TIME_MAX: Duration = Duration::from_secs(30);
+pub(super) const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// ID of the first request of a comparer, between those of the clients and those of the operator.
 const FIRST_REQUEST: u64 = 1 << 58;
 /// Row of a key that no client writes or reads, so that only a comparison can notice it.

@@ -32,7 +32,7 @@ impl World {
                 self.deadline.plus(self.shape.promotion_timeout + self.shape.election_timeout_max * TIMEOUTS_MAX);
         }
         if self.shape.has_divergence {
-            self.deadline = self.deadline.plus(super::compare::REPAIR_TIME_MAX);
+            self.deadline = self.deadline.plus(super::compare::REPAIR_TIMEOUT);
         }
         self.faults.disk = DiskFaults::none();
         // A slow state machine is a fault as well. Clients would wait until it has caught up.

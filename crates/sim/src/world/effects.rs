@@ -157,7 +157,7 @@ impl World {
         let this = &mut self.nodes[node];
         let membership = this.issued.membership_index();
         let batch = coracle_storage::LogBatch::new(GROUP, persist.clone());
-        let first = batch.entries.first().map_or(this.issued.last().next(), coracle_core::Run::first);
+        let first = batch.entries.first().map_or(this.issued.last().next(), coracle_core::EntryBatch::first);
         let mut before = match &batch.base {
             Some(base) if base.index.next() == first => Some(base.term),
             _ => this.issued.term_at(first.prev()),

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use coracle_core::Rng;
-use coracle_level::{LevelMachine, LevelOptions, Update, encode_update};
+use coracle_level::{LevelMachine, LevelOptions, WriteRequest, encode_update};
 use coracle_sim::{Bug, Failure, Invariant, Options, Report, SimpleWorkload, run_with};
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<Report, Box<Failure>> {
     let grant = |rng: &mut Rng| {
         let ttl = rng.duration(Duration::from_secs(1), Duration::from_secs(100));
-        encode_update(&Update::Grant(ttl), None)
+        encode_update(&WriteRequest::Grant(ttl), None)
     };
     let open = |kv| LevelMachine::open(kv, LevelOptions::default());
     let workload = || SimpleWorkload::try_new(open).commands(grant).pause(Duration::from_secs(10));

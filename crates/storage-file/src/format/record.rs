@@ -1,6 +1,8 @@
 //! Records of a block: the body of its header, without the data of the entries.
 
-use coracle_core::{Base, ClusterId, Entry, EntryKind, GroupId, HardState, Index, Membership, NodeId, Run, Term};
+use coracle_core::{
+    Base, ClusterId, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, Membership, NodeId, Term,
+};
 use coracle_storage::LogBatch;
 
 use super::Fields;
@@ -61,9 +63,9 @@ pub(crate) struct RecordRef<'a> {
     pub(crate) base: Option<&'a Base>,
     pub(crate) outline: Option<&'a Outline>,
     /// Entries that replace existing ones.
-    pub(crate) replaced: &'a [Run],
+    pub(crate) replaced: &'a [EntryBatch],
     /// Entries that follow the last one.
-    pub(crate) appended: &'a [Run],
+    pub(crate) appended: &'a [EntryBatch],
 }
 
 impl<'a> RecordRef<'a> {
@@ -89,13 +91,13 @@ impl<'a> RecordRef<'a> {
     }
 
     /// Returns all runs of entries in the order of the block's data.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = &'a Run> + Clone + use<'a> {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &'a EntryBatch> + Clone + use<'a> {
         self.replaced.iter().chain(self.appended)
     }
 
     /// Returns the runs of entries without their data.
     pub(crate) fn run_metas(&self) -> impl Iterator<Item = RunMeta<impl ExactSizeIterator<Item = EntryMeta>>> {
-        let meta = |run: &'a Run, replaces| RunMeta {
+        let meta = |run: &'a EntryBatch, replaces| RunMeta {
             replaces,
             first: run.first(),
             term: run.term(),
@@ -107,7 +109,7 @@ impl<'a> RecordRef<'a> {
 
     /// Returns the size of the entries in the block's data.
     pub(crate) fn data_len(&self) -> usize {
-        self.runs().flat_map(Run::entries).map(|entry| EntryMeta::new(entry).size()).sum()
+        self.runs().flat_map(EntryBatch::entries).map(|entry| EntryMeta::new(entry).size()).sum()
     }
 }
 
@@ -346,7 +348,7 @@ pub(crate) fn entry_checksum(group: GroupId, index: Index, term: Term, kind: u8,
 }
 
 /// Appends a run's entries to a block's data, each as `checksum u32, kind u8, length u32, data`.
-pub(crate) fn encode_entries(group: GroupId, run: &Run, out: &mut Vec<u8>) {
+pub(crate) fn encode_entries(group: GroupId, run: &EntryBatch, out: &mut Vec<u8>) {
     for (index, entry) in run.iter() {
         let kind = entry.kind as u8;
         out.extend_from_slice(&entry_checksum(group, index, run.term(), kind, &entry.data).to_le_bytes());

@@ -1,7 +1,7 @@
 //! Reads entries from the segments without blocking writes.
 
 use bytes::Bytes;
-use coracle_core::{Entry, GroupId, Index, Run, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
 use coracle_storage::{Result, StorageError, files::is_unreadable};
 
 use super::FileLog;
@@ -22,7 +22,7 @@ impl FileLog {
         &self,
         group: GroupId,
         mut locations: &[EntryLocation],
-    ) -> Result<(Vec<Run>, Option<Index>)> {
+    ) -> Result<(Vec<EntryBatch>, Option<Index>)> {
         let mut runs = RunBuilder::default();
         let mut reads_single = false;
         while let Some(first) = locations.first() {
@@ -112,7 +112,7 @@ fn span_len(locations: &[EntryLocation]) -> usize {
 /// Groups consecutive entries into runs of one term.
 #[derive(Default)]
 struct RunBuilder {
-    runs: Vec<Run>,
+    runs: Vec<EntryBatch>,
     first: Index,
     term: Term,
     entries: Vec<Entry>,
@@ -129,11 +129,11 @@ impl RunBuilder {
 
     fn seal(&mut self) {
         if !self.entries.is_empty() {
-            self.runs.push(Run::new(self.first, self.term, std::mem::take(&mut self.entries)));
+            self.runs.push(EntryBatch::new(self.first, self.term, std::mem::take(&mut self.entries)));
         }
     }
 
-    fn finish(mut self) -> Vec<Run> {
+    fn finish(mut self) -> Vec<EntryBatch> {
         self.seal();
         self.runs
     }

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::{GroupId, Index, Run};
+use coracle_core::{EntryBatch, GroupId, Index};
 use coracle_storage::{LogEnd, Result, StorageError, files::is_full};
 
 use super::{FileLog, Groups, LogOptions, PlannedWrite};
@@ -294,7 +294,7 @@ impl FileLog {
                 self.groups().get(&group).map(|log| log.entries_in_extent(number, first)).unwrap_or_default();
             // Damaged entries stay in the segment until they are repaired.
             let (runs, _) = self.read_entries(group, &locations)?;
-            bytes += runs.iter().map(Run::size).sum::<usize>();
+            bytes += runs.iter().map(EntryBatch::size).sum::<usize>();
             planned.relocated.extend(runs.into_iter().map(|run| (group, run)));
         }
         Ok(())

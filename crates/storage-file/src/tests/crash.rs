@@ -1,6 +1,6 @@
 //! Crashes after each call to the disk, with many sets of unsynced sectors that survive.
 
-use coracle_core::Run;
+use coracle_core::EntryBatch;
 use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError};
 
 use super::{Act, GROUPS, Oracle, SimDisk, expect_same, open, singles, sparse, states};
@@ -102,7 +102,7 @@ fn continue_log(disk: &SimDisk, found: &[RecoveredLog], what: &str) {
     expect_appended(&disk, found, what);
 }
 
-fn next_entry(found: &[RecoveredLog]) -> Run {
+fn next_entry(found: &[RecoveredLog]) -> EntryBatch {
     super::run(found[0].last_index.0 + 1, found[0].hard_state.term.0 + 1, 1, 10)
 }
 

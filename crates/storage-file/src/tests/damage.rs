@@ -160,7 +160,7 @@ fn c19_repaired_entries_are_readable_again() {
             let log = open(&damaged).unwrap();
             for (group, expected) in GROUPS.iter().zip(&expected) {
                 let lost = log.recover(*group, 0).unwrap().damaged;
-                let repaired: coracle_core::Runs =
+                let repaired: coracle_core::EntryBatches =
                     expected.tail.iter().filter(|run| lost.contains(&run.first())).cloned().collect();
                 repairs += repaired.len();
                 log.write(&[coracle_storage::LogBatch {

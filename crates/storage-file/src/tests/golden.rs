@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_core::{GroupId, HardState, Index, NodeId, Run, Term};
+use coracle_core::{EntryBatch, GroupId, HardState, Index, NodeId, Term};
 use coracle_storage::{LogBatch, LogStore};
 
 use super::{SEGMENT_BYTES, SimDisk};
@@ -20,7 +20,8 @@ fn segment_bytes_match_the_documented_format() {
     let log = FileLog::open(Arc::new(disk.clone()), options, false).unwrap();
     let voted_for = Some(NodeId(7));
     let hard_state = HardState { term: Term(3), voted_for, commit_index: Index(1), is_repairing: false };
-    let entries = vec![Run::new(Index(1), Term(3), [coracle_core::Entry::noop(), coracle_core::Entry::command("abc")])];
+    let entries =
+        vec![EntryBatch::new(Index(1), Term(3), [coracle_core::Entry::noop(), coracle_core::Entry::command("abc")])];
     log.write(&[LogBatch { hard_state: Some(hard_state), ..LogBatch::append(GroupId(1), entries) }]).unwrap();
     let files = disk.files();
     assert_eq!(files.keys().collect::<Vec<_>>(), ["0000000000000001.segment", "mark"]);

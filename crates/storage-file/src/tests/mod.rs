@@ -9,7 +9,7 @@ mod unreadable;
 
 use std::sync::Arc;
 
-use coracle_core::{Base, Entry, EntryKind, GroupId, HardState, Index, LogRead, Membership, NodeId, Run, Term};
+use coracle_core::{Base, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership, NodeId, Term};
 use coracle_storage::{LogBatch, LogStore, RecoveredLog, Result, Store};
 use coracle_storage_memory::MemoryStore;
 
@@ -45,13 +45,13 @@ fn hard_state(term: u64, commit: u64) -> HardState {
 }
 
 /// Returns entries with different data each.
-fn run(first: u64, term: u64, count: u64, bytes: usize) -> Run {
+fn run(first: u64, term: u64, count: u64, bytes: usize) -> EntryBatch {
     let entry = |index: u64| match index % 11 {
         0 => Entry { kind: EntryKind::Membership, data: membership().encode() },
         1 if bytes == 0 => Entry::noop(),
         _ => Entry::command(format!("{index}@{term}.").repeat(bytes.div_ceil(8))),
     };
-    Run::new(Index(first), Term(term), (first..first + count).map(entry).collect::<Vec<_>>())
+    EntryBatch::new(Index(first), Term(term), (first..first + count).map(entry).collect::<Vec<_>>())
 }
 
 /// A log in memory that shows the expected state.
@@ -99,13 +99,13 @@ impl Oracle {
             Act::Repair(back) => {
                 let index = Index(last.saturating_sub(back).max(base + 1));
                 let held = log.tail.iter().find_map(|run| run.slice(index, index));
-                let again = |run: Run| {
+                let again = |run: EntryBatch| {
                     let data = if run.entries()[0].kind == EntryKind::Membership {
                         membership().encode()
                     } else {
                         "repaired".into()
                     };
-                    Run::new(index, run.term(), [Entry { data, ..run.entries()[0].clone() }])
+                    EntryBatch::new(index, run.term(), [Entry { data, ..run.entries()[0].clone() }])
                 };
                 LogBatch { repaired: held.map(again).into_iter().collect(), ..nothing }
             }
@@ -135,8 +135,10 @@ fn states(log: &dyn LogStore) -> Result<Vec<RecoveredLog>> {
 }
 
 /// Divides runs into new ones of a single entry, which can be compared.
-fn singles(runs: &[Run]) -> Vec<Run> {
-    runs.iter().flat_map(|run| run.iter().map(|(index, entry)| Run::new(index, run.term(), [entry.clone()]))).collect()
+fn singles(runs: &[EntryBatch]) -> Vec<EntryBatch> {
+    runs.iter()
+        .flat_map(|run| run.iter().map(|(index, entry)| EntryBatch::new(index, run.term(), [entry.clone()])))
+        .collect()
 }
 
 /// Checks that the logs have the expected state, both when recovered and when read entry by entry.

@@ -53,7 +53,7 @@ fn p7_an_unreadable_page_is_damage_and_not_the_end_of_the_log() {
             let found = log.recover(GROUPS[0], usize::MAX).unwrap();
             assert_eq!((found.last_index, found.hard_state), (expected.last_index, expected.hard_state), "{what}");
             let lost = expected.tail.iter().flat_map(|run| singles(std::slice::from_ref(run)));
-            let lost: coracle_core::Runs = lost.filter(|run| found.damaged.contains(&run.first())).collect();
+            let lost: coracle_core::EntryBatches = lost.filter(|run| found.damaged.contains(&run.first())).collect();
             *(if lost.is_empty() { &mut whole } else { &mut repaired }) += 1;
             log.write(&[LogBatch { repaired: lost, ..LogBatch::append(GROUPS[0], vec![]) }]).unwrap();
             expect_same(&log, &oracle.state(), &what);

@@ -2,7 +2,7 @@
 
 use std::{fs, sync::Arc};
 
-use coracle_core::{Base, Entry, GroupId, HardState, Index, Membership, NodeId, Run, Term};
+use coracle_core::{Base, Entry, EntryBatch, GroupId, HardState, Index, Membership, NodeId, Term};
 use coracle_storage::{LogBatch, StorageError, Store, conformance};
 use coracle_storage_file::{FileOptions, FileStore};
 use coracle_storage_memory::MemoryStore;
@@ -14,8 +14,8 @@ fn open(path: &std::path::Path) -> FileStore {
     FileStore::open(path, options, Arc::new(MemoryStore::new())).expect("open")
 }
 
-fn run(index: u64) -> Run {
-    Run::new(Index(index), Term(1), [Entry::command(vec![index as u8; 20_000])])
+fn run(index: u64) -> EntryBatch {
+    EntryBatch::new(Index(index), Term(1), [Entry::command(vec![index as u8; 20_000])])
 }
 
 #[test]

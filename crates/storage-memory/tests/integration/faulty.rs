@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Entry, GroupId, HardState, Index, LogRead, Membership, NodeId, Run, SnapshotMeta, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, HardState, Index, LogRead, Membership, NodeId, SnapshotMeta, Term};
 use coracle_storage::{
     KvOp, LogBatch, LogStore, StorageError, Store,
     conformance::{self, Subject},
@@ -45,7 +45,7 @@ fn store() -> FaultyStore {
 
 /// Returns a batch of `count` entries. Its hard state identifies the write.
 fn batch(group: GroupId, first: u64, count: usize) -> LogBatch {
-    let entries = vec![Run::new(Index(first), Term(1), vec![Entry::command("abc"); count])];
+    let entries = vec![EntryBatch::new(Index(first), Term(1), vec![Entry::command("abc"); count])];
     let hard_state = Some(HardState { term: Term(1), commit_index: Index(first), ..HardState::default() });
     LogBatch { hard_state, ..LogBatch::append(group, entries) }
 }
@@ -179,7 +179,7 @@ fn power_cut_loses_writes_in_lying_cache() {
         }
         // All writes are readable until the power cut.
         let LogRead::Entries(runs) = log.read(GROUP, Index(1), Index(9), 1000).unwrap() else { panic!("no entries") };
-        assert_eq!(runs.iter().map(Run::len).sum::<usize>(), 9);
+        assert_eq!(runs.iter().map(EntryBatch::len).sum::<usize>(), 9);
         store.power_cut(kept).unwrap();
         left.insert((kept == Kept::Nothing, kept == Kept::Torn, last_index(&*log, GROUP)));
     }

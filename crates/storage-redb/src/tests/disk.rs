@@ -4,11 +4,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io, mem,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::Arc,
 };
 
 use coracle_core::Index;
 use coracle_storage::Result;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::GROUP;
 use crate::{
@@ -155,7 +156,7 @@ impl SimDisk {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     /// Starts an engine with small steps, and without its maintenance thread.

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use coracle_core::{Entry, EntryKind, GroupId, Index, Membership, Run, Term};
+use coracle_core::{Entry, EntryBatch, EntryKind, GroupId, Index, Membership, Term};
 use coracle_storage::{LogShape, RecoveredLog, Result, StorageError};
 use redis::Value;
 
@@ -31,7 +31,7 @@ pub(super) struct Page {
 
 impl Page {
     /// Returns the entries up to the first damaged one, and the index of that. `first` is the index of the first row.
-    pub(super) fn runs(&self, first: Index) -> (Vec<Run>, Option<Index>) {
+    pub(super) fn runs(&self, first: Index) -> (Vec<EntryBatch>, Option<Index>) {
         let mut entries = Vec::with_capacity(self.rows.len());
         let mut damaged = None;
         for (at, row) in (first.0..).map(Index).zip(&self.rows) {
@@ -46,19 +46,19 @@ impl Page {
 }
 
 /// Groups consecutive entries into runs of one term.
-fn runs(entries: impl IntoIterator<Item = (Index, Term, Entry)>) -> Vec<Run> {
+fn runs(entries: impl IntoIterator<Item = (Index, Term, Entry)>) -> Vec<EntryBatch> {
     let mut runs = Vec::new();
     let mut open: Option<(Index, Term, Vec<Entry>)> = None;
     for (index, term, entry) in entries {
         match &mut open {
             Some((_, open_term, entries)) if *open_term == term => entries.push(entry),
             _ => {
-                runs.extend(open.take().map(|(first, term, entries)| Run::new(first, term, entries)));
+                runs.extend(open.take().map(|(first, term, entries)| EntryBatch::new(first, term, entries)));
                 open = Some((index, term, vec![entry]));
             }
         }
     }
-    runs.extend(open.map(|(first, term, entries)| Run::new(first, term, entries)));
+    runs.extend(open.map(|(first, term, entries)| EntryBatch::new(first, term, entries)));
     runs
 }
 

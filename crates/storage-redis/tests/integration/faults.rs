@@ -11,7 +11,7 @@ use crate::common::{
     url_of, wait_for,
     writer::{GROUP, Writer, append, assert_lost, assert_stopped, checked, data, weaker, write},
 };
-use coracle_core::{Entry, Index, LogRead, NodeId, Run, Term};
+use coracle_core::{Entry, EntryBatch, Index, LogRead, NodeId, Term};
 use coracle_storage::{KvOp, LogBatch, ScanRange, StorageError, Store};
 use coracle_storage_redis::RedisStore;
 
@@ -232,12 +232,12 @@ fn c19_damaged_rows_are_reported_and_repairable() {
     assert_eq!(recovered.terms, [(Index(1), Term(1))]);
     assert!(!recovered.is_membership_damaged);
     assert_eq!(
-        recovered.tail.first().map(Run::first),
+        recovered.tail.first().map(EntryBatch::first),
         Some(Index(5)),
         "the tail must start after the last damaged entry"
     );
     assert_eq!(log.read(GROUP, Index(3), Index(6), 1000).unwrap(), LogRead::Damaged { at: Index(3) });
-    let repaired = Run::new(Index(3), Term(1), [3, 4].map(|index| Entry::command(data(index))));
+    let repaired = EntryBatch::new(Index(3), Term(1), [3, 4].map(|index| Entry::command(data(index))));
     log.write(&[LogBatch { repaired: repaired.into(), ..LogBatch::append(GROUP, vec![]) }]).unwrap();
     assert_eq!(checked(&*log), 6);
 }
@@ -282,7 +282,7 @@ fn compacted_rows_are_deleted_in_portions() {
     let store = server.open("n1");
     let entries: Vec<Entry> = (1..=3_500).map(|index| Entry::command(data(index))).collect();
     let log = store.log();
-    log.write(&[LogBatch::append(GROUP, vec![Run::new(Index(1), Term(1), entries)])]).unwrap();
+    log.write(&[LogBatch::append(GROUP, vec![EntryBatch::new(Index(1), Term(1), entries)])]).unwrap();
     let base = coracle_core::Base { index: Index(3_000), term: Term(1), ..Default::default() };
     let rows = || server.ask(&["HLEN", "coracle:{n1}:log:1:rows"]);
     log.write(&[LogBatch { base: Some(base), ..LogBatch::append(GROUP, vec![]) }]).unwrap();

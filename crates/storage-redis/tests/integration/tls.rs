@@ -3,7 +3,7 @@
 use std::{fs, net::TcpListener, path::Path, time::Duration};
 
 use crate::common::{Server, options};
-use coracle_core::{Entry, GroupId, Index, Run, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
 use coracle_storage::{LogBatch, StorageError, Store};
 use coracle_storage_redis::{RedisOptions, RedisStore, RedisTls, RedisUrl};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -68,7 +68,7 @@ fn tls_checks_both_certificates() {
         assert!(matches!(refused, Err(StorageError::Io { .. })), "{refused:?}");
     }
     let store = open(port, &trusted, Some(&trusted)).unwrap();
-    let run = Run::new(Index(1), Term(1), [Entry::command("abc")]);
+    let run = EntryBatch::new(Index(1), Term(1), [Entry::command("abc")]);
     store.log().write(&[LogBatch::append(GroupId(1), vec![run])]).unwrap();
     assert_eq!(store.log().recover(GroupId(1), 100).unwrap().last_index, Index(1));
 }

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
-use coracle_core::{Base, Entry, EntryKind, GroupId, HardState, Index, LogRead, Membership, NodeId, Run, Term};
+use coracle_core::{Base, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Membership, NodeId, Term};
 use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError, conformance};
 
 use super::{SledLog, rows};
@@ -122,7 +122,7 @@ impl LogTest<'_> {
         let (shape, len) = (self.byte(), self.byte());
         let term = Term(self.expected.last_term().0.max(1) + u64::from(shape >> 6));
         let entries: Vec<Entry> = (0..=shape % 8).map(|at| entry(shape >> 3 & 7, at, len)).collect();
-        let run = Run::new(self.expected.last().next(), term, entries);
+        let run = EntryBatch::new(self.expected.last().next(), term, entries);
         self.expected.entries.extend(run.iter().map(|(index, entry)| (index, (term, entry.clone()))));
         let hard_state = HardState {
             term,
@@ -227,7 +227,7 @@ impl LogTest<'_> {
     /// Checks that the tail has all entries after the last damaged one.
     fn check_tail(&self, recovered: &RecoveredLog) {
         let after = recovered.damaged.last().map_or(self.expected.base.index, |last| *last).next();
-        let tail: Vec<_> = recovered.tail.iter().flat_map(Run::iter).map(|(index, _)| index).collect();
+        let tail: Vec<_> = recovered.tail.iter().flat_map(EntryBatch::iter).map(|(index, _)| index).collect();
         let expected: Vec<_> = self.expected.entries.range(after..).map(|(index, _)| *index).collect();
         assert_eq!(tail, expected);
     }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use coracle_core::{Base, EntryKind, Index, Membership, Run, Term};
+use coracle_core::{Base, EntryBatch, EntryKind, Index, Membership, Term};
 use coracle_storage::{LogShape, RecoveredLog, Result, StorageError};
 
 use super::{
@@ -54,7 +54,7 @@ struct LogReader<'a> {
     /// The log start, then the valid entries, in order. Entries between two ranges are damaged.
     valid: Vec<ValidRange>,
     memberships: Vec<(Index, Membership)>,
-    tail: VecDeque<Run>,
+    tail: VecDeque<EntryBatch>,
     tail_bytes: usize,
     tail_bytes_max: usize,
 }
@@ -103,7 +103,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Adds the entries of a run that were not read yet.
-    fn add_run(&mut self, run: &Run) -> Result<()> {
+    fn add_run(&mut self, run: &EntryBatch) -> Result<()> {
         let Some(run) = run.slice(self.last.next(), Index::MAX) else { return Ok(()) };
         self.skip_to(run.first());
         for (index, entry) in run.iter().filter(|(_, entry)| entry.kind == EntryKind::Membership) {
@@ -128,7 +128,7 @@ impl<'a> LogReader<'a> {
         Ok(())
     }
 
-    fn add_to_tail(&mut self, run: Run) {
+    fn add_to_tail(&mut self, run: EntryBatch) {
         self.tail_bytes += run.size();
         self.tail.push_back(run);
         while self.tail_bytes > self.tail_bytes_max {

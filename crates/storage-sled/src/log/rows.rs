@@ -1,12 +1,12 @@
 //! Encoding of entries as rows of a tree.
 //!
-//! A block is a [`Run`] in the core's encoding, with a checksum for each entry.
+//! A block is a [`EntryBatch`] in the core's encoding, with a checksum for each entry.
 //! Small entries share a block that fits into one row. A larger entry has a block of its own, with as many rows as it needs.
 //!
 //! The key of a row is `e`, the block's first index (u64 BE), and the row's number within the block (u32 BE).
 
 use bytes::Bytes;
-use coracle_core::{DecodeError, Index, Run, decode_runs, encode_runs, encoded_len, salvage_run};
+use coracle_core::{DecodeError, EntryBatch, Index, decode_runs, encode_runs, encoded_len, salvage_run};
 use coracle_storage::{Result, StorageError};
 use sled::{Batch, IVec};
 
@@ -42,7 +42,7 @@ pub(super) fn is_row(key: &[u8]) -> bool {
 }
 
 /// Adds rows for `runs`. Returns the number of rows.
-pub(super) fn append(changes: &mut Batch, runs: &[Run]) -> usize {
+pub(super) fn append(changes: &mut Batch, runs: &[EntryBatch]) -> usize {
     let (mut buffer, mut count) = (Vec::new(), 0);
     for run in runs {
         let mut rest = Some(run.clone());
@@ -61,7 +61,7 @@ pub(super) fn append(changes: &mut Batch, runs: &[Run]) -> usize {
 }
 
 /// Returns the first entries of a run: as many as fit into one row, but at least one.
-fn block(run: &Run) -> Run {
+fn block(run: &EntryBatch) -> EntryBatch {
     let mut size = encoded_len(std::slice::from_ref(run)) - run.size();
     let fitting = run.entries().iter().take_while(|entry| {
         size += entry.size();
@@ -72,19 +72,19 @@ fn block(run: &Run) -> Run {
 }
 
 /// Decodes a block. Returns the index of the first damaged entry if it is damaged.
-pub(super) fn decode(first: Index, block: Bytes) -> std::result::Result<Run, Index> {
+pub(super) fn decode(first: Index, block: Bytes) -> std::result::Result<EntryBatch, Index> {
     let runs = decode_runs(block).map_err(|error| match error {
         DecodeError::Checksum { index } => index,
         _ => first,
     })?;
-    match <[Run; 1]>::try_from(runs) {
+    match <[EntryBatch; 1]>::try_from(runs) {
         Ok([run]) if run.first() == first => Ok(run),
         _ => Err(first),
     }
 }
 
 /// Returns the valid entries of a block.
-pub(super) fn valid_entries(first: Index, block: Bytes) -> Vec<Run> {
+pub(super) fn valid_entries(first: Index, block: Bytes) -> Vec<EntryBatch> {
     match decode(first, block.clone()) {
         Ok(run) => vec![run],
         Err(_) => salvage_run(block),
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn a_block_fits_into_a_row_or_is_one_entry() {
         for size in [0, 1, 100, 7_120, 7_121, 7_122, 50_000] {
-            let run = Run::new(Index(5), Term(2), vec![Entry::command(vec![7; size]); 300]);
+            let run = EntryBatch::new(Index(5), Term(2), vec![Entry::command(vec![7; size]); 300]);
             let block = block(&run);
             let len = encoded_len(std::slice::from_ref(&block));
             assert!(len <= BLOCK_BYTES_MAX || block.len() == 1, "{size} bytes each: {len}");

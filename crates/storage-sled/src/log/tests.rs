@@ -22,7 +22,7 @@ impl Fixture {
 
     fn write(&self, first: u64, data: &[&'static str]) {
         let entries: Vec<Entry> = data.iter().map(|data| Entry::command(*data)).collect();
-        self.log.write(&[batch(vec![Run::new(Index(first), Term(3), entries)])]).unwrap();
+        self.log.write(&[batch(vec![EntryBatch::new(Index(first), Term(3), entries)])]).unwrap();
     }
 
     fn tree(&self) -> sled::Tree {
@@ -42,7 +42,7 @@ impl Fixture {
     }
 }
 
-fn batch(entries: Vec<Run>) -> LogBatch {
+fn batch(entries: Vec<EntryBatch>) -> LogBatch {
     LogBatch::append(GROUP, entries)
 }
 
@@ -59,7 +59,7 @@ fn voted() -> HardState {
 #[test]
 fn record_bytes_never_change() {
     let fixture = Fixture::new();
-    let run = Run::new(Index(1), Term(3), [Entry::command("hi")]);
+    let run = EntryBatch::new(Index(1), Term(3), [Entry::command("hi")]);
     fixture.log.write(&[LogBatch { hard_state: Some(voted()), ..batch(vec![run]) }]).unwrap();
     let tree = fixture.tree();
     let value = |key: &[u8]| hex(&tree.get(key).unwrap().unwrap());
@@ -87,7 +87,7 @@ fn record_bytes_never_change() {
 fn a_write_of_many_groups_syncs_once() {
     let fixture = Fixture::new();
     let groups = [1, 2, 3].map(GroupId);
-    let run = Run::new(Index(1), Term(3), [Entry::command("hi")]);
+    let run = EntryBatch::new(Index(1), Term(3), [Entry::command("hi")]);
     let batches = groups.map(|group| LogBatch { group, ..batch(vec![run.clone()]) });
     fixture.log.write(&batches).unwrap();
     assert_eq!(fixture.faulty.syncs.load(Ordering::Relaxed), 1);
@@ -100,7 +100,7 @@ fn c18_after_a_failed_sync_nothing_is_accepted() {
     let fixture = Fixture::new();
     fixture.write(1, &["a"]);
     fixture.faulty.fails.store(true, Ordering::Relaxed);
-    let run = Run::new(Index(2), Term(3), [Entry::command("b")]);
+    let run = EntryBatch::new(Index(2), Term(3), [Entry::command("b")]);
     assert!(matches!(fixture.log.write(&[batch(vec![run.clone()])]), Err(StorageError::Io { .. })));
     fixture.faulty.fails.store(false, Ordering::Relaxed);
     let syncs = fixture.faulty.syncs.load(Ordering::Relaxed);
@@ -175,7 +175,7 @@ fn c19_damaged_entries_are_reported_and_others_stay_readable() {
 
 /// Returns the data of all entries as text.
 fn content(recovered: &RecoveredLog) -> Vec<String> {
-    let entries = recovered.tail.iter().flat_map(Run::entries);
+    let entries = recovered.tail.iter().flat_map(EntryBatch::entries);
     entries.map(|entry| String::from_utf8(entry.data.to_vec()).unwrap()).collect()
 }
 
@@ -192,7 +192,7 @@ fn c19_repair_of_a_damaged_block_keeps_its_other_entries() {
         let indexes: Vec<Index> = lost.iter().copied().map(Index).collect();
         assert_eq!(fixture.recover().unwrap().damaged, indexes);
         for (at, index) in indexes.iter().enumerate() {
-            let repaired = Run::new(*index, Term(3), [Entry::command("again")]).into();
+            let repaired = EntryBatch::new(*index, Term(3), [Entry::command("again")]).into();
             fixture.log.write(&[LogBatch { repaired, ..batch(vec![]) }]).unwrap();
             assert_eq!(fixture.recover().unwrap().damaged, indexes[at + 1..], "{lost:?}");
         }
@@ -214,7 +214,7 @@ fn c19_log_can_be_truncated_in_a_damaged_block() {
         }
         let cut = LogBatch {
             truncate_from: Some(Index(from)),
-            ..batch(vec![Run::new(Index(from), Term(5), [Entry::command("new")])])
+            ..batch(vec![EntryBatch::new(Index(from), Term(5), [Entry::command("new")])])
         };
         fixture.log.write(&[cut]).unwrap();
         let recovered = fixture.recover().unwrap();
@@ -228,7 +228,7 @@ fn c19_log_can_be_truncated_in_a_damaged_block() {
 fn c19_term_of_a_missing_entry_comes_from_the_outline() {
     let fixture = Fixture::new();
     for (first, term) in [(1, 3), (2, 4), (3, 6), (4, 6)] {
-        let run = Run::new(Index(first), Term(term), [Entry::command("a")]);
+        let run = EntryBatch::new(Index(first), Term(term), [Entry::command("a")]);
         fixture.log.write(&[batch(vec![run])]).unwrap();
     }
     let terms = [(Index(1), Term(3)), (Index(2), Term(4)), (Index(3), Term(6))];
@@ -248,7 +248,7 @@ fn c19_without_outline_the_term_comes_from_neighbours_or_the_log_is_refused() {
     let lose = |terms: &[u64], lost: u64| {
         let fixture = Fixture::new();
         for (first, term) in (1..).zip(terms) {
-            let run = Run::new(Index(first), Term(*term), [Entry::command("a")]);
+            let run = EntryBatch::new(Index(first), Term(*term), [Entry::command("a")]);
             fixture.log.write(&[batch(vec![run])]).unwrap();
         }
         fixture.tree().remove(b"o").unwrap();
@@ -269,7 +269,7 @@ fn c19_damaged_membership_is_distinguished_from_a_command() {
     let fixture = Fixture::new();
     fixture.write(1, &["a", "b"]);
     let entry = Entry { kind: EntryKind::Membership, data: coracle_core::Membership::of_voters([NodeId(1)]).encode() };
-    fixture.log.write(&[batch(vec![Run::new(Index(3), Term(3), [entry])])]).unwrap();
+    fixture.log.write(&[batch(vec![EntryBatch::new(Index(3), Term(3), [entry])])]).unwrap();
     fixture.write(4, &["c"]);
     fixture.tree().remove(row(1)).unwrap();
     assert!(!fixture.recover().unwrap().is_membership_damaged);
@@ -302,7 +302,10 @@ fn c07_compaction_is_spread_over_later_writes() {
         fixture.write(first, &["a"]);
     }
     // The last compacted block has many rows, which must not be deleted at once.
-    fixture.log.write(&[batch(vec![Run::new(Index(101), Term(3), [Entry::command(vec![7; 100_000])])])]).unwrap();
+    fixture
+        .log
+        .write(&[batch(vec![EntryBatch::new(Index(101), Term(3), [Entry::command(vec![7; 100_000])])])])
+        .unwrap();
     let base = Base { index: Index(101), term: Term(3), ..Base::default() };
     let rows_left = || fixture.tree().range(rows::first_key()..row(102)).count();
     let before = rows_left();
@@ -313,7 +316,7 @@ fn c07_compaction_is_spread_over_later_writes() {
         fixture.write(index, &["b"]);
         let recovered = fixture.recover().unwrap();
         assert_eq!((recovered.damaged.len(), recovered.last_index), (0, Index(index)));
-        assert_eq!(recovered.tail.iter().map(Run::len).sum::<usize>() as u64, index - 101);
+        assert_eq!(recovered.tail.iter().map(EntryBatch::len).sum::<usize>() as u64, index - 101);
         index += 1;
         assert!(index < 200, "{} rows are left", rows_left());
     }

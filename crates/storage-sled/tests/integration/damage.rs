@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{
-    Entry, GroupId, HardState, Incarnation, Index, LogRead, Membership, NodeId, Run, SnapshotMeta, Term,
+    Entry, EntryBatch, GroupId, HardState, Incarnation, Index, LogRead, Membership, NodeId, SnapshotMeta, Term,
 };
 use coracle_storage::{
     Identity, KvOp, LogBatch, Page, RecoveredLog, Result, ScanRange, SnapshotStore, Store, conformance,
@@ -70,7 +70,7 @@ impl Content {
     }
 
     fn batch(self, index: u64) -> LogBatch {
-        let run = Run::new(Index(index), Term(1), [Entry::command(self.value(index))]);
+        let run = EntryBatch::new(Index(index), Term(1), [Entry::command(self.value(index))]);
         let (term, voted_for) = (Term(index), Some(NodeId(index)));
         let hard_state = HardState { term, voted_for, commit_index: Index(index - 1), is_repairing: false };
         LogBatch { hard_state: Some(hard_state), ..LogBatch::append(GROUP, vec![run]) }

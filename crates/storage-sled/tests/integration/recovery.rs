@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{Entry, GroupId, HardState, Incarnation, Index, NodeId, Run, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, HardState, Incarnation, Index, NodeId, Term};
 use coracle_storage::{Identity, KvOp, LogBatch, Result, ScanRange, StorageError, Store, conformance};
 use coracle_storage_sled::{SledOptions, SledStore};
 
@@ -19,7 +19,7 @@ fn identity() -> Identity {
 }
 
 fn entry(index: u64) -> LogBatch {
-    let run = Run::new(Index(index), Term(1), [Entry::command(format!("entry {index}"))]);
+    let run = EntryBatch::new(Index(index), Term(1), [Entry::command(format!("entry {index}"))]);
     let hard_state = HardState {
         term: Term(index),
         voted_for: Some(NodeId(index)),
@@ -73,7 +73,7 @@ fn check_crashed(path: &Path, last: u64, flushed: Index) {
     let recovered = store.log().recover(GROUP, usize::MAX).expect("recover");
     assert_eq!((recovered.last_index, recovered.damaged.len()), (Index(last), 0));
     assert_eq!(Some(recovered.hard_state), entry(last).hard_state);
-    let entries: Vec<Run> = (1..=last).flat_map(|index| entry(index).entries).collect();
+    let entries: Vec<EntryBatch> = (1..=last).flat_map(|index| entry(index).entries).collect();
     assert_eq!(recovered.tail, entries);
     let kv = store.kv(GROUP).expect("kv");
     assert_eq!(kv.applied().expect("applied"), Some(flushed));
@@ -187,7 +187,7 @@ fn fill_pages(key: impl Fn(u32) -> Bytes) {
         kv.write(ops.collect(), Index(u64::from(slice) + 1)).expect("write");
     }
     kv.write(vec![KvOp::Put("large".into(), vec![7; 4 << 20].into())], Index(100)).expect("write");
-    let large = Run::new(Index(1), Term(1), vec![Entry::command(vec![7; 1 << 20]); 8]);
+    let large = EntryBatch::new(Index(1), Term(1), vec![Entry::command(vec![7; 1 << 20]); 8]);
     let batch = LogBatch { hard_state: None, entries: large.into(), ..entry(1) };
     store.log().write(&[batch]).expect("write");
     kv.flush().expect("flush");

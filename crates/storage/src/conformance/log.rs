@@ -2,7 +2,7 @@
 
 use std::{fmt::Display, sync::Arc, thread};
 
-use coracle_core::{Base, ClusterId, Entry, GroupId, HardState, Index, LogRead, Recovered, Run, Term};
+use coracle_core::{Base, ClusterId, Entry, EntryBatch, GroupId, HardState, Index, LogRead, Recovered, Term};
 
 use super::{
     GROUP, OTHER, Subject, base, batch, check_eq, check_invalid, check_list, describe, hard_state, large, membership,
@@ -53,7 +53,7 @@ pub(super) fn recover(log: &Arc<dyn LogStore>, group: GroupId) -> RecoveredLog {
 
 /// Returns the entries of consecutive runs, one by one. A store may divide entries into runs as it likes.
 #[track_caller]
-pub(super) fn entries(runs: &[Run]) -> Vec<NumberedEntry> {
+pub(super) fn entries(runs: &[EntryBatch]) -> Vec<NumberedEntry> {
     for pair in runs.windows(2) {
         assert!(pair[1].follows(&pair[0]), "the store returned {:?} after {:?}, expected no gap", pair[1], pair[0]);
     }
@@ -68,7 +68,7 @@ pub(super) fn check_entries(call: impl Display, found: &[NumberedEntry], expecte
 }
 
 #[track_caller]
-pub(super) fn check_tail(recovered: &RecoveredLog, expected: &[Run]) {
+pub(super) fn check_tail(recovered: &RecoveredLog, expected: &[EntryBatch]) {
     check_entries("LogStore::recover, in RecoveredLog::tail,", &entries(&recovered.tail), &entries(expected));
 }
 
@@ -98,7 +98,7 @@ fn check_read(log: &Arc<dyn LogStore>, from: u64, to: u64, expected: &[NumberedE
 
 /// Checks what a log recovers and reads, before and after a reopen.
 #[track_caller]
-fn check_log<S: Subject>(subject: S, expected_base: &Base, expected: &[Run]) -> S {
+fn check_log<S: Subject>(subject: S, expected_base: &Base, expected: &[EntryBatch]) -> S {
     check_contents(&subject.store().log(), expected_base, expected);
     let subject = reopened(subject);
     // Reads must work before the log is recovered.
@@ -110,9 +110,9 @@ fn check_log<S: Subject>(subject: S, expected_base: &Base, expected: &[Run]) -> 
 }
 
 #[track_caller]
-fn check_contents(log: &Arc<dyn LogStore>, expected_base: &Base, expected: &[Run]) {
+fn check_contents(log: &Arc<dyn LogStore>, expected_base: &Base, expected: &[EntryBatch]) {
     let recovered = recover(log, GROUP);
-    let last = expected.last().map_or(expected_base.index, Run::last);
+    let last = expected.last().map_or(expected_base.index, EntryBatch::last);
     check_eq("RecoveredLog::base", &recovered.base, expected_base);
     check_eq("RecoveredLog::last_index", recovered.last_index, last);
     check_tail(&recovered, expected);
@@ -267,7 +267,7 @@ fn compaction_works_at_any_index<S: Subject>(factory: &impl Fn() -> S) {
         check_eq("result of LogStore::read of a compacted index", compacted, LogRead::Compacted);
         drop(log);
         let all = [run(1, 1, 3), run(4, 2, 5), run(9, 3, 1)].into_iter();
-        let kept: Vec<Run> = all.filter_map(|run| run.slice(Index(index + 1), Index::MAX)).collect();
+        let kept: Vec<EntryBatch> = all.filter_map(|run| run.slice(Index(index + 1), Index::MAX)).collect();
         let subject = check_log(subject, &base(index, term), &kept);
         // Truncating and appending still work after a compaction.
         let truncation = LogBatch { truncate_from: Some(Index(9)), ..batch(vec![run(9, 4, 2)]) };
@@ -296,7 +296,7 @@ fn installed_snapshot_restarts_log<S: Subject>(factory: &impl Fn() -> S) {
         let subject = check_log(subject, &base(index, 7), &entries);
         let next = index + 1 + entries.iter().map(|run| run.len() as u64).sum::<u64>();
         write(&subject.store().log(), batch(vec![run(next, 8, 3)]));
-        let expected: Vec<Run> = entries.into_iter().chain([run(next, 8, 3)]).collect();
+        let expected: Vec<EntryBatch> = entries.into_iter().chain([run(next, 8, 3)]).collect();
         check_log(subject, &base(index, 7), &expected);
     }
 }
@@ -326,7 +326,7 @@ fn invalid_batch_changes_nothing<S: Subject>(subject: S) {
     }
     check_is_empty(&log, OTHER);
     drop(log);
-    let kept: Vec<Run> = run(1, 2, 3).slice(Index(2), Index(3)).into_iter().collect();
+    let kept: Vec<EntryBatch> = run(1, 2, 3).slice(Index(2), Index(3)).into_iter().collect();
     let subject = check_log(subject, &base(1, 2), &kept);
     let log = subject.store().log();
     check_hard_state(&recover(&log, GROUP), HardState::default());
@@ -339,7 +339,7 @@ fn invalid_batch_changes_nothing<S: Subject>(subject: S) {
 
 fn large_and_empty_entries_are_stored<S: Subject>(subject: S) {
     let log = subject.store().log();
-    let empty = Run::new(Index(2), Term(1), [Entry::noop(), Entry::command("")]);
+    let empty = EntryBatch::new(Index(2), Term(1), [Entry::noop(), Entry::command("")]);
     let mut runs = vec![large(1, 1, 1_000_000), empty, large(4, 2, 7 * 1024), large(5, 2, 3_000_000), run(6, 2, 300)];
     write(&log, batch(runs.clone()));
     let found = read(&log, 1, 5, 1_500_000).len();
@@ -356,9 +356,9 @@ fn large_and_empty_entries_are_stored<S: Subject>(subject: S) {
 }
 
 /// Returns entries for a repair. They differ in data and size from those of `run`, so that the checks can distinguish them.
-fn repaired_run(first: u64, term: u64, count: u64) -> Run {
+fn repaired_run(first: u64, term: u64, count: u64) -> EntryBatch {
     let entries: Vec<Entry> = (first..first + count).map(|index| Entry::command(format!("repaired {index}"))).collect();
-    Run::new(Index(first), Term(term), entries)
+    EntryBatch::new(Index(first), Term(term), entries)
 }
 
 fn c19_repair_replaces_only_its_entries<S: Subject>(factory: &impl Fn() -> S) {
@@ -372,7 +372,7 @@ fn c19_repair_replaces_only_its_entries<S: Subject>(factory: &impl Fn() -> S) {
         write(&log, LogBatch { repaired: vec![repaired.clone()].into(), ..batch(vec![]) });
         drop(log);
         let part = |from: u64, to: u64| written.iter().filter_map(move |run| run.slice(Index(from), Index(to)));
-        let expected: Vec<Run> = part(0, first - 1).chain([repaired]).chain(part(first + count, 99)).collect();
+        let expected: Vec<EntryBatch> = part(0, first - 1).chain([repaired]).chain(part(first + count, 99)).collect();
         let subject = check_log(subject, &Base::default(), &expected);
         // Truncating and appending still work after a repair.
         let truncation =
@@ -437,7 +437,7 @@ fn recovered_tail_respects_byte_limit<S: Subject>(subject: S) {
         write(&log, batch(vec![large(index, 1, 1000)]));
     }
     let recovered = log.recover(GROUP, 10_000).expect("LogStore::recover failed");
-    let size: usize = recovered.tail.iter().map(Run::size).sum();
+    let size: usize = recovered.tail.iter().map(EntryBatch::size).sum();
     assert!(size <= 20_000, "RecoveredLog::tail has {size} bytes, expected about tail_bytes_max, which was 10000");
     check_eq("RecoveredLog::last_index", recovered.last_index, Index(50));
     check_eq("RecoveredLog::terms", recovered.terms, vec![(Index(1), Term(1))]);
@@ -449,7 +449,7 @@ fn recovered_tail_respects_byte_limit<S: Subject>(subject: S) {
 fn long_log_is_compacted_in_one_write<S: Subject>(subject: S) {
     let log = subject.store().log();
     let count = 2_500;
-    let runs: Vec<Run> = (1..=count).map(|index| large(index, index, 100)).collect();
+    let runs: Vec<EntryBatch> = (1..=count).map(|index| large(index, index, 100)).collect();
     write(&log, batch(runs.clone()));
     write(&log, LogBatch { base: Some(base(count - 2, count - 2)), ..batch(vec![]) });
     drop(log);
@@ -490,7 +490,7 @@ fn reads_during_writes_respect_byte_limit<S: Subject>(subject: S) {
                 let found = read(&log, from, u64::MAX, LIMIT);
                 let size: usize = found.iter().map(|(_, _, entry)| entry.size()).sum();
                 assert!(size <= LIMIT, "LogStore::read returned {size} bytes, expected at most bytes_max, {LIMIT}");
-                let expected: Vec<Run> = (from..).take(found.len()).map(|index| large(index, 1, 1000)).collect();
+                let expected: Vec<EntryBatch> = (from..).take(found.len()).map(|index| large(index, 1, 1000)).collect();
                 check_entries(format_args!("LogStore::read from {from}"), &found, &entries(&expected));
             }
         }

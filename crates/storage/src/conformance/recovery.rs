@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_core::{Entry, Index, LogRead, Run, Term};
+use coracle_core::{Entry, EntryBatch, Index, LogRead, Term};
 
 use super::{
     GROUP, Subject, batch, check_eq, hard_state,
@@ -27,7 +27,7 @@ pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) -> Vec<&'static str> {
 }
 
 /// Writes twelve entries of two terms in four writes, each with a hard state.
-fn fill<S: Subject>(subject: &S) -> Vec<Run> {
+fn fill<S: Subject>(subject: &S) -> Vec<EntryBatch> {
     let runs = vec![membership_entry(1, 1, 3), run(2, 1, 4), run(6, 2, 4), run(10, 2, 3)];
     for run in &runs {
         write(&subject.store().log(), LogBatch { hard_state: Some(hard_state(2, 1, 5)), ..batch(vec![run.clone()]) });
@@ -36,7 +36,7 @@ fn fill<S: Subject>(subject: &S) -> Vec<Run> {
 }
 
 /// Returns a store with damaged data of one entry, or `None` if the subject has no hook for that.
-fn damaged<S: Subject>(factory: &impl Fn() -> S, index: u64) -> Option<(S, Vec<Run>)> {
+fn damaged<S: Subject>(factory: &impl Fn() -> S, index: u64) -> Option<(S, Vec<EntryBatch>)> {
     let mut subject = factory();
     let runs = fill(&subject);
     subject.damage_entry(GROUP, Index(index)).then(|| (reopened(subject), runs))
@@ -69,7 +69,7 @@ fn recover_damaged(log: &Arc<dyn LogStore>, index: u64) -> RecoveredLog {
 }
 
 /// Checks that reads return the written entries, and report the damaged ones.
-fn check_reads(log: &Arc<dyn LogStore>, runs: &[Run], damaged: &[Index]) {
+fn check_reads(log: &Arc<dyn LogStore>, runs: &[EntryBatch], damaged: &[Index]) {
     for entry in entries(runs) {
         let index = entry.0;
         match log.read(GROUP, index, index, usize::MAX).expect("LogStore::read failed") {
@@ -113,7 +113,7 @@ fn c19_damaged_entry_is_reported_and_repairable<S: Subject>(factory: &impl Fn() 
         write(&log, LogBatch { repaired: repaired.collect(), ..batch(vec![]) });
         drop(log);
         let subject = reopened(subject);
-        let expected: Vec<Run> = runs.into_iter().chain([run(13, 2, 1)]).collect();
+        let expected: Vec<EntryBatch> = runs.into_iter().chain([run(13, 2, 1)]).collect();
         check_tail(&recover(&subject.store().log(), GROUP), &expected);
     }
     true
@@ -178,7 +178,7 @@ fn c18_after_a_failed_sync_nothing_is_accepted<S: Subject>(factory: &impl Fn() -
         return false;
     }
     let log = subject.store().log();
-    let next = || batch(vec![Run::new(Index(13), Term(2), [Entry::command("not synced")])]);
+    let next = || batch(vec![EntryBatch::new(Index(13), Term(2), [Entry::command("not synced")])]);
     let failed = log.write(&[next()]);
     let is_io = matches!(failed, Err(StorageError::Io { .. }));
     assert!(is_io, "LogStore::write with a failed sync returned {failed:?}, expected StorageError::Io");
@@ -213,7 +213,10 @@ fn c18_full_store_writes_nothing<S: Subject>(factory: &impl Fn() -> S) -> bool {
     let log = subject.store().log();
     let next = |at: u64| {
         let entries = [Entry::command(pattern(40_000)), Entry::command("small")];
-        LogBatch { hard_state: Some(hard_state(at, 2, 5)), ..batch(vec![Run::new(Index(at), Term(at), entries)]) }
+        LogBatch {
+            hard_state: Some(hard_state(at, 2, 5)),
+            ..batch(vec![EntryBatch::new(Index(at), Term(at), entries)])
+        }
     };
     let mut at = 13;
     while !is_full(log.write(&[next(at)]), at) {

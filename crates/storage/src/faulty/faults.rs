@@ -4,13 +4,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     ops::Range,
-    sync::{Arc, Condvar, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use coracle_core::Rng;
+use parking_lot::{Condvar, Mutex};
 
-use super::lock;
 use crate::StorageError;
 
 /// Location in the errors of a full store.
@@ -130,46 +130,46 @@ impl Faults {
 
     /// Injects `fault` into `count` operations of this kind, after `skip` others.
     pub fn range(&self, op: Op, skip: u64, count: u64, fault: Fault) {
-        let script = &mut *lock(&self.shared.script);
+        let script = &mut *self.shared.script.lock();
         let first = script.counts.get(&op).copied().unwrap_or(0).saturating_add(skip);
         script.rules.push((op, first..first.saturating_add(count), fault));
     }
 
     /// Injects `fault` into each operation of this kind with the given probability.
     pub fn chance(&self, op: Op, probability: f64, fault: Fault) {
-        lock(&self.shared.script).chances.push((op, probability, fault));
+        self.shared.script.lock().chances.push((op, probability, fault));
     }
 
     /// Simulates a full disk until [`Faults::free`]: writes to logs and snapshots find no space.
     pub fn fill(&self) {
-        lock(&self.shared.script).is_full = true;
+        self.shared.script.lock().is_full = true;
     }
 
     /// Ends the full disk.
     pub fn free(&self) {
-        lock(&self.shared.script).is_full = false;
+        self.shared.script.lock().is_full = false;
     }
 
     /// Blocks operations of this kind until [`Faults::release`].
     pub fn hold(&self, op: Op) {
-        lock(&self.shared.script).held.insert(op);
+        self.shared.script.lock().held.insert(op);
     }
 
     /// Unblocks operations of this kind.
     pub fn release(&self, op: Op) {
-        lock(&self.shared.script).held.remove(&op);
+        self.shared.script.lock().held.remove(&op);
         self.shared.changed.notify_all();
     }
 
     /// Sets whether the disk acknowledges log writes that are only in its cache. The next [power cut](super::FaultyStore::power_cut) loses them.
     /// Repairs, compactions and the first write after this mode ends are written to the disk, together with the cache.
     pub fn lose_log_writes(&self, is_losing: bool) {
-        lock(&self.shared.script).is_losing = is_losing;
+        self.shared.script.lock().is_losing = is_losing;
     }
 
     /// Removes all faults, and unblocks operations that are held or delayed.
     pub fn mend(&self) {
-        let script = &mut *lock(&self.shared.script);
+        let script = &mut *self.shared.script.lock();
         script.rules.clear();
         script.chances.clear();
         script.held.clear();
@@ -180,31 +180,31 @@ impl Faults {
 
     /// Returns how many operations of this kind were started.
     pub fn count(&self, op: Op) -> u64 {
-        lock(&self.shared.script).counts.get(&op).copied().unwrap_or(0)
+        self.shared.script.lock().counts.get(&op).copied().unwrap_or(0)
     }
 
     /// Returns how many operations had a fault.
     pub fn injected(&self) -> u64 {
-        lock(&self.shared.script).injected
+        self.shared.script.lock().injected
     }
 
     pub(super) fn is_losing(&self) -> bool {
-        lock(&self.shared.script).is_losing
+        self.shared.script.lock().is_losing
     }
 
     /// Draws a number below `bound` from the seed. Returns 0 if `bound` is 0.
     pub(super) fn below(&self, bound: usize) -> usize {
-        lock(&self.shared.script).rng.below(bound.max(1) as u64) as usize
+        self.shared.script.lock().rng.below(bound.max(1) as u64) as usize
     }
 
     /// Starts an operation. Waits while it is held or delayed, and returns any other fault that applies.
     pub(super) fn begin(&self, op: Op) -> Option<Fault> {
-        let mut script = lock(&self.shared.script);
+        let mut script = self.shared.script.lock();
         let count = script.counts.entry(op).or_default();
         let number = *count;
         *count += 1;
         while script.held.contains(&op) {
-            script = self.shared.changed.wait(script).unwrap_or_else(PoisonError::into_inner);
+            self.shared.changed.wait(&mut script);
         }
         let fault = script.draw(op, number)?;
         script.injected += 1;
@@ -232,12 +232,12 @@ impl Faults {
 
     fn delay(&self, duration: Duration) {
         let end = Instant::now() + duration;
-        let mut script = lock(&self.shared.script);
+        let mut script = self.shared.script.lock();
         let mended = script.mended;
         while let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
             && script.mended == mended
         {
-            (script, _) = self.shared.changed.wait_timeout(script, left).unwrap_or_else(PoisonError::into_inner);
+            self.shared.changed.wait_for(&mut script, left);
         }
     }
 }

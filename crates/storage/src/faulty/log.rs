@@ -1,17 +1,13 @@
 //! Fault injection for logs.
 
-use std::{
-    collections::BTreeMap,
-    mem,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeMap, mem, sync::Arc};
 
-use coracle_core::{GroupId, Index, LogRead, Run};
+use coracle_core::{EntryBatch, GroupId, Index, LogRead};
+use parking_lot::Mutex;
 
 use super::{
     Kept,
     faults::{Fault, Faults, Op, error},
-    lock,
 };
 use crate::{Bounded, LogBatch, LogShape, LogStore, RecoveredLog, Result, StorageError};
 
@@ -38,11 +34,11 @@ impl FaultyLog {
     }
 
     pub(super) fn restart(&self) {
-        lock(&self.state).has_failed = false;
+        self.state.lock().has_failed = false;
     }
 
     pub(super) fn power_cut(&self, kept: Kept) -> Result<()> {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         state.has_failed = false;
         state.shapes.clear();
         let mut cache = mem::take(&mut state.cache);
@@ -108,7 +104,7 @@ impl FaultyLog {
 impl LogStore for FaultyLog {
     fn recover(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog> {
         self.faults.operate(Op::LogRead, 0, || {
-            self.sync(&mut lock(&self.state))?;
+            self.sync(&mut self.state.lock())?;
             self.inner.recover(group, tail_bytes_max)
         })
     }
@@ -116,7 +112,7 @@ impl LogStore for FaultyLog {
     fn write(&self, batches: &[LogBatch]) -> Result<()> {
         // The lock is taken after this wait, so that reads work while a write is held.
         let fault = self.faults.begin(Op::LogWrite);
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         if state.has_failed {
             return Err(StorageError::Stopped("an earlier write failed".to_owned()));
         }
@@ -131,7 +127,7 @@ impl LogStore for FaultyLog {
 
     fn read(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) -> Result<LogRead> {
         self.faults.operate(Op::LogRead, 0, || {
-            let overlay = Overlay::new(group, &lock(&self.state).cache);
+            let overlay = Overlay::new(group, &self.state.lock().cache);
             overlay.read(&*self.inner, group, from, to, bytes_max)
         })
     }
@@ -143,7 +139,7 @@ impl LogStore for FaultyLog {
 
 /// Returns the batch with half of its entries, without hard state, repairs and log start.
 fn torn(batch: &LogBatch) -> LogBatch {
-    let half = batch.entries.iter().map(Run::len).sum::<usize>() / 2;
+    let half = batch.entries.iter().map(EntryBatch::len).sum::<usize>() / 2;
     let last = batch.entries.first().map(|run| run.first().plus(half as u64).prev());
     let entries = batch.entries.iter().filter_map(|run| run.slice(run.first(), last?)).collect();
     LogBatch { truncate_from: batch.truncate_from, ..LogBatch::append(batch.group, entries) }
@@ -160,7 +156,7 @@ struct Overlay {
     /// Last index of the inner log that is still valid.
     kept: Index,
     /// Entries after that index.
-    entries: Vec<Run>,
+    entries: Vec<EntryBatch>,
 }
 
 impl Overlay {

@@ -11,7 +11,7 @@ mod kv;
 mod log;
 mod snapshot;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use coracle_core::GroupId;
 
@@ -111,9 +111,4 @@ impl Store for FaultyStore {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         Ok(Arc::new(FaultyKv::new(self.inner.kv(group)?, self.faults.clone())))
     }
-}
-
-/// Locks a mutex. After a panic in a test, the value is still usable.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -13,12 +13,14 @@ use std::{
     io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     thread::{self, JoinHandle},
     time::Duration,
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{Result, SnapshotStore, SnapshotWriter, StorageError};
 use bytes::Bytes;
@@ -117,7 +119,7 @@ impl Dir {
     }
 
     fn lock(&self) -> MutexGuard<'_, ()> {
-        self.scan_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.scan_lock.lock()
     }
 
     /// Lists the snapshots, the newest first.

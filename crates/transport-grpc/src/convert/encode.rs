@@ -1,7 +1,7 @@
 //! Converts the core's messages to those of the protocol.
 
 use bytes::Bytes;
-use coracle_core::{AppendResult, Base, Body, Forwarded, InstallSnapshot, Run, encode_runs, encoded_len};
+use coracle_core::{AppendResult, Base, Body, EntryBatch, Forwarded, InstallSnapshot, encode_runs, encoded_len};
 use coracle_transport::Frame;
 
 use super::membership::{encode_membership, encode_meta};
@@ -78,7 +78,7 @@ fn body(body: Body) -> Wire {
     }
 }
 
-fn runs(runs: &[Run]) -> Bytes {
+fn runs(runs: &[EntryBatch]) -> Bytes {
     let mut out = Vec::with_capacity(encoded_len(runs));
     encode_runs(runs, &mut out);
     out.into()

@@ -1,7 +1,7 @@
 use bytes::Bytes;
 use coracle_core::{
-    AppendResult, Base, Body, ClusterId, Entry, EntryKind, Forwarded, GroupId, Incarnation, Index, InstallSnapshot,
-    MemberRole, Membership, Message as CoreMessage, NodeId, NodeRecord, Run, SnapshotMeta, Term,
+    AppendResult, Base, Body, ClusterId, Entry, EntryBatch, EntryKind, Forwarded, GroupId, Incarnation, Index,
+    InstallSnapshot, MemberRole, Membership, Message as CoreMessage, NodeId, NodeRecord, SnapshotMeta, Term,
 };
 use coracle_transport::{Frame, GroupHello, Hello, Introduction, PROTOCOL_VERSION, Refusal, session::Greeting};
 use proptest::{collection::vec, option, prelude::*};
@@ -42,7 +42,7 @@ fn hello() -> Hello {
 #[test]
 fn frames_have_their_golden_bytes() {
     let index = Index(5);
-    let run = Run::new(Index(6), Term(3), vec![Entry::command(&b"xy"[..])]);
+    let run = EntryBatch::new(Index(6), Term(3), vec![Entry::command(&b"xy"[..])]);
     let rejected = AppendResult::Rejected { prev_log_index: index, hint_index: Index(4), hint_term: Term(2) };
     let commands = vec![Bytes::from_static(b"xy")];
     for (body, expected) in [
@@ -176,7 +176,7 @@ fn data() -> impl Strategy<Value = Bytes> {
     vec(any::<u8>(), 0..40).prop_map(Bytes::from)
 }
 
-fn runs() -> impl Strategy<Value = Vec<Run>> {
+fn runs() -> impl Strategy<Value = Vec<EntryBatch>> {
     let kind = prop_oneof![Just(EntryKind::Noop), Just(EntryKind::Command), Just(EntryKind::Membership)];
     let entry = (kind, data()).prop_map(|(kind, data)| Entry { kind, data });
     // The increase of the term, and the entries.
@@ -186,7 +186,7 @@ fn runs() -> impl Strategy<Value = Vec<Run>> {
             term += later;
             let start = first;
             first += entries.len() as u64;
-            Run::new(Index(start), Term(term), entries)
+            EntryBatch::new(Index(start), Term(term), entries)
         };
         runs.into_iter().map(seal).collect()
     })

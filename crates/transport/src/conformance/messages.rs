@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use coracle_core::{
-    AppendResult, Base, Body, ClusterId, Entry, EntryKind, Forwarded, Incarnation, Index, InstallSnapshot,
-    MemberRole as Role, Membership, NodeId, NodeRecord, Run, Runs, SnapshotMeta, Term,
+    AppendResult, Base, Body, ClusterId, Entry, EntryBatch, EntryBatches, EntryKind, Forwarded, Incarnation, Index,
+    InstallSnapshot, MemberRole as Role, Membership, NodeId, NodeRecord, SnapshotMeta, Term,
 };
 
 /// Returns messages of every kind. Their fields have different values, and their lists have no item, one item and several items.
@@ -36,7 +36,7 @@ fn replication() -> Vec<Body> {
         prev_log_index: Index(5),
         prev_log_term: Term(2),
         leader_commit: Index(4),
-        entries: Runs::from(entries),
+        entries: EntryBatches::from(entries),
     };
     let matched = AppendResult::Matched { index: Index(Index::MAX.0) };
     let rejected = AppendResult::Rejected { prev_log_index: Index(5), hint_index: Index(4), hint_term: Term(2) };
@@ -86,12 +86,16 @@ fn repairs() -> Vec<Body> {
 }
 
 /// Returns entries of three terms and of all kinds.
-fn entry_batches() -> Vec<Run> {
+fn entry_batches() -> Vec<EntryBatch> {
     let change = Entry { kind: EntryKind::Membership, data: membership().encode() };
     vec![
-        Run::new(Index(6), Term(3), vec![Entry::noop(), Entry::command(pattern(100)), Entry::command(Bytes::new())]),
-        Run::new(Index(9), Term(4), vec![change]),
-        Run::new(Index(10), Term(9), vec![Entry::command(&b"xy"[..])]),
+        EntryBatch::new(
+            Index(6),
+            Term(3),
+            vec![Entry::noop(), Entry::command(pattern(100)), Entry::command(Bytes::new())],
+        ),
+        EntryBatch::new(Index(9), Term(4), vec![change]),
+        EntryBatch::new(Index(10), Term(9), vec![Entry::command(&b"xy"[..])]),
     ]
 }
 

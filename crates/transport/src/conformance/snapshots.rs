@@ -1,12 +1,10 @@
 //! A snapshot in pieces continues after a cut connection.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{Body, Index, InstallSnapshot, Membership, SnapshotMeta, Term};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
@@ -66,7 +64,7 @@ pub(super) async fn a_snapshot_resumes_after_a_cut(factory: &dyn Factory) -> Ver
     let last = Mutex::new(None::<(usize, Instant)>);
     let step = || {
         let offset = acknowledged(&a);
-        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = last.lock();
         if last.is_none_or(|(previous, at)| previous != offset || at.elapsed() >= REPEAT_INTERVAL) {
             *last = Some((offset, Instant::now()));
             let data = whole.slice(offset..(offset + PIECE).min(SIZE));

@@ -1,11 +1,9 @@
 //! The adapter that gives connections over datagrams to an [`Endpoint`](crate::session::Endpoint).
 
-use std::{
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{io, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 
 use super::{DatagramOptions, Datagrams, connection::DatagramConnection, socket::Socket};
@@ -35,7 +33,7 @@ impl<D: Datagrams> DatagramAdapter<D> {
     }
 
     fn open(&self) -> MutexGuard<'_, Option<Open<D>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     fn socket(&self) -> Result<Socket<D>, SessionError> {

@@ -1,11 +1,9 @@
 //! The end of a connection that two tasks share: one sends its datagrams, and one reads and writes its streams.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::BytesMut;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep_until, timeout},
@@ -37,7 +35,7 @@ impl Channel {
     }
 
     fn end(&self) -> MutexGuard<'_, End> {
-        self.end.lock().unwrap_or_else(PoisonError::into_inner)
+        self.end.lock()
     }
 
     /// Takes a datagram of the other process.

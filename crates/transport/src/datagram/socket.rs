@@ -3,10 +3,11 @@
 use std::{
     collections::HashMap,
     io,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, mpsc},
     time::{Instant, sleep},
@@ -47,7 +48,7 @@ impl<D> Clone for Socket<D> {
 
 impl Shared {
     fn channels(&self) -> MutexGuard<'_, HashMap<u64, Arc<Channel>>> {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
+        self.channels.lock()
     }
 
     /// Returns the receiver of a datagram. A repeated request belongs to the connection that the first one has made.

@@ -1,11 +1,12 @@
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     io,
-    sync::{Arc, Mutex, MutexGuard, OnceLock},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use coracle_core::Rng;
+use parking_lot::{Mutex, MutexGuard};
 use proptest::prelude::*;
 use tokio::{
     net::UdpSocket,
@@ -149,7 +150,7 @@ struct State {
 
 impl Network {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 }
 

@@ -4,12 +4,13 @@ use std::{
     collections::{HashMap, VecDeque},
     mem,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use coracle_core::{Body, Forwarded, GroupId, Incarnation, Message, NodeId, encoded_len};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{Address, Frame, LogLimit, PeerStats, Sent, links::LOG_INTERVAL};
@@ -164,7 +165,7 @@ impl Link {
     /// Queues a frame, unless the queue is full or the process is unreachable.
     pub fn push(&self, frame: Frame, member: Arc<Member>) -> Sent {
         let size = frame_size(&frame.message);
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if queue.phase != Phase::Ready {
             return Sent::Unreachable;
         }
@@ -183,7 +184,7 @@ impl Link {
 
     /// Causes a connection without a frame, unless the last attempt has just failed.
     pub fn greet(&self) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.is_greeting = queue.phase == Phase::Ready;
         self.changed.notify_one();
     }
@@ -192,7 +193,7 @@ impl Link {
     pub async fn ready(&self) -> bool {
         loop {
             {
-                let queue = lock(&self.queue);
+                let queue = self.queue.lock();
                 if queue.phase == Phase::Closed || !queue.frames.is_empty() || queue.is_greeting {
                     return queue.phase != Phase::Closed;
                 }
@@ -203,12 +204,12 @@ impl Link {
 
     /// Returns whether frames wait.
     pub fn is_waiting(&self) -> bool {
-        !lock(&self.queue).frames.is_empty()
+        !self.queue.lock().frames.is_empty()
     }
 
     /// Moves the frames for one write into `batch`: as many as fit into `bytes_max`, and at least one if there are any.
     pub fn take(&self, bytes_max: usize, batch: &mut Vec<Queued>) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.is_greeting = false;
         let mut bytes = 0;
         while let Some(next) = queue.frames.front() {
@@ -231,7 +232,7 @@ impl Link {
 
     /// Queues frames again, so that the next one causes an attempt to connect.
     pub fn up(&self) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if queue.phase == Phase::Down {
             queue.phase = Phase::Ready;
         }
@@ -246,7 +247,7 @@ impl Link {
     /// Drops all frames and enters `phase`, unless the link is closed.
     fn clear(&self, phase: Phase) {
         let frames = {
-            let mut queue = lock(&self.queue);
+            let mut queue = self.queue.lock();
             if queue.phase != Phase::Closed {
                 queue.phase = phase;
             }
@@ -258,12 +259,12 @@ impl Link {
 
     /// Returns the nodes of the process.
     pub fn members(&self) -> Vec<Arc<Member>> {
-        lock(&self.members).values().cloned().collect()
+        self.members.lock().values().cloned().collect()
     }
 
     /// Adds a node of the process.
     pub fn join(&self, member: Arc<Member>) {
-        lock(&self.members).insert((member.group, member.id), member);
+        self.members.lock().insert((member.group, member.id), member);
         self.joined.notify_one();
     }
 
@@ -274,14 +275,10 @@ impl Link {
 
     /// Removes a node. Returns whether no other is left.
     pub fn leave_member(&self, group: GroupId, id: NodeId) -> bool {
-        let mut members = lock(&self.members);
+        let mut members = self.members.lock();
         members.remove(&(group, id));
         members.is_empty()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Estimates the bytes of an encoded message without encoding it. The result is never far too low.
@@ -315,7 +312,7 @@ fn frame_size(message: &Message) -> usize {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coracle_core::{Entry, EntryKind, Index, InstallSnapshot, Membership, Run, SnapshotMeta, Term};
+    use coracle_core::{Entry, EntryBatch, EntryKind, Index, InstallSnapshot, Membership, SnapshotMeta, Term};
 
     use super::*;
 
@@ -356,7 +353,7 @@ mod tests {
     fn every_variable_part_of_a_message_counts_for_its_size() {
         let data = Bytes::from(vec![0; 500]);
         let entry = Entry { kind: EntryKind::Command, data: data.clone() };
-        let entries = || vec![Run::new(Index(1), Term(1), vec![entry.clone()])];
+        let entries = || vec![EntryBatch::new(Index(1), Term(1), vec![entry.clone()])];
         let applied = Forwarded::Applied { index: Index(1), reply: data.clone() };
         let meta = SnapshotMeta {
             content: 0,
@@ -397,7 +394,7 @@ mod tests {
             (!batch.is_empty()).then_some(batch.len())
         });
         assert_eq!(sizes.collect::<Vec<_>>(), [1, 2, 1]);
-        assert_eq!(lock(&link.queue).bytes, 0);
+        assert_eq!(link.queue.lock().bytes, 0);
     }
 
     #[test]

@@ -1,9 +1,8 @@
 //! The peers of a transport, and the link to each.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, PoisonError, RwLock},
-};
+use std::{collections::HashMap, sync::Arc};
+
+use parking_lot::RwLock;
 
 use crate::{
     Address, Frame, Host, Peer, PeerStats, Sent,
@@ -44,7 +43,7 @@ impl Peers {
 
     /// Adds or replaces a peer. Returns its link if that is new, so that the caller starts its task.
     pub fn set(&self, peer: Peer) -> Option<Arc<Link>> {
-        let mut registry = self.registry.write().unwrap_or_else(PoisonError::into_inner);
+        let mut registry = self.registry.write();
         let addresses: Vec<Address> = peer.addresses.into_iter().filter(self.is_supported).collect();
         let key = (peer.group, peer.id);
         let previous = registry.nodes.get(&key);
@@ -69,12 +68,12 @@ impl Peers {
 
     /// Removes a peer. Closes its link if no other peer uses it.
     pub fn remove(&self, group: GroupId, id: NodeId) {
-        self.registry.write().unwrap_or_else(PoisonError::into_inner).remove(group, id);
+        self.registry.write().remove(group, id);
     }
 
     /// Causes a connection to the process of a peer, without a frame.
     pub fn greet(&self, group: GroupId, id: NodeId) {
-        let registry = self.registry.read().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.registry.read();
         if let Some(link) = registry.nodes.get(&(group, id)).and_then(|entry| entry.link.as_ref()) {
             link.greet();
         }
@@ -82,7 +81,7 @@ impl Peers {
 
     /// Queues a frame for the process of its receiver.
     pub fn send(&self, frame: Frame) -> Sent {
-        let registry = self.registry.read().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.registry.read();
         let Some(entry) = registry.nodes.get(&(frame.group, frame.message.to)) else { return Sent::Unreachable };
         let sent = match &entry.link {
             Some(link) => link.push(frame, entry.member.clone()),
@@ -96,7 +95,7 @@ impl Peers {
 
     /// Counts received frames by group, sender and bytes. [`Peers::deliver`] counts its frames itself.
     pub fn received(&self, frames: impl Iterator<Item = (GroupId, NodeId, usize)>) {
-        let registry = self.registry.read().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.registry.read();
         for (group, from, bytes) in frames {
             if let Some(entry) = registry.nodes.get(&(group, from)) {
                 entry.member.counters.received(bytes);
@@ -110,14 +109,14 @@ impl Peers {
     pub fn deliver(&self, connection: u64, mut frames: Vec<(Frame, usize)>, host: &dyn Host) {
         if self.is_later(connection, &frames) {
             // Waits until earlier connections have passed on the frames that they selected below.
-            let _exclusive = self.delivering.write().unwrap_or_else(PoisonError::into_inner);
-            let registry = self.registry.read().unwrap_or_else(PoisonError::into_inner);
+            let _exclusive = self.delivering.write();
+            let registry = self.registry.read();
             let senders = frames.iter().filter_map(|(frame, _)| registry.sender(frame));
             senders.for_each(|counters| counters.set_connection(connection));
         }
-        let _shared = self.delivering.read().unwrap_or_else(PoisonError::into_inner);
+        let _shared = self.delivering.read();
         {
-            let registry = self.registry.read().unwrap_or_else(PoisonError::into_inner);
+            let registry = self.registry.read();
             frames.retain(|(frame, bytes)| {
                 let Some(counters) = registry.sender(frame) else { return true };
                 counters.received(*bytes);
@@ -131,20 +130,20 @@ impl Peers {
 
     /// Returns whether a sender of the frames has used only earlier connections so far.
     fn is_later(&self, connection: u64, frames: &[(Frame, usize)]) -> bool {
-        let registry = self.registry.read().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.registry.read();
         let mut senders = frames.iter().filter_map(|(frame, _)| registry.sender(frame));
         senders.any(|counters| counters.connection() < connection)
     }
 
     /// Returns the counters of a peer.
     pub fn stats(&self, group: GroupId, id: NodeId) -> PeerStats {
-        let registry = self.registry.read().unwrap_or_else(PoisonError::into_inner);
+        let registry = self.registry.read();
         registry.nodes.get(&(group, id)).map(|entry| entry.member.counters.stats()).unwrap_or_default()
     }
 
     /// Makes all peers unreachable and rejects new ones. The tasks of the links still write the queued frames.
     pub fn close(&self) {
-        let mut registry = self.registry.write().unwrap_or_else(PoisonError::into_inner);
+        let mut registry = self.registry.write();
         registry.is_closed = true;
         registry.links.clear();
         registry.nodes.values_mut().for_each(|entry| entry.link = None);
@@ -181,10 +180,9 @@ impl Registry {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-
     use bytes::Bytes;
     use coracle_core::{Body, Incarnation, Message, Term};
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::{GroupHello, Hello, PROTOCOL_VERSION, Refusal};
@@ -207,7 +205,7 @@ mod tests {
         }
 
         fn receive(&self, frames: Vec<Frame>) {
-            self.0.lock().unwrap().extend(frames.iter().map(|frame| frame.message.term.0));
+            self.0.lock().extend(frames.iter().map(|frame| frame.message.term.0));
         }
 
         fn unreachable(&self, _: GroupId, _: NodeId) {}
@@ -238,7 +236,7 @@ mod tests {
         // Node 3 still uses the earlier connection. Node 4 is not a peer, so its frame is passed on without being counted.
         deliver(7, &[(2, 4), (3, 5), (4, 6)]);
         deliver(8, &[(2, 7)]);
-        assert_eq!(*host.0.lock().unwrap(), [1, 2, 3, 5, 6, 7]);
+        assert_eq!(*host.0.lock(), [1, 2, 3, 5, 6, 7]);
         assert_eq!(peers.stats(GroupId(1), NodeId(2)).frames_received, 4);
     }
 }

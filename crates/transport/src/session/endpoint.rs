@@ -1,13 +1,11 @@
 //! The transport that an adapter becomes.
 
-use std::{
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{io, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     runtime::Handle,
     sync::{mpsc, watch},
@@ -59,7 +57,7 @@ impl<A: Adapter> Endpoint<A> {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Marks the transport as listening, which it can do once.

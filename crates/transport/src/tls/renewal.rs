@@ -3,9 +3,10 @@
 use std::{
     fs,
     path::Path,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant, SystemTime},
 };
+
+use parking_lot::Mutex;
 
 use super::{Tls, TlsFiles};
 
@@ -43,7 +44,7 @@ impl Renewal {
     /// This waits for the file system, but reads little, and rarely.
     pub(super) fn latest(&self) -> Option<Tls> {
         // A panic leaves the last valid content.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.checked_at.elapsed() >= CHECK_INTERVAL {
             state.checked_at = Instant::now();
             self.check(&mut state);

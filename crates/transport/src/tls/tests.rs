@@ -1,15 +1,11 @@
 //! Loading of files, handshakes, and the errors on both sides.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
-use std::{
-    fs,
-    path::Path,
-    sync::{Arc, Mutex},
-    time::SystemTime,
-};
+use std::{fs, path::Path, sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Incarnation, NodeId};
+use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType, date_time_ymd,
 };
@@ -425,7 +421,7 @@ impl Host for TestHost {
     }
 
     fn addresses(&self, _: GroupId, _: NodeId) -> Vec<Address> {
-        self.0.lock().unwrap().clone()
+        self.0.lock().clone()
     }
 
     fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
@@ -461,7 +457,7 @@ fn a_member_is_admitted_only_with_a_certificate_for_one_of_its_addresses() {
     let host = Arc::new(TestHost(Mutex::default()));
     let certified = Certified::new(host.clone(), certificate_for(&Ca::new("a"), "a.example"));
     let at = |addresses: &[&str]| {
-        *host.0.lock().unwrap() = addresses.iter().map(|text| text.parse().unwrap()).collect();
+        *host.0.lock() = addresses.iter().map(|text| text.parse().unwrap()).collect();
         check_hello(&certified, &hello())
     };
     at(&[]).expect("the node is not a member yet");

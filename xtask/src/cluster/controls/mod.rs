@@ -10,12 +10,13 @@ use std::{
     collections::BTreeSet,
     net::SocketAddr,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc::Sender},
+    sync::{Arc, mpsc::Sender},
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::Result;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use self::words::WordCount;
@@ -101,7 +102,7 @@ impl Board {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the state as JSON for the page.

@@ -18,7 +18,7 @@ use crate::{
 };
 
 const HEAD_BYTES_MAX: u64 = 16 << 10;
-const READ_TIME_MAX: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const SECRET_BYTES: usize = 16;
 
 /// Folders with the files of the page: those of the nodes, and those of the controls.
@@ -100,7 +100,7 @@ impl Server {
 
 /// Reads the head of a request, and returns its first line.
 fn read_request(stream: &TcpStream) -> io::Result<String> {
-    stream.set_read_timeout(Some(READ_TIME_MAX))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let mut head = BufReader::new(stream.take(HEAD_BYTES_MAX)).lines();
     let request = head.next().transpose()?.unwrap_or_default();
     // A connection that closes with unread data may lose the response.

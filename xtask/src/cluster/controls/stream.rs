@@ -5,12 +5,14 @@ use std::{
     io::{self, BufRead, BufReader, Write},
     net::{SocketAddr, TcpStream},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     thread,
     time::Duration,
 };
+
+use parking_lot::Mutex;
 
 use super::{Board, NodeState, server::HEADERS};
 
@@ -26,7 +28,7 @@ struct Viewer {
 
 impl Viewer {
     fn send(&self, event: &[u8]) {
-        let sent = self.socket.lock().unwrap_or_else(PoisonError::into_inner).write_all(event);
+        let sent = self.socket.lock().write_all(event);
         if sent.is_err() {
             self.is_open.store(false, Ordering::Relaxed);
         }

@@ -40,16 +40,16 @@ fn transaction() -> Transaction {
 #[test]
 fn updates_survive_conversion() {
     let hold = Duration::from_secs(60);
-    let once = Some(Once { session: SessionId(1), sequence: 2, floor: 1 });
+    let once = Some(IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 });
     for (update, once) in [
-        (Update::Transaction(transaction()), once),
-        (Update::Transaction(Transaction::default()), None),
-        (Update::Grant(hold), once),
-        (Update::KeepAlive(vec![LeaseId(1), LeaseId(u64::MAX)]), None),
-        (Update::Revoke(LeaseId(3)), once),
-        (Update::Pin { hold, revision: None }, once),
-        (Update::Pin { hold, revision: Some(Revision(7)) }, None),
-        (Update::Unpin(Revision(7)), None),
+        (WriteRequest::Transaction(transaction()), once),
+        (WriteRequest::Transaction(Transaction::default()), None),
+        (WriteRequest::Grant(hold), once),
+        (WriteRequest::KeepAlive(vec![LeaseId(1), LeaseId(u64::MAX)]), None),
+        (WriteRequest::Revoke(LeaseId(3)), once),
+        (WriteRequest::Pin { hold, revision: None }, once),
+        (WriteRequest::Pin { hold, revision: Some(Revision(7)) }, None),
+        (WriteRequest::Unpin(Revision(7)), None),
     ] {
         assert_eq!(update_from_wire(update_to_wire(update.clone(), once)), Ok((update, once)));
     }
@@ -65,12 +65,12 @@ fn results_of_updates_survive_conversion() {
         StepResult::Integer(-1),
     ];
     for updated in [
-        Updated::Transaction(Outcome { revision: Revision(8), held: true, results }),
-        Updated::Granted(LeaseId(1)),
-        Updated::KeptAlive(vec![true, false]),
-        Updated::Revoked(2),
-        Updated::Pinned(Revision(3)),
-        Updated::Unpinned,
+        WriteResponse::Transaction(Outcome { revision: Revision(8), held: true, results }),
+        WriteResponse::Granted(LeaseId(1)),
+        WriteResponse::KeptAlive(vec![true, false]),
+        WriteResponse::Revoked(2),
+        WriteResponse::Pinned(Revision(3)),
+        WriteResponse::Unpinned,
     ] {
         assert_eq!(updated_from_wire(updated_to_wire(updated.clone())), Ok(updated));
     }
@@ -81,23 +81,23 @@ fn lookups_and_their_results_survive_conversion() {
     let scan =
         ScanSpec { from: Bound::Unbounded, to: Bound::Excluded(key("z")), reverse: true, limit: 7, values: true };
     for lookup in [
-        Lookup::Count(KeyRange::prefix("a")),
-        Lookup::TimesToLive(vec![key("a"), key("")]),
-        Lookup::Lease(LeaseId(1)),
-        Lookup::Open { scan, hold: Duration::from_secs(1) },
+        ReadRequest::Count(KeyRange::prefix("a")),
+        ReadRequest::TimesToLive(vec![key("a"), key("")]),
+        ReadRequest::Lease(LeaseId(1)),
+        ReadRequest::Open { scan, hold: Duration::from_secs(1) },
     ] {
         let at = ReadAt::Revision(Revision(2));
         assert_eq!(lookup_from_wire(lookup_to_wire(at, lookup.clone()).unwrap()), Ok((at, lookup)));
     }
     let status = LeaseStatus { ttl: Duration::from_secs(2), remaining: Duration::from_millis(3), keys: vec![key("a")] };
     for value in [
-        Found::Count(5),
-        Found::TimesToLive(vec![None, Some(None), Some(Some(Duration::ZERO))]),
-        Found::Lease(None),
-        Found::Lease(Some(status)),
-        Found::Opened(ScanPage { entries: vec![(key("a"), key("b"))], more: true }),
+        ReadResponse::Count(5),
+        ReadResponse::TimesToLive(vec![None, Some(None), Some(Some(Duration::ZERO))]),
+        ReadResponse::Lease(None),
+        ReadResponse::Lease(Some(status)),
+        ReadResponse::Opened(ScanPage { entries: vec![(key("a"), key("b"))], more: true }),
     ] {
-        let read = Read { value, revision: Revision(6) };
+        let read = Versioned { value, revision: Revision(6) };
         assert_eq!(found_from_wire(found_to_wire(read.clone())), Ok(read));
     }
 }

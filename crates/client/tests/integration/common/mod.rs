@@ -18,7 +18,7 @@ use coracle_client::{
     pb::{self, answer::Answer, call::Call, cluster_server, kv_server, kv_server::Kv as _, store_server},
     status, wire,
 };
-use coracle_level::{Error, Found, Op, Read, Revision};
+use coracle_level::{Error, Op, ReadResponse, Revision, Versioned};
 use prost::Message;
 use tokio::runtime::{Builder, Runtime};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
@@ -494,7 +494,7 @@ impl store_server::Store for Fake {
         let _running = Running(&self.0.running_lookups);
         self.0.lookups.fetch_add(1, Ordering::SeqCst);
         self.0.slow.notified().await;
-        Ok(Response::new(wire::found_to_wire(Read { value: Found::Count(5), revision: Revision(1) })))
+        Ok(Response::new(wire::found_to_wire(Versioned { value: ReadResponse::Count(5), revision: Revision(1) })))
     }
 
     async fn exchange(

@@ -13,9 +13,9 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{
-    Base, Body, Config, Entry, EntryKind, Event, Fatal, HardState, Index, Input, LogRead, Membership, MembershipChange,
-    Message, NodeId, NodeRecord, Outcome, Output, Persist, ProposalId, Raft, ReadId, Recovered, Role, Run, Runs,
-    SnapshotMeta, Term, Ticket, Time,
+    Base, Body, Config, Entry, EntryBatch, EntryBatches, EntryKind, Event, Fatal, HardState, Index, Input, LogRead,
+    Membership, MembershipChange, Message, NodeId, NodeRecord, Outcome, Output, Persist, ProposalId, Raft, ReadId,
+    Recovered, Role, SnapshotMeta, Term, Time, WriteSeq,
 };
 
 /// Contents of a node's disk.
@@ -23,7 +23,7 @@ use coracle_core::{
 pub struct Disk {
     pub hard_state: HardState,
     pub base: Base,
-    pub runs: Vec<Run>,
+    pub runs: Vec<EntryBatch>,
     /// Last applied index that survives a restart.
     pub flushed: Index,
     /// Entries with lost data. `runs` still contains them, so that tests can compare the repair.
@@ -49,7 +49,7 @@ impl Disk {
         let mut disk = Disk::bootstrapped(membership);
         for (i, term) in terms.iter().enumerate() {
             let entry = coracle_core::Entry::command(format!("{}@{term}", i + 2));
-            disk.runs.push(Run::new(Index(i as u64 + 2), Term(*term), [entry]));
+            disk.runs.push(EntryBatch::new(Index(i as u64 + 2), Term(*term), [entry]));
         }
         disk.hard_state.term = Term(terms.last().copied().unwrap_or(1));
         disk
@@ -93,11 +93,11 @@ impl Disk {
     }
 
     pub fn last_index(&self) -> Index {
-        self.runs.last().map_or(self.base.index, Run::last)
+        self.runs.last().map_or(self.base.index, EntryBatch::last)
     }
 
     pub fn term_at(&self, index: Index) -> Option<Term> {
-        self.runs.iter().find(|run| run.first() <= index && index <= run.last()).map(Run::term)
+        self.runs.iter().find(|run| run.first() <= index && index <= run.last()).map(EntryBatch::term)
     }
 
     /// Returns the terms of the log after the first entry.
@@ -150,7 +150,7 @@ impl Disk {
     }
 }
 
-fn entries_of(run: &Run) -> impl Iterator<Item = (Index, Term, Entry)> {
+fn entries_of(run: &EntryBatch) -> impl Iterator<Item = (Index, Term, Entry)> {
     run.iter().map(|(index, entry)| (index, run.term(), entry.clone()))
 }
 
@@ -174,7 +174,7 @@ pub struct Node {
     pub log_requests: Vec<(u64, Index, Index)>,
     /// Whether entries are applied immediately. If not, they wait in `unapplied`.
     pub is_applying: bool,
-    pub unapplied: Vec<Runs>,
+    pub unapplied: Vec<EntryBatches>,
 }
 
 impl Node {
@@ -364,7 +364,7 @@ impl Cluster {
     }
 
     /// Makes the oldest write of a node durable.
-    pub fn sync_one(&mut self, n: NodeId) -> Option<Ticket> {
+    pub fn sync_one(&mut self, n: NodeId) -> Option<WriteSeq> {
         let now = self.now;
         let node = self.node(n);
         let persist = node.writes.pop_front()?;

@@ -4,21 +4,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{
-    AppendResult, Body, Config, Entry, Event, Fatal, Index, Input, InstallSnapshot, LogRead, Membership, NodeId,
-    Outcome, Output, ProposalId, Raft, Recovered, RejectReason, Role, Run, SnapshotMeta, Term, Time,
+    AppendResult, Body, Config, Entry, EntryBatch, Event, Fatal, Index, Input, InstallSnapshot, LogRead, Membership,
+    NodeId, Outcome, Output, ProposalId, Raft, Recovered, RejectReason, Role, SnapshotMeta, Term, Time,
 };
 
 use super::repair::leader_that_reads_from_disk;
 use crate::common::{Cluster, Disk, id};
 
-fn append(prev: (u64, u64), entries: Vec<Run>) -> Body {
+fn append(prev: (u64, u64), entries: Vec<EntryBatch>) -> Body {
     let (prev_log_index, prev_log_term) = (Index(prev.0), Term(prev.1));
     Body::AppendEntries { prev_log_index, prev_log_term, leader_commit: Index(0), entries: entries.into() }
 }
 
-fn run(first: u64, term: u64, count: u64) -> Run {
+fn run(first: u64, term: u64, count: u64) -> EntryBatch {
     let entries: Vec<Entry> = (0..count).map(|i| Entry::command(format!("{}@{term}", first + i))).collect();
-    Run::new(Index(first), Term(term), entries)
+    EntryBatch::new(Index(first), Term(term), entries)
 }
 
 /// Creates a cluster with only node 1, a follower whose writes wait for `sync`.
@@ -176,7 +176,7 @@ fn c06_stored_commit_index_never_exceeds_the_stored_log() {
     }
     receive(&mut cluster, 2, 2, body);
     while let Some(write) = cluster.node(id(1)).writes.front().cloned() {
-        let last = write.entries.last().map_or(cluster.nodes[&id(1)].disk.last_index(), Run::last);
+        let last = write.entries.last().map_or(cluster.nodes[&id(1)].disk.last_index(), EntryBatch::last);
         assert!(write.hard_state.unwrap().commit_index <= last);
         cluster.sync_one(id(1));
         cluster.pump(id(1));

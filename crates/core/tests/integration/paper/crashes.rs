@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use coracle_core::{
-    AppendResult, Body, Config, Entry, EntryKind, Index, Input, Membership, Message, Output, Raft, Run, Term, Time,
+    AppendResult, Body, Config, Entry, EntryBatch, EntryKind, Index, Input, Membership, Message, Output, Raft, Term,
+    Time,
 };
 
 use crate::common::{Cluster, Disk, id};
 
-fn append(prev: (u64, u64), entries: Vec<Run>) -> Body {
+fn append(prev: (u64, u64), entries: Vec<EntryBatch>) -> Body {
     let (prev_log_index, prev_log_term) = (Index(prev.0), Term(prev.1));
     Body::AppendEntries { prev_log_index, prev_log_term, leader_commit: Index(1), entries: entries.into() }
 }
 
-fn run(first: u64, term: u64, count: u64) -> Run {
+fn run(first: u64, term: u64, count: u64) -> EntryBatch {
     let entries: Vec<Entry> = (0..count).map(|i| Entry::command(format!("{}@{term}", first + i))).collect();
-    Run::new(Index(first), Term(term), entries)
+    EntryBatch::new(Index(first), Term(term), entries)
 }
 
 /// Returns whether the disk has everything that a message claims (I8).
@@ -86,7 +87,7 @@ fn h56_restart_restores_a_membership_that_is_not_in_memory() {
     let mut disk = Disk::bootstrapped(&Membership::of_voters([id(1)]));
     let grown = Membership::of_voters((1..=5).map(id));
     let entry = Entry { kind: EntryKind::Membership, data: grown.encode() };
-    disk.runs.extend([Run::new(Index(2), Term(2), [entry]), run(3, 2, 50), run(53, 3, 1)]);
+    disk.runs.extend([EntryBatch::new(Index(2), Term(2), [entry]), run(3, 2, 50), run(53, 3, 1)]);
     disk.hard_state.term = Term(3);
     let mut recovered = disk.recovered();
     recovered.tail = recovered.tail.split_off(3);

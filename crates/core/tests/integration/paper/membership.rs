@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use coracle_core::{
-    Body, Entry, EntryKind, Event, Index, Input, MemberRole, Membership, NodeId, NodeRecord, Outcome, RejectReason,
-    Role, Run, Term,
+    Body, Entry, EntryBatch, EntryKind, Event, Index, Input, MemberRole, Membership, NodeId, NodeRecord, Outcome,
+    RejectReason, Role, Term,
 };
 
 use crate::common::{Cluster, Disk, id};
@@ -297,7 +297,7 @@ fn h04_membership_replaced_at_the_same_index_is_in_force() {
             prev_log_index: Index(1),
             prev_log_term: Term(1),
             leader_commit: Index(1),
-            entries: Run::new(Index(2), Term(term), [Entry::noop(), entry]).into(),
+            entries: EntryBatch::new(Index(2), Term(term), [Entry::noop(), entry]).into(),
         };
         let input = cluster.message(id(from), id(1), term, body);
         cluster.handle(id(1), input);

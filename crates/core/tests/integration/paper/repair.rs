@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::{
-    Base, Body, ConfigError, Entry, Event, Fatal, Index, Input, Membership, NodeId, Outcome, Raft, Role, Run, Runs,
-    Term, Time,
+    Base, Body, ConfigError, Entry, EntryBatch, EntryBatches, Event, Fatal, Index, Input, Membership, NodeId, Outcome,
+    Raft, Role, Term, Time,
 };
 
 use crate::common::{Cluster, Disk, config, id};
@@ -41,12 +41,12 @@ fn requests(cluster: &Cluster) -> Vec<(NodeId, u64, u64, u64)> {
     cluster.network.iter().filter_map(request).collect()
 }
 
-fn run(first: u64, term: u64, count: u64) -> Run {
+fn run(first: u64, term: u64, count: u64) -> EntryBatch {
     let entries: Vec<Entry> = (first..first + count).map(|i| Entry::command(format!("{i}@{term}"))).collect();
-    Run::new(Index(first), Term(term), entries)
+    EntryBatch::new(Index(first), Term(term), entries)
 }
 
-fn respond(cluster: &mut Cluster, from: u64, first: u64, entries: Vec<Run>) {
+fn respond(cluster: &mut Cluster, from: u64, first: u64, entries: Vec<EntryBatch>) {
     let body = Body::FetchEntriesResponse { first: Index(first), entries, base: None };
     let input = cluster.message(id(from), id(1), 1, body);
     cluster.handle(id(1), input);
@@ -127,7 +127,7 @@ fn c19_damaged_and_later_entries_are_not_acknowledged_or_applied() {
         prev_log_index: Index(4),
         prev_log_term: Term(1),
         leader_commit: Index(4),
-        entries: Runs::from(entries),
+        entries: EntryBatches::from(entries),
     };
     let input = cluster.message(id(2), id(1), 1, append(vec![]));
     cluster.handle(id(1), input);
@@ -204,7 +204,7 @@ fn c19_entries_of_a_wrong_term_or_index_are_ignored() {
         vec![run(2, 1, 1)],
         vec![run(4, 1, 9)],
         vec![],
-        vec![Run::new(Index(3), Term(1), [broken])],
+        vec![EntryBatch::new(Index(3), Term(1), [broken])],
     ] {
         respond(&mut cluster, 2, 3, entries);
         assert_eq!(missing(&cluster, 1), 1);
@@ -390,7 +390,7 @@ fn c19_repaired_membership_is_in_force_again() {
     let five = Membership::of_voters((1..=5).map(id));
     let entry = Entry { kind: coracle_core::EntryKind::Membership, data: five.encode() };
     let mut disk = damaged(&[1, 1], &[]);
-    disk.runs.push(Run::new(Index(4), Term(1), [entry.clone()]));
+    disk.runs.push(EntryBatch::new(Index(4), Term(1), [entry.clone()]));
     disk.damage(Index(4));
     disk.flushed = Index(4);
     disk.hard_state.commit_index = Index(4);
@@ -402,7 +402,7 @@ fn c19_repaired_membership_is_in_force_again() {
         Index(3),
         "an entry that may contain a membership is not compacted"
     );
-    respond(&mut cluster, 2, 4, vec![Run::new(Index(4), Term(1), [entry])]);
+    respond(&mut cluster, 2, 4, vec![EntryBatch::new(Index(4), Term(1), [entry])]);
     let status = cluster.raft(id(1)).status();
     assert_eq!((status.membership, status.membership_index, status.damaged_entries), (five, Index(4), 0));
 }

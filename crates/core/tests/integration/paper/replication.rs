@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use coracle_core::{
-    AppendResult, Body, Config, Entry, EntryKind, Event, Index, Input, Membership, NodeId, Outcome, RejectReason, Run,
-    Term,
+    AppendResult, Body, Config, Entry, EntryBatch, EntryKind, Event, Index, Input, Membership, NodeId, Outcome,
+    RejectReason, Term,
 };
 
 use crate::common::{Cluster, Disk, id};
@@ -13,7 +13,7 @@ fn command(text: &str) -> Entry {
     Entry::command(text.to_owned())
 }
 
-fn append(prev: (u64, u64), commit: u64, entries: Vec<Run>) -> Body {
+fn append(prev: (u64, u64), commit: u64, entries: Vec<EntryBatch>) -> Body {
     Body::AppendEntries {
         prev_log_index: Index(prev.0),
         prev_log_term: Term(prev.1),
@@ -58,7 +58,7 @@ fn an_entry_is_committed_once_a_majority_holds_it() {
 #[test]
 fn follower_rejects_append_with_gap() {
     let mut cluster = follower(&[2]);
-    let run = Run::new(Index(4), Term(2), [command("x")]);
+    let run = EntryBatch::new(Index(4), Term(2), [command("x")]);
     let answer = receive(&mut cluster, 2, append((3, 2), 0, vec![run]));
     let expected = AppendResult::Rejected { prev_log_index: Index(3), hint_index: Index(2), hint_term: Term(2) };
     assert_eq!(answer, Some(Body::AppendEntriesResponse { result: expected, needs_snapshot: false }));
@@ -123,7 +123,7 @@ fn h24_backtracking_takes_one_step_per_term() {
 #[test]
 fn conflicting_entries_are_replaced() {
     let mut cluster = follower(&[2, 2, 3, 3]);
-    let run = Run::new(Index(4), Term(5), [command("x")]);
+    let run = EntryBatch::new(Index(4), Term(5), [command("x")]);
     let answer = receive(&mut cluster, 5, append((3, 2), 0, vec![run]));
     assert_eq!(answer, Some(matched(4)));
     assert_eq!(cluster.node(id(1)).disk.terms(), [2, 2, 5]);
@@ -135,7 +135,7 @@ fn conflicting_entries_are_replaced() {
 #[test]
 fn h22_a_delayed_shorter_request_truncates_nothing() {
     let mut cluster = follower(&[2, 2, 2, 2]);
-    let run = Run::new(Index(3), Term(2), [command("3@2")]);
+    let run = EntryBatch::new(Index(3), Term(2), [command("3@2")]);
     let answer = receive(&mut cluster, 2, append((2, 2), 0, vec![run]));
     assert_eq!(answer, Some(matched(3)));
     assert_eq!(cluster.node(id(1)).disk.terms(), [2, 2, 2, 2]);
@@ -171,7 +171,8 @@ fn h23_a_request_from_below_the_commit_index_is_no_conflict() {
     cluster.handle(id(1), Input::Applied { applied, flushed: applied });
     cluster.handle(id(1), Input::Compact { up_to: Index(3) });
     assert_eq!(cluster.raft(id(1)).status().base_index, Index(3));
-    let entries = vec![Run::new(Index(2), Term(2), [command("2@2"), command("3@2"), command("4@2"), command("new")])];
+    let entries =
+        vec![EntryBatch::new(Index(2), Term(2), [command("2@2"), command("3@2"), command("4@2"), command("new")])];
     let answer = receive(&mut cluster, 2, append((1, 1), 4, entries));
     assert_eq!(answer, Some(matched(5)));
     assert_eq!(cluster.raft(id(1)).status().last_index, Index(5));
@@ -182,7 +183,7 @@ fn h23_a_request_from_below_the_commit_index_is_no_conflict() {
 fn c20_entries_that_contradict_committed_ones_are_ignored() {
     let mut cluster = follower(&[2, 2]);
     receive(&mut cluster, 2, append((3, 2), 3, vec![]));
-    let run = Run::new(Index(3), Term(3), [command("x")]);
+    let run = EntryBatch::new(Index(3), Term(3), [command("x")]);
     let answer = receive(&mut cluster, 3, append((2, 2), 3, vec![run]));
     assert_eq!(answer, None);
     assert_eq!(cluster.raft(id(1)).status().last_index, Index(3));
@@ -193,7 +194,7 @@ fn c20_entries_that_contradict_committed_ones_are_ignored() {
 /// C20, h68: no correct peer sends terms and indexes near the maximum, gaps or falling terms.
 #[test]
 fn h68_forged_frames_change_nothing() {
-    let gap = Run::new(Index(9), Term(2), [command("x")]);
+    let gap = EntryBatch::new(Index(9), Term(2), [command("x")]);
     let forged = [
         (u64::MAX, append((1, 1), 0, vec![])),
         (Term::MAX.0, append((1, 1), 0, vec![])),
@@ -201,7 +202,7 @@ fn h68_forged_frames_change_nothing() {
         (2, append((u64::MAX, 2), 0, vec![])),
         (2, append((1, 1), u64::MAX, vec![])),
         (2, append((3, 2), 0, vec![gap])),
-        (2, append((1, 1), 0, vec![Run::new(Index(2), Term(9), [command("x")])])),
+        (2, append((1, 1), 0, vec![EntryBatch::new(Index(2), Term(9), [command("x")])])),
         (2, Body::Heartbeat { round: 1, leader_commit: Index(u64::MAX) }),
         (2, Body::RequestVote { last_log_index: Index(u64::MAX), last_log_term: Term(2), is_transfer: false }),
     ];
@@ -220,7 +221,7 @@ fn h68_forged_frames_change_nothing() {
 fn invalid_membership_is_a_fault() {
     let mut cluster = follower(&[2]);
     let entry = Entry { kind: EntryKind::Membership, data: "nonsense".into() };
-    let answer = receive(&mut cluster, 2, append((2, 2), 0, vec![Run::new(Index(3), Term(2), [entry])]));
+    let answer = receive(&mut cluster, 2, append((2, 2), 0, vec![EntryBatch::new(Index(3), Term(2), [entry])]));
     assert_eq!(answer, None);
     assert_eq!(cluster.raft(id(1)).status().last_index, Index(2));
 }
@@ -261,7 +262,7 @@ fn c10_256_proposals_make_one_message_per_peer_and_one_write() {
     cluster.pump(leader);
     assert_eq!(cluster.network.len(), 2);
     assert_eq!(cluster.node(leader).writes.len(), 1);
-    let count: usize = cluster.node(leader).writes[0].entries.iter().map(Run::len).sum();
+    let count: usize = cluster.node(leader).writes[0].entries.iter().map(EntryBatch::len).sum();
     assert_eq!(count, 256);
 }
 
@@ -388,7 +389,7 @@ fn c09_entries_read_in_an_earlier_leadership_are_not_sent() {
     let [(request, from, to)] = cluster.node(leader).log_requests[..] else {
         panic!("the log does not have a single pending request")
     };
-    let stale = Run::new(from, Term(1), vec![command("stale"); (to.0 - from.0 + 1) as usize]);
+    let stale = EntryBatch::new(from, Term(1), vec![command("stale"); (to.0 - from.0 + 1) as usize]);
     // The same node becomes the leader again, in another term.
     cluster.handle(leader, Input::Transfer { to: Some(other) });
     cluster.deliver();

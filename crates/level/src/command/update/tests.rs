@@ -14,7 +14,7 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn golden_updates() -> Vec<(Update, Option<Once>, &'static str)> {
+fn golden_updates() -> Vec<(WriteRequest, Option<IdempotencyKey>, &'static str)> {
     let put = |expiry| Step::Put { key: key("a"), value: key("x"), expiry };
     let transaction = Transaction {
         conditions: vec![
@@ -37,8 +37,8 @@ fn golden_updates() -> Vec<(Update, Option<Once>, &'static str)> {
     };
     vec![
         (
-            Update::Transaction(transaction),
-            Some(Once { session: SessionId(7), sequence: 3, floor: 1 }),
+            WriteRequest::Transaction(transaction),
+            Some(IdempotencyKey { session: SessionId(7), sequence: 3, floor: 1 }),
             "02 00000000 0500000000000000 \
              00000000 0100000000000000 61 \
              01000000 0100000000000000 61 \
@@ -56,15 +56,15 @@ fn golden_updates() -> Vec<(Update, Option<Once>, &'static str)> {
              0000000000000000 \
              01 0700000000000000 0300000000000000 0100000000000000",
         ),
-        (Update::Grant(SECOND), None, "02 01000000 0100000000000000 00000000 00"),
-        (Update::KeepAlive(vec![LeaseId(1)]), None, "02 02000000 0100000000000000 0100000000000000 00"),
-        (Update::Revoke(LeaseId(1)), None, "02 03000000 0100000000000000 00"),
-        (Update::Pin { hold: SECOND, revision: None }, None, "02 04000000 0100000000000000 00000000 00 00"),
-        (Update::Unpin(Revision(2)), None, "02 05000000 0200000000000000 00"),
+        (WriteRequest::Grant(SECOND), None, "02 01000000 0100000000000000 00000000 00"),
+        (WriteRequest::KeepAlive(vec![LeaseId(1)]), None, "02 02000000 0100000000000000 0100000000000000 00"),
+        (WriteRequest::Revoke(LeaseId(1)), None, "02 03000000 0100000000000000 00"),
+        (WriteRequest::Pin { hold: SECOND, revision: None }, None, "02 04000000 0100000000000000 00000000 00 00"),
+        (WriteRequest::Unpin(Revision(2)), None, "02 05000000 0200000000000000 00"),
     ]
 }
 
-fn golden_replies() -> Vec<(Result<Updated>, &'static str)> {
+fn golden_replies() -> Vec<(Result<WriteResponse>, &'static str)> {
     let value = Value { value: key("v"), created: Revision(1), modified: Revision(2), version: 2 };
     let results = vec![
         StepResult::Done,
@@ -75,7 +75,7 @@ fn golden_replies() -> Vec<(Result<Updated>, &'static str)> {
     ];
     vec![
         (
-            Ok(Updated::Transaction(Outcome { revision: Revision(5), held: true, results })),
+            Ok(WriteResponse::Transaction(Outcome { revision: Revision(5), held: true, results })),
             "02 00000000 00000000 0500000000000000 01 0500000000000000 \
              00000000 \
              01000000 00 \
@@ -83,56 +83,56 @@ fn golden_replies() -> Vec<(Result<Updated>, &'static str)> {
              02000000 0200000000000000 \
              03000000 ffffffffffffffff",
         ),
-        (Ok(Updated::Granted(LeaseId(3))), "02 00000000 01000000 0300000000000000"),
-        (Ok(Updated::KeptAlive(vec![true, false])), "02 00000000 02000000 0200000000000000 01 00"),
-        (Ok(Updated::Revoked(4)), "02 00000000 03000000 0400000000000000"),
-        (Ok(Updated::Pinned(Revision(5))), "02 00000000 04000000 0500000000000000"),
-        (Ok(Updated::Unpinned), "02 00000000 05000000"),
+        (Ok(WriteResponse::Granted(LeaseId(3))), "02 00000000 01000000 0300000000000000"),
+        (Ok(WriteResponse::KeptAlive(vec![true, false])), "02 00000000 02000000 0200000000000000 01 00"),
+        (Ok(WriteResponse::Revoked(4)), "02 00000000 03000000 0400000000000000"),
+        (Ok(WriteResponse::Pinned(Revision(5))), "02 00000000 04000000 0500000000000000"),
+        (Ok(WriteResponse::Unpinned), "02 00000000 05000000"),
         (Err(Error::Unsupported("u".to_owned())), "02 01000000 0b000000 0100000000000000 75"),
         (Err(Error::LeaseExpired(LeaseId(6))), "02 01000000 0c000000 0600000000000000"),
     ]
 }
 
-fn golden_lookups() -> Vec<(Option<Revision>, Lookup, &'static str)> {
+fn golden_lookups() -> Vec<(Option<Revision>, ReadRequest, &'static str)> {
     let scan = ScanSpec { from: Bound::Unbounded, to: Bound::Unbounded, reverse: false, limit: 5, values: true };
     vec![
-        (None, Lookup::Count(KeyRange::all()), "02 00 00000000 00000000 00000000"),
+        (None, ReadRequest::Count(KeyRange::all()), "02 00 00000000 00000000 00000000"),
         (
             Some(Revision(3)),
-            Lookup::TimesToLive(vec![key("a")]),
+            ReadRequest::TimesToLive(vec![key("a")]),
             "02 01 0300000000000000 01000000 0100000000000000 0100000000000000 61",
         ),
-        (None, Lookup::Lease(LeaseId(4)), "02 00 02000000 0400000000000000"),
+        (None, ReadRequest::Lease(LeaseId(4)), "02 00 02000000 0400000000000000"),
         (
             None,
-            Lookup::Open { scan, hold: SECOND },
+            ReadRequest::Open { scan, hold: SECOND },
             "02 00 03000000 00000000 00000000 00 05000000 01 0100000000000000 00000000",
         ),
-        (None, Lookup::Deadlines(vec![key("a")]), "02 00 04000000 0100000000000000 0100000000000000 61"),
+        (None, ReadRequest::Deadlines(vec![key("a")]), "02 00 04000000 0100000000000000 0100000000000000 61"),
     ]
 }
 
-fn golden_answers() -> Vec<(Result<Read<Found>>, &'static str)> {
-    let read = |value| Ok(Read { value, revision: Revision(6) });
+fn golden_answers() -> Vec<(Result<Versioned<ReadResponse>>, &'static str)> {
+    let read = |value| Ok(Versioned { value, revision: Revision(6) });
     let page = ScanPage { entries: vec![(key("k"), key("v"))], more: true };
     let lease = LeaseStatus { ttl: SECOND, remaining: Duration::ZERO, keys: vec![key("k")] };
     vec![
-        (read(Found::Count(2)), "02 00000000 00000000 0200000000000000 0600000000000000"),
+        (read(ReadResponse::Count(2)), "02 00000000 00000000 0200000000000000 0600000000000000"),
         (
-            read(Found::TimesToLive(vec![None, Some(None), Some(Some(SECOND))])),
+            read(ReadResponse::TimesToLive(vec![None, Some(None), Some(Some(SECOND))])),
             "02 00000000 01000000 0300000000000000 00 0100 0101 0100000000000000 00000000 0600000000000000",
         ),
         (
-            read(Found::Lease(Some(lease))),
+            read(ReadResponse::Lease(Some(lease))),
             "02 00000000 02000000 01 0100000000000000 00000000 0000000000000000 00000000 \
              0100000000000000 0100000000000000 6b 0600000000000000",
         ),
         (
-            read(Found::Opened(page)),
+            read(ReadResponse::Opened(page)),
             "02 00000000 03000000 0100000000000000 0100000000000000 6b 0100000000000000 76 01 0600000000000000",
         ),
         (
-            read(Found::Deadlines { now: SECOND, keys: vec![None, Some(None), Some(Some(SECOND))] }),
+            read(ReadResponse::Deadlines { now: SECOND, keys: vec![None, Some(None), Some(Some(SECOND))] }),
             "02 00000000 04000000 0100000000000000 00000000 \
              0300000000000000 00 0100 0101 0100000000000000 00000000 0600000000000000",
         ),
@@ -171,7 +171,7 @@ fn steps_on_lists_and_rankings_keep_their_encoding() {
         Step::Unrank { ranking: key("r"), members: Ranked::Ranks(0, -1), values: false },
         Step::Unrank { ranking: key("r"), members, values: true },
     ];
-    let update = Update::Transaction(Transaction { then, ..Transaction::default() });
+    let update = WriteRequest::Transaction(Transaction { then, ..Transaction::default() });
     let bytes = "02 00000000 0000000000000000 0500000000000000 \
          08000000 0100000000000000 6c 0100000000000000 78 01 \
          09000000 0100000000000000 6c 0000000000000000 feffffffffffffff 01 \
@@ -183,7 +183,7 @@ fn steps_on_lists_and_rankings_keep_their_encoding() {
     assert_eq!(decode_update(&unhex(bytes)), Ok((update, None)));
 
     let results = vec![StepResult::Elements(vec![key("x")]), StepResult::Members(vec![(key("n"), one)])];
-    let reply = Ok(Updated::Transaction(Outcome { revision: Revision(5), held: true, results }));
+    let reply = Ok(WriteResponse::Transaction(Outcome { revision: Revision(5), held: true, results }));
     let bytes = "02 00000000 00000000 0500000000000000 01 0200000000000000 \
          05000000 0100000000000000 0100000000000000 78 \
          06000000 0100000000000000 0100000000000000 6e bff0000000000000";
@@ -193,7 +193,7 @@ fn steps_on_lists_and_rankings_keep_their_encoding() {
 
 #[test]
 fn reply_of_an_older_node_says_that_the_operation_is_unsupported() {
-    let invalid = super::super::decode_command(&encode_update(&Update::Revoke(LeaseId(1)), None));
+    let invalid = super::super::decode_command(&encode_update(&WriteRequest::Revoke(LeaseId(1)), None));
     let reply = encode_reply(&invalid.map(|_| CommandReply::SessionClosed));
     assert_eq!(decode_updated(&reply), Err(unsupported()));
     let other = encode_reply(&Ok(CommandReply::SessionClosed));

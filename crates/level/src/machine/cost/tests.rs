@@ -17,7 +17,7 @@ const LEASE: LeaseId = LeaseId(1);
 
 fn transaction(conditions: Vec<Condition>, then: Vec<Step>) -> Entry {
     let transaction = Transaction { conditions, then, otherwise: Vec::new() };
-    Entry::command(encode_update(&Update::Transaction(transaction), None))
+    Entry::command(encode_update(&WriteRequest::Transaction(transaction), None))
 }
 
 fn steps(then: Vec<Step>) -> Entry {
@@ -28,8 +28,8 @@ fn puts(prefix: &str, count: usize, expiry: Expiry) -> Entry {
     steps((0..count).map(|at| Step::put_with(format!("{prefix}{at}"), "v", expiry)).collect())
 }
 
-fn run(machine: &LevelMachine, entries: Vec<Entry>) -> [Run; 1] {
-    [Run::new(Index(machine.applied.0 + 1), Term(1), entries)]
+fn run(machine: &LevelMachine, entries: Vec<Entry>) -> [EntryBatch; 1] {
+    [EntryBatch::new(Index(machine.applied.0 + 1), Term(1), entries)]
 }
 
 fn machine(entries: Vec<Entry>) -> LevelMachine {
@@ -40,18 +40,18 @@ fn machine(entries: Vec<Entry>) -> LevelMachine {
 }
 
 fn filled() -> LevelMachine {
-    let grant = Entry::command(encode_update(&Update::Grant(TTL), None));
+    let grant = Entry::command(encode_update(&WriteRequest::Grant(TTL), None));
     machine(vec![grant, puts("many/", MANY, Expiry::Lease(LEASE)), puts("few/", 3, Expiry::Never)])
 }
 
 #[test]
 fn queries_over_many_keys_are_not_quick() {
     let machine = filled();
-    let count = |prefix| encode_lookup(None, &Lookup::Count(KeyRange::prefix(prefix)));
+    let count = |prefix| encode_lookup(None, &ReadRequest::Count(KeyRange::prefix(prefix)));
     let contains = |keys| encode_query(&Query::ContainsMany { at: None, keys: vec![Bytes::new(); keys] });
     let scan = ScanSpec { from: Bound::Unbounded, to: Bound::Unbounded, reverse: false, limit: 1, values: false };
     let page = |at| encode_query(&Query::Page { at, scan: scan.clone() });
-    let lease = |lease| encode_lookup(None, &Lookup::Lease(lease));
+    let lease = |lease| encode_lookup(None, &ReadRequest::Lease(lease));
     for (name, quick, slow) in [
         ("count", count("few/"), count("many/")),
         ("keys", contains(10), contains(1000)),
@@ -67,7 +67,7 @@ fn small_entries_that_touch_many_keys_are_not_quick() {
     let machine = filled();
     let clear = |prefix| steps(vec![Step::clear(KeyRange::prefix(prefix))]);
     let unchanged = |prefix| transaction(vec![Condition::unchanged(KeyRange::prefix(prefix), Revision(9))], vec![]);
-    let revoke = |lease| Entry::command(encode_update(&Update::Revoke(lease), None));
+    let revoke = |lease| Entry::command(encode_update(&WriteRequest::Revoke(lease), None));
     let trim = |first, last| steps(vec![Step::Trim { list: "l".into(), first, last, values: false }]);
     let unrank = |members| steps(vec![Step::Unrank { ranking: "many/".into(), members, values: false }]);
     let create = Step::Create { key: "few/0".into(), value: "v".into(), elements: KeyRange::prefix("many/") };
@@ -93,9 +93,9 @@ fn small_entries_that_touch_many_keys_are_not_quick() {
 #[test]
 fn estimate_looks_inside_the_envelopes_for_users_and_order() {
     let (machine, user) = (filled(), UserId(7));
-    let count = command::encode_lookup_of(user, None, &Lookup::Count(KeyRange::all()));
+    let count = command::encode_lookup_of(user, None, &ReadRequest::Count(KeyRange::all()));
     assert!(!machine.is_quick_query(&count));
-    let revoke = command::encode_update_of(Some(user), &Update::Revoke(LEASE), None);
+    let revoke = command::encode_update_of(Some(user), &WriteRequest::Revoke(LEASE), None);
     let ordered = Entry::command(command::encode_ordered(SessionId(1), 1, &revoke));
     assert!(!machine.is_quick_apply(&run(&machine, vec![ordered])));
 }

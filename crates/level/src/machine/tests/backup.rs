@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    BackupCopy, BackupExpiry, BackupKey, BackupLease, Condition, Expiry, KeyRange, LeaseId, Step, Transaction, Update,
-    Updated, UserChange, UserCommand, UserId, UserRole,
+    BackupCopy, BackupExpiry, BackupKey, BackupLease, Condition, Expiry, KeyRange, LeaseId, Step, Transaction,
+    UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse,
     command::{encode_command_of, encode_update, encode_user_command},
     decode_updated, encode_update_of, read_backup,
 };
@@ -17,21 +17,21 @@ fn filled() -> LevelMachine {
     let put = |name: &'static str, expiry: Expiry| {
         let then = vec![Step::Put { key: key(name), value: key("v"), expiry }];
         let transaction = Transaction { then, ..Transaction::default() };
-        Entry::command(encode_update(&Update::Transaction(transaction), None))
+        Entry::command(encode_update(&WriteRequest::Transaction(transaction), None))
     };
     let roles = Some(vec![UserRole::Admin]);
     let change = UserChange { roles, has_certificate: Some(true), ..UserChange::default() };
     let entries = vec![
         Entry { kind: EntryKind::Membership, data: membership.encode() },
         Entry::time(LogTime::from_millis(1000)),
-        Entry::command(encode_update(&Update::Grant(Duration::from_secs(5)), None)),
+        Entry::command(encode_update(&WriteRequest::Grant(Duration::from_secs(5)), None)),
         put("a", Expiry::Never),
         put("b", Expiry::After(Duration::from_secs(2))),
         put("c", Expiry::Lease(LeaseId(3))),
         Entry::command(encode_user_command(&UserCommand::Set { name: "ada".to_owned(), change })),
     ];
     let mut replies = Vec::new();
-    machine.apply(&[Run::new(Index(1), Term(1), entries)], &mut replies).unwrap();
+    machine.apply(&[EntryBatch::new(Index(1), Term(1), entries)], &mut replies).unwrap();
     machine
 }
 
@@ -125,11 +125,11 @@ fn no_range_is_unchanged_since_a_revision_from_before_a_restore() {
     install(&mut restored, Index(START), &copy_at(&backup, START).unwrap()).unwrap();
     for (revision, expected) in [(8, false), (20, false), (START - 1, false), (START, true)] {
         let conditions = vec![Condition::Unchanged(KeyRange::all(), Revision(revision))];
-        let update = Update::Transaction(Transaction { conditions, ..Transaction::default() });
+        let update = WriteRequest::Transaction(Transaction { conditions, ..Transaction::default() });
         let entry = Entry::command(encode_update_of(Some(UserId::PROGRAM), &update, None));
         let mut replies = Vec::new();
-        restored.apply(&[Run::new(restored.applied.next(), Term(1), [entry])], &mut replies).unwrap();
-        let Ok(Updated::Transaction(outcome)) = decode_updated(&replies[0]) else { panic!("{replies:?}") };
+        restored.apply(&[EntryBatch::new(restored.applied.next(), Term(1), [entry])], &mut replies).unwrap();
+        let Ok(WriteResponse::Transaction(outcome)) = decode_updated(&replies[0]) else { panic!("{replies:?}") };
         assert_eq!(outcome.held, expected, "revision {revision}");
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{support::Recording, *};
 use crate::{
-    Expiry, KeyRange, LeaseId, Lookup, Outcome, Step, StepResult, Transaction, Update, Updated,
+    Expiry, KeyRange, LeaseId, Outcome, ReadRequest, Step, StepResult, Transaction, WriteRequest, WriteResponse,
     command::{decode_found, decode_updated, encode_lookup, encode_update, unsupported},
 };
 
@@ -24,16 +24,16 @@ fn open(store: Arc<dyn KvStore>, write_bytes_max: usize) -> LevelMachine {
     machine
 }
 
-pub(super) fn update(machine: &mut LevelMachine, update: Update) -> crate::Result<Updated> {
+pub(super) fn update(machine: &mut LevelMachine, update: WriteRequest) -> crate::Result<WriteResponse> {
     let mut replies = Vec::new();
     let entry = Entry::command(encode_update(&update, None));
-    machine.apply(&[Run::new(machine.applied.next(), Term(1), [entry])], &mut replies).unwrap();
+    machine.apply(&[EntryBatch::new(machine.applied.next(), Term(1), [entry])], &mut replies).unwrap();
     decode_updated(&replies[0])
 }
 
 pub(super) fn transact(machine: &mut LevelMachine, then: Vec<Step>) -> crate::Result<Outcome> {
-    match update(machine, Update::Transaction(Transaction { then, ..Transaction::default() }))? {
-        Updated::Transaction(outcome) => Ok(outcome),
+    match update(machine, WriteRequest::Transaction(Transaction { then, ..Transaction::default() }))? {
+        WriteResponse::Transaction(outcome) => Ok(outcome),
         other => panic!("expected a transaction's outcome, got {other:?}"),
     }
 }
@@ -59,17 +59,18 @@ fn c26_first_format_rejects_updates_and_keeps_its_bytes() {
     apply(&mut machine, vec![Entry::command(encode_command(&open))]);
     commit(&mut machine, vec![put("a", "1")]).unwrap();
     let before = (store.read().rows.clone(), machine.state_hash());
-    let once = Some(Once { session: SessionId(1), sequence: 1, floor: 0 });
-    let entries = [Entry::command(encode_update(&Update::Grant(SECOND), once)), Entry::time(LogTime::from_millis(5))];
+    let once = Some(IdempotencyKey { session: SessionId(1), sequence: 1, floor: 0 });
+    let entries =
+        [Entry::command(encode_update(&WriteRequest::Grant(SECOND), once)), Entry::time(LogTime::from_millis(5))];
     let mut replies = Vec::new();
-    machine.apply(&[Run::new(Index(3), Term(1), entries)], &mut replies).unwrap();
+    machine.apply(&[EntryBatch::new(Index(3), Term(1), entries)], &mut replies).unwrap();
     assert_eq!(decode_updated(&replies[0]), Err(unsupported()));
-    let lookup = encode_lookup(None, &Lookup::Count(KeyRange::all()));
+    let lookup = encode_lookup(None, &ReadRequest::Count(KeyRange::all()));
     assert_eq!(decode_found(&machine.query(&lookup).unwrap()), Err(unsupported()));
     assert_eq!((store.read().rows.clone(), machine.state_hash()), before);
     assert_eq!(read_all(&mut *machine.snapshot().unwrap(), 1 << 20)[..5], *b"CLVL\x02");
     apply(&mut machine, vec![membership(2)]);
-    assert_eq!(update(&mut machine, Update::Grant(SECOND)), Ok(Updated::Granted(LeaseId(6))));
+    assert_eq!(update(&mut machine, WriteRequest::Grant(SECOND)), Ok(WriteResponse::Granted(LeaseId(6))));
     assert_eq!(read_all(&mut *machine.snapshot().unwrap(), 1 << 20)[..5], *b"CLVL\x03");
 }
 
@@ -127,12 +128,14 @@ fn c27_last_expiring_key_takes_its_deadline_with_it() {
 #[test]
 fn c27_time_to_live_counts_from_the_current_time_of_the_replica() {
     let mut machine = open(Arc::new(MapStore::new()), 1 << 20);
-    let Ok(Updated::Granted(lease)) = update(&mut machine, Update::Grant(20 * SECOND)) else { panic!("no lease") };
+    let Ok(WriteResponse::Granted(lease)) = update(&mut machine, WriteRequest::Grant(20 * SECOND)) else {
+        panic!("no lease")
+    };
     pass(&mut machine, 5100);
     for (current, remaining) in [(15_100, 5), (0, 15)] {
         machine.set_current_time(Some(LogTime::from_millis(current)));
-        let found = decode_found(&machine.query(&encode_lookup(None, &Lookup::Lease(lease))).unwrap()).unwrap();
-        let crate::Found::Lease(Some(status)) = found.value else { panic!("no lease") };
+        let found = decode_found(&machine.query(&encode_lookup(None, &ReadRequest::Lease(lease))).unwrap()).unwrap();
+        let crate::ReadResponse::Lease(Some(status)) = found.value else { panic!("no lease") };
         assert_eq!(status.remaining, remaining * SECOND);
     }
 }
@@ -140,7 +143,9 @@ fn c27_time_to_live_counts_from_the_current_time_of_the_replica() {
 #[test]
 fn time_entry_deletes_a_limited_number_of_keys_and_the_next_one_continues() {
     let mut machine = open(Arc::new(MapStore::new()), 1 << 20);
-    let Ok(Updated::Granted(lease)) = update(&mut machine, Update::Grant(SECOND)) else { panic!("expected a lease") };
+    let Ok(WriteResponse::Granted(lease)) = update(&mut machine, WriteRequest::Grant(SECOND)) else {
+        panic!("expected a lease")
+    };
     transact(&mut machine, puts("ttl", 6000, Expiry::After(SECOND))).unwrap();
     transact(&mut machine, puts("leased", 6000, Expiry::Lease(lease))).unwrap();
     assert_eq!(machine.next_deadline(), Some(LogTime::from_millis(1100)));
@@ -148,7 +153,7 @@ fn time_entry_deletes_a_limited_number_of_keys_and_the_next_one_continues() {
     assert_eq!(scan_all(&mut machine, None).len(), 12_000);
     pass(&mut machine, 1100);
     assert_eq!(scan_all(&mut machine, None).len(), 2000);
-    assert_eq!(update(&mut machine, Update::KeepAlive(vec![lease])), Ok(Updated::KeptAlive(vec![false])));
+    assert_eq!(update(&mut machine, WriteRequest::KeepAlive(vec![lease])), Ok(WriteResponse::KeptAlive(vec![false])));
     assert!(machine.next_deadline().is_some_and(|next| next <= LogTime::from_millis(1100)));
     pass(&mut machine, 1100);
     assert_eq!((scan_all(&mut machine, None).len(), machine.next_deadline()), (0, None));
@@ -171,8 +176,8 @@ fn history_of_a_large_clear_survives_a_crash_between_its_parts() {
     let store = Arc::new(Recording::new(MapStore::new()));
     let mut machine = open(store.clone(), 500);
     transact(&mut machine, puts("a", 100, Expiry::Never)).unwrap();
-    let pinned = match update(&mut machine, Update::Pin { hold: SECOND, revision: None }) {
-        Ok(Updated::Pinned(revision)) => revision,
+    let pinned = match update(&mut machine, WriteRequest::Pin { hold: SECOND, revision: None }) {
+        Ok(WriteResponse::Pinned(revision)) => revision,
         other => panic!("expected a pin, got {other:?}"),
     };
     let before = scan_all(&mut machine, None);

@@ -8,7 +8,7 @@ use super::{
     limits::{clear, membership, puts, transact},
     *,
 };
-use crate::{Expiry, Found, KeyRange, Lookup, Step, decode_found, encode_lookup};
+use crate::{Expiry, KeyRange, ReadRequest, ReadResponse, Step, decode_found, encode_lookup};
 
 const KEYS: usize = 3000;
 
@@ -24,11 +24,11 @@ fn scan(limit: u32, reverse: bool, values: bool) -> ScanSpec {
 }
 
 fn count(at: Option<Revision>) -> Bytes {
-    encode_lookup(at, &Lookup::Count(KeyRange::all()))
+    encode_lookup(at, &ReadRequest::Count(KeyRange::all()))
 }
 
 fn open(at: Option<Revision>) -> Bytes {
-    encode_lookup(at, &Lookup::Open { scan: scan(2000, false, true), hold: Duration::from_secs(1) })
+    encode_lookup(at, &ReadRequest::Open { scan: scan(2000, false, true), hold: Duration::from_secs(1) })
 }
 
 fn large_reads(at: Option<Revision>) -> Vec<Bytes> {
@@ -58,7 +58,7 @@ fn large_reads_show_their_revision_whatever_is_written_meanwhile() {
         let at = is_pinned.then(|| pin(&mut machine));
         let reads = large_reads(at);
         let expected: Vec<Bytes> = reads.iter().map(|read| machine.query(read).unwrap()).collect();
-        assert_eq!(decode_found(&expected[0]).unwrap().value, Found::Count(KEYS as u64));
+        assert_eq!(decode_found(&expected[0]).unwrap().value, ReadResponse::Count(KEYS as u64));
         let jobs: Vec<_> = reads.iter().map(|read| begin(&mut machine, read)).collect();
         if let Some(revision) = at {
             query(&mut machine, Query::Release(revision)).unwrap();
@@ -82,14 +82,14 @@ fn count_on_another_thread_is_exact_during_writes() {
         transact(&mut machine, steps).unwrap();
     }
     let counts: Vec<Bytes> = counting.join().unwrap();
-    assert!(counts.iter().all(|count| decode_found(count).unwrap().value == Found::Count(KEYS as u64)));
+    assert!(counts.iter().all(|count| decode_found(count).unwrap().value == ReadResponse::Count(KEYS as u64)));
 }
 
 #[test]
 fn small_reads_are_answered_at_once_and_dropped_ones_release_their_pin() {
     let mut machine = filled();
     let small = [
-        encode_lookup(None, &Lookup::Count(KeyRange::prefix("k0000"))),
+        encode_lookup(None, &ReadRequest::Count(KeyRange::prefix("k0000"))),
         encode_query(&Query::Page { at: None, scan: scan(100, false, true) }),
     ];
     assert!(small.iter().all(|read| matches!(machine.begin_query(read), Ok(Queried::Answer(_)))));
@@ -106,7 +106,7 @@ fn history_of_a_cleared_range_is_read_in_steps() {
     transact(&mut machine, clear(None)).unwrap();
     let mut job = begin(&mut machine, &count(at));
     assert_eq!(job.step().unwrap(), None);
-    assert_eq!(decode_found(&Queried::Job(job).finish().unwrap()).unwrap().value, Found::Count(KEYS as u64));
+    assert_eq!(decode_found(&Queried::Job(job).finish().unwrap()).unwrap().value, ReadResponse::Count(KEYS as u64));
 }
 
 #[test]

@@ -1,16 +1,17 @@
 //! Tests of expiry with many keys, from cluster format 5 on and before.
 
-use std::{sync::Mutex, time::Duration};
+use std::time::Duration;
 
 use coracle_storage::{KvBatch, ScanRange, VisitRow};
+use parking_lot::Mutex;
 
 use super::{
     limits::{clear, membership, pass, puts, transact, update},
     *,
 };
 use crate::{
-    Condition, Expiry, Found, KeyRange, LeaseId, Lookup, Step, StepResult, Transaction, Update, Updated, decode_found,
-    encode_lookup,
+    Condition, Expiry, KeyRange, LeaseId, ReadRequest, ReadResponse, Step, StepResult, Transaction, WriteRequest,
+    WriteResponse, decode_found, encode_lookup,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -38,13 +39,13 @@ impl Observed {
     fn read(&self, range: &ScanRange, count_max: usize, bytes_max: usize, is_copy: bool) -> Result<Page> {
         let page = self.store.scan(range, count_max, bytes_max)?;
         let (Bound::Included(from) | Bound::Excluded(from)) = range.from.clone() else { panic!("no lower bound") };
-        self.scans.lock().unwrap().push(Scan { from, rows: page.len(), is_copy });
+        self.scans.lock().push(Scan { from, rows: page.len(), is_copy });
         Ok(page)
     }
 
     /// Returns the scans of these kinds of rows since the last call.
     fn take(&self, kinds: &[u8]) -> Vec<Scan> {
-        self.scans.lock().unwrap().drain(..).filter(|scan| kinds.contains(&scan.from[0])).collect()
+        self.scans.lock().drain(..).filter(|scan| kinds.contains(&scan.from[0])).collect()
     }
 }
 
@@ -88,12 +89,14 @@ fn open(store: &Arc<Observed>, format: u32) -> LevelMachine {
 }
 
 fn grant(machine: &mut LevelMachine) -> LeaseId {
-    let Ok(Updated::Granted(lease)) = update(machine, Update::Grant(SECOND)) else { panic!("expected a lease") };
+    let Ok(WriteResponse::Granted(lease)) = update(machine, WriteRequest::Grant(SECOND)) else {
+        panic!("expected a lease")
+    };
     lease
 }
 
-fn count(machine: &mut LevelMachine, at: Option<Revision>) -> Found {
-    decode_found(&machine.query(&encode_lookup(at, &Lookup::Count(KeyRange::all()))).unwrap()).unwrap().value
+fn count(machine: &mut LevelMachine, at: Option<Revision>) -> ReadResponse {
+    decode_found(&machine.query(&encode_lookup(at, &ReadRequest::Count(KeyRange::all()))).unwrap()).unwrap().value
 }
 
 /// Returns a machine with 2,500 due keys, of which the first 1,000 are deleted.
@@ -124,7 +127,7 @@ fn c26_time_entry_before_format_5_deletes_as_many_keys_as_it_always_did() {
     let mut machine = open(&Observed::new(), 4);
     transact(&mut machine, puts("k", 10_500, TTL)).unwrap();
     pass(&mut machine, DUE);
-    assert_eq!((count(&mut machine, None), machine.is_overdue()), (Found::Count(500), false));
+    assert_eq!((count(&mut machine, None), machine.is_overdue()), (ReadResponse::Count(500), false));
 }
 
 #[test]
@@ -145,8 +148,8 @@ fn due_keys_are_absent_before_they_are_deleted() {
     pass(&mut machine, DUE);
     let during = pin(&mut machine);
     assert_eq!((get(&mut machine, None, "k002000"), scan_all(&mut machine, None).len()), (Ok(None), 1));
-    let ttl = machine.query(&encode_lookup(None, &Lookup::TimesToLive(vec![key("k002000")]))).unwrap();
-    assert_eq!(decode_found(&ttl).unwrap().value, Found::TimesToLive(vec![None]));
+    let ttl = machine.query(&encode_lookup(None, &ReadRequest::TimesToLive(vec![key("k002000")]))).unwrap();
+    assert_eq!(decode_found(&ttl).unwrap().value, ReadResponse::TimesToLive(vec![None]));
 
     let conditions = vec![Condition::absent("k002000")];
     let then = vec![
@@ -156,14 +159,15 @@ fn due_keys_are_absent_before_they_are_deleted() {
         Step::del("k002003"),
         Step::Expire { key: key("k002004"), expiry: Expiry::Never },
     ];
-    let taken = update(&mut machine, Update::Transaction(Transaction { conditions, then, otherwise: Vec::new() }));
-    let Ok(Updated::Transaction(outcome)) = taken else { panic!("unexpected {taken:?}") };
+    let taken =
+        update(&mut machine, WriteRequest::Transaction(Transaction { conditions, then, otherwise: Vec::new() }));
+    let Ok(WriteResponse::Transaction(outcome)) = taken else { panic!("unexpected {taken:?}") };
     let absent = [StepResult::Integer(7), StepResult::Value(None), StepResult::Removed(0), StepResult::Found(false)];
     assert_eq!(outcome.results[1..], absent);
     (1..=2).for_each(|later| pass(&mut machine, DUE + later));
     assert_eq!(get(&mut machine, None, "k002000").unwrap().map(|value| value.version), Some(1));
     let counts = [Some(before), Some(during), None].map(|at| count(&mut machine, at));
-    assert_eq!((counts, machine.expiry.keys), ([2501, 1, 3].map(Found::Count), 1));
+    assert_eq!((counts, machine.expiry.keys), ([2501, 1, 3].map(ReadResponse::Count), 1));
 }
 
 #[test]
@@ -173,8 +177,11 @@ fn key_that_expired_after_it_was_read_is_a_conflict_once() {
         let mut write_if_unchanged = |revision| {
             let conditions = vec![Condition::unchanged(range.clone(), revision)];
             let then = vec![Step::put_with("k002000", "new", Expiry::Keep)];
-            match update(&mut machine, Update::Transaction(Transaction { conditions, then, otherwise: Vec::new() })) {
-                Ok(Updated::Transaction(outcome)) => outcome,
+            match update(
+                &mut machine,
+                WriteRequest::Transaction(Transaction { conditions, then, otherwise: Vec::new() }),
+            ) {
+                Ok(WriteResponse::Transaction(outcome)) => outcome,
                 other => panic!("unexpected {other:?}"),
             }
         };
@@ -204,7 +211,7 @@ fn backlog_survives_a_restart_and_a_snapshot() {
     let mut machines = [original, open(&copy, 5), installed];
     for (time, left) in [(DUE + 1, 500), (DUE + 2, 300), (3 * DUE, 0)] {
         let hashes = machines.each_mut().map(|machine| {
-            assert_eq!(count(machine, None), Found::Count(300));
+            assert_eq!(count(machine, None), ReadResponse::Count(300));
             pass(machine, time);
             assert_eq!(machine.expiry.keys, left);
             machine.state_hash()
@@ -225,7 +232,7 @@ fn start_does_not_read_the_expiring_keys() {
     assert_eq!(store.take(b"dek").iter().map(|scan| scan.rows).sum::<usize>(), 2);
     assert_eq!((restarted.expiry.keys, restarted.state_hash()), (1000, machine.state_hash()));
     pass(&mut restarted, DUE);
-    assert_eq!(count(&mut restarted, None), Found::Count(0));
+    assert_eq!(count(&mut restarted, None), ReadResponse::Count(0));
 }
 
 #[test]
@@ -240,7 +247,7 @@ fn start_leaves_a_long_history_to_later_batches() {
     // This store returns three rows per scan.
     let mut machine = LevelMachine::open(store.clone(), LevelOptions::default()).unwrap();
     let pinned = pin(&mut machine);
-    assert_eq!((history(), count(&mut machine, Some(pinned))), (1, Found::Count(0)));
+    assert_eq!((history(), count(&mut machine, Some(pinned))), (1, ReadResponse::Count(0)));
     (0..100).for_each(|_| drop(apply(&mut machine, vec![Entry::noop()])));
     assert_eq!(history(), 0);
 }
@@ -269,7 +276,7 @@ fn count_and_clear_copy_no_values() {
     let mut machine = open(&store, 5);
     transact(&mut machine, puts("k", 2000, Expiry::Never)).unwrap();
     store.take(b"");
-    assert_eq!(count(&mut machine, None), Found::Count(2000));
+    assert_eq!(count(&mut machine, None), ReadResponse::Count(2000));
     assert_eq!(transact(&mut machine, clear(None)).unwrap().results, [StepResult::Removed(2000)]);
     let scans = store.take(b"d");
     assert!(!scans.is_empty() && scans.iter().all(|scan| !scan.is_copy));

@@ -242,7 +242,8 @@ impl World {
             Proposal::Noop => return Entry::noop(),
             Proposal::Garbage => return Entry::command(vec![7, 7]),
             Proposal::Write(ops, once) => {
-                let once = once.map(|(session, sequence, floor)| Once { session: pick(session), sequence, floor });
+                let once =
+                    once.map(|(session, sequence, floor)| IdempotencyKey { session: pick(session), sequence, floor });
                 Command::Txn { txn: Txn { ops }, once }
             }
             Proposal::OpenSession(sessions_max) => {
@@ -267,12 +268,12 @@ impl World {
         let expected = self.state(at).get(&key).cloned();
         let keys = vec![key];
         let revision = at.unwrap_or(Revision(self.model.index()));
-        let found = Read { value: vec![expected.is_some()], revision };
+        let found = Versioned { value: vec![expected.is_some()], revision };
         assert_eq!(
             query(&mut self.machine, Query::ContainsMany { at, keys: keys.clone() }),
             Ok(QueryReply::Contained(found))
         );
-        let read = Read { value: vec![expected], revision };
+        let read = Versioned { value: vec![expected], revision };
         assert_eq!(query(&mut self.machine, Query::GetMany { at, keys }), Ok(QueryReply::Values(read)));
     }
 

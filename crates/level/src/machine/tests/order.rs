@@ -17,7 +17,10 @@ fn open_with(store: &Arc<MapStore>, format: u32, session_pending_max: u32) -> Le
 
 fn increment(sequence: u64, floor: u64) -> Entry {
     let txn = Txn { ops: vec![Op::Increment { key: key("n"), by: 1 }] };
-    Entry::command(encode_command(&Command::Txn { txn, once: Some(Once { session: SESSION, sequence, floor }) }))
+    Entry::command(encode_command(&Command::Txn {
+        txn,
+        once: Some(IdempotencyKey { session: SESSION, sequence, floor }),
+    }))
 }
 
 fn after(previous: u64, write: &Entry) -> Entry {

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    Expiry, LeaseId, Step, Transaction, Update, Updated, UserChange, UserCommand, UserId, UserRole,
+    Expiry, LeaseId, Step, Transaction, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse,
     command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
-const PIN: Update = Update::Pin { hold: HOUR, revision: None };
+const PIN: WriteRequest = WriteRequest::Pin { hold: HOUR, revision: None };
 
 fn switch(format: u32) -> Entry {
     Entry { kind: EntryKind::Membership, data: Membership::of_voters([NodeId(1)]).with_format(format).encode() }
@@ -30,9 +30,9 @@ fn writes(prefixes: &[&'static str]) -> Vec<UserRole> {
     prefixes.iter().map(|prefix| UserRole::Write(key(prefix))).collect()
 }
 
-fn attach(name: &'static str, lease: LeaseId) -> Update {
+fn attach(name: &'static str, lease: LeaseId) -> WriteRequest {
     let then = vec![Step::Put { key: key(name), value: Bytes::new(), expiry: Expiry::Lease(lease) }];
-    Update::Transaction(Transaction { then, ..Transaction::default() })
+    WriteRequest::Transaction(Transaction { then, ..Transaction::default() })
 }
 
 fn is_denied<T>(result: &crate::Result<T>) -> bool {
@@ -60,7 +60,7 @@ impl Cluster {
 
     fn reply(&mut self, command: Bytes) -> Bytes {
         let mut replies = Vec::new();
-        let run = Run::new(self.machine.applied.next(), Term(1), [Entry::command(command)]);
+        let run = EntryBatch::new(self.machine.applied.next(), Term(1), [Entry::command(command)]);
         self.machine.apply(&[run], &mut replies).unwrap();
         replies.remove(0)
     }
@@ -74,18 +74,18 @@ impl Cluster {
         decode_administered(&self.reply(remove_user(name))).unwrap();
     }
 
-    fn update(&mut self, user: UserId, update: &Update) -> crate::Result<Updated> {
+    fn update(&mut self, user: UserId, update: &WriteRequest) -> crate::Result<WriteResponse> {
         decode_updated(&self.reply(encode_update_of(Some(user), update, None)))
     }
 
     /// Sends an update that creates a lease or a pin. Returns its ID.
-    fn create(&mut self, user: UserId, update: &Update) -> u64 {
+    fn create(&mut self, user: UserId, update: &WriteRequest) -> u64 {
         self.update(user, update).unwrap();
         self.machine.applied.0
     }
 
     fn keep_alive(&mut self, user: UserId, lease: LeaseId) -> bool {
-        self.update(user, &Update::KeepAlive(vec![lease])).unwrap() == Updated::KeptAlive(vec![true])
+        self.update(user, &WriteRequest::KeepAlive(vec![lease])).unwrap() == WriteResponse::KeptAlive(vec![true])
     }
 
     fn open_session(&mut self, user: UserId) -> SessionId {
@@ -116,9 +116,9 @@ fn readers_leave_pins_for_each_other_and_for_admins() {
         assert_eq!(cluster.fill_pins(reader), (share, limit.to_owned()));
     }
     assert_eq!(cluster.fill_pins(cluster.admin), (128, "pins_max".to_owned()));
-    let renew = Update::Pin { hold: HOUR, revision: Some(Revision(4)) };
+    let renew = WriteRequest::Pin { hold: HOUR, revision: Some(Revision(4)) };
     let first = cluster.machine.users().table()["reader0"].id;
-    assert_eq!(cluster.update(first, &renew), Ok(Updated::Pinned(Revision(4))), "renewals need no room");
+    assert_eq!(cluster.update(first, &renew), Ok(WriteResponse::Pinned(Revision(4))), "renewals need no room");
     cluster.remove("reader0");
     assert_eq!(cluster.fill_pins(cluster.admin).0, 512);
 }
@@ -164,17 +164,21 @@ fn c22_sessions_of_one_user_never_evict_those_of_another() {
 fn writer_of_all_keys_cannot_use_what_others_own() {
     let mut cluster = Cluster::new(4);
     let (ada, wes) = (cluster.admin, cluster.set("wes", writes(&[""])));
-    let (lease, pin) = (LeaseId(cluster.create(ada, &Update::Grant(HOUR))), Revision(cluster.create(ada, &PIN)));
-    let shorten = Update::Pin { hold: Duration::from_millis(1), revision: Some(pin) };
-    for update in
-        [attach("k", lease), Update::KeepAlive(vec![lease]), Update::Revoke(lease), shorten, Update::Unpin(pin)]
-    {
+    let (lease, pin) = (LeaseId(cluster.create(ada, &WriteRequest::Grant(HOUR))), Revision(cluster.create(ada, &PIN)));
+    let shorten = WriteRequest::Pin { hold: Duration::from_millis(1), revision: Some(pin) };
+    for update in [
+        attach("k", lease),
+        WriteRequest::KeepAlive(vec![lease]),
+        WriteRequest::Revoke(lease),
+        shorten,
+        WriteRequest::Unpin(pin),
+    ] {
         assert!(is_denied(&cluster.update(wes, &update)), "{update:?}");
     }
     let session = cluster.open_session(ada);
     let close = encode_command_of(Some(wes), &Command::CloseSession { session });
     assert!(is_denied(&decode_reply(&cluster.reply(close))));
-    let once = Some(Once { session, sequence: 9, floor: 8 });
+    let once = Some(IdempotencyKey { session, sequence: 9, floor: 8 });
     let write = encode_command_of(Some(wes), &Command::Txn { txn: Txn { ops: vec![put("k", "v")] }, once });
     assert_eq!(decode_reply(&cluster.reply(write)), Err(Error::SessionExpired(session)));
 }
@@ -184,19 +188,22 @@ fn lease_does_not_extend_a_lost_role() {
     let mut cluster = Cluster::new(4);
     let bob = cluster.set("bob", writes(&["a/", "b/"]));
     let [lost, kept] = ["a/1", "b/1"].map(|name| {
-        let lease = LeaseId(cluster.create(bob, &Update::Grant(HOUR)));
+        let lease = LeaseId(cluster.create(bob, &WriteRequest::Grant(HOUR)));
         cluster.update(bob, &attach(name, lease)).unwrap();
         lease
     });
     cluster.set("bob", writes(&["b/"]));
-    assert!(is_denied(&cluster.update(bob, &Update::Revoke(lost))));
-    assert_eq!(cluster.update(bob, &Update::KeepAlive(vec![lost, kept])), Ok(Updated::KeptAlive(vec![false, true])));
+    assert!(is_denied(&cluster.update(bob, &WriteRequest::Revoke(lost))));
+    assert_eq!(
+        cluster.update(bob, &WriteRequest::KeepAlive(vec![lost, kept])),
+        Ok(WriteResponse::KeptAlive(vec![false, true]))
+    );
     assert_eq!(scan_all(&mut cluster.machine, None).len(), 2);
 
     cluster.update(cluster.admin, &attach("c/1", kept)).unwrap();
-    assert!(is_denied(&cluster.update(bob, &Update::Revoke(kept))));
+    assert!(is_denied(&cluster.update(bob, &WriteRequest::Revoke(kept))));
     cluster.set("bob", writes(&["a/"]));
-    assert_eq!(cluster.update(bob, &Update::Revoke(lost)), Ok(Updated::Revoked(1)));
+    assert_eq!(cluster.update(bob, &WriteRequest::Revoke(lost)), Ok(WriteResponse::Revoked(1)));
 }
 
 #[test]
@@ -205,7 +212,7 @@ fn removed_user_loses_sessions_and_pins_and_its_leases_run_out() {
         let mut cluster = Cluster::new(4);
         let bob = cluster.set("bob", writes(&[prefix]));
         let (session, pin) = (cluster.open_session(bob), Revision(cluster.create(bob, &PIN)));
-        let lease = LeaseId(cluster.create(bob, &Update::Grant(HOUR)));
+        let lease = LeaseId(cluster.create(bob, &WriteRequest::Grant(HOUR)));
         cluster.update(bob, &attach("b/lock", lease)).unwrap();
         let deadline = cluster.machine.next_deadline().unwrap();
         cluster.remove("bob");
@@ -214,7 +221,7 @@ fn removed_user_loses_sessions_and_pins_and_its_leases_run_out() {
 
         apply(&mut cluster.machine, vec![Entry::time(LogTime::from_millis(deadline.as_millis() - 1))]);
         let namesake = cluster.set("bob", writes(&[prefix]));
-        assert!(is_denied(&cluster.update(namesake, &Update::KeepAlive(vec![lease]))));
+        assert!(is_denied(&cluster.update(namesake, &WriteRequest::KeepAlive(vec![lease]))));
         assert!(!cluster.keep_alive(cluster.admin, lease) && !cluster.keep_alive(UserId::PROGRAM, lease));
         assert_eq!(scan_all(&mut cluster.machine, None).len(), 1);
         apply(&mut cluster.machine, vec![Entry::time(deadline)]);
@@ -229,13 +236,13 @@ impl Cluster {
         let open = Command::OpenSession { limits: SessionLimits::default() };
         decode_reply(&self.reply(encode_command_of(Some(user), &open))).unwrap();
         let session = SessionId(self.machine.applied.0);
-        let once = Once { session, sequence: 1, floor: 0 };
+        let once = IdempotencyKey { session, sequence: 1, floor: 0 };
         self.machine.sessions.keep_reply(session.0, once, reply, &mut Batch::new(false));
         session
     }
 
     fn write(&mut self, user: UserId, session: SessionId, sequence: u64, floor: u64) {
-        let (txn, once) = (Txn { ops: vec![put("b/k", "v")] }, Some(Once { session, sequence, floor }));
+        let (txn, once) = (Txn { ops: vec![put("b/k", "v")] }, Some(IdempotencyKey { session, sequence, floor }));
         decode_reply(&self.reply(encode_command_of(Some(user), &Command::Txn { txn, once }))).unwrap();
     }
 }
@@ -268,7 +275,7 @@ fn c22_user_over_its_reply_budget_loses_its_least_recently_used_sessions() {
 fn admins_have_a_reserve_of_expiring_keys_from_format_4_on() {
     let put = |name| {
         let then = vec![Step::Put { key: key(name), value: Bytes::new(), expiry: Expiry::After(HOUR) }];
-        Update::Transaction(Transaction { then, ..Transaction::default() })
+        WriteRequest::Transaction(Transaction { then, ..Transaction::default() })
     };
     let full = |max| Err(Error::LimitExceeded { limit: "expiring_keys_max".to_owned(), max, got: max + 1 });
     let mut cluster = Cluster::new(3);

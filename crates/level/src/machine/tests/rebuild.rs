@@ -19,7 +19,7 @@ fn log() -> Vec<Entry> {
 }
 
 fn replay(machine: &mut LevelMachine, entries: &[Entry]) {
-    machine.apply(&[Run::new(machine.applied.next(), Term(1), entries.to_vec())], &mut Vec::new()).unwrap();
+    machine.apply(&[EntryBatch::new(machine.applied.next(), Term(1), entries.to_vec())], &mut Vec::new()).unwrap();
 }
 
 fn filled() -> LevelMachine {

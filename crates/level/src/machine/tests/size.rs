@@ -6,7 +6,7 @@ use coracle_core::Rng;
 
 use super::*;
 use crate::{
-    Expiry, KeyRange, Step, Transaction, Update, decode_administered, decode_updated, encode_quota, encode_update,
+    Expiry, KeyRange, Step, Transaction, WriteRequest, decode_administered, decode_updated, encode_quota, encode_update,
 };
 
 fn switch(format: u32) -> Entry {
@@ -15,7 +15,7 @@ fn switch(format: u32) -> Entry {
 
 fn run(machine: &mut LevelMachine, entries: Vec<Entry>) -> Vec<Bytes> {
     let mut replies = Vec::new();
-    machine.apply(&[Run::new(machine.applied.next(), Term(1), entries)], &mut replies).unwrap();
+    machine.apply(&[EntryBatch::new(machine.applied.next(), Term(1), entries)], &mut replies).unwrap();
     replies
 }
 
@@ -32,7 +32,7 @@ fn ops(ops: Vec<Op>) -> Entry {
 }
 
 fn steps(then: Vec<Step>) -> Entry {
-    Entry::command(encode_update(&Update::Transaction(Transaction { then, ..Transaction::default() }), None))
+    Entry::command(encode_update(&WriteRequest::Transaction(Transaction { then, ..Transaction::default() }), None))
 }
 
 fn size(machine: &LevelMachine) -> DataSize {

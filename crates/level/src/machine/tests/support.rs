@@ -1,8 +1,7 @@
 //! Stores and helper functions for the tests of the state machine.
 
-use std::sync::Mutex;
-
 use coracle_storage::{KvBatch, MakeValue, Page, ScanRange};
+use parking_lot::Mutex;
 
 use super::*;
 use crate::{Command, Op, Txn, map_store::Map};
@@ -78,18 +77,18 @@ impl Recording {
 
     /// Returns the contents to which a crash may lead: at the last flush, and after each batch since.
     pub(super) fn boundaries(&self) -> Vec<Map> {
-        self.boundaries.as_ref().map(|maps| maps.lock().unwrap().clone()).unwrap_or_default()
+        self.boundaries.as_ref().map(|maps| maps.lock().clone()).unwrap_or_default()
     }
 
     fn record(&self) {
         if let Some(maps) = &self.boundaries {
-            maps.lock().unwrap().push(self.store.read().clone());
+            maps.lock().push(self.store.read().clone());
         }
     }
 
     fn forget(&self) {
         if let Some(maps) = &self.boundaries {
-            *maps.lock().unwrap() = vec![self.store.read().clone()];
+            *maps.lock() = vec![self.store.read().clone()];
         }
     }
 }

@@ -9,8 +9,8 @@ use proptest::{prelude::*, sample::Index as Pick};
 use self::model::Model;
 use super::{support::Recording, *};
 use crate::{
-    Change, ChangeStream, Changes, Condition, Expiry, KeyRange, LeaseId, Op, Ranked, Score, Step, Transaction, Update,
-    WatchSpec,
+    Change, ChangeStream, Changes, Condition, Expiry, KeyRange, LeaseId, Op, Ranked, Score, Step, Transaction,
+    WatchSpec, WriteRequest,
     command::{encode_update, is_update},
 };
 
@@ -130,15 +130,16 @@ impl World {
                         *id = self.model.granted[*id as usize % self.model.granted.len()];
                     }
                 }
-                Update::Transaction(transaction)
+                WriteRequest::Transaction(transaction)
             }
-            Proposal::Grant(ttl) => Update::Grant(Duration::from_millis(ttl)),
-            Proposal::KeepAlive(pick) => Update::KeepAlive(vec![lease(&self.model, pick), LeaseId(0)]),
-            Proposal::Revoke(pick) => Update::Revoke(lease(&self.model, pick)),
-            Proposal::Pin(hold, pick) => {
-                Update::Pin { hold: Duration::from_millis(hold), revision: pick.map(|pick| pinned(&self.model, pick)) }
-            }
-            Proposal::Unpin(pick) => Update::Unpin(pinned(&self.model, pick)),
+            Proposal::Grant(ttl) => WriteRequest::Grant(Duration::from_millis(ttl)),
+            Proposal::KeepAlive(pick) => WriteRequest::KeepAlive(vec![lease(&self.model, pick), LeaseId(0)]),
+            Proposal::Revoke(pick) => WriteRequest::Revoke(lease(&self.model, pick)),
+            Proposal::Pin(hold, pick) => WriteRequest::Pin {
+                hold: Duration::from_millis(hold),
+                revision: pick.map(|pick| pinned(&self.model, pick)),
+            },
+            Proposal::Unpin(pick) => WriteRequest::Unpin(pinned(&self.model, pick)),
         };
         Entry::command(encode_update(&update, None))
     }
@@ -259,7 +260,7 @@ fn apply_from(machine: &mut LevelMachine, log: &[Entry], expected: &[Option<Byte
         return;
     }
     let mut replies = Vec::new();
-    machine.apply(&[Run::new(machine.applied.next(), Term(1), log[first..].to_vec())], &mut replies).unwrap();
+    machine.apply(&[EntryBatch::new(machine.applied.next(), Term(1), log[first..].to_vec())], &mut replies).unwrap();
     let expected: Vec<_> = expected[first..log.len()].iter().flatten().cloned().collect();
     assert_eq!(replies.len(), expected.len());
     for (reply, expected) in replies.iter().zip(&expected) {

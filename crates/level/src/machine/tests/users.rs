@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    LeaseId, Update, Updated, UserChange, UserCommand, UserId, UserRole,
+    LeaseId, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse,
     command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
 };
 
@@ -17,7 +17,7 @@ fn open_with(store: Arc<MapStore>, format: u32) -> LevelMachine {
 
 fn reply(machine: &mut LevelMachine, command: Bytes) -> Bytes {
     let mut replies = Vec::new();
-    let run = Run::new(machine.applied.next(), Term(1), [Entry::command(command)]);
+    let run = EntryBatch::new(machine.applied.next(), Term(1), [Entry::command(command)]);
     machine.apply(&[run], &mut replies).unwrap();
     replies.remove(0)
 }
@@ -39,13 +39,13 @@ fn put_as(
     machine: &mut LevelMachine,
     user: UserId,
     key: &'static str,
-    once: Option<Once>,
+    once: Option<IdempotencyKey>,
 ) -> crate::Result<CommandReply> {
     let command = Command::Txn { txn: Txn { ops: vec![put(key, "v")] }, once };
     decode_reply(&reply(machine, encode_command_of(Some(user), &command)))
 }
 
-fn update_as(machine: &mut LevelMachine, user: UserId, update: &Update) -> crate::Result<Updated> {
+fn update_as(machine: &mut LevelMachine, user: UserId, update: &WriteRequest) -> crate::Result<WriteResponse> {
     decode_updated(&reply(machine, encode_update_of(Some(user), update, None)))
 }
 
@@ -108,7 +108,7 @@ fn user_with_a_prefix_cannot_use_what_others_have_created() {
     assert!(matches!(put_as(&mut machine, bob, "e/1", None), Err(Error::PermissionDenied(_))));
 
     let session = open_session(&mut machine, bob);
-    let once = |sequence| Some(Once { session, sequence, floor: 0 });
+    let once = |sequence| Some(IdempotencyKey { session, sequence, floor: 0 });
     let first = put_as(&mut machine, bob, "b/1", once(1)).unwrap();
     assert_eq!(put_as(&mut machine, bob, "b/1", once(1)), Ok(first));
     for sequence in [1, 2] {
@@ -117,15 +117,15 @@ fn user_with_a_prefix_cannot_use_what_others_have_created() {
     }
     put_as(&mut machine, ada, "a", once(2)).unwrap();
 
-    let granted = update_as(&mut machine, bob, &Update::Grant(Duration::from_secs(1)));
-    let Ok(Updated::Granted(lease)) = granted else { panic!("expected a lease, got {granted:?}") };
-    for update in [Update::KeepAlive(vec![lease]), Update::Revoke(lease)] {
+    let granted = update_as(&mut machine, bob, &WriteRequest::Grant(Duration::from_secs(1)));
+    let Ok(WriteResponse::Granted(lease)) = granted else { panic!("expected a lease, got {granted:?}") };
+    for update in [WriteRequest::KeepAlive(vec![lease]), WriteRequest::Revoke(lease)] {
         let refused = update_as(&mut machine, eve, &update);
         assert!(matches!(refused, Err(Error::PermissionDenied(_))), "{refused:?}");
     }
-    let unknown = Update::KeepAlive(vec![LeaseId(999)]);
-    assert_eq!(update_as(&mut machine, eve, &unknown), Ok(Updated::KeptAlive(vec![false])));
-    assert_eq!(update_as(&mut machine, bob, &Update::Revoke(lease)), Ok(Updated::Revoked(0)));
+    let unknown = WriteRequest::KeepAlive(vec![LeaseId(999)]);
+    assert_eq!(update_as(&mut machine, eve, &unknown), Ok(WriteResponse::KeptAlive(vec![false])));
+    assert_eq!(update_as(&mut machine, bob, &WriteRequest::Revoke(lease)), Ok(WriteResponse::Revoked(0)));
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn owners_of_closed_sessions_are_forgotten() {
         reply(&mut machine, encode_command_of(Some(bob), &Command::CloseSession { session }));
     }
     assert!(machine.users.rows().len() < 1100, "{} rows remain", machine.users.rows().len());
-    let once = Some(Once { session: kept, sequence: 1, floor: 0 });
+    let once = Some(IdempotencyKey { session: kept, sequence: 1, floor: 0 });
     put_as(&mut machine, bob, "b/1", once).unwrap();
 }
 

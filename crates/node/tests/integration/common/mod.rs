@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index, LogRead};
-use coracle_node::{FoundingMode, Node, NodeOptions, StartError};
+use coracle_node::{BootstrapMode, Node, NodeOptions, StartError};
 use coracle_storage::{
     Durability, Identity, InMemory, KvStore, LogBatch, LogStore, Machine, RecoveredLog, Result, SnapshotStore,
     StorageError, Store,
@@ -182,7 +182,7 @@ impl Machine for Count {
 /// Returns the options of the node at `/memory/AT` in a cluster of `of` nodes.
 pub(crate) fn options(at: u64, of: u64) -> NodeOptions {
     let mut options = NodeOptions::new("test", vec![Address::memory(at)]);
-    options.founding = FoundingMode::Peers((1..=of).map(Address::memory).collect());
+    options.founding = BootstrapMode::Peers((1..=of).map(Address::memory).collect());
     options.replica.raft.heartbeat_interval = Duration::from_millis(50);
     options.replica.raft.election_timeout_min = Duration::from_millis(300);
     options.replica.raft.election_timeout_max = Duration::from_millis(600);

@@ -5,7 +5,7 @@ mod handover;
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
-use coracle_core::{EntryKind, Index, LogTime, NodeId, Rng, Run, TIME_RESOLUTION, Time};
+use coracle_core::{EntryBatch, EntryKind, Index, LogTime, NodeId, Rng, TIME_RESOLUTION, Time};
 use coracle_storage::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine};
 
 use super::{SECOND, small_log};
@@ -41,8 +41,8 @@ impl StateMachine for Timers {
         Applied { applied: self.applied, flushed: self.saved }
     }
 
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<()> {
-        for entry in entries.iter().flat_map(Run::entries) {
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
+        for entry in entries.iter().flat_map(EntryBatch::entries) {
             if let Some(time) = entry.log_time() {
                 assert!(time >= self.time, "the time falls from {} to {time}", self.time);
                 self.time = time;
@@ -54,7 +54,7 @@ impl StateMachine for Timers {
                 replies.push(Bytes::new());
             }
         }
-        self.applied = entries.last().map_or(self.applied, Run::last);
+        self.applied = entries.last().map_or(self.applied, EntryBatch::last);
         Ok(())
     }
 

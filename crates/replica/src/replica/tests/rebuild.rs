@@ -1,6 +1,6 @@
 //! Rebuilding a damaged state without a restart (C31).
 
-use coracle_core::{FORMAT_MAX, Run};
+use coracle_core::{EntryBatch, FORMAT_MAX};
 use coracle_storage::{Applied, Rebuild, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 
 use super::*;
@@ -26,7 +26,7 @@ impl StateMachine for Fragile {
     fn applied(&self) -> Applied {
         self.list.applied()
     }
-    fn apply(&mut self, entries: &[Run], replies: &mut Vec<Bytes>) -> Result<(), StorageError> {
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<(), StorageError> {
         self.check_health().and_then(|()| self.list.apply(entries, replies))
     }
     fn query(&mut self, query: &[u8]) -> Result<Bytes, StorageError> {
@@ -60,7 +60,7 @@ impl StateMachine for Fragile {
         if self.is_storage_damaged { Err(StorageError::damaged("the list", DAMAGED)) } else { Ok(()) }
     }
     fn set_aside(&mut self, _: &str, _: Index) -> Result<(), StorageError> {
-        self.disk.iter().for_each(|disk| *disk.lock().unwrap() = Default::default());
+        self.disk.iter().for_each(|disk| *disk.lock() = Default::default());
         (self.list, self.is_storage_damaged) = (List::new(self.disk.clone()), false);
         Ok(())
     }

@@ -18,8 +18,8 @@ use coracle::{
         status,
     },
     level::{
-        Committed, Error, Kv, Level, MemoryKv, Once, Read, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId,
-        Txn, Value,
+        Committed, Error, IdempotencyKey, Kv, Level, MemoryKv, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId,
+        Txn, Value, Versioned,
     },
 };
 use futures_util::stream;
@@ -100,20 +100,20 @@ impl Drop for InFlight<'_> {
 
 #[tonic::async_trait]
 impl Kv for Gated {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         self.reads.fetch_add(1, Ordering::SeqCst);
         self.kv.get_many(at, keys).await
     }
 
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         self.kv.contains_many(at, keys).await
     }
 
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
         self.kv.page(at, scan).await
     }
 
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
         self.commits.fetch_add(1, Ordering::SeqCst);
         let count = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
         let _in_flight = InFlight(self);

@@ -1,11 +1,9 @@
 //! Polls the state of all nodes while the demo runs.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use coracle::client::Client;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::{
     task::JoinSet,
@@ -17,7 +15,7 @@ use crate::node_state::{id, role};
 /// Interval between requests to a node.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for a response. A node that takes longer counts as down.
-const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Latest state of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -51,7 +49,7 @@ impl Watch {
     }
 
     pub(crate) fn states(&self) -> Vec<NodeState> {
-        self.states.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.states.lock().clone()
     }
 }
 
@@ -60,7 +58,7 @@ async fn poll(client: Client, endpoint: String, at: usize, states: Arc<Mutex<Vec
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let state = match time::timeout(RESPONSE_TIME_MAX, client.status(&endpoint)).await {
+        let state = match time::timeout(RESPONSE_TIMEOUT, client.status(&endpoint)).await {
             Ok(Ok(status)) => NodeState {
                 endpoint: endpoint.clone(),
                 up: status.stopped.is_empty(),
@@ -73,7 +71,7 @@ async fn poll(client: Client, endpoint: String, at: usize, states: Arc<Mutex<Vec
             },
             Ok(Err(_)) | Err(_) => down(&endpoint),
         };
-        states.lock().unwrap_or_else(PoisonError::into_inner)[at] = state;
+        states.lock()[at] = state;
     }
 }
 

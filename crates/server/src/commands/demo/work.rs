@@ -1,15 +1,13 @@
 //! Increments of the demo, distributed over its clients.
 
 use std::{
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::atomic::{AtomicUsize, Ordering},
     time::{Duration, Instant},
 };
 
 use coracle::level::{Error, Level};
 use hdrhistogram::Histogram;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time;
 
 use crate::{commands::latency, exit::Outcome};
@@ -122,6 +120,6 @@ impl Work {
     }
 
     fn acknowledgements(&self) -> MutexGuard<'_, Acknowledgements> {
-        self.acknowledgements.lock().unwrap_or_else(PoisonError::into_inner)
+        self.acknowledgements.lock()
     }
 }

@@ -10,7 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use coracle::level::{Error, Found, KeyRange, Kv, Level, Lookup, ReadAt, Revision, Scan, Snapshot, Update, Updated};
+use coracle::level::{
+    Error, KeyRange, Kv, Level, ReadAt, ReadRequest, ReadResponse, Revision, Scan, Snapshot, WriteRequest,
+    WriteResponse,
+};
 use coracle_redis::copy::Row;
 use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -169,7 +172,7 @@ impl View {
         let _ = match self.renewals {
             Some(renewals) => {
                 renewals.abort();
-                level.kv().update(Update::Unpin(self.snapshot.revision()), None).await.map(drop)
+                level.kv().update(WriteRequest::Unpin(self.snapshot.revision()), None).await.map(drop)
             }
             None => self.snapshot.release().await,
         };
@@ -180,13 +183,13 @@ impl View {
 ///
 /// [`Level::pin`] would open a session, which users without the right to write cannot do. A repeated request does no harm: a second pin ends by itself.
 async fn pin(kv: &Arc<dyn Kv>, revision: Option<Revision>) -> Result<Revision, Error> {
-    let update = Update::Pin { hold: HOLD, revision };
+    let update = WriteRequest::Pin { hold: HOLD, revision };
     let mut pinned = kv.update(update.clone(), None).await;
     if pinned.as_ref().is_err_and(Error::has_unknown_outcome) {
         pinned = kv.update(update, None).await;
     }
     match pinned? {
-        Updated::Pinned(revision) => Ok(revision),
+        WriteResponse::Pinned(revision) => Ok(revision),
         _ => Err(connect::mismatched()),
     }
 }
@@ -284,8 +287,8 @@ async fn open_elements(snapshot: &Snapshot, record: Record) -> (Record, Option<E
 /// Turns the display into a bar if the cluster counts the keys. It does not count very many.
 async fn show_total(bar: &ProgressBar, level: &Level, snapshot: &Snapshot, range: &KeyRange) {
     let at = ReadAt::Revision(snapshot.revision());
-    if let Ok(read) = level.kv().lookup(at, Lookup::Count(range.clone())).await
-        && let Found::Count(keys) = read.value
+    if let Ok(read) = level.kv().lookup(at, ReadRequest::Count(range.clone())).await
+        && let ReadResponse::Count(keys) = read.value
         && let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} keys, {eta} left")
     {
         bar.set_length(keys);

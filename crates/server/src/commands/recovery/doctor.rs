@@ -21,7 +21,7 @@ use crate::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
     out,
-    shell::{quote, rename},
+    quote::{quote, rename},
     text::count,
 };
 

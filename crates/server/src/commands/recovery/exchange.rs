@@ -21,7 +21,7 @@ use super::{
 use crate::{
     commands::output::{parent, with_suffix},
     exit::{Failure, Outcome},
-    shell::quote,
+    quote::quote,
 };
 
 /// Returns the names of the old data, and of the new data if the exchange takes several steps.

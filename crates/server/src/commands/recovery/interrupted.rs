@@ -11,7 +11,7 @@ use super::exchange::names;
 use crate::{
     commands::output::parent,
     exit::{Code, Failure, Outcome},
-    shell::{holder, quote},
+    quote::{holder, quote},
 };
 
 /// Rejects the start of a new node in a directory whose data an interrupted command was writing. The node would begin with an empty cluster.

@@ -35,7 +35,7 @@ pub(crate) use self::{
 use crate::{
     exit::{Code, Failure, Outcome, start_code},
     out,
-    shell::holder,
+    quote::holder,
     text::count,
 };
 

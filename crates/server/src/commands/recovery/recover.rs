@@ -28,7 +28,7 @@ use crate::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     out,
-    shell::rename,
+    quote::rename,
     text,
 };
 

@@ -17,7 +17,7 @@ use crate::{
     exit::{Code, Failure, Outcome},
     node_state::id,
     out,
-    shell::quote,
+    quote::quote,
 };
 
 const RESTORE_HELP: &str = "\

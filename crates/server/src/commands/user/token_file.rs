@@ -10,7 +10,7 @@ use std::{
 use crate::{
     commands::output::{check_destination, rename, with_suffix},
     exit::{Code, Failure, Outcome},
-    shell::quote,
+    quote::quote,
 };
 
 /// New token in a file with a temporary name. An earlier token at `path` stays there until the cluster has accepted the new one.

@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use coracle_core::{Entry, GroupId, HardState, Index, NodeId, Run, Term};
+use coracle_core::{Entry, EntryBatch, GroupId, HardState, Index, NodeId, Term};
 use coracle_storage::{LogBatch, LogStore, StorageError, Store};
 use coracle_storage_redis::{RedisOptions, RedisStore};
 
@@ -21,7 +21,7 @@ pub(crate) fn data(index: u64) -> String {
 }
 
 pub(crate) fn append(index: u64) -> LogBatch {
-    let run = Run::new(Index(index), Term(1), [Entry::command(data(index))]);
+    let run = EntryBatch::new(Index(index), Term(1), [Entry::command(data(index))]);
     let hard_state = HardState { term: Term(1), voted_for: Some(NodeId(index)), ..HardState::default() };
     LogBatch { hard_state: Some(hard_state), ..LogBatch::append(GROUP, vec![run]) }
 }
@@ -39,7 +39,7 @@ pub(crate) fn write(store: &RedisStore, index: u64) {
 pub(crate) fn checked(log: &dyn LogStore) -> u64 {
     let recovered = log.recover(GROUP, usize::MAX).unwrap();
     assert_eq!(recovered.damaged, []);
-    let entries = recovered.tail.iter().flat_map(Run::iter);
+    let entries = recovered.tail.iter().flat_map(EntryBatch::iter);
     let found: Vec<_> = entries.map(|(index, entry)| (index, entry.data.clone())).collect();
     let last = recovered.last_index.0;
     let expected: Vec<_> = (1..=last).map(|index| (Index(index), data(index).into())).collect();

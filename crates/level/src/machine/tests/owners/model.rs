@@ -156,8 +156,10 @@ impl Model {
         let owner = (self.is_switched || !sender.may_write("")).then_some(sender.id);
         let (ttl, user) = (Duration::from_millis(TTL), Some(sender.id));
         let (command, mark) = match kind {
-            Kind::Lease => (encode_update_of(user, &Update::Grant(ttl), None), self.deadline()),
-            Kind::Pin => (encode_update_of(user, &Update::Pin { hold: ttl, revision: None }, None), self.deadline()),
+            Kind::Lease => (encode_update_of(user, &WriteRequest::Grant(ttl), None), self.deadline()),
+            Kind::Pin => {
+                (encode_update_of(user, &WriteRequest::Pin { hold: ttl, revision: None }, None), self.deadline())
+            }
             Kind::Session => {
                 let competes = |it: &Object| it.kind == kind && (!self.is_switched || it.owner == owner);
                 let sessions = self.objects.iter().filter(|(_, object)| competes(object));
@@ -194,7 +196,7 @@ impl Model {
 
     fn use_session(&mut self, sender: Sender, id: u64, ends: bool) {
         let (session, sequence) = (SessionId(id), self.index());
-        let once = Some(Once { session, sequence, floor: sequence - 1 });
+        let once = Some(IdempotencyKey { session, sequence, floor: sequence - 1 });
         let command = if ends { Command::CloseSession { session } } else { Command::Txn { txn: Txn::default(), once } };
         let expected = match self.finish(id, self.access(sender, id), ends, sequence) {
             Expected::Denied if !ends => Expected::Gone,
@@ -204,8 +206,8 @@ impl Model {
     }
 
     fn use_pin(&mut self, sender: Sender, id: u64, ends: bool) {
-        let renew = Update::Pin { hold: Duration::from_millis(TTL), revision: Some(Revision(id)) };
-        let update = if ends { Update::Unpin(Revision(id)) } else { renew };
+        let renew = WriteRequest::Pin { hold: Duration::from_millis(TTL), revision: Some(Revision(id)) };
+        let update = if ends { WriteRequest::Unpin(Revision(id)) } else { renew };
         let expected = self.finish(id, self.access(sender, id), ends, self.deadline());
         self.push(encode_update_of(Some(sender.id), &update, None), expected);
     }
@@ -229,7 +231,7 @@ impl Model {
         }
         let expected = self.finish(id, access, ends, self.deadline());
         self.keys.retain(|_, lease| self.objects.contains_key(lease));
-        let update = if ends { Update::Revoke(LeaseId(id)) } else { Update::KeepAlive(vec![LeaseId(id)]) };
+        let update = if ends { WriteRequest::Revoke(LeaseId(id)) } else { WriteRequest::KeepAlive(vec![LeaseId(id)]) };
         self.push(encode_update_of(Some(sender.id), &update, None), expected);
     }
 
@@ -256,7 +258,7 @@ impl Model {
 fn classify(reply: &Bytes) -> Expected {
     let result = match reply[0] {
         1 => decode_reply(reply).map(|_| true),
-        2 => decode_updated(reply).map(|updated| updated != Updated::KeptAlive(vec![false])),
+        2 => decode_updated(reply).map(|updated| updated != WriteResponse::KeptAlive(vec![false])),
         _ => decode_administered(reply).map(|()| true),
     };
     match result {
@@ -268,7 +270,7 @@ fn classify(reply: &Bytes) -> Expected {
 }
 
 fn apply_run(machine: &mut LevelMachine, entries: &[Entry], replies: &mut Vec<Bytes>) {
-    machine.apply(&[Run::new(machine.applied.next(), Term(1), entries.to_vec())], replies).unwrap();
+    machine.apply(&[EntryBatch::new(machine.applied.next(), Term(1), entries.to_vec())], replies).unwrap();
 }
 
 /// Applies a log in runs of `len` entries. After each, the machine restarts or is replaced by its snapshot.

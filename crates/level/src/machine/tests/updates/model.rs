@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    LeaseId, ListPositions, Outcome, Ranked, RankedScan, RankingKeys, Score, StepResult, Updated,
+    LeaseId, ListPositions, Outcome, Ranked, RankedScan, RankingKeys, Score, StepResult, WriteResponse,
     command::encode_updated, decode_command, decode_update,
 };
 
@@ -90,7 +90,7 @@ impl Model {
             self.pass(time.as_millis(), &mut state);
         } else if is_update(&entry.data) {
             let (update, _) = decode_update(&entry.data).unwrap();
-            is_expiry = matches!(update, Update::Revoke(_));
+            is_expiry = matches!(update, WriteRequest::Revoke(_));
             let updated = self.update(index, update, &mut state);
             if updated.is_err() {
                 state = before.clone();
@@ -140,15 +140,17 @@ impl Model {
         self.time + RESOLUTION + duration.as_millis() as u64
     }
 
-    fn update(&mut self, index: u64, update: Update, state: &mut State) -> crate::Result<Updated> {
+    fn update(&mut self, index: u64, update: WriteRequest, state: &mut State) -> crate::Result<WriteResponse> {
         Ok(match update {
-            Update::Transaction(transaction) => Updated::Transaction(self.transact(index, transaction, state)?),
-            Update::Grant(ttl) => {
+            WriteRequest::Transaction(transaction) => {
+                WriteResponse::Transaction(self.transact(index, transaction, state)?)
+            }
+            WriteRequest::Grant(ttl) => {
                 self.leases.insert(index, (ttl.as_millis() as u64, self.deadline(ttl)));
                 self.granted.push(index);
-                Updated::Granted(LeaseId(index))
+                WriteResponse::Granted(LeaseId(index))
             }
-            Update::KeepAlive(leases) => {
+            WriteRequest::KeepAlive(leases) => {
                 let now = self.time;
                 let mut renew = |LeaseId(id)| match self.leases.get_mut(&id) {
                     Some((ttl, deadline)) => {
@@ -157,26 +159,26 @@ impl Model {
                     }
                     None => false,
                 };
-                Updated::KeptAlive(leases.into_iter().map(&mut renew).collect())
+                WriteResponse::KeptAlive(leases.into_iter().map(&mut renew).collect())
             }
-            Update::Revoke(LeaseId(id)) => {
+            WriteRequest::Revoke(LeaseId(id)) => {
                 self.leases.remove(&id);
                 let before = state.len();
                 state.retain(|_, (_, ends)| *ends != Ends::WithLease(id));
-                Updated::Revoked((before - state.len()) as u64)
+                WriteResponse::Revoked((before - state.len()) as u64)
             }
-            Update::Pin { hold, revision } => {
+            WriteRequest::Pin { hold, revision } => {
                 let revision = revision.unwrap_or(Revision(index));
                 if revision.0 != index && !self.pins.contains_key(&revision.0) {
                     return Err(Error::SnapshotGone(revision));
                 }
                 self.pins.insert(revision.0, self.deadline(hold));
                 self.pinned.push(revision.0);
-                Updated::Pinned(revision)
+                WriteResponse::Pinned(revision)
             }
-            Update::Unpin(revision) => {
+            WriteRequest::Unpin(revision) => {
                 self.pins.remove(&revision.0);
-                Updated::Unpinned
+                WriteResponse::Unpinned
             }
         })
     }

@@ -7,7 +7,7 @@ use super::{
     snapshot::{PinnedRevision, Snapshot},
     write::mismatched_update,
 };
-use crate::{Result, Revision, Update, Updated};
+use crate::{Result, Revision, WriteRequest, WriteResponse};
 
 /// [`Snapshot`] that all nodes have, so that it outlives each of them. It ends after the time of [`Level::pin`], not when it is dropped.
 ///
@@ -23,8 +23,8 @@ impl Level {
     /// # Errors
     /// As for [`Level::write`].
     pub async fn pin(&self, hold: Duration) -> Result<Pinned> {
-        match self.store().update(Update::Pin { hold, revision: None }).await? {
-            Updated::Pinned(revision) => Ok(self.pinned(revision)),
+        match self.store().update(WriteRequest::Pin { hold, revision: None }).await? {
+            WriteResponse::Pinned(revision) => Ok(self.pinned(revision)),
             _ => Err(mismatched_update()),
         }
     }
@@ -41,7 +41,7 @@ impl Pinned {
     /// # Errors
     /// [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the pin has ended. Otherwise as for [`Level::write`].
     pub async fn renew(&self, hold: Duration) -> Result<()> {
-        let update = Update::Pin { hold, revision: Some(self.revision()) };
+        let update = WriteRequest::Pin { hold, revision: Some(self.revision()) };
         self.snapshot.pin.store.update(update).await.map(drop)
     }
 
@@ -50,7 +50,7 @@ impl Pinned {
     /// # Errors
     /// As for [`Level::write`].
     pub async fn release(self) -> Result<()> {
-        self.snapshot.pin.store.update(Update::Unpin(self.revision())).await.map(drop)
+        self.snapshot.pin.store.update(WriteRequest::Unpin(self.revision())).await.map(drop)
     }
 }
 

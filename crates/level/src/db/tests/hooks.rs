@@ -8,7 +8,7 @@ async fn hooks_run_from_the_sublevel_to_the_store() {
     let log = Arc::new(Mutex::new(Vec::new()));
     let logger = |name: &'static str| {
         let log = log.clone();
-        move |written: &Written| log.lock().unwrap().push((name, written.steps.clone()))
+        move |written: &Written| log.lock().push((name, written.steps.clone()))
     };
     let db = level(&kv, LONG)
         .before_write(|write, batch| {
@@ -34,7 +34,7 @@ async fn hooks_run_from_the_sublevel_to_the_store() {
     let keys = db.prefix("").keys().collect_all().await.unwrap();
     assert_eq!(keys, ["!users!al", "!users!count", "log/!users!al", "log/!users!count"]);
 
-    let log = std::mem::take(&mut *log.lock().unwrap());
+    let log = std::mem::take(&mut *log.lock());
     let lens: Vec<_> = log.iter().map(|(name, steps)| (*name, steps.len())).collect();
     assert_eq!(lens, [("users", 2), ("db", 4)]);
 }
@@ -61,7 +61,7 @@ async fn hook_sees_the_branch_that_was_executed() {
     let written = Arc::new(Mutex::new(Vec::new()));
     let db = level(&kv, LONG).after_write({
         let written = written.clone();
-        move |changes| written.lock().unwrap().push(changes.clone())
+        move |changes| written.lock().push(changes.clone())
     });
     let transaction = Transaction {
         conditions: vec![Condition::exists("a")],
@@ -69,7 +69,7 @@ async fn hook_sees_the_branch_that_was_executed() {
         otherwise: vec![Step::put("a", "1")],
     };
     let outcome = db.transact(transaction).await.unwrap();
-    let written = std::mem::take(&mut *written.lock().unwrap());
+    let written = std::mem::take(&mut *written.lock());
     assert_eq!(written.len(), 1);
     assert_eq!((written[0].revision, &written[0].steps[..]), (outcome.revision, &[Step::put("a", "1")][..]));
 }

@@ -4,13 +4,14 @@ use std::{
     collections::BTreeMap,
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Mutex as AsyncMutex;
 
 use super::{
@@ -169,7 +170,7 @@ impl Attempt {
 
     fn writes(&self) -> MutexGuard<'_, BTreeMap<Bytes, Write>> {
         // No code under this lock panics halfway through a change.
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writes.lock()
     }
 
     /// Returns the result of a read, and remembers if the attempt has to run again.

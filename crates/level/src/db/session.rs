@@ -1,12 +1,8 @@
 //! Sessions, whose sequence numbers make a write take effect once, however often it is retried (C22).
 
-use std::{
-    collections::VecDeque,
-    fmt, mem,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, fmt, mem, sync::Arc, time::Duration};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Mutex as AsyncMutex, Notify},
     time::{Instant, timeout_at},
@@ -16,7 +12,7 @@ use super::{
     keeper::Keeper,
     retry::{Attempts, HandleOptions},
 };
-use crate::{Error, Kv, Once, Result, SessionId, Txn};
+use crate::{Error, IdempotencyKey, Kv, Result, SessionId, Txn};
 
 /// Maximum distance between the floor and the sequence number of a new write. Replicas must keep at least as many results for a session.
 const WINDOW: u64 = 512;
@@ -119,7 +115,7 @@ impl Pool {
 
     fn sessions(&self) -> MutexGuard<'_, Vec<Arc<Session>>> {
         // No code under this lock panics halfway through a change.
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sessions.lock()
     }
 
     /// Begins a write in the first session with room for `count` writes.
@@ -244,7 +240,7 @@ impl Session {
 
     fn sequences(&self) -> MutexGuard<'_, Sequences> {
         // No code under this lock panics halfway through a change.
-        self.sequences.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sequences.lock()
     }
 
     /// Begins a write, unless replicas may have closed the session. Returns `None` if the next `count` sequence numbers are too far from the floor.
@@ -274,9 +270,9 @@ pub(super) struct SequencedWrite {
 
 impl SequencedWrite {
     /// Returns the idempotency key for the next attempt, with the current floor.
-    pub(super) fn once(&self) -> Once {
+    pub(super) fn once(&self) -> IdempotencyKey {
         let floor = self.session.sequences().floor;
-        Once { session: self.session.id, sequence: self.sequence, floor }
+        IdempotencyKey { session: self.session.id, sequence: self.sequence, floor }
     }
 
     pub(super) fn sequence(&self) -> u64 {

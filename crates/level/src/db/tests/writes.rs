@@ -19,7 +19,7 @@ async fn temporary_errors_are_retried() {
     let kv = Faulty::new(faults.clone());
     let db = level(&kv, LONG);
     db.put("a", "1").await.unwrap();
-    kv.faults.lock().unwrap().extend(faults);
+    kv.faults.lock().extend(faults);
     assert_eq!(db.get("a").await.unwrap().unwrap(), "1");
 }
 
@@ -216,7 +216,7 @@ async fn writes_wait_while_a_session_has_no_room_for_their_replies() {
         let then = vec![Step::Get(Bytes::from_static(b"k"))];
         db.transact(Transaction { then, ..Transaction::default() }).await
     };
-    kv.faults.lock().unwrap().push_back(Fault::Gate);
+    kv.faults.lock().push_back(Fault::Gate);
     let oldest = tokio::spawn(read(db.clone()));
     kv.at_gate.notified().await;
     // The replies stay in the session until the oldest write ends.

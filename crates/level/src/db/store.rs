@@ -16,9 +16,9 @@ use super::{
     session::Sessions,
     snapshot::PinnedRevision,
 };
-use crate::{Error, Found, Kv, Lookup, Read, ReadAt, Result, Revision, ScanPage, ScanSpec, Value};
+use crate::{Error, Kv, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec, Value, Versioned};
 
-/// Number of scans after which a handle tries a rejected [`Lookup::Open`] again.
+/// Number of scans after which a handle tries a rejected [`ReadRequest::Open`] again.
 const SCANS_WITHOUT_OPEN: u32 = 1000;
 
 /// The store below a handle and its clones.
@@ -29,7 +29,7 @@ pub(crate) struct Store {
     pub(super) owns_sessions: bool,
     /// Highest revision of a write or read so far. No later read may show an older state.
     seen: AtomicU64,
-    /// Number of scans that do not try [`Lookup::Open`], because the store has rejected it. It may support the request after an update.
+    /// Number of scans that do not try [`ReadRequest::Open`], because the store has rejected it. It may support the request after an update.
     scans_without_open: AtomicU32,
 }
 
@@ -64,9 +64,9 @@ impl Store {
     }
 
     /// Reads with the consistency `at`. If the answer is older than a state that the handle has seen, reads again linearizably.
-    pub(super) async fn read<T, F>(&self, at: ReadAt, request: impl Fn(ReadAt) -> F) -> Result<Read<T>>
+    pub(super) async fn read<T, F>(&self, at: ReadAt, request: impl Fn(ReadAt) -> F) -> Result<Versioned<T>>
     where
-        F: Future<Output = Result<Read<T>>>,
+        F: Future<Output = Result<Versioned<T>>>,
     {
         let seen = self.seen();
         let mut read = self.retry(|| request(at)).await?;
@@ -85,7 +85,7 @@ impl Store {
             && self.scans_without_open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_ok()
     }
 
-    pub(super) async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Found> {
+    pub(super) async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<ReadResponse> {
         Ok(self.read(at, |at| self.kv().lookup(at, lookup.clone())).await?.value)
     }
 }
@@ -115,7 +115,7 @@ impl Reader {
 
     async fn read<T, F>(&self, request: impl Fn(ReadAt) -> F) -> Result<T>
     where
-        F: Future<Output = Result<Read<T>>>,
+        F: Future<Output = Result<Versioned<T>>>,
     {
         let read = self.store.read(self.at, &request).await;
         let is_replicated = self.pin.as_ref().is_some_and(|pin| pin.is_replicated);
@@ -144,9 +144,9 @@ impl Reader {
     }
 
     pub(super) async fn times_to_live(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Option<Duration>>>> {
-        let (expected, lookup) = (keys.len(), Lookup::TimesToLive(keys));
+        let (expected, lookup) = (keys.len(), ReadRequest::TimesToLive(keys));
         match self.read(|at| self.store.kv().lookup(at, lookup.clone())).await? {
-            Found::TimesToLive(times) => check_count(expected, times.len()).map(|()| times),
+            ReadResponse::TimesToLive(times) => check_count(expected, times.len()).map(|()| times),
             _ => Err(mismatched()),
         }
     }
@@ -159,12 +159,12 @@ impl Reader {
     pub(super) async fn open(&self, scan: ScanSpec) -> Result<(ScanPage, Option<Arc<PinnedRevision>>)> {
         let store = &self.store;
         let hold = store.options.hold;
-        let lookup = Lookup::Open { scan: scan.clone(), hold };
+        let lookup = ReadRequest::Open { scan: scan.clone(), hold };
         if !store.skips_open() {
-            let pin_if_more = |found: Read<Found>| match found.value {
-                Found::Opened(page) => {
+            let pin_if_more = |found: Versioned<ReadResponse>| match found.value {
+                ReadResponse::Opened(page) => {
                     let pin = page.more.then(|| PinnedRevision::new(store.clone(), found.revision, false));
-                    Ok(Read { value: (page, pin), revision: found.revision })
+                    Ok(Versioned { value: (page, pin), revision: found.revision })
                 }
                 _ => Err(mismatched()),
             };

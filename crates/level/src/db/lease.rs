@@ -1,11 +1,8 @@
 //! Leases: keys that live as long as their owner.
 
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
@@ -16,7 +13,7 @@ use super::{
     store::{Store, mismatched},
     write::mismatched_update,
 };
-use crate::{Error, Expiry, Found, LeaseId, LeaseStatus, Lookup, Result, Update, Updated};
+use crate::{Error, Expiry, LeaseId, LeaseStatus, ReadRequest, ReadResponse, Result, WriteRequest, WriteResponse};
 
 /// Handle of a lease. Keys that are [written with it](Level::put_with) are deleted when it expires or is revoked.
 ///
@@ -39,13 +36,13 @@ pub(super) struct LeaseState {
 impl LeaseState {
     /// Returns the time until which the lease certainly exists.
     pub(super) fn valid_until(&self) -> Option<Instant> {
-        *self.valid_until.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.valid_until.lock()
     }
 
     /// Notes that the lease was renewed by a request that was sent at `sent`.
     pub(super) fn renewed(&self, sent: Instant) {
         // The replicas count from a later time, so the lease exists at least this long.
-        if let Some(until) = &mut *self.valid_until.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(until) = &mut *self.valid_until.lock() {
             *until = (*until).max(after(sent, self.ttl));
         }
         self.changed.notify_waiters();
@@ -53,7 +50,7 @@ impl LeaseState {
 
     /// Notes that the lease does not exist any more.
     pub(super) fn ended(&self) {
-        *self.valid_until.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.valid_until.lock() = None;
         self.changed.notify_waiters();
     }
 }
@@ -76,8 +73,8 @@ impl Level {
     /// As for [`Level::write`].
     pub async fn grant(&self, ttl: Duration) -> Result<Lease> {
         let sent = Instant::now();
-        match self.store().update(Update::Grant(ttl)).await? {
-            Updated::Granted(id) => Ok(Lease::new(self.store().clone(), id, ttl, after(sent, ttl))),
+        match self.store().update(WriteRequest::Grant(ttl)).await? {
+            WriteResponse::Granted(id) => Ok(Lease::new(self.store().clone(), id, ttl, after(sent, ttl))),
             _ => Err(mismatched_update()),
         }
     }
@@ -93,8 +90,8 @@ impl Level {
     }
 
     async fn lease_status(&self, id: LeaseId) -> Result<Option<LeaseStatus>> {
-        match self.store().lookup(self.reader.at, Lookup::Lease(id)).await? {
-            Found::Lease(status) => Ok(status),
+        match self.store().lookup(self.reader.at, ReadRequest::Lease(id)).await? {
+            ReadResponse::Lease(status) => Ok(status),
             _ => Err(mismatched()),
         }
     }
@@ -123,12 +120,12 @@ impl Lease {
     pub async fn keep_alive(&self) -> Result<()> {
         let LeaseState { store, id, .. } = &*self.state;
         let sent = Instant::now();
-        match store.retry(|| store.kv().update(Update::KeepAlive(vec![*id]), None)).await? {
-            Updated::KeptAlive(renewed) if renewed == [true] => {
+        match store.retry(|| store.kv().update(WriteRequest::KeepAlive(vec![*id]), None)).await? {
+            WriteResponse::KeptAlive(renewed) if renewed == [true] => {
                 self.state.renewed(sent);
                 Ok(())
             }
-            Updated::KeptAlive(_) => {
+            WriteResponse::KeptAlive(_) => {
                 self.state.ended();
                 Err(Error::LeaseExpired(*id))
             }
@@ -170,8 +167,8 @@ impl Lease {
     /// # Errors
     /// As for [`Level::get`].
     pub async fn status(&self) -> Result<Option<LeaseStatus>> {
-        match self.state.store.lookup(crate::ReadAt::Linearizable, Lookup::Lease(self.id())).await? {
-            Found::Lease(status) => Ok(status),
+        match self.state.store.lookup(crate::ReadAt::Linearizable, ReadRequest::Lease(self.id())).await? {
+            ReadResponse::Lease(status) => Ok(status),
             _ => Err(mismatched()),
         }
     }
@@ -181,10 +178,10 @@ impl Lease {
     /// # Errors
     /// As for [`Level::write`].
     pub async fn revoke(self) -> Result<u64> {
-        let revoked = self.state.store.update(Update::Revoke(self.id())).await?;
+        let revoked = self.state.store.update(WriteRequest::Revoke(self.id())).await?;
         self.state.ended();
         match revoked {
-            Updated::Revoked(keys) => Ok(keys),
+            WriteResponse::Revoked(keys) => Ok(keys),
             _ => Err(mismatched_update()),
         }
     }

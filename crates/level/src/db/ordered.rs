@@ -8,12 +8,13 @@ use std::{
     fmt,
     future::poll_fn,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{
@@ -21,7 +22,7 @@ use super::{
     session::{AbandonedWrite, SequencedWrite, Sessions, is_session_full},
     write::{mismatched_update, unknown_after},
 };
-use crate::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, Update, Updated};
+use crate::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, WriteRequest, WriteResponse};
 
 /// Maximum number of writes that a pipeline has in flight. Several pipelines share a session, whose window is twice as large.
 const IN_FLIGHT_MAX: usize = 256;
@@ -78,7 +79,7 @@ impl OrderedWriter {
     ///
     /// # Errors
     /// A permanent error at once, and others after 10 s, or after 20 s if the outcome is unknown.
-    pub async fn update(&self, update: Update) -> Result<Updated> {
+    pub async fn update(&self, update: WriteRequest) -> Result<WriteResponse> {
         let (mut pipeline, mut answers) = (self.pipeline(), Vec::new());
         pipeline.push(0, Call::Update { update, once: None });
         poll_fn(|cx| pipeline.poll_answers(cx, &mut answers)).await;
@@ -106,7 +107,7 @@ impl OrderedWriter {
 
     fn abandoned(&self) -> MutexGuard<'_, Vec<AbandonedWrite>> {
         // No code under this lock panics halfway through a change.
-        self.abandoned.lock().unwrap_or_else(PoisonError::into_inner)
+        self.abandoned.lock()
     }
 
     async fn begin(self, count: u64) -> Result<SequencedWrite> {

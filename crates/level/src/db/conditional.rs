@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Level, WriteBatch, steps::copy, store::mismatched, write::committed};
-use crate::{Committed, Condition, Expiry, Found, Lookup, Outcome, Result, Revision, Step, Transaction};
+use crate::{Committed, Condition, Expiry, Outcome, ReadRequest, ReadResponse, Result, Revision, Step, Transaction};
 
 impl Level {
     /// Sets a key that expires: after a [`Duration`], or with a [`Lease`](crate::Lease). A later write without an expiry makes it permanent.
@@ -28,8 +28,8 @@ impl Level {
     /// # Errors
     /// As for [`Level::get`].
     pub async fn time_to_live(&self, key: impl AsRef<[u8]>) -> Result<Option<Duration>> {
-        match self.store().lookup(self.reader.at, Lookup::TimesToLive(vec![copy(key)])).await? {
-            Found::TimesToLive(times) => Ok(times.first().copied().flatten().flatten()),
+        match self.store().lookup(self.reader.at, ReadRequest::TimesToLive(vec![copy(key)])).await? {
+            ReadResponse::TimesToLive(times) => Ok(times.first().copied().flatten().flatten()),
             _ => Err(mismatched()),
         }
     }

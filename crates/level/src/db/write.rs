@@ -4,7 +4,8 @@ use std::{future::Future, time::Duration};
 
 use super::{hooks::Hooks, retry::Attempts, session::is_session_full, steps::plain_ops, store::Store};
 use crate::{
-    Committed, Error, Once, Op, Outcome, Result, Step, StepResult, Transaction, Txn, Update, Updated, WriteBatch,
+    Committed, Error, IdempotencyKey, Op, Outcome, Result, Step, StepResult, Transaction, Txn, WriteBatch,
+    WriteRequest, WriteResponse,
 };
 
 /// Pause before a write is repeated whose session had no room for the reply.
@@ -50,8 +51,8 @@ impl Store {
     }
 
     async fn execute(&self, transaction: Transaction) -> Result<Outcome> {
-        match self.update(Update::Transaction(transaction)).await? {
-            Updated::Transaction(outcome) => {
+        match self.update(WriteRequest::Transaction(transaction)).await? {
+            WriteResponse::Transaction(outcome) => {
                 self.saw(outcome.revision);
                 Ok(outcome)
             }
@@ -60,12 +61,12 @@ impl Store {
     }
 
     /// Sends a state-changing request, which takes effect once.
-    pub(super) async fn update(&self, update: Update) -> Result<Updated> {
+    pub(super) async fn update(&self, update: WriteRequest) -> Result<WriteResponse> {
         self.send(|once| self.kv().update(update.clone(), Some(once))).await
     }
 
     /// Repeats a write until its outcome is known, or until the deadline. All attempts have the same sequence number, so that the write takes effect once (C22).
-    async fn send<T, F>(&self, attempt: impl Fn(Once) -> F) -> Result<T>
+    async fn send<T, F>(&self, attempt: impl Fn(IdempotencyKey) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {

@@ -44,8 +44,8 @@ pub(crate) use self::{hooks::Hooks, steps::copy, store::Reader};
 
 use self::{snapshot::PinnedRevision, store::Store};
 use crate::{
-    Codec, Committed, Error, Found, KeyCodec, KeyRange, Kv, Lookup, Op, Read, ReadAt, Result, Revision, Sublevel,
-    SublevelPath, Value,
+    Codec, Committed, Error, KeyCodec, KeyRange, Kv, Op, ReadAt, ReadRequest, ReadResponse, Result, Revision, Sublevel,
+    SublevelPath, Value, Versioned,
 };
 
 /// Handle on a key-value store. Clones are cheap and share one pool of sessions.
@@ -149,11 +149,11 @@ impl Level {
     ///
     /// # Errors
     /// As for [`Level::get`].
-    pub async fn get_with(&self, at: ReadAt, key: impl AsRef<[u8]>) -> Result<Read<Option<Value>>> {
+    pub async fn get_with(&self, at: ReadAt, key: impl AsRef<[u8]>) -> Result<Versioned<Option<Value>>> {
         let (store, key) = (self.store(), copy(key));
         let mut read = store.read(at, |at| store.kv().get_many(at, vec![key.clone()])).await?;
         store::check_count(1, read.value.len())?;
-        Ok(Read { value: read.value.pop().flatten(), revision: read.revision })
+        Ok(Versioned { value: read.value.pop().flatten(), revision: read.revision })
     }
 
     /// Returns the values of keys in the order of the keys, all at one revision.
@@ -186,8 +186,8 @@ impl Level {
     /// As for [`Level::get`].
     pub async fn count(&self, range: impl Into<KeyRange>) -> Result<u64> {
         let range = range.into();
-        match self.store().lookup(self.reader.at, Lookup::Count(range.clone())).await {
-            Ok(Found::Count(keys)) => Ok(keys),
+        match self.store().lookup(self.reader.at, ReadRequest::Count(range.clone())).await {
+            Ok(ReadResponse::Count(keys)) => Ok(keys),
             Ok(_) => Err(store::mismatched()),
             // A node counts a limited number of keys at once, and an old one counts none. A scan always works.
             Err(Error::LimitExceeded { .. } | Error::Unsupported(_)) => {

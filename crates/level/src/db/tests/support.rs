@@ -3,15 +3,13 @@
 pub(super) use std::{
     collections::VecDeque,
     future::Future,
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     time::Duration,
 };
 
 use async_trait::async_trait;
 pub(super) use futures_util::{StreamExt, TryStreamExt};
+pub(super) use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(super) use super::super::*;
@@ -88,7 +86,7 @@ impl Faulty {
                 _ => None,
             };
         }
-        self.faults.lock().unwrap().pop_front()
+        self.faults.lock().pop_front()
     }
 
     /// Returns the node that answers a read.
@@ -135,40 +133,40 @@ impl Faulty {
 
 #[async_trait]
 impl Kv for Faulty {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
-        match self.faults.lock().unwrap().pop_front() {
+    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
+        match self.faults.lock().pop_front() {
             Some(Fault::Before(error) | Fault::After(error)) => return Err(error),
             Some(Fault::Gate) | None => {}
         }
         self.node(at).get_many(at, keys).await
     }
 
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         if self.is_leaderless.load(Ordering::SeqCst) {
             return Err(unavailable());
         }
         self.kv.contains_many(at, keys).await
     }
 
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
         self.pages.fetch_add(1, Ordering::SeqCst);
         self.node(at).page(at, scan).await
     }
 
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
         self.write(self.kv.commit(txn, once)).await
     }
 
-    async fn update(&self, update: Update, once: Option<Once>) -> Result<Updated> {
+    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         self.check_version()?;
         self.write(self.kv.update(update, once)).await
     }
 
-    async fn lookup(&self, at: ReadAt, lookup: Lookup) -> Result<Read<Found>> {
+    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
         self.lookups.fetch_add(1, Ordering::SeqCst);
         self.check_version()?;
         let read = self.node(at).lookup(at, lookup).await?;
-        if matches!(&read.value, Found::Opened(page) if page.more) {
+        if matches!(&read.value, ReadResponse::Opened(page) if page.more) {
             self.snapshots.fetch_add(1, Ordering::SeqCst);
         }
         Ok(read)

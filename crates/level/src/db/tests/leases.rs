@@ -83,7 +83,7 @@ async fn renewal_survives_failed_requests() {
     let kv = Faulty::new([]);
     let db = level(&kv, LONG);
     let lease = db.grant(TTL).await.unwrap().with_keep_alive();
-    kv.faults.lock().unwrap().extend([Fault::Before(unavailable()), Fault::Before(unknown()), Fault::After(unknown())]);
+    kv.faults.lock().extend([Fault::Before(unavailable()), Fault::Before(unknown()), Fault::After(unknown())]);
     pass(3 * TTL).await;
     assert!(lease.status().await.unwrap().is_some());
 }
@@ -114,7 +114,7 @@ async fn late_response_to_a_renewal_counts() {
     let db = level(&kv, LONG);
     let lease = db.grant(TTL).await.unwrap().with_keep_alive();
     let start = tokio::time::Instant::now();
-    kv.faults.lock().unwrap().extend([Fault::Gate].into_iter().chain((0..100).map(|_| Fault::Before(unavailable()))));
+    kv.faults.lock().extend([Fault::Gate].into_iter().chain((0..100).map(|_| Fault::Before(unavailable()))));
     kv.at_gate.notified().await;
     // The next attempts begin meanwhile, and fail.
     pass(TTL / 2).await;

@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout, timeout_at},
@@ -15,7 +16,7 @@ use super::{
     lease::{LeaseState, after},
     session::Pool,
 };
-use crate::{Error, LeaseId, Result, Update, Updated};
+use crate::{Error, LeaseId, Result, WriteRequest, WriteResponse};
 
 /// Maximum number of leases in a request, unless the node's limit is lower.
 const BATCH_MAX: usize = 10_000;
@@ -52,7 +53,7 @@ impl Default for Queue {
 impl Keeper {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         // No code under this lock panics halfway through a change.
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.queue.lock()
     }
 
     /// Renews a lease from now on, until its last handle is dropped.
@@ -141,7 +142,7 @@ async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
         let pause = (ttl / SHARED).min(RETRY_MAX);
         leases.iter().for_each(|lease| pool.keeper().add_at(&pool, Instant::now() + pause, lease));
     };
-    let mut request = pool.kv().update(Update::KeepAlive(leases.iter().map(|lease| lease.id).collect()), None);
+    let mut request = pool.kv().update(WriteRequest::KeepAlive(leases.iter().map(|lease| lease.id).collect()), None);
     let response = timeout((ttl / RENEWALS).max(ATTEMPT_MIN), &mut request).await;
     let is_late = response.is_err();
     let response = match response {
@@ -177,9 +178,9 @@ async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
     }
 }
 
-fn renewed_leases(response: Result<Updated>, expected: usize) -> Result<Vec<bool>> {
+fn renewed_leases(response: Result<WriteResponse>, expected: usize) -> Result<Vec<bool>> {
     match response? {
-        Updated::KeptAlive(renewed) if renewed.len() == expected => Ok(renewed),
+        WriteResponse::KeptAlive(renewed) if renewed.len() == expected => Ok(renewed),
         _ => Err(Error::Unknown("the response belongs to another kind of request".to_owned())),
     }
 }

@@ -3,14 +3,14 @@
 use std::{
     future::poll_fn,
     mem,
-    sync::MutexGuard,
     task::{Context, Poll},
 };
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{Entry, Rng, Run, Term};
+use coracle_core::{Entry, EntryBatch, Rng, Term};
 use coracle_storage::StateMachine;
+use parking_lot::MutexGuard;
 
 use super::support::*;
 use crate::map_store::MapStore;
@@ -47,7 +47,7 @@ impl Network {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     fn writers<const N: usize>(&self) -> [OrderedWriter; N] {
@@ -59,7 +59,7 @@ impl Network {
 impl State {
     fn apply(&mut self, command: Bytes) -> Result<CommandReply> {
         let (index, mut replies) = (self.machine.applied().applied.next(), Vec::new());
-        self.machine.apply(&[Run::new(index, Term(1), [Entry::command(command)])], &mut replies).unwrap();
+        self.machine.apply(&[EntryBatch::new(index, Term(1), [Entry::command(command)])], &mut replies).unwrap();
         decode_reply(&replies[0])
     }
 
@@ -89,19 +89,19 @@ impl State {
 
 #[async_trait]
 impl Kv for Network {
-    async fn get_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Read<Vec<Option<Value>>>> {
+    async fn get_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
         unreachable!("writers do not read")
     }
 
-    async fn contains_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Read<Vec<bool>>> {
+    async fn contains_many(&self, _: ReadAt, _: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
         unreachable!("writers do not read")
     }
 
-    async fn page(&self, _: ReadAt, _: ScanSpec) -> Result<Read<ScanPage>> {
+    async fn page(&self, _: ReadAt, _: ScanSpec) -> Result<Versioned<ScanPage>> {
         unreachable!("writers do not read")
     }
 
-    async fn commit(&self, txn: Txn, once: Option<Once>) -> Result<Committed> {
+    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
         self.state().send(encode_command(&Command::Txn { txn, once }))
     }
 

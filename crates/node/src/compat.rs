@@ -1,0 +1,5 @@
+//! Names from earlier releases. They are re-exports, because a type alias cannot construct or match every type.
+
+#[doc(hidden)]
+#[deprecated(since = "0.1.2", note = "renamed to `BootstrapMode`")]
+pub use crate::BootstrapMode as FoundingMode;
