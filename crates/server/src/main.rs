@@ -1,12 +1,6 @@
 //! The `coracle` binary: runs a node of a cluster, and reads, changes and manages a cluster.
 //!
 //! [`cli`] parses the command line, and [`commands::run`] runs the command. [`serve::run`] starts a node and its ports.
-//!
-//! Places for new features:
-//! - a command: a file in [`commands`], with its options, and a line in [`cli::Command`] and in [`commands::run`]
-//! - an option of a node: [`serve::args`]
-//! - a call for clients and operators: [`api`], and [`node`] if it is about the node
-//! - a metric, or a part of the dashboard: [`http`]
 
 // Command line.
 mod cli;
@@ -15,27 +9,21 @@ mod connect;
 mod input;
 
 // Node.
-mod access;
-mod api;
-mod http;
 mod log;
-mod node;
-mod port;
-mod redis;
 mod serve;
 
 // Both.
 mod exit;
-mod node_state;
 mod out;
 mod quote;
-mod rates;
 mod runtime;
 mod secrets;
 mod shutdown;
 mod text;
 
 use std::process::ExitCode;
+
+use coracle_service::internal::{node_state, rates};
 
 use crate::{
     cli::{Cli, Command},

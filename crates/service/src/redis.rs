@@ -14,9 +14,8 @@ use tokio::{
 };
 
 use crate::{
-    access::{AccessControl, Caller},
-    port::{Peer, PortSecurity},
-    shutdown::ServingTask,
+    auth::{AccessControl, Caller},
+    listener::{Peer, PortSecurity, ServingTask},
 };
 
 /// Port for Redis clients. It rejects them until the node is ready.

@@ -14,7 +14,7 @@ use icu_properties::{
 const ESCAPE_LEN: usize = r"\xNN".len();
 
 /// Returns the notation of these bytes in a single line. It escapes line ends, tabs, other [hidden](is_hidden) characters, and all bytes that are not UTF-8.
-pub(crate) fn line(bytes: &[u8]) -> String {
+pub fn line(bytes: &[u8]) -> String {
     escaped(bytes, is_hidden)
 }
 
@@ -37,12 +37,12 @@ fn is_hidden(character: char) -> bool {
 /// Makes finished output safe for a terminal: hidden characters other than line ends and tabs become `\uXXXX`.
 ///
 /// That is JSON's own escape, so serialized JSON still parses to the same value.
-pub(crate) fn printable(text: impl Display) -> String {
+pub fn printable(text: impl Display) -> String {
     unicode_escaped(text.to_string(), |character| !matches!(character, '\n' | '\t') && is_hidden(character))
 }
 
 /// Like [`printable`], but also escapes line ends and tabs, so that a field cannot forge a row or a log line.
-pub(crate) fn printable_field(text: impl Display) -> String {
+pub fn printable_field(text: impl Display) -> String {
     unicode_escaped(text.to_string(), is_hidden)
 }
 
@@ -65,31 +65,8 @@ fn unicode_escaped(text: String, must_escape: impl Fn(char) -> bool) -> String {
 }
 
 /// Returns the notation of these bytes for JSON. It escapes only bytes that are not UTF-8, since JSON has its own escapes for control characters.
-pub(crate) fn json(bytes: &[u8]) -> String {
+pub fn json(bytes: &[u8]) -> String {
     escaped(bytes, |_| false)
-}
-
-/// Characters at which spreadsheets begin a formula, in half and full width.
-const FORMULA_STARTS: &str = "=+-@＝＋－＠";
-
-/// Returns the notation of these bytes for a cell of a CSV file, in a single line and with quotes if necessary.
-/// It also escapes spaces at both ends, which some programs remove, and the beginning of a formula, so that a spreadsheet shows the text instead of a result.
-pub(crate) fn cell(bytes: &[u8]) -> String {
-    let mut text = line(bytes);
-    let is_number = text.strip_prefix('-').is_some_and(|digits| digits.parse::<u64>().is_ok());
-    if let Some(last) = text.chars().next_back().filter(|last| last.is_whitespace()) {
-        text.truncate(text.len() - last.len_utf8());
-        put_escapes(&mut text, last.encode_utf8(&mut [0; 4]).as_bytes());
-    }
-    if let Some(first) = text.chars().next()
-        && (first.is_whitespace() || (FORMULA_STARTS.contains(first) && !is_number))
-    {
-        let mut escaped = String::with_capacity(text.len() + ESCAPE_LEN);
-        put_escapes(&mut escaped, first.encode_utf8(&mut [0; 4]).as_bytes());
-        escaped.push_str(&text[first.len_utf8()..]);
-        text = escaped;
-    }
-    if text.contains([',', ';', '"']) || text.is_empty() { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
 }
 
 fn escaped(bytes: &[u8], must_escape: impl Fn(char) -> bool) -> String {
@@ -108,7 +85,8 @@ fn escaped(bytes: &[u8], must_escape: impl Fn(char) -> bool) -> String {
     text
 }
 
-fn put_escapes(text: &mut String, bytes: &[u8]) {
+/// Appends the escapes for these bytes.
+pub fn put_escapes(text: &mut String, bytes: &[u8]) {
     for byte in bytes {
         // Writing to a string does not fail.
         let _ = write!(text, "\\x{byte:02x}");
@@ -116,7 +94,7 @@ fn put_escapes(text: &mut String, bytes: &[u8]) {
 }
 
 /// Returns the bytes that this text stands for. Every text is valid: a backslash that begins no escape stands for itself.
-pub(crate) fn bytes(text: &str) -> Bytes {
+pub fn bytes(text: &str) -> Bytes {
     let mut rest = text.as_bytes();
     let mut bytes = Vec::with_capacity(rest.len());
     while let Some((first, others)) = rest.split_first() {
@@ -146,23 +124,6 @@ pub(crate) fn from_hex(digits: &[u8]) -> Option<u8> {
     u8::try_from(digit(high)? << 4 | digit(low)?).ok()
 }
 
-/// Returns a number with the words after it: `one` for 1, and `several` for every other number.
-pub(crate) fn count(number: u64, one: &str, several: &str) -> String {
-    format!("{number} {}", if number == 1 { one } else { several })
-}
-
-/// Formats rows as lines. Each column is as wide as its widest cell.
-pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> String {
-    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(printable_field)).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths: [usize; N] = std::array::from_fn(width);
-    let line = |row: &[String; N]| {
-        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        cells.join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(line).collect::<Vec<_>>().join("\n")
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::{
@@ -190,7 +151,7 @@ mod tests {
         for hidden in "\x1b\x7f\u{9b}\u{61c}\u{200b}\u{2028}\u{202e}\u{2066}\u{3164}\u{feff}\u{e0041}".chars() {
             let original = format!("a\\{hidden}b");
             let (line, json) = (line(original.as_bytes()), printable(serde_json::json!(json(original.as_bytes()))));
-            for shown in [&line, &json, &cell(original.as_bytes()), &columns(&[[original.clone()]])] {
+            for shown in [&line, &json, &printable_field(&original)] {
                 assert!(!shown.contains(hidden), "{shown:?}");
             }
             assert_eq!(bytes(&line), original);
@@ -200,37 +161,7 @@ mod tests {
         {
             assert_eq!([line(visible.as_bytes()), printable(visible)], [visible; 2]);
         }
-        assert_eq!([printable("a\n\tb\r"), columns(&[["a\nb".to_owned()]])], ["a\n\tb\\u000d", "a\\u000ab"]);
-    }
-
-    #[test]
-    fn only_the_number_one_has_the_singular() {
-        assert_eq!([0, 1, 2, 21].map(|number| count(number, "key", "keys")), ["0 keys", "1 key", "2 keys", "21 keys"]);
-    }
-
-    #[test]
-    fn cell_is_never_a_formula() {
-        for (value, expected) in [
-            ("=1+1", r"\x3d1+1"),
-            ("+49 30", r"\x2b49 30"),
-            ("-1+1", r"\x2d1+1"),
-            ("@SUM(A1,B1)", "\"\\x40SUM(A1,B1)\""),
-            ("＝1", r"\xef\xbc\x9d1"),
-            ("-12", "-12"),
-            ("a=b", "a=b"),
-            (" a b ", r"\x20a b\x20"),
-            (" ", r"\x20"),
-            ("say \"hi\"", "\"say \"\"hi\"\"\""),
-            ("two\nlines", r"two\x0alines"),
-            ("", "\"\""),
-        ] {
-            let cell = cell(value.as_bytes());
-            assert_eq!(cell, expected);
-            let unquoted = cell
-                .strip_prefix('"')
-                .map_or(cell.clone(), |cell| cell.strip_suffix('"').unwrap().replace("\"\"", "\""));
-            assert_eq!(bytes(&unquoted), value);
-        }
+        assert_eq!([printable("a\n\tb\r"), printable_field("a\nb")], ["a\n\tb\\u000d", "a\\u000ab"]);
     }
 
     #[test]

@@ -13,11 +13,11 @@ use coracle::{
     level::Error,
     storage::files::identity,
 };
+use coracle_service::internal::{RecoveryToken, new_token};
 use serde_json::{Value as Json, json};
 
 use self::token_file::TokenFile;
 use crate::{
-    access::{recovery::RecoveryToken, secret},
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     input, out, text,
@@ -129,7 +129,14 @@ pub(crate) async fn run(cluster: &ClusterArgs, command: User) -> Outcome {
             out::result(cluster, users.iter().map(as_json).collect(), table(&users))
         }
         User::Recover { name, dir, credentials } => {
-            let recovery = RecoveryToken::create(&dir)?;
+            let recovery = RecoveryToken::create(&dir).map_err(|error| match error.kind() {
+                std::io::ErrorKind::NotFound => Failure::new(
+                    Code::Configuration,
+                    format!("{} is not the directory of a node's data", dir.display()),
+                )
+                .hint("It is the one in --storage of `coracle serve`, or ./coracle-data there."),
+                _ => Failure::io(format_args!("could not write to {}", dir.display()), &error),
+            })?;
             let identity = identity::read(&dir).map_err(RecoveryError::from)?;
             let own = identity.and_then(|identity| identity.clusters.get(&GroupId(1)).copied());
             let admin = pb::UserRole { right: "admin".to_owned(), prefix: Bytes::new() };
@@ -235,7 +242,11 @@ impl Change {
     fn new(name: String, roles: Vec<pb::UserRole>, new: &NewCredentials, needs_some: bool) -> Outcome<Change> {
         let has_some = new.password_file.is_some() || new.certificate == Some(true);
         let needs_token = new.token || new.output.is_some() || (needs_some && !has_some);
-        let token = if needs_token { Some(secret::new_token("coracle-")?) } else { None };
+        let token = if needs_token {
+            Some(new_token("coracle-").map_err(|error| Failure::io("cannot create a token", &error))?)
+        } else {
+            None
+        };
         let password = new.password_file.as_deref().map(input::line).transpose()?;
         let roles = Some(roles).filter(|roles| !roles.is_empty()).map(|roles| pb::UserRoles { roles });
         let path = new.output.as_deref().filter(|path| *path != Path::new("-"));

@@ -10,32 +10,23 @@ pub(crate) mod open_files;
 #[cfg(feature = "tls")]
 mod tls;
 
-use std::{net::SocketAddr, sync::Arc, thread};
+use std::{net::SocketAddr, thread};
 
 use coracle::{BootstrapControl, Builder, JoinRole, Node, NodeStatus, storage::Durability, transport::Route};
 use coracle_discovery::Discovery;
+use coracle_service::{Port, Server};
 use serde_json::{Value as Json, json};
-use tokio::{
-    net::TcpListener,
-    signal::unix::{SignalKind, signal},
-};
+use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use self::notify::explain_service;
 use self::{args::ServeArgs, notify::ServiceManager};
 use crate::{
-    access::AccessControl,
-    api::{self, ApiLimits},
     cli::{Cli, Command},
     commands::recovery,
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
-    http::HttpPort,
-    log,
-    node::{LocalNode, resources::ResourceMonitor},
-    out,
-    port::{self, PortSecurity},
-    redis::RedisPort,
-    shutdown::{ServingTask, ShutdownRequest},
+    log, out,
+    shutdown::ShutdownRequest,
 };
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs) -> Outcome {
@@ -53,16 +44,22 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs) -> Outcome {
     let manager = ServiceManager::connect();
     let ports = 1 + usize::from(args.redis.is_some()) + usize::from(args.http.is_some());
     let connections_max = open_files::clients_max(args.addresses.len(), ports)?;
-    let limits = ApiLimits { connections_max, ..ApiLimits::default() };
     let mut shutdown = ShutdownRequest::watch(args.exit_with_stdin)?;
-    let (listener, api) = listen(&args, "api", "clients", args.api)?;
-    let (builder, security) = (Node::builder(), PortSecurity::plaintext(args.insecure));
+    let server = Server::builder(args.api)
+        .redis(args.redis)
+        .http(args.http)
+        .insecure(args.insecure)
+        .connections_max(connections_max)
+        .advertise(args.advertise_api.clone())
+        .data_dir(args.directory().map(Into::into))
+        .on_log_level(log::set_level);
+    let builder = Node::builder();
     #[cfg(feature = "tls")]
-    let (builder, security) = tls::load(&args, builder, security)?;
-    let (redis, mut http) = open_ports(&args, &security, connections_max)?;
-    let discovery = start_discovery(&args)?;
+    let (builder, server) = tls::load(&args, builder, server)?;
     let control = BootstrapControl::default();
-    let (listener, not_ready) = reject_requests(listener, &security, &args, control.clone(), limits)?;
+    let listeners = server.bind(not_ready_reason(&args), control.clone()).map_err(|error| failed(error, &args))?;
+    let api = listeners.grpc_address();
+    let discovery = start_discovery(&args)?;
     let node = tokio::select! {
         node = start(builder, &args, api, log_entries_kept, control, discovery.as_ref()) => node?,
         source = shutdown.wait() => {
@@ -70,32 +67,15 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs) -> Outcome {
             return Ok(());
         }
     };
-    not_ready.stop().await;
-    // All ports for clients use the same access control.
-    let access = AccessControl::new(node.kv(), args.directory())?;
-    let resources = ResourceMonitor::new(args.directory());
-    let local = LocalNode { node: node.clone(), resources };
-    local.answer_members();
-    http.iter_mut().for_each(|port| port.start(&local, &access));
-    let (api_access, control) = (access.clone(), Arc::new(local));
-    let mut serving = ServingTask::start(move |stop| async move {
-        api::serve(listener, &security, api_access, control, limits, stop).await;
-    });
+    let mut server = listeners.serve(&node).await.map_err(|error| failed(error, &args))?;
     warn_of_peers(&args, &node);
-    let optional =
-        [("redis", redis.as_ref().map(|port| port.address)), ("http", http.as_ref().map(|port| port.address))];
-    let redis = redis.map(|port| port.start(&node, &access));
+    let optional = [("redis", server.redis_address()), ("http", server.http_address())];
     out::result(cluster, ready_json(&node, api, optional), ready(&node, api, optional))?;
     manager.report("READY=1");
     warn_of_durability(&args, &node.status());
-    let ended = wait_for_end(&node, &args, &mut shutdown, &mut serving).await;
+    let ended = wait_for_end(&node, &args, &mut shutdown, &mut server).await;
     manager.report("STOPPING=1");
-    let redis_stopped = async {
-        if let Some(redis) = redis {
-            redis.stop().await;
-        }
-    };
-    tokio::join!(serving.stop(), redis_stopped);
+    server.shutdown().await;
     if let Some(discovery) = discovery {
         discovery.stop().await;
     }
@@ -135,28 +115,16 @@ fn watch_log_level(args: &ServeArgs) -> Outcome {
     Ok(())
 }
 
-/// Listens for clients at the address in an option. Also returns the address, whose port the system may have chosen.
-fn listen(args: &ServeArgs, option: &str, clients: &str, address: SocketAddr) -> Outcome<(TcpListener, SocketAddr)> {
-    let listening = port::bind(address).and_then(|listener| listener.local_addr().map(|address| (listener, address)));
-    listening.map_err(|error| failure::from_listen_error(&error, args, option, clients, address))
-}
-
-/// Opens the ports that need an option.
-fn open_ports(
-    args: &ServeArgs,
-    security: &PortSecurity,
-    connections_max: usize,
-) -> Outcome<(Option<RedisPort>, Option<HttpPort>)> {
-    let (mut redis, mut http) = (None, None);
-    if let Some(address) = args.redis {
-        let listener = listen(args, "redis", "Redis clients", address)?;
-        redis = Some(RedisPort::open(listener, security, connections_max));
-    }
-    if let Some(address) = args.http {
-        let listener = listen(args, "http", "HTTP", address)?;
-        http = Some(HttpPort::open(listener, security, connections_max, args.advertise_api.clone()));
-    }
-    Ok((redis, http))
+fn failed(error: coracle_service::Error, args: &ServeArgs) -> Failure {
+    let coracle_service::Error::Bind { port, address, source } = error else {
+        return Failure::new(Code::Io, error.to_string());
+    };
+    let (option, clients) = match port {
+        Port::Grpc => ("api", "clients"),
+        Port::Redis => ("redis", "Redis clients"),
+        Port::Http => ("http", "HTTP"),
+    };
+    failure::from_listen_error(&source, args, option, clients, address)
 }
 
 /// Announces the node, and finds the others of its cluster by mDNS, if the options demand it.
@@ -249,16 +217,9 @@ fn client_address(args: &ServeArgs, api: SocketAddr) -> String {
     }
 }
 
-/// Rejects the requests of clients, except those of `coracle bootstrap`, while the node does not belong to a cluster.
-/// Also returns the listener for the API that follows; new connections wait there in between.
-fn reject_requests(
-    listener: TcpListener,
-    security: &PortSecurity,
-    args: &ServeArgs,
-    control: BootstrapControl,
-    limits: ApiLimits,
-) -> Outcome<(TcpListener, ServingTask)> {
-    let reason = if !args.peers.is_empty() {
+/// Returns what clients are told until the node has joined a cluster.
+fn not_ready_reason(args: &ServeArgs) -> &'static str {
+    if !args.peers.is_empty() {
         "this node bootstraps a cluster, and waits until all nodes of its --peers have responded; `coracle bootstrap` names the missing ones"
     } else if !args.join.is_empty() {
         "this node waits until one of the nodes of its --join adds it to the cluster"
@@ -268,16 +229,7 @@ fn reject_requests(
         "this node searches for its cluster; `coracle bootstrap` names the nodes for which it waits"
     } else {
         "this node is starting"
-    };
-    let failed = |error| Failure::io("could not share the listener for clients", &error);
-    let listener = listener.into_std().map_err(failed)?;
-    let later = listener.try_clone().and_then(TcpListener::from_std).map_err(failed)?;
-    let listener = TcpListener::from_std(listener).map_err(failed)?;
-    let security = security.clone();
-    let rejecting = ServingTask::start(move |stop| async move {
-        api::reject_requests(listener, &security, reason, control, limits, stop).await;
-    });
-    Ok((later, rejecting))
+    }
 }
 
 /// Names of the ports that need an option, with their addresses if they are open.
@@ -348,18 +300,13 @@ fn warn_of_peers(args: &ServeArgs, node: &Node) {
 }
 
 /// Waits for a request to shut down, or until the node or its API ends on its own.
-async fn wait_for_end(
-    node: &Node,
-    args: &ServeArgs,
-    shutdown: &mut ShutdownRequest,
-    serving: &mut ServingTask,
-) -> Outcome {
+async fn wait_for_end(node: &Node, args: &ServeArgs, shutdown: &mut ShutdownRequest, server: &mut Server) -> Outcome {
     tokio::select! {
         source = shutdown.wait() => {
             tracing::info!(source, "shutting down");
             Ok(())
         }
         reason = node.stopped() => failure::from_stopped_node(&reason, args, &node.status()),
-        reason = serving.ended() => Err(Failure::new(Code::Internal, format!("the client API ended: {reason}"))),
+        reason = server.failed() => Err(Failure::new(Code::Internal, format!("the client API ended: {reason}"))),
     }
 }

@@ -1,11 +1,9 @@
 //! Limit of open files of this process, and the number of clients that fits below it.
 
+use coracle_service::internal::REJECTIONS_MAX;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::{
-    api::REJECTIONS_MAX,
-    exit::{Code, Failure, Outcome},
-};
+use crate::exit::{Code, Failure, Outcome};
 
 /// Soft limit to set if the hard one is unlimited. macOS rejects higher ones.
 const SOFT_LIMIT_MAX: u64 = 10_240;

@@ -11,14 +11,17 @@ use coracle::{
 use super::next_steps;
 use crate::{
     exit::{Code, Failure, Outcome},
-    port::PortSecurity,
     serve::args::ServeArgs,
 };
 
 /// Adds the certificates that the options name to the node, and to the ports for clients if these use TLS.
-pub(super) fn load(args: &ServeArgs, builder: Builder, mut security: PortSecurity) -> Outcome<(Builder, PortSecurity)> {
+pub(super) fn load(
+    args: &ServeArgs,
+    builder: Builder,
+    mut server: coracle_service::Builder,
+) -> Outcome<(Builder, coracle_service::Builder)> {
     let (Some(ca), Some(certificate), Some(key)) = (&args.tls.tls_ca, &args.tls.tls_cert, &args.tls.tls_key) else {
-        return Ok((builder, security));
+        return Ok((builder, server));
     };
     if !args.tls.api_tls && !args.addresses.iter().chain(&args.peers).chain(&args.join).any(Address::is_tls) {
         let failure = Failure::new(Code::Usage, "there are certificates, but no address uses TLS");
@@ -32,6 +35,8 @@ pub(super) fn load(args: &ServeArgs, builder: Builder, mut security: PortSecurit
         let (text, commands) = next_steps::certificate(&address, args);
         Failure::new(Code::Configuration, error.to_string()).steps(&text, commands)
     })?;
-    security.tls = Some(tls.clone()).filter(|_| args.tls.api_tls);
-    Ok((builder.tls(tls), security))
+    if args.tls.api_tls {
+        server = server.tls(tls.clone());
+    }
+    Ok((builder.tls(tls), server))
 }

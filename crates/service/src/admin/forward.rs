@@ -13,8 +13,7 @@ use coracle::{
 use prost::Message;
 use tonic::{Code, Status};
 
-use super::LocalNode;
-use crate::api::{NodeControl, OperatorResult, to_status};
+use super::{LocalNode, NodeControl, OperatorResult, to_status};
 
 /// Maximum time for a list or for measurements. Without the leader's list of members, a node answers with its own.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,9 +1,12 @@
 //! The node of this process, as its ports for clients and operators use it.
 
+mod control;
 mod forward;
+pub mod node_state;
+pub mod rates;
 pub(crate) mod resources;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use coracle::{
     JoinError, JoinRole, LatencyHistogram, MemberStatus, Node, NodeStatus, RequestError, TransferError,
@@ -17,20 +20,21 @@ use coracle::{
     transport::Address,
 };
 
+pub(crate) use self::control::{NodeControl, OperatorResult, to_status};
 use self::resources::ResourceMonitor;
-use crate::{
-    api::{NodeControl, OperatorResult},
-    log,
-};
 
 /// Time after which a client should retry a request that failed with `Busy`.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
+
+/// Replaces the process's log filter, or returns why it is invalid.
+pub(crate) type SetLogLevel = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
 /// Node of this process, and the resources that it uses. Clones are cheap.
 #[derive(Clone)]
 pub(crate) struct LocalNode {
     pub(crate) node: Node,
     pub(crate) resources: ResourceMonitor,
+    pub(crate) set_log_level: Option<SetLogLevel>,
 }
 
 /// Only the leader can list, change and transfer. Other nodes forward such requests, because an operator may reach only one node, for example behind a port mapping.
@@ -142,7 +146,9 @@ impl NodeControl for LocalNode {
     }
 
     fn set_log_level(&self, filter: &str) -> OperatorResult<()> {
-        log::set_level(filter).map_err(|reason| refused(RefusalKind::Refused, reason))
+        let unsupported = || refused(RefusalKind::Refused, "this node does not support changing the log level");
+        self.set_log_level.as_ref().ok_or_else(unsupported)?(filter)
+            .map_err(|reason| refused(RefusalKind::Refused, reason))
     }
 }
 

@@ -3,14 +3,15 @@
 use coracle::client::pb::{self, Role, StatusResponse};
 use serde_json::{Value as Json, json};
 
-use crate::rates::{Rate, Rates};
+use crate::admin::rates::{Rate, Rates};
 
 /// Formats the ID of a node or a cluster.
-pub(crate) fn id(id: u64) -> String {
+pub fn id(id: u64) -> String {
     format!("{id:016x}")
 }
 
-pub(crate) fn role(status: &StatusResponse) -> &'static str {
+/// Returns the name of a node's role.
+pub fn role(status: &StatusResponse) -> &'static str {
     match status.role() {
         _ if !status.stopped.is_empty() => "stopped",
         _ if status.damaged_entries > 0 => "repairing",
@@ -26,13 +27,13 @@ pub(crate) fn role(status: &StatusResponse) -> &'static str {
 }
 
 /// Returns whether the node can serve reads and writes, as far as it knows.
-pub(crate) fn is_ready(node: &StatusResponse) -> bool {
+pub fn is_ready(node: &StatusResponse) -> bool {
     let has_leader = node.leader_id.is_some() || node.role() == Role::Leader;
     has_leader && node.role() != Role::Removed && !node.is_state_behind
 }
 
 /// Returns the description of a node's problem, if it has one that its role does not show.
-pub(crate) fn problem(status: &StatusResponse) -> Option<String> {
+pub fn problem(status: &StatusResponse) -> Option<String> {
     match (status.stopped.as_str(), status.damaged_entries) {
         ("", 0) if !status.no_space.is_empty() => {
             Some(format!("{}; the node rejects writes until there is space", status.no_space))
@@ -60,7 +61,7 @@ pub(crate) fn problem(status: &StatusResponse) -> Option<String> {
 }
 
 /// Returns a member of the cluster, as JSON.
-pub(crate) fn member(member: &pb::Member) -> Json {
+pub fn member(member: &pb::Member) -> Json {
     json!({
         "id": id(member.node_id),
         "incarnation": id(member.incarnation),
@@ -73,8 +74,8 @@ pub(crate) fn member(member: &pb::Member) -> Json {
     })
 }
 
-/// Returns the state of a node, as `http/page/model.js` reads it.
-pub(crate) fn node(measured: &pb::Measurements, rates: &Rates) -> Json {
+/// Returns the state of a node, as `dashboard/page/model.js` reads it.
+pub fn node(measured: &pb::Measurements, rates: &Rates) -> Json {
     let status = measured.status.clone().unwrap_or_default();
     json!({
         "id": id(status.node_id),
@@ -101,7 +102,7 @@ pub(crate) fn node(measured: &pb::Measurements, rates: &Rates) -> Json {
 }
 
 /// Returns the committed entries per second, and for each kind of operation its number per second and the quantiles 0.5 and 0.99 of its latency in milliseconds.
-pub(crate) fn rates(rates: &Rates) -> Json {
+pub fn rates(rates: &Rates) -> Json {
     let Rates { entries, writes, reads, commits, syncs } = rates;
     let of = |Rate { per_second, p50, p99 }: &Rate| [Some(*per_second), *p50, *p99];
     let numbers = [Some(*entries)].into_iter().chain([writes, reads, commits, syncs].into_iter().flat_map(of));

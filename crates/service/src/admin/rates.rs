@@ -13,23 +13,30 @@ const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Work of a node per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub(crate) struct Rates {
+pub struct Rates {
     /// Committed log entries per second.
-    pub(crate) entries: f64,
-    pub(crate) writes: Rate,
-    pub(crate) reads: Rate,
-    pub(crate) commits: Rate,
-    pub(crate) syncs: Rate,
+    pub entries: f64,
+    /// Client writes.
+    pub writes: Rate,
+    /// Client reads.
+    pub reads: Rate,
+    /// Log commits.
+    pub commits: Rate,
+    /// Disk syncs.
+    pub syncs: Rate,
 }
 
 /// Number of operations per second, and quantiles of their durations in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub(crate) struct Rate {
-    pub(crate) per_second: f64,
+pub struct Rate {
+    /// Operations per second.
+    pub per_second: f64,
+    /// Median latency.
     #[serde(rename = "p50_ms")]
-    pub(crate) p50: Option<f64>,
+    pub p50: Option<f64>,
+    /// 99th percentile latency.
     #[serde(rename = "p99_ms")]
-    pub(crate) p99: Option<f64>,
+    pub p99: Option<f64>,
 }
 
 impl Rates {
@@ -59,11 +66,11 @@ fn histogram(latency: &Option<pb::Latency>) -> LatencyHistogram {
 
 /// Latest measurements and rates of several nodes, by their IDs.
 #[derive(Default)]
-pub(crate) struct RateMeter(BTreeMap<u64, (Instant, pb::Measurements, Rates)>);
+pub struct RateMeter(BTreeMap<u64, (Instant, pb::Measurements, Rates)>);
 
 impl RateMeter {
     /// Adds measurements of a node, and returns the rates of at least the last second. They are 0 after the first measurements.
-    pub(crate) fn add(&mut self, measured: &pb::Measurements, now: Instant) -> Rates {
+    pub fn add(&mut self, measured: &pb::Measurements, now: Instant) -> Rates {
         let id = measured.status.as_ref().map_or(0, |status| status.node_id);
         let (since, before, rates) = self.0.entry(id).or_insert_with(|| (now, measured.clone(), Rates::default()));
         let time = now.saturating_duration_since(*since);

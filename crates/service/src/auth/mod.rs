@@ -11,7 +11,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use coracle::{
@@ -27,7 +27,7 @@ use self::{
     passwords::PasswordChecks,
     secret::hash_token,
 };
-use crate::{exit::Outcome, port::Peer};
+use crate::listener::Peer;
 
 /// Name that clients send if they only have a password, as in Redis.
 const NAMELESS: &str = "default";
@@ -49,7 +49,7 @@ pub(crate) struct AccessControl {
 
 impl AccessControl {
     /// Creates the access control for a store. An operator with access to `directory` can recover the users.
-    pub(crate) fn new(kv: Arc<dyn Kv>, directory: Option<&Path>) -> Outcome<AccessControl> {
+    pub(crate) fn new(kv: Arc<dyn Kv>, directory: Option<&Path>) -> io::Result<AccessControl> {
         let users = kv.users();
         Ok(AccessControl {
             kv,

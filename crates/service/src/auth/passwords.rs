@@ -1,13 +1,12 @@
 //! Checks passwords without blocking other requests.
 
-use std::{collections::HashMap, sync::Arc, thread, time::Duration};
+use std::{collections::HashMap, io, sync::Arc, thread, time::Duration};
 
 use coracle::level::{Error, Result};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::secret;
-use crate::exit::Outcome;
 
 /// Maximum number of logins that wait for the check of a password. Further ones are rejected.
 const WAITING_MAX: usize = 64;
@@ -28,7 +27,7 @@ pub(super) struct PasswordChecks {
 }
 
 impl PasswordChecks {
-    pub(super) fn new() -> Outcome<PasswordChecks> {
+    pub(super) fn new() -> io::Result<PasswordChecks> {
         let cores = thread::available_parallelism().map_or(1, usize::from);
         Ok(PasswordChecks {
             key: secret::new_token("")?,

@@ -4,17 +4,16 @@
 //! Somebody with access to this directory can read and change the data in any case.
 
 use std::{
-    fs, io,
+    fs,
+    io::{self, Write},
     os::unix::fs::{MetadataExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use coracle::storage::files;
+
 use super::secret::{hash_token, new_token};
-use crate::{
-    exit::{Code, Failure, Outcome},
-    secrets::write_private,
-};
 
 const FILE: &str = "user-recovery";
 /// File that each directory of a node has.
@@ -34,31 +33,32 @@ pub(super) fn is_valid(directory: &Path, token: &str) -> bool {
 }
 
 /// Token for the node with a directory, until this is dropped.
-pub(crate) struct RecoveryToken {
-    pub(crate) token: String,
+pub struct RecoveryToken {
+    /// The token to present to the node.
+    pub token: String,
     file: PathBuf,
 }
 
 impl RecoveryToken {
-    /// Leaves the hash of a new token in the directory.
-    pub(crate) fn create(directory: &Path) -> Outcome<RecoveryToken> {
+    /// Leaves the hash of a new token in the directory. Fails with `NotFound` if it is not a node's data directory.
+    pub fn create(directory: &Path) -> io::Result<RecoveryToken> {
         let identity = directory.join(IDENTITY);
         // Other errors, such as a missing permission, are reported by the write.
         if fs::metadata(&identity).is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied) {
-            let text = format!("{} is not the directory of a node's data", directory.display());
-            return Err(Failure::new(Code::Configuration, text)
-                .hint("It is the one in --storage of `coracle serve`, or ./coracle-data there."));
+            return Err(io::ErrorKind::NotFound.into());
         }
         let (token, file) = (new_token("recovery-")?, directory.join(FILE));
-        write_for_node(&file, &hash_token(&token), &identity)
-            .map_err(|error| Failure::io(format_args!("could not write {}", file.display()), &error))?;
+        write_for_node(&file, &hash_token(&token), &identity)?;
         Ok(RecoveryToken { token, file })
     }
 }
 
 /// Writes a file for the user who owns `identity`. The command often runs under sudo, while the node runs unprivileged.
 fn write_for_node(path: &Path, hash: &str, identity: &Path) -> io::Result<()> {
-    let file = write_private(path, hash.as_bytes())?;
+    // An existing file would keep its permissions. If it cannot be removed, creating it fails.
+    let _ = fs::remove_file(path);
+    let mut file = files::private_file().create_new(true).open(path)?;
+    file.write_all(hash.as_bytes())?;
     // Only root can give a file away. The hash of a random token is safe for others to read.
     fchown(&file, Some(fs::metadata(identity)?.uid()), None)
         .or_else(|_| file.set_permissions(fs::Permissions::from_mode(0o644)))

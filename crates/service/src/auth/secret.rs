@@ -2,16 +2,11 @@
 //!
 //! A password is stored as `pbkdf2-sha512:ITERATIONS:SALT:HASH`. A token is random and long, so that `sha256:HASH` is enough.
 
-use std::{fmt::Write, num::NonZeroU32};
+use std::{io, num::NonZeroU32};
 
 use ring::{
     digest, pbkdf2,
     rand::{SecureRandom, SystemRandom},
-};
-
-use crate::{
-    exit::{Code, Failure, Outcome},
-    text,
 };
 
 const PASSWORD: &str = "pbkdf2-sha512";
@@ -28,23 +23,23 @@ const TOKEN_BYTES: usize = 32;
 pub(crate) const TOKEN_LEN_MIN: usize = 32;
 
 /// Returns a new token, which begins with the prefix.
-pub(crate) fn new_token(prefix: &str) -> Outcome<String> {
-    Ok(format!("{prefix}{}", hex(&random::<TOKEN_BYTES>()?)))
+pub fn new_token(prefix: &str) -> io::Result<String> {
+    Ok(format!("{prefix}{}", hex::encode(random::<TOKEN_BYTES>()?)))
 }
 
 /// Returns the hash of a password with a new salt. This takes as long as the check of one.
-pub(crate) fn hash_password(password: &str) -> Outcome<String> {
+pub(crate) fn hash_password(password: &str) -> io::Result<String> {
     let salt = random::<SALT_BYTES>()?;
     let mut hash = [0; HASH_BYTES];
     if let Some(iterations) = NonZeroU32::new(ITERATIONS) {
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA512, iterations, &salt, password.as_bytes(), &mut hash);
     }
-    Ok(format!("{PASSWORD}:{ITERATIONS}:{}:{}", hex(&salt), hex(&hash)))
+    Ok(format!("{PASSWORD}:{ITERATIONS}:{}:{}", hex::encode(salt), hex::encode(hash)))
 }
 
 /// Returns a hash that no password has. The check of a password against it takes as long as any other.
 pub(crate) fn unknown_password() -> String {
-    format!("{PASSWORD}:{ITERATIONS}:{}:{}", hex(&[0; SALT_BYTES]), hex(&[0; HASH_BYTES]))
+    format!("{PASSWORD}:{ITERATIONS}:{}:{}", hex::encode([0; SALT_BYTES]), hex::encode([0; HASH_BYTES]))
 }
 
 /// Returns whether a password has this hash. A hash of another form fits none.
@@ -56,7 +51,7 @@ pub(crate) fn is_password(password: &str, stored: &str) -> bool {
         return false;
     };
     let iterations = iterations.parse().ok().filter(|iterations: &NonZeroU32| iterations.get() <= ITERATIONS_MAX);
-    let (Some(iterations), Some(salt), Some(hash)) = (iterations, from_hex(salt), from_hex(hash)) else {
+    let (Some(iterations), Ok(salt), Ok(hash)) = (iterations, hex::decode(salt), hex::decode(hash)) else {
         return false;
     };
     // A part of the hash would fit as well.
@@ -65,28 +60,15 @@ pub(crate) fn is_password(password: &str, stored: &str) -> bool {
 }
 
 pub(crate) fn hash_token(token: &str) -> String {
-    format!("{TOKEN}:{}", hex(digest::digest(&digest::SHA256, token.as_bytes()).as_ref()))
+    format!("{TOKEN}:{}", hex::encode(digest::digest(&digest::SHA256, token.as_bytes()).as_ref()))
 }
 
-fn random<const N: usize>() -> Outcome<[u8; N]> {
+fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     match SystemRandom::new().fill(&mut bytes) {
         Ok(()) => Ok(bytes),
-        Err(_) => Err(Failure::new(Code::Io, "the system has no random numbers")),
+        Err(_) => Err(io::Error::other("the system's random number generator failed")),
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        // Writing to a string does not fail.
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    text.as_bytes().chunks(2).map(text::from_hex).collect()
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{events, viewer::event};
-use crate::{api::NodeControl, node::LocalNode, node_state, rates::RateMeter};
+use crate::admin::{LocalNode, NodeControl, node_state, rates::RateMeter};
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two samples of the history, and between two requests to the other members.

@@ -14,9 +14,8 @@ use super::{
     port::{PortState, Served},
 };
 use crate::{
-    access::{Caller, from_authorization},
-    api::Activity,
-    port::Peer,
+    auth::{Caller, from_authorization},
+    listener::{Activity, Peer},
 };
 
 pub(super) struct Connection {

@@ -15,10 +15,9 @@ use tonic::codegen::http;
 
 use super::{feed::Feed, host, login::Connection, respond::respond};
 use crate::{
-    access::AccessControl,
-    api::{Activity, ConnectionSlots, Scheduler},
-    node::LocalNode,
-    port::{Acceptor, PortSecurity},
+    admin::LocalNode,
+    auth::AccessControl,
+    listener::{Acceptor, Activity, ConnectionSlots, PortSecurity, Scheduler},
 };
 
 /// Maximum number of connections. Browsers make up to six.

@@ -25,7 +25,10 @@ use super::{
     port::Served,
     viewer,
 };
-use crate::{api::NodeControl, node_state::is_ready, text::printable};
+use crate::{
+    admin::{NodeControl, node_state::is_ready},
+    text::printable,
+};
 
 pub(super) type Response = http::Response<Body>;
 

@@ -15,9 +15,9 @@ use tokio::{
 
 use super::{HttpPort, page};
 use crate::{
-    access::{AccessControl, secret::hash_token},
-    node::{LocalNode, resources::ResourceMonitor},
-    port::PortSecurity,
+    admin::{LocalNode, resources::ResourceMonitor},
+    auth::{AccessControl, secret::hash_token},
+    listener::PortSecurity,
 };
 
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -34,7 +34,7 @@ async fn serve(node: &str, kv: &Arc<MemoryKv>) -> (HttpPort, Node, AccessControl
     let node = Node::builder().address(node).storage("memory:").build().await.unwrap();
     let access = AccessControl::new(kv.clone(), None).unwrap();
     let mut port = open().await;
-    port.start(&LocalNode { node: node.clone(), resources: ResourceMonitor::new(None) }, &access);
+    port.start(&LocalNode { node: node.clone(), resources: ResourceMonitor::new(None), set_log_level: None }, &access);
     (port, node, access)
 }
 

@@ -28,7 +28,7 @@ use super::{
     port::Served,
     respond::{Response, with_type},
 };
-use crate::{access::Caller, api::InFlight, text};
+use crate::{auth::Caller, listener::InFlight, text};
 
 /// Shortest time between two lists of keys.
 const KEYS_INTERVAL: Duration = Duration::from_millis(500);

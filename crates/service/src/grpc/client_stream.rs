@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::{metered::Activity, pieces::Pieces};
-use crate::port::ClientSocket;
+use crate::listener::ClientSocket;
 
 /// Maximum size of a write that is delayed so that others can join it. Larger ones are worth a system call of their own.
 const COALESCED_BYTES_MAX: usize = 16 << 10;
@@ -179,7 +179,7 @@ mod tests {
         },
         *,
     };
-    use crate::port::{Acceptor, PortSecurity};
+    use crate::listener::{Acceptor, PortSecurity};
 
     /// Returns the client's and the server's end of a new connection.
     async fn connect() -> (TcpStream, ClientStream) {

@@ -4,16 +4,18 @@ use std::{sync::Arc, time::Duration};
 
 use coracle::{
     client::{
-        ClusterError, Refusal, RefusalKind,
+        Refusal, RefusalKind,
         pb::{self, cluster_server::Cluster, metadata_server::Metadata, monitoring_server::Monitoring},
         status,
     },
-    core::{Index, NodeId, Term},
-    level::{Comparison, Error, Revision},
+    core::NodeId,
+    level::Error,
     transport::Address,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Request, Response, Status};
+
+use crate::admin::{NodeControl, to_status};
 
 /// Maximum number of concurrent operations. Each one may wait for peers.
 const OPERATIONS_MAX: usize = 16;
@@ -22,45 +24,6 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const ADDRESS_BYTES_MAX: usize = 1024;
 /// Maximum time for which one request can weaken a node.
 const WEAKEN_MAX: Duration = Duration::from_secs(86_400);
-
-pub(crate) type OperatorResult<T> = Result<T, ClusterError>;
-
-/// Access to a node for operators.
-#[tonic::async_trait]
-pub(crate) trait NodeControl: Send + Sync + 'static {
-    /// Returns the node's current status.
-    fn status(&self) -> pb::StatusResponse;
-    /// Returns the node's status together with its measurements.
-    fn measure(&self) -> pb::Measurements;
-    /// Returns the members that the node knows.
-    async fn members(&self) -> pb::MembersResponse;
-    /// Returns the metadata of the members that have some.
-    fn metadata(&self) -> pb::MetadataResponse;
-    /// Adds a node to the cluster.
-    async fn join(&self, address: Address, learner: bool) -> OperatorResult<NodeId>;
-    /// Removes a member.
-    async fn leave(&self, id: NodeId) -> OperatorResult<()>;
-    /// Starts a comparison of the replicas.
-    async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision, Error>;
-    /// Returns the newest finished comparison.
-    fn last_comparison(&self) -> Option<Comparison>;
-    /// Transfers leadership.
-    async fn transfer(&self, to: Option<NodeId>) -> OperatorResult<NodeId>;
-    /// Makes the node avoid leadership for this time.
-    fn weaken(&self, duration: Duration);
-    /// Takes a snapshot of the state.
-    async fn snapshot(&self) -> OperatorResult<Index>;
-    /// Returns the term and the index of the last log entry.
-    fn log_end(&self) -> (Term, Index);
-    /// Replaces the filter of the log that this program writes.
-    fn set_log_level(&self, filter: &str) -> OperatorResult<()>;
-    /// Returns the data size, the quota, and the node's disk space.
-    async fn space_usage(&self, linearizable: bool) -> Result<pb::UsageResponse, Error>;
-    /// Sets or removes the cluster's quota.
-    async fn set_quota(&self, bytes: Option<u64>) -> Result<(), Error>;
-    /// Returns the node's unused space to the file system.
-    async fn defragment(&self) -> Result<pb::DefragmentResponse, Error>;
-}
 
 /// gRPC service for operators.
 pub(crate) struct ClusterService {
@@ -165,12 +128,4 @@ pub(super) fn parse_address(address: &str) -> Result<Address, Status> {
 fn limit_exceeded(limit: &str, max: u128, got: u128) -> Status {
     let saturating = |number| u64::try_from(number).unwrap_or(u64::MAX);
     status::from_error(&Error::LimitExceeded { limit: limit.to_owned(), max: saturating(max), got: saturating(got) })
-}
-
-pub(crate) fn to_status(error: ClusterError) -> Status {
-    match error {
-        ClusterError::Refused(refusal) => refusal.to_status(),
-        ClusterError::Call(error) => status::from_error(&error),
-        other => status::from_error(&Error::Protocol(other.to_string())),
-    }
 }

@@ -34,10 +34,8 @@ use super::{
     client_stream::ClientStream,
     goaway, grpc,
     metered::{Activity, ByteBudget, stopped},
-    scheduling::Scheduler,
-    slots::{CLOSING_MAX, ConnectionSlots},
 };
-use crate::port::{Acceptor, Peer, PortSecurity};
+use crate::listener::{Acceptor, CLOSING_MAX, CONFIRMATION_TIMEOUT, ConnectionSlots, Peer, PortSecurity, Scheduler};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,7 +45,7 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 const CANCELLED_MAX: usize = 4096;
 
 /// Maximum number of connections beyond the limit. They stay open until their clients have the reason for the rejection, or know that they are closed for others. Further ones are closed at once.
-pub(crate) const REJECTIONS_MAX: usize = 16;
+pub const REJECTIONS_MAX: usize = 16;
 /// Maximum time for a surplus client to send a request, and to read the reason.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -77,7 +75,7 @@ pub(crate) async fn serve<S, B>(
     let surplus = SurplusConnections::new(&limits);
     // Each connection has a receiver until it ends.
     let connections = watch::Sender::new(false);
-    let confirmation_time_max = goaway::CONFIRMATION_TIMEOUT.min(limits.idle_time_max);
+    let confirmation_time_max = CONFIRMATION_TIMEOUT.min(limits.idle_time_max);
     let acceptor = Acceptor::new(listener);
     let mut stop = pin!(stop);
     loop {

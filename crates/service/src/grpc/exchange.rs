@@ -4,7 +4,7 @@
 //! A client that does not read its answers therefore cannot send further calls.
 
 #[cfg(test)]
-pub(in crate::api) mod tests;
+pub(in crate::grpc) mod tests;
 
 use std::{
     collections::VecDeque,

@@ -24,8 +24,8 @@ use super::{
     users::UsersService,
 };
 use crate::{
-    access::{AccessControl, Caller, from_authorization},
-    port::Peer,
+    auth::{AccessControl, Caller, from_authorization},
+    listener::Peer,
 };
 
 /// Beginning of the paths of all calls that need a login.

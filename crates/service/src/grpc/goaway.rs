@@ -7,9 +7,6 @@ use tokio::time;
 
 use super::metered::Activity;
 
-/// Maximum time for a client without requests in flight to confirm the end of its connection.
-pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Serves a connection until it ends. Closes it after [`Activity::close`], and when `stop` is ready. Requests in flight complete first.
 ///
 /// After [`Activity::close`], a client without requests has `confirmation_time_max` to confirm the end. After `stop`, the caller limits the time.

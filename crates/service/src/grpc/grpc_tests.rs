@@ -26,7 +26,7 @@ use super::{
     reject_requests,
     tests::{Served, start_with},
 };
-use crate::port::PortSecurity;
+use crate::listener::PortSecurity;
 
 const COMMIT: &str = "/coracle.v1.Kv/Commit";
 const GET_MANY: &str = "/coracle.v1.Kv/GetMany";

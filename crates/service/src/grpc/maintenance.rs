@@ -17,11 +17,10 @@ use tonic::{Request, Response, Status, codegen::BoxStream};
 
 use super::{
     NodeControl,
-    cluster::to_status as operator_status,
     kv::{Answer, to_status},
     metered::{WatchQuota, stopped},
 };
-use crate::access::AccessControl;
+use crate::{admin::to_status as operator_status, auth::AccessControl};
 
 /// Maximum number of backups at a time. Each one keeps the values of its revision.
 const BACKUPS_MAX: usize = 4;

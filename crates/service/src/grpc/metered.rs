@@ -6,7 +6,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -15,10 +15,9 @@ use std::{
 use bytes::Buf;
 use coracle::{client::status, level::Error};
 use http_body::{Frame, SizeHint};
-use parking_lot::Mutex;
 use tokio::{
     sync::Notify,
-    time::{Instant, Sleep, sleep},
+    time::{Sleep, sleep},
 };
 use tonic::{
     Status,
@@ -26,6 +25,7 @@ use tonic::{
 };
 
 pub(crate) use self::watch::WatchQuota;
+pub(super) use crate::listener::{Activity, InFlight};
 
 /// Maximum size of a part of an answer. HTTP/2 accepts a whole part as soon as its client has room for one byte.
 pub(crate) const CHUNK_BYTES_MAX: usize = 16 << 10;
@@ -102,7 +102,7 @@ impl Reservation {
     fn add(&self, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
         if let Some(activity) = self.activity() {
-            activity.0.bytes.fetch_add(bytes, Ordering::AcqRel);
+            activity.add_bytes(bytes);
         }
     }
 
@@ -145,7 +145,7 @@ impl Reservation {
     fn release(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Ordering::AcqRel);
         if let Some(activity) = self.activity() {
-            activity.0.bytes.fetch_sub(bytes, Ordering::AcqRel);
+            activity.release_bytes(bytes);
         }
         self.budget.bytes.fetch_sub(bytes, Ordering::AcqRel);
     }
@@ -155,75 +155,6 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         let bytes = *self.bytes.get_mut();
         self.release(bytes);
-    }
-}
-
-/// Activity of a connection. A connection is busy if a request waits for its answer, and idle if it has had no request and has read no part of an answer for some time.
-#[derive(Clone)]
-pub(crate) struct Activity(Arc<ActivityState>);
-
-struct ActivityState {
-    in_flight: AtomicUsize,
-    /// Number of requests in flight whose answers only wait for the client to read them.
-    answered: AtomicUsize,
-    /// Number of streams of calls.
-    streams: AtomicUsize,
-    /// Number of bytes of all requests and answers.
-    bytes: AtomicUsize,
-    last_use: Mutex<Instant>,
-    /// Whether the connection has to end.
-    closing: tokio::sync::watch::Sender<bool>,
-}
-
-impl Activity {
-    /// Creates the activity of a new connection.
-    pub(crate) fn new() -> Activity {
-        Activity(Arc::new(ActivityState {
-            in_flight: AtomicUsize::new(0),
-            answered: AtomicUsize::new(0),
-            streams: AtomicUsize::new(0),
-            bytes: AtomicUsize::new(0),
-            last_use: Mutex::new(Instant::now()),
-            closing: tokio::sync::watch::Sender::new(false),
-        }))
-    }
-
-    /// Closes the connection after its requests in flight.
-    pub(crate) fn close(&self) {
-        self.0.closing.send_replace(true);
-    }
-
-    /// Waits until the connection has to end.
-    pub(crate) async fn closing(&self) {
-        // There is no error, because the sender exists as long as `self`.
-        let _ = self.0.closing.subscribe().wait_for(|is_closing| *is_closing).await;
-    }
-
-    /// Returns the time since which there was no request and the client has read nothing. Returns `None` if a request waits for its answer.
-    pub(crate) fn idle_since(&self) -> Option<Instant> {
-        // Requests update the time before the counts, so that it has to be read after them.
-        let is_idle = self.0.in_flight.load(Ordering::Acquire) == self.0.answered.load(Ordering::Acquire);
-        is_idle.then(|| *self.0.last_use.lock())
-    }
-
-    /// Returns the number of bytes of all requests in flight and unread answers.
-    pub(crate) fn bytes(&self) -> usize {
-        self.0.bytes.load(Ordering::Acquire)
-    }
-
-    fn touch(&self) {
-        *self.0.last_use.lock() = Instant::now();
-    }
-
-    /// Returns whether more than one request is in flight.
-    pub(crate) fn has_concurrent_requests(&self) -> bool {
-        self.0.in_flight.load(Ordering::Acquire) > 1
-    }
-
-    /// Marks the connection as busy until the result is dropped.
-    pub(crate) fn begin_request(&self) -> InFlight {
-        self.0.in_flight.fetch_add(1, Ordering::AcqRel);
-        InFlight { activity: self.clone(), is_answered: AtomicBool::new(false) }
     }
 }
 
@@ -242,37 +173,6 @@ pub(crate) fn closing(extensions: &http::Extensions) -> impl Future<Output = ()>
 pub(super) async fn stopped(stopping: &mut tokio::sync::watch::Receiver<bool>) {
     // A dropped sender means the same as a message.
     let _ = stopping.wait_for(|is_stopping| *is_stopping).await;
-}
-
-/// Request in flight, until its answer is written.
-pub(crate) struct InFlight {
-    activity: Activity,
-    is_answered: AtomicBool,
-}
-
-impl InFlight {
-    /// Records whether the request only waits for the client to read its answer.
-    fn set_answered(&self, is_answered: bool) {
-        if self.is_answered.swap(is_answered, Ordering::AcqRel) == is_answered {
-            return;
-        }
-        if is_answered {
-            self.activity.touch();
-            self.activity.0.answered.fetch_add(1, Ordering::AcqRel);
-        } else {
-            self.activity.0.answered.fetch_sub(1, Ordering::AcqRel);
-        }
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.activity.touch();
-        if *self.is_answered.get_mut() {
-            self.activity.0.answered.fetch_sub(1, Ordering::AcqRel);
-        }
-        self.activity.0.in_flight.fetch_sub(1, Ordering::AcqRel);
-    }
 }
 
 /// Bytes of a stream of calls and its answers. Also counts the stream towards the limit of its connection.
@@ -298,7 +198,7 @@ impl StreamSlot {
     pub(crate) fn open(extensions: &http::Extensions, streams_max: usize) -> Result<Option<StreamSlot>, Error> {
         let slot = extensions.get::<Activity>().map(|activity| StreamSlot(activity.clone()));
         if let Some(StreamSlot(activity)) = &slot {
-            let got = activity.0.streams.fetch_add(1, Ordering::AcqRel) + 1;
+            let got = activity.open_stream();
             if got > streams_max {
                 let limit = "the number of streams on a connection".to_owned();
                 return Err(Error::LimitExceeded { limit, max: streams_max as u64, got: got as u64 });
@@ -310,7 +210,7 @@ impl StreamSlot {
 
 impl Drop for StreamSlot {
     fn drop(&mut self) {
-        self.0.0.streams.fetch_sub(1, Ordering::AcqRel);
+        self.0.close_stream();
     }
 }
 

@@ -9,12 +9,11 @@ mod client_stream;
 mod connections;
 mod gate;
 mod goaway;
+#[expect(clippy::module_inception, reason = "the wire protocol, as opposed to the services")]
 mod grpc;
 mod metered;
 mod pieces;
-mod scheduling;
 mod service;
-mod slots;
 mod unary;
 
 // Services.
@@ -43,11 +42,10 @@ mod tests;
 #[cfg(test)]
 mod unary_tests;
 
-pub(crate) use cluster::{ClusterService, MetadataService, MonitoringService, NodeControl, OperatorResult, to_status};
-pub(crate) use connections::REJECTIONS_MAX;
+pub(crate) use cluster::{ClusterService, MetadataService, MonitoringService};
+pub use connections::REJECTIONS_MAX;
 pub(crate) use kv::KvService;
-pub(crate) use metered::{Activity, InFlight};
 pub(crate) use not_ready::reject_requests;
-pub(crate) use scheduling::Scheduler;
 pub(crate) use service::{ApiLimits, serve};
-pub(crate) use slots::ConnectionSlots;
+
+use crate::admin::NodeControl;

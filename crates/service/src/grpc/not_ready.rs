@@ -32,7 +32,7 @@ use super::{
     service::{is_known, is_of, unknown_path},
     standard::HealthService,
 };
-use crate::port::{Peer, PortSecurity};
+use crate::listener::{Peer, PortSecurity};
 
 /// Maximum number of bytes of a request. The only ones that are read have at most one address.
 const REQUEST_BYTES_MAX: usize = 4096;

@@ -104,7 +104,7 @@ pub(super) mod tests {
     }
 
     /// Returns requests of which each is cancelled before the next one begins.
-    pub(in crate::api) fn alternating(count: u32) -> Vec<u8> {
+    pub(in crate::grpc) fn alternating(count: u32) -> Vec<u8> {
         (0..count).flat_map(|number| [request(number), reset(number)].concat()).collect()
     }
 

@@ -55,7 +55,7 @@ use super::{
     verification::VerificationService,
     watch::Watches,
 };
-use crate::{access::AccessControl, port::PortSecurity};
+use crate::{auth::AccessControl, listener::PortSecurity};
 
 /// Limits for clients.
 #[derive(Clone, Copy, Debug)]

@@ -27,7 +27,7 @@ use super::{
     metered::{MeteredBody, StreamSlot, closing},
     service::{is_of, unknown_path},
 };
-use crate::node_state::is_ready;
+use crate::admin::node_state::is_ready;
 
 /// Maximum size of a request. Clients can send these without a login, and must not use up the bytes of all others.
 const REQUEST_BYTES_MAX: usize = 4096;

@@ -28,8 +28,12 @@ use tokio::{
 };
 use tonic::{Request, Status, transport::Channel};
 
-use super::{ApiLimits, NodeControl, OperatorResult, serve};
-use crate::{access::AccessControl, port::PortSecurity};
+use super::{ApiLimits, serve};
+use crate::{
+    admin::{NodeControl, OperatorResult},
+    auth::AccessControl,
+    listener::PortSecurity,
+};
 
 /// Node whose operations have fixed results.
 #[derive(Default)]

@@ -12,7 +12,7 @@ use coracle::{
 use tonic::{Request, Response, Status};
 
 use super::kv::{Answer, to_status};
-use crate::access::{
+use crate::auth::{
     AccessControl,
     secret::{self, TOKEN_LEN_MIN},
 };

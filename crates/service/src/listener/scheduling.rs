@@ -22,7 +22,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::metered::Activity;
+use super::Activity;
 
 /// Time for which a port's tasks may run before timers and sockets are polled. A task that needs more in one poll moves.
 const SLICE: Duration = Duration::from_millis(10);
@@ -60,7 +60,7 @@ enum Pause {
 
 impl Scheduler {
     /// Returns the scheduler for the requests of a connection.
-    pub(super) fn for_requests(&self, activity: &Activity) -> Scheduler {
+    pub(crate) fn for_requests(&self, activity: &Activity) -> Scheduler {
         Scheduler { slice: Arc::clone(&self.slice), activity: Some(activity.clone()) }
     }
 
@@ -137,10 +137,7 @@ mod tests {
 
     use tokio::{sync::oneshot, time::sleep};
 
-    use super::{
-        super::metered::{ByteBudget, Reservation},
-        *,
-    };
+    use super::*;
 
     /// Returns whether a request has left this thread after it has blocked for `time`.
     async fn has_moved(activity: &Activity, time: Duration) -> bool {
@@ -158,8 +155,7 @@ mod tests {
     async fn large_and_slow_requests_leave_the_thread_of_the_node() {
         let activity = Activity::new();
         assert!(has_moved(&activity, 2 * SLICE).await);
-        let request = Reservation::new(&Arc::new(ByteBudget::new(usize::MAX)), Some(&activity));
-        request.charge(BYTES_MAX + 1);
+        activity.add_bytes(BYTES_MAX + 1);
         assert!(has_moved(&activity, Duration::ZERO).await);
     }
 

@@ -7,10 +7,13 @@ use tokio::{
     time::Instant,
 };
 
-use super::{goaway::CONFIRMATION_TIMEOUT, metered::Activity};
+use super::Activity;
+
+/// Maximum time for a client without requests in flight to confirm the end of its connection.
+pub(crate) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections that were closed for new ones, and wait until their clients have confirmed it. They do not count toward the limit.
-pub(super) const CLOSING_MAX: usize = 8;
+pub(crate) const CLOSING_MAX: usize = 8;
 
 /// Minimum number of new connections between two searches for ended ones.
 const SWEEP_MIN: usize = 16;
@@ -106,14 +109,9 @@ impl Drop for ConnectionSlots {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use futures_util::FutureExt;
 
-    use super::{
-        super::metered::{ByteBudget, Reservation},
-        *,
-    };
+    use super::*;
 
     /// Returns a connection that lasts until its activity ends.
     fn serve(activity: &Activity) -> JoinHandle<()> {
@@ -145,33 +143,29 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_client_that_does_not_read_its_answers_gives_way_to_requests() {
-        let budget = Arc::new(ByteBudget::new(usize::MAX));
         let mut slots = ConnectionSlots::new(4);
         let [busy, small, large, larger] = [(); 4].map(|()| Activity::new());
         let sizes = [usize::MAX >> 1, 1000, 100_000, 200_000];
         let mut requests = Vec::new();
         for (activity, bytes) in [&busy, &small, &large, &larger].into_iter().zip(sizes) {
-            let request = Reservation::new(&budget, Some(activity));
-            request.charge(bytes);
+            let request = activity.begin_request();
+            activity.add_bytes(bytes);
             requests.push(request);
             slots.occupy(activity.clone(), &serve(activity));
         }
-        requests[1..].iter().for_each(|request| request.mark_answered());
+        requests[1..].iter().for_each(|request| request.set_answered(true));
         slots.free_bytes(Duration::ZERO);
         // The closed connection has not returned its bytes yet, so that this closes no other one.
         slots.free_bytes(Duration::ZERO);
         let is_closed = |activity: &Activity| activity.closing().now_or_never().is_some();
         assert_eq!([&busy, &small, &large, &larger].map(is_closed), [false, false, false, true]);
-        requests.clear();
-        assert_eq!([&busy, &small, &large, &larger].map(Activity::bytes), [0; 4]);
     }
 
     #[tokio::test]
     async fn only_the_longest_idle_connection_is_closed_for_a_new_one() {
         let mut slots = ConnectionSlots::new(3);
-        let budget = Arc::new(ByteBudget::new(1));
         let [busy, first, second] = [(); 3].map(|()| Activity::new());
-        let _request = Reservation::new(&budget, Some(&busy));
+        let _request = busy.begin_request();
         let tasks = [&busy, &first, &second].map(|activity| {
             assert!(slots.free_slot(Duration::ZERO));
             let activity = activity.clone();

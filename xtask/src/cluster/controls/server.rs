@@ -22,7 +22,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const SECRET_BYTES: usize = 16;
 
 /// Folders with the files of the page: those of the nodes, and those of the controls.
-const PAGES: [&str; 2] = ["crates/server/src/http/page", "xtask/src/cluster/page"];
+const PAGES: [&str; 2] = ["crates/service/src/dashboard/page", "xtask/src/cluster/page"];
 /// Adds the controls to the page of the nodes.
 const CONTROLS: &str =
     "<link rel=\"stylesheet\" href=\"control.css\">\n<script type=\"module\" src=\"control.js\"></script>\n</head>";

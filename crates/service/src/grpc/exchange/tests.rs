@@ -31,16 +31,16 @@ use tokio::{
 use tonic::{Status, Streaming, transport::Channel};
 
 use crate::{
-    access::AccessControl,
-    api::{
+    auth::AccessControl,
+    grpc::{
         ApiLimits,
         tests::{FakeNode, Served, start_with},
     },
-    port::PortSecurity,
+    listener::PortSecurity,
 };
 
 /// Store whose commits wait for permission.
-pub(in crate::api) struct Gated {
+pub(in crate::grpc) struct Gated {
     kv: MemoryKv,
     gate: Semaphore,
     /// Number of commits so far.
@@ -52,7 +52,7 @@ pub(in crate::api) struct Gated {
 }
 
 impl Gated {
-    pub(in crate::api) fn new() -> Arc<Gated> {
+    pub(in crate::grpc) fn new() -> Arc<Gated> {
         let (commits, in_flight, in_flight_max, reads) = Default::default();
         Arc::new(Gated { kv: MemoryKv::new(), gate: Semaphore::new(0), commits, in_flight, in_flight_max, reads })
     }
@@ -66,20 +66,20 @@ impl Gated {
     }
 
     /// Returns the number of commits so far, including the cancelled ones.
-    pub(in crate::api) fn commits(&self) -> usize {
+    pub(in crate::grpc) fn commits(&self) -> usize {
         self.commits.load(Ordering::SeqCst)
     }
 
     /// Returns the highest number of concurrent commits so far.
-    pub(in crate::api) fn in_flight_max(&self) -> usize {
+    pub(in crate::grpc) fn in_flight_max(&self) -> usize {
         self.in_flight_max.load(Ordering::SeqCst)
     }
 
-    pub(in crate::api) fn allow(&self, count: usize) {
+    pub(in crate::grpc) fn allow(&self, count: usize) {
         self.gate.add_permits(count);
     }
 
-    pub(in crate::api) async fn wait_for_in_flight(&self, count: usize) {
+    pub(in crate::grpc) async fn wait_for_in_flight(&self, count: usize) {
         let reached = async {
             while self.in_flight.load(Ordering::SeqCst) != count {
                 tokio::task::yield_now().await;
@@ -510,7 +510,7 @@ impl KillableServer {
         runtime.spawn(async move {
             let access = AccessControl::new(kv, None).unwrap();
             let (security, node) = (PortSecurity::plaintext(false), Arc::new(FakeNode::default()));
-            crate::api::serve(listener, &security, access, node, ApiLimits::default(), std::future::pending()).await;
+            crate::grpc::serve(listener, &security, access, node, ApiLimits::default(), std::future::pending()).await;
         });
         KillableServer { address, runtime }
     }

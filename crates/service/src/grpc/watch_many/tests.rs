@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tonic::transport::Endpoint;
 
 use super::*;
-use crate::api::{
+use crate::grpc::{
     ApiLimits,
     tests::{Served, start_with},
 };

@@ -1,0 +1,84 @@
+//! Text for terminals and CSV files.
+
+use coracle_service::internal::text::put_escapes;
+pub(crate) use coracle_service::internal::text::{bytes, json, line, printable, printable_field};
+
+/// Characters at which spreadsheets begin a formula, in half and full width.
+const FORMULA_STARTS: &str = "=+-@＝＋－＠";
+
+/// Returns the notation of these bytes for a cell of a CSV file, in a single line and with quotes if necessary.
+/// It also escapes spaces at both ends, which some programs remove, and the beginning of a formula, so that a spreadsheet shows the text instead of a result.
+pub(crate) fn cell(bytes: &[u8]) -> String {
+    let mut text = line(bytes);
+    let is_number = text.strip_prefix('-').is_some_and(|digits| digits.parse::<u64>().is_ok());
+    if let Some(last) = text.chars().next_back().filter(|last| last.is_whitespace()) {
+        text.truncate(text.len() - last.len_utf8());
+        put_escapes(&mut text, last.encode_utf8(&mut [0; 4]).as_bytes());
+    }
+    if let Some(first) = text.chars().next()
+        && (first.is_whitespace() || (FORMULA_STARTS.contains(first) && !is_number))
+    {
+        let mut escaped = String::new();
+        put_escapes(&mut escaped, first.encode_utf8(&mut [0; 4]).as_bytes());
+        escaped.push_str(&text[first.len_utf8()..]);
+        text = escaped;
+    }
+    if text.contains([',', ';', '"']) || text.is_empty() { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+}
+
+/// Returns a number with the words after it: `one` for 1, and `several` for every other number.
+pub(crate) fn count(number: u64, one: &str, several: &str) -> String {
+    format!("{number} {}", if number == 1 { one } else { several })
+}
+
+/// Formats rows as lines. Each column is as wide as its widest cell.
+pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> String {
+    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(printable_field)).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let widths: [usize; N] = std::array::from_fn(width);
+    let line = |row: &[String; N]| {
+        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
+        cells.join("  ").trim_end().to_owned()
+    };
+    rows.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cells_and_columns_escape_hidden_characters() {
+        assert_eq!([cell(b"a\x1bb"), columns(&[["a\nb\u{202e}".to_owned()]])], [r"a\x1bb", r"a\u000ab\u202e"]);
+    }
+
+    #[test]
+    fn only_the_number_one_has_the_singular() {
+        assert_eq!([0, 1, 2, 21].map(|number| count(number, "key", "keys")), ["0 keys", "1 key", "2 keys", "21 keys"]);
+    }
+
+    #[test]
+    fn cell_is_never_a_formula() {
+        for (value, expected) in [
+            ("=1+1", r"\x3d1+1"),
+            ("+49 30", r"\x2b49 30"),
+            ("-1+1", r"\x2d1+1"),
+            ("@SUM(A1,B1)", "\"\\x40SUM(A1,B1)\""),
+            ("＝1", r"\xef\xbc\x9d1"),
+            ("-12", "-12"),
+            ("a=b", "a=b"),
+            (" a b ", r"\x20a b\x20"),
+            (" ", r"\x20"),
+            ("say \"hi\"", "\"say \"\"hi\"\"\""),
+            ("two\nlines", r"two\x0alines"),
+            ("", "\"\""),
+        ] {
+            let cell = cell(value.as_bytes());
+            assert_eq!(cell, expected);
+            let unquoted = cell
+                .strip_prefix('"')
+                .map_or(cell.clone(), |cell| cell.strip_suffix('"').unwrap().replace("\"\"", "\""));
+            assert_eq!(bytes(&unquoted), value);
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Tracks whether a gRPC or HTTP connection is busy or idle.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicUsize, Ordering},
+};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Activity of a connection. A connection is busy if a request waits for its answer, and idle if it has had no request and has read no part of an answer for some time.
+#[derive(Clone)]
+pub(crate) struct Activity(Arc<ActivityState>);
+
+struct ActivityState {
+    in_flight: AtomicUsize,
+    /// Number of requests in flight whose answers only wait for the client to read them.
+    answered: AtomicUsize,
+    /// Number of streams of calls.
+    streams: AtomicUsize,
+    /// Number of bytes of all requests and answers.
+    bytes: AtomicUsize,
+    last_use: Mutex<Instant>,
+    /// Whether the connection has to end.
+    closing: tokio::sync::watch::Sender<bool>,
+}
+
+impl Activity {
+    /// Creates the activity of a new connection.
+    pub(crate) fn new() -> Activity {
+        Activity(Arc::new(ActivityState {
+            in_flight: AtomicUsize::new(0),
+            answered: AtomicUsize::new(0),
+            streams: AtomicUsize::new(0),
+            bytes: AtomicUsize::new(0),
+            last_use: Mutex::new(Instant::now()),
+            closing: tokio::sync::watch::Sender::new(false),
+        }))
+    }
+
+    /// Closes the connection after its requests in flight.
+    pub(crate) fn close(&self) {
+        self.0.closing.send_replace(true);
+    }
+
+    /// Waits until the connection has to end.
+    pub(crate) async fn closing(&self) {
+        // There is no error, because the sender exists as long as `self`.
+        let _ = self.0.closing.subscribe().wait_for(|is_closing| *is_closing).await;
+    }
+
+    /// Returns the time since which there was no request and the client has read nothing. Returns `None` if a request waits for its answer.
+    pub(crate) fn idle_since(&self) -> Option<Instant> {
+        // Requests update the time before the counts, so that it has to be read after them.
+        let is_idle = self.0.in_flight.load(Ordering::Acquire) == self.0.answered.load(Ordering::Acquire);
+        is_idle.then(|| *self.0.last_use.lock())
+    }
+
+    /// Returns the number of bytes of all requests in flight and unread answers.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.bytes.load(Ordering::Acquire)
+    }
+
+    /// Counts bytes that the connection holds.
+    pub(crate) fn add_bytes(&self, bytes: usize) {
+        self.0.bytes.fetch_add(bytes, Ordering::AcqRel);
+    }
+
+    pub(crate) fn release_bytes(&self, bytes: usize) {
+        self.0.bytes.fetch_sub(bytes, Ordering::AcqRel);
+    }
+
+    /// Counts a new stream, and returns the number of open streams.
+    pub(crate) fn open_stream(&self) -> usize {
+        self.0.streams.fetch_add(1, Ordering::AcqRel) + 1
+    }
+
+    pub(crate) fn close_stream(&self) {
+        self.0.streams.fetch_sub(1, Ordering::AcqRel);
+    }
+
+    /// Restarts the idle time.
+    pub(crate) fn touch(&self) {
+        *self.0.last_use.lock() = Instant::now();
+    }
+
+    /// Returns whether more than one request is in flight.
+    pub(crate) fn has_concurrent_requests(&self) -> bool {
+        self.0.in_flight.load(Ordering::Acquire) > 1
+    }
+
+    /// Marks the connection as busy until the result is dropped.
+    pub(crate) fn begin_request(&self) -> InFlight {
+        self.0.in_flight.fetch_add(1, Ordering::AcqRel);
+        InFlight { activity: self.clone(), is_answered: AtomicBool::new(false) }
+    }
+}
+
+/// Request in flight, until its answer is written.
+pub(crate) struct InFlight {
+    pub(crate) activity: Activity,
+    is_answered: AtomicBool,
+}
+
+impl InFlight {
+    /// Records whether the request only waits for the client to read its answer.
+    pub(crate) fn set_answered(&self, is_answered: bool) {
+        if self.is_answered.swap(is_answered, Ordering::AcqRel) == is_answered {
+            return;
+        }
+        if is_answered {
+            self.activity.touch();
+            self.activity.0.answered.fetch_add(1, Ordering::AcqRel);
+        } else {
+            self.activity.0.answered.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.activity.touch();
+        if *self.is_answered.get_mut() {
+            self.activity.0.answered.fetch_sub(1, Ordering::AcqRel);
+        }
+        self.activity.0.in_flight.fetch_sub(1, Ordering::AcqRel);
+    }
+}
