@@ -10,15 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::RejectReason;
 use coracle_level::{
-    Answer, BackupFeed, Call, ChangeFeed, ChangeStream, Command, CommandReply, Committed, Error, IdempotencyKey, Kv,
-    KvPipeline, Limits, Pipeline, Query, QueryReply, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage,
-    ScanSpec, SessionId, SessionLimits, Txn, UserFeed, UserId, Users, Value, Versioned, WatchSpec, WriteRequest,
-    WriteResponse, decode_answer, decode_found, decode_reply, decode_updated, encode_command_of, encode_lookup_of,
-    encode_ordered, encode_query, encode_query_of, encode_update_of, ended_watch,
+    Answer, BackupFeed, Call, ChangeFeed, ChangeStream, Error, KvPipeline, Limits, Pipeline, ReadAt, ReadRequest,
+    Result, Revision, SessionLimits, UserFeed, UserId, Users, WatchSpec, encode_ordered, ended_watch,
+    store::Backend,
+    wire::{Decode, EncodedCall, encode_call},
 };
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
@@ -60,17 +58,8 @@ pub struct LocalKv {
     pub(crate) user: UserId,
 }
 
-/// A request of the node that carries out a [`Call`].
-enum Request {
-    Command(Bytes, Decode),
-    Query(Bytes, Consistency, Decode),
-}
-
-/// Result of a request of the node.
-type Outcome = std::result::Result<Reply, RequestError>;
-
-/// Decodes the result of a request.
-type Decode = fn(&LocalKv, Outcome) -> Result<Answer>;
+/// The node's response to a command or query.
+type Response = std::result::Result<Reply, RequestError>;
 
 impl LocalKv {
     /// Creates the store on `node`, whose state machine must be a [`LevelMachine`](coracle_level::LevelMachine). Must be called within a tokio runtime.
@@ -100,38 +89,32 @@ impl LocalKv {
         LocalKv { users: Some(users), ..self }
     }
 
-    /// Checks the call's limits, and encodes it. A read at a pinned revision extends the pin.
-    fn encode(&self, call: Call) -> Result<Request> {
-        let (at, query, decode): (ReadAt, Bytes, Decode) = match call {
-            Call::Commit { txn, once } => {
-                self.limits.check(&txn)?;
-                let command = encode_command_of(self.author(), &Command::Txn { txn, once });
-                return Ok(Request::Command(command, LocalKv::decode_committed));
-            }
-            Call::Update { update, once } => {
-                self.limits.check_update(&update)?;
-                let command = encode_update_of(self.author(), &update, once);
-                return Ok(Request::Command(command, LocalKv::decode_updated));
-            }
-            Call::After { previous, write } => return self.encode_ordered(previous, *write),
-            Call::GetMany { at, keys } => {
-                self.limits.check_keys(&keys)?;
-                (at, encode_query(&Query::GetMany { at: at.revision(), keys }), LocalKv::decode_read)
-            }
-            Call::ContainsMany { at, keys } => {
-                self.limits.check_keys(&keys)?;
-                (at, encode_query(&Query::ContainsMany { at: at.revision(), keys }), LocalKv::decode_read)
-            }
-            Call::Page { at, scan } => {
-                (at, encode_query(&Query::Page { at: at.revision(), scan }), LocalKv::decode_read)
-            }
-            Call::Lookup { at, lookup } => {
-                (at, encode_lookup_of(self.user, at.revision(), &lookup), LocalKv::decode_found)
-            }
-            other => return Err(Error::Protocol(format!("this node does not support the call {other:?}"))),
-        };
-        let consistency = match at {
-            ReadAt::Linearizable => Consistency::Linearizable,
+    /// Checks a call against the limits, and encodes it.
+    fn encode(&self, call: Call) -> Result<EncodedCall> {
+        if let Call::After { previous, write } = call {
+            return self.encode_ordered(previous, *write);
+        }
+        self.limits.check_call(&call)?;
+        // Only commands name an author, and looking it up is not free.
+        let author = if call.read_at().is_some() { None } else { self.author() };
+        encode_call(call, author, self.user, self.session_limits)
+    }
+
+    fn encode_ordered(&self, previous: u64, write: Call) -> Result<EncodedCall> {
+        if !self.supports_order() {
+            return Err(Error::Unsupported(format!("ordered writes require cluster format {ORDER_FORMAT}")));
+        }
+        if let Call::Commit { once: Some(key), .. } | Call::Update { once: Some(key), .. } = write
+            && let EncodedCall::Command(command, decode) = self.encode(write)?
+        {
+            return Ok(EncodedCall::Command(encode_ordered(key.session, previous, &command), decode));
+        }
+        Err(Error::Protocol("an ordered write requires an idempotency key".to_owned()))
+    }
+
+    /// Returns the consistency for the node's query. Reading from a snapshot also resets its idle timeout.
+    fn consistency(&self, at: ReadAt) -> Consistency {
+        match at {
             ReadAt::Lease => Consistency::Lease,
             ReadAt::Bounded(max_age) => Consistency::Bounded { max_age },
             ReadAt::Revision(revision) => {
@@ -141,55 +124,18 @@ impl LocalKv {
                 if is_applied { Consistency::Stale } else { Consistency::Linearizable }
             }
             ReadAt::Stale => Consistency::Stale,
-            other => return Err(Error::Protocol(format!("this node does not support reads at {other:?}"))),
-        };
-        Ok(Request::Query(query, consistency, decode))
-    }
-
-    fn encode_ordered(&self, previous: u64, write: Call) -> Result<Request> {
-        if !self.supports_order() {
-            return Err(Error::Unsupported(format!("ordered writes need cluster format {ORDER_FORMAT}")));
+            _ => Consistency::Linearizable,
         }
-        if let Call::Commit { once: Some(once), .. } | Call::Update { once: Some(once), .. } = write
-            && let Request::Command(command, decode) = self.encode(write)?
-        {
-            return Ok(Request::Command(encode_ordered(once.session, previous, &command), decode));
-        }
-        Err(Error::Protocol("only a write with an idempotency key can follow another one".to_owned()))
     }
 
     fn supports_order(&self) -> bool {
         self.users.as_ref().is_some_and(|users| users.format() >= ORDER_FORMAT)
     }
 
-    fn decode_committed(&self, outcome: Outcome) -> Result<Answer> {
-        match self.command_reply(outcome)? {
-            CommandReply::Committed(committed) => Ok(Answer::Committed(committed)),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    fn decode_updated(&self, outcome: Outcome) -> Result<Answer> {
-        decode_updated(&self.written(outcome)?).map(Answer::Updated)
-    }
-
-    fn decode_read(&self, outcome: Outcome) -> Result<Answer> {
-        match self.query_reply(outcome)? {
-            QueryReply::Values(read) => Ok(Answer::Values(read)),
-            QueryReply::Contained(read) => Ok(Answer::Contained(read)),
-            QueryReply::Page(read) => Ok(Answer::Page(read)),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    fn decode_found(&self, outcome: Outcome) -> Result<Answer> {
-        decode_found(&self.answered(outcome)?).map(Answer::Found)
-    }
-
-    /// Returns whether a call takes more than one request of the node.
+    /// Returns whether a call needs more than a single command or query.
     fn needs_several_requests(&self, call: &Call) -> bool {
         match call {
-            Call::Lookup { lookup: ReadRequest::Open { .. }, .. } => true,
+            Call::Snapshot { .. } | Call::Release(_) | Call::Lookup { lookup: ReadRequest::Open { .. }, .. } => true,
             Call::Update { .. } | Call::Lookup { .. } => !self.has_updates.load(Ordering::Relaxed),
             _ => false,
         }
@@ -199,7 +145,8 @@ impl LocalKv {
     async fn check_updates(&self) -> Result<()> {
         if !self.has_updates.load(Ordering::Relaxed) {
             // A linearizable lookup waits until this node has applied a switch that was committed before.
-            self.find(ReadAt::Linearizable, ReadRequest::TimesToLive(Vec::new())).await?;
+            let lookup = ReadRequest::TimesToLive(Vec::new());
+            Box::pin(self.look_up(Call::Lookup { at: ReadAt::Linearizable, lookup })).await?;
         }
         Ok(())
     }
@@ -218,66 +165,69 @@ impl LocalKv {
         Ok(())
     }
 
-    /// Carries out a lookup. In a new cluster, waits for the format that it needs.
-    async fn find(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
+    /// Executes a lookup. In a new cluster, waits for the format that the lookup requires.
+    async fn look_up(&self, call: Call) -> Result<Answer> {
         loop {
-            match self.call(Call::Lookup { at, lookup: lookup.clone() }).await {
-                Ok(Answer::Found(read)) => {
+            match self.request(call.clone()).await {
+                Ok(answer) => {
                     self.has_updates.store(true, Ordering::Relaxed);
-                    return Ok(read);
+                    return Ok(answer);
                 }
-                Ok(other) => return Err(unexpected(&other)),
-                // A scan works without this request, too.
-                Err(error) if matches!(lookup, ReadRequest::Open { .. }) => return Err(error),
+                // A scan can fall back to a snapshot, so it does not wait.
+                Err(error) if call.hold().is_some() => return Err(error),
                 Err(error) => self.wait_for_switch(error).await?,
             }
         }
     }
 
-    /// Completes a request that pins a revision, also if the caller has dropped the future: otherwise the revision could stay pinned forever.
-    /// Without the caller, the revision is released at once.
-    async fn complete<T: Send + 'static>(
-        &self,
-        request: impl Future<Output = Result<T>> + Send + 'static,
-        pinned: fn(&T) -> Option<Revision>,
-    ) -> Result<T> {
+    /// Executes a call that may take a snapshot.
+    /// It runs in its own task, which releases the snapshot if the caller is cancelled; otherwise the snapshot would leak.
+    async fn hold(&self, call: Call, hold: Duration) -> Result<Answer> {
         let ((sender, result), (received, is_received)) = (oneshot::channel(), oneshot::channel());
         let kv = self.clone();
         tokio::spawn(async move {
-            let response = request.await;
-            let revision = response.as_ref().ok().and_then(pinned);
-            // Without the caller, the second channel is closed, too.
-            let _ = sender.send(response);
+            let is_lookup = matches!(call, Call::Lookup { .. });
+            let answer = if is_lookup { kv.look_up(call).await } else { kv.request(call).await };
+            let revision = answer.as_ref().ok().and_then(Answer::held_revision);
+            if let Some(revision) = revision {
+                kv.pinned.add(kv.user, revision, hold);
+            }
+            // If the caller is gone, the second channel is closed too.
+            let _ = sender.send(answer);
             if is_received.await.is_err()
                 && let Some(revision) = revision
             {
                 // This fails only if the node has stopped.
-                let _ = kv.release(revision).await;
+                let _ = kv.release_snapshot(revision).await;
             }
         });
-        let response = result.await.unwrap_or(Err(Error::Closed));
+        let answer = result.await.unwrap_or(Err(Error::Closed));
         let _ = received.send(());
-        response
+        answer
     }
 
-    async fn call(&self, call: Call) -> Result<Answer> {
+    async fn release_snapshot(&self, revision: Revision) -> Result<Answer> {
+        if let Some(holder) = self.pinned.remove(self.user, revision, &self.table())? {
+            let node = self.node.clone();
+            let released = tokio::spawn(async move { pinned_revisions::release(&node, holder, revision).await });
+            self.answered(released.await.map_err(|_| Error::Closed)?)?;
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Executes a call as a single command or query.
+    async fn request(&self, call: Call) -> Result<Answer> {
         match self.encode(call)? {
-            Request::Command(command, decode) => decode(self, self.node.propose(command).await),
-            Request::Query(query, consistency, decode) => decode(self, self.node.query(query, consistency).await),
+            EncodedCall::Command(command, decode) => decode(&self.written(self.node.propose(command).await)?),
+            EncodedCall::Query(query, at, decode) => {
+                decode(&self.answered(self.node.query(query, self.consistency(at)).await)?)
+            }
         }
     }
 
-    async fn propose(&self, command: &Command) -> Result<CommandReply> {
-        self.command_reply(self.node.propose(encode_command_of(self.author(), command)).await)
-    }
-
-    fn command_reply(&self, outcome: Outcome) -> Result<CommandReply> {
-        decode_reply(&self.written(outcome)?)
-    }
-
     /// Returns the encoded reply to a command.
-    pub(crate) fn written(&self, outcome: Outcome) -> Result<Bytes> {
-        outcome.map(|reply| reply.data).map_err(|error| match error {
+    pub(crate) fn written(&self, response: Response) -> Result<Bytes> {
+        response.map(|reply| reply.data).map_err(|error| match error {
             RequestError::Rejected(reason) => self.rejected(reason),
             RequestError::LowSpace => Error::LowSpace,
             RequestError::TooLarge { max, got } => {
@@ -290,13 +240,9 @@ impl LocalKv {
         })
     }
 
-    fn query_reply(&self, outcome: Outcome) -> Result<QueryReply> {
-        decode_answer(&self.answered(outcome)?)
-    }
-
     /// Returns the encoded answer to a query. A query changes nothing, so the client may repeat one with an unknown outcome.
-    fn answered(&self, outcome: Outcome) -> Result<Bytes> {
-        outcome.map(|reply| reply.data).map_err(|error| match error {
+    fn answered(&self, response: Response) -> Result<Bytes> {
+        response.map(|reply| reply.data).map_err(|error| match error {
             RequestError::Rejected(reason) => self.rejected(reason),
             _ if self.node.is_running() => Error::Unavailable("the leader changed during the read".to_owned()),
             _ => Error::Closed,
@@ -317,76 +263,18 @@ impl LocalKv {
     }
 }
 
-/// Returns the revision that an opened scan has pinned.
-fn opened(read: &Versioned<ReadResponse>) -> Option<Revision> {
-    matches!(&read.value, ReadResponse::Opened(ScanPage { more: true, .. })).then_some(read.revision)
-}
-
-fn unexpected(reply: &impl fmt::Debug) -> Error {
-    Error::Protocol(format!("the state machine sent a reply of another kind: {reply:?}"))
-}
-
-#[async_trait]
-impl Kv for LocalKv {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        match self.call(Call::GetMany { at, keys }).await? {
-            Answer::Values(read) => Ok(read),
-            other => Err(unexpected(&other)),
+impl Backend for LocalKv {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        if let Some(hold) = call.hold() {
+            return self.hold(call, hold).await;
         }
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        match self.call(Call::ContainsMany { at, keys }).await? {
-            Answer::Contained(read) => Ok(read),
-            other => Err(unexpected(&other)),
+        match call {
+            Call::Release(revision) => return self.release_snapshot(revision).await,
+            Call::Lookup { .. } => return self.look_up(call).await,
+            Call::Update { .. } => self.check_updates().await?,
+            _ => {}
         }
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
-        match self.call(Call::Page { at, scan }).await? {
-            Answer::Page(page) => Ok(page),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
-        match self.call(Call::Commit { txn, once }).await? {
-            Answer::Committed(committed) => Ok(committed),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
-        let kv = self.clone();
-        let pin = async move {
-            let held = kv.node.query(encode_query_of(kv.user, &Query::Hold), Consistency::Linearizable).await;
-            match kv.query_reply(held)? {
-                QueryReply::Held(revision) => {
-                    kv.pinned.add(kv.user, revision, hold);
-                    Ok(revision)
-                }
-                other => Err(unexpected(&other)),
-            }
-        };
-        self.complete(pin, |revision| Some(*revision)).await
-    }
-
-    async fn release(&self, revision: Revision) -> Result<()> {
-        let Some(holder) = self.pinned.remove(self.user, revision, &self.table())? else { return Ok(()) };
-        let node = self.node.clone();
-        let released = tokio::spawn(async move { pinned_revisions::release(&node, holder, revision).await });
-        released.await.map_or(Err(Error::Closed), |released| self.answered(released).map(drop))
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        match self.propose(&Command::OpenSession { limits: self.session_limits }).await? {
-            CommandReply::SessionOpened(session) => Ok(session),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        self.propose(&Command::CloseSession { session }).await.map(drop)
+        self.request(call).await
     }
 
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
@@ -396,27 +284,6 @@ impl Kv for LocalKv {
             failed: Vec::new(),
             kv: self.clone(),
         }))
-    }
-
-    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
-        self.check_updates().await?;
-        match self.call(Call::Update { update, once }).await? {
-            Answer::Updated(updated) => Ok(updated),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
-        let ReadRequest::Open { hold, .. } = lookup else { return self.find(at, lookup).await };
-        let kv = self.clone();
-        let open = async move {
-            let read = kv.find(at, lookup).await;
-            if let Some(revision) = read.as_ref().ok().and_then(opened) {
-                kv.pinned.add(kv.user, revision, hold);
-            }
-            read
-        };
-        self.complete(open, opened).await
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
@@ -455,8 +322,8 @@ impl fmt::Debug for LocalKv {
 /// Many calls in flight, from one task. Nearly all of them are one request of the node each.
 struct LocalPipeline {
     kv: LocalKv,
-    /// The context of a request is the call's number and decoder.
-    requests: coracle_node::Pipeline<(u64, Decode)>,
+    /// The context of a request is the call's number, whether it is a command, and its decoder.
+    requests: coracle_node::Pipeline<(u64, bool, Decode)>,
     /// Calls that take several requests each.
     several: KvPipeline,
     /// Calls that could not be encoded, by number.
@@ -469,9 +336,9 @@ impl Pipeline for LocalPipeline {
             return self.several.push(number, call);
         }
         match self.kv.encode(call) {
-            Ok(Request::Command(command, decode)) => self.requests.propose((number, decode), command),
-            Ok(Request::Query(query, consistency, decode)) => {
-                self.requests.query((number, decode), query, consistency);
+            Ok(EncodedCall::Command(command, decode)) => self.requests.propose((number, true, decode), command),
+            Ok(EncodedCall::Query(query, at, decode)) => {
+                self.requests.query((number, false, decode), query, self.kv.consistency(at));
             }
             Err(error) => self.failed.push((number, error)),
         }
@@ -491,8 +358,9 @@ impl Pipeline for LocalPipeline {
         // All parts are polled, because each of them may have to wake the task later.
         let _ = self.several.poll_answers(cx, answers);
         let kv = &self.kv;
-        let polled = self.requests.poll_ended(cx, |(number, decode), outcome| {
-            answers.push((number, decode(kv, outcome)));
+        let polled = self.requests.poll_ended(cx, |(number, is_command, decode), response| {
+            let bytes = if is_command { kv.written(response) } else { kv.answered(response) };
+            answers.push((number, bytes.and_then(|bytes| decode(&bytes))));
         });
         if answers.len() > before { Poll::Ready(()) } else { polled }
     }

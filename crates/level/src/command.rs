@@ -11,12 +11,14 @@ use crate::{
     UserId, Value, Versioned,
 };
 
+mod call;
 mod get;
 mod order;
 mod space;
 mod update;
 mod user;
 
+pub use call::{Decode, EncodedCall, encode_call};
 pub(crate) use get::{encode_get_answer, read_get};
 pub use order::encode_ordered;
 pub(crate) use order::split_previous;

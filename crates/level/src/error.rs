@@ -147,6 +147,11 @@ impl Error {
     pub fn has_unknown_outcome(&self) -> bool {
         matches!(self, Error::Unknown(_) | Error::SessionExpired(_))
     }
+
+    /// Returns the error for an optional feature that a store lacks.
+    pub(crate) fn not_implemented(feature: &str) -> Error {
+        Error::Unsupported(format!("this store does not implement {feature}"))
+    }
 }
 
 #[cfg(test)]

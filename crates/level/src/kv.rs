@@ -8,8 +8,8 @@ use coracle_storage::SnapshotSource;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ChangeStream, Error, Pipeline, ReadRequest, ReadResponse, Result, Users, WatchSpec, WriteRequest, WriteResponse,
-    watch::ended_watch,
+    Answer, Call, ChangeStream, Committed, Error, Pipeline, ReadRequest, ReadResponse, Result, Txn, Users, WatchSpec,
+    WriteRequest, WriteResponse, watch::ended_watch,
 };
 
 /// Version of the store's state: the log index of the entry that wrote it. Revisions rise with every transaction, with gaps.
@@ -101,37 +101,6 @@ pub struct ScanPage {
     pub more: bool,
 }
 
-/// One change in a transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Op {
-    /// Sets a key.
-    Put {
-        /// The key; it may be empty.
-        key: Bytes,
-        /// The value; it may be empty.
-        value: Bytes,
-    },
-    /// Removes a key. Removing an absent key is not an error.
-    Delete {
-        /// The key.
-        key: Bytes,
-    },
-    /// Adds to a 64-bit decimal integer. An absent key counts as 0.
-    Increment {
-        /// The key.
-        key: Bytes,
-        /// Number to add; it may be negative.
-        by: i64,
-    },
-}
-
-/// Transaction: changes that take effect together or not at all, as one log entry.
-#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Txn {
-    /// The changes, in order.
-    pub ops: Vec<Op>,
-}
-
 /// Idempotency key of a transaction: however often it is committed with the same key, it takes effect once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
@@ -144,20 +113,29 @@ pub struct IdempotencyKey {
     pub floor: u64,
 }
 
-/// Result of a committed transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Committed {
-    /// Revision that the transaction created.
-    pub revision: Revision,
-    /// New value of each `Increment`, in order.
-    pub integers: Vec<i64>,
-}
-
 /// Object-safe interface of an ordered key-value store of bytes. [`Level`](crate::Level) makes it convenient.
 ///
 /// Implementations need not retry failed calls. [`Error`](crate::Error) shows whether a retry is safe.
 #[async_trait]
 pub trait Kv: Send + Sync {
+    /// Executes any call. The typed methods below are shorthands for it.
+    async fn call(&self, call: Call) -> Result<Answer> {
+        // This default serves stores that implement the typed methods directly instead of `Backend`.
+        match call {
+            Call::GetMany { at, keys } => self.get_many(at, keys).await.map(Answer::Values),
+            Call::ContainsMany { at, keys } => self.contains_many(at, keys).await.map(Answer::Contained),
+            Call::Page { at, scan } => self.page(at, scan).await.map(Answer::Page),
+            Call::Commit { txn, once } => self.commit(txn, once).await.map(Answer::Committed),
+            Call::Update { update, once } => self.update(update, once).await.map(Answer::Updated),
+            Call::Lookup { at, lookup } => self.lookup(at, lookup).await.map(Answer::Found),
+            Call::Snapshot { hold } => self.snapshot(hold).await.map(Answer::Snapshot),
+            Call::Release(revision) => self.release(revision).await.map(|()| Answer::Done),
+            Call::OpenSession => self.open_session().await.map(Answer::Session),
+            Call::CloseSession(session) => self.close_session(session).await.map(|()| Answer::Done),
+            Call::After { .. } => Err(Error::not_implemented("ordered writes")),
+        }
+    }
+
     /// Returns the values of keys in the order of `keys`, all at one revision.
     async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>>;
 
@@ -193,25 +171,25 @@ pub trait Kv: Send + Sync {
     /// Executes a conditional transaction, or changes a lease or a pin. With `once`, a repeated update returns the result of the first attempt.
     async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         let _ = (update, once);
-        Err(Error::Unsupported("this store has no conditional updates".to_owned()))
+        Err(Error::not_implemented("transactions"))
     }
 
     /// Returns facts about keys and leases, or opens a scan.
     async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
         let _ = (at, lookup);
-        Err(Error::Unsupported("this store has no lookups".to_owned()))
+        Err(Error::not_implemented("lookups"))
     }
 
     /// Watches the changes of keys.
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         let _ = spec;
-        ended_watch(Error::Unsupported("this store has no watches".to_owned()))
+        ended_watch(Error::not_implemented("watches"))
     }
 
     /// Returns a snapshot of all data, with leases and users. [`read_backup`](crate::read_backup) reads its format.
     /// The snapshot has every write that was acknowledged before the call. The store keeps old values until the result is dropped.
     async fn backup(&self) -> Result<Box<dyn SnapshotSource>> {
-        Err(Error::Unsupported("this store has no backups".to_owned()))
+        Err(Error::not_implemented("backups"))
     }
 
     /// Returns the users of the store. Returns `None` if the store has none, or is a remote one.

@@ -28,7 +28,9 @@
 //! # }
 //! ```
 
+mod backend;
 mod backoff;
+mod call;
 mod changes;
 mod codec;
 mod command;
@@ -37,6 +39,7 @@ mod compat;
 mod db;
 mod deadlines;
 mod error;
+mod first;
 mod kv;
 mod limits;
 mod list;
@@ -54,6 +57,7 @@ mod user;
 mod watch;
 
 pub use backoff::Backoff;
+pub use call::{Answer, Call};
 pub use changes::ChangeFeed;
 #[cfg(feature = "json")]
 pub use codec::Json;
@@ -78,6 +82,7 @@ pub use db::{
 };
 pub use deadlines::HoldDeadlines;
 pub use error::{Error, Result};
+pub use first::{Committed, Op, Txn};
 pub use kv::*;
 pub use limits::{Limits, SessionLimits};
 pub use list::{ListPositions, index_range};
@@ -90,10 +95,20 @@ pub use machine::{
 };
 pub use machine::{DataSize, SizeFeed};
 pub use memory::MemoryKv;
-pub use pipeline::{Answer, Call, KvPipeline, Pipeline};
+pub use pipeline::{KvPipeline, Pipeline};
 pub use range::KeyRange;
 pub use ranking::{Ranked, RankedScan, RankingKeys, Score};
 pub use sublevel::{Sublevel, SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, Typed};
 pub use update::*;
 pub use user::{User, UserChange, UserCommand, UserFeed, UserId, UserRole, UserTable, Users};
 pub use watch::{Change, ChangeStream, Changes, WatchSpec, ended_watch};
+
+/// The low-level store interface.
+pub mod store {
+    pub use crate::{Answer, Call, Kv, Pipeline, backend::Backend};
+}
+
+#[doc(hidden)]
+pub mod wire {
+    pub use crate::command::{Decode, EncodedCall, encode_call};
+}

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Error, Expiry, Op, Result, Transaction, Txn, WriteRequest,
+    Call, Error, Expiry, Op, Result, Transaction, Txn, WriteRequest,
     command::{expiries, fields},
 };
 
@@ -75,6 +75,20 @@ impl Limits {
             page_bytes_max: self.page_bytes_max.min(ceiling.page_bytes_max),
             page_entries_max: self.page_entries_max.min(ceiling.page_entries_max),
             answer_bytes_max: self.answer_bytes_max.min(ceiling.answer_bytes_max),
+        }
+    }
+
+    /// Checks a call against these limits, before it is replicated or executed.
+    ///
+    /// # Errors
+    /// [`Error::LimitExceeded`], naming the limit.
+    pub fn check_call(&self, call: &Call) -> Result<()> {
+        match call {
+            Call::GetMany { keys, .. } | Call::ContainsMany { keys, .. } => self.check_keys(keys),
+            Call::Commit { txn, .. } => self.check(txn),
+            Call::Update { update, .. } => self.check_update(update),
+            Call::After { write, .. } => self.check_call(write),
+            _ => Ok(()),
         }
     }
 

@@ -2,7 +2,7 @@
 
 mod watch;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -13,11 +13,10 @@ use tokio::time::Instant;
 
 use self::watch::ExpiringWatch;
 use crate::{
-    ChangeStream, Command, CommandReply, Committed, Error, Expiry, HoldDeadlines, IdempotencyKey, Kv, LevelMachine,
-    LevelOptions, Limits, Query, QueryReply, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec,
-    SessionId, SessionLimits, Txn, UserCommand, UserFeed, UserId, UserTable, Users, Value, Versioned, WatchSpec,
-    WriteRequest, WriteResponse,
-    command::{self, decode_answer, decode_reply, encode_command_of, encode_query, encode_query_of},
+    Answer, Call, ChangeStream, Error, Expiry, HoldDeadlines, Kv, LevelMachine, LevelOptions, Limits, Query,
+    ReadRequest, Result, Revision, SessionLimits, UserCommand, UserFeed, UserId, UserTable, Users, WatchSpec,
+    WriteRequest, backend,
+    command::{self, EncodedCall},
     map_store::MapStore,
 };
 
@@ -86,18 +85,6 @@ impl MemoryKv {
         // No code under this lock panics halfway through a change.
         self.inner.lock()
     }
-
-    fn propose(&self, command: &Command) -> Result<CommandReply> {
-        let mut inner = self.lock();
-        inner.expire()?;
-        decode_reply(&inner.apply(Entry::command(encode_command_of(Some(self.user), command)))?)
-    }
-
-    fn read(&self, at: ReadAt, query: &Query) -> Result<QueryReply> {
-        let mut inner = self.lock();
-        inner.begin_read(self.user, at)?;
-        inner.query(&encode_query(query))
-    }
 }
 
 impl Inner {
@@ -109,28 +96,20 @@ impl Inner {
         Ok(replies.pop().unwrap_or_default())
     }
 
-    fn query(&mut self, query: &[u8]) -> Result<QueryReply> {
-        let answer = self.machine.query(query).map_err(storage_error)?;
-        decode_answer(&answer)
+    fn release(&mut self, holder: UserId, revision: Revision) -> Result<()> {
+        let query = command::encode_query_of(holder, &Query::Release(revision));
+        command::decode_answer(&self.machine.query(&query).map_err(storage_error)?).map(drop)
     }
 
     /// Ends the keys, leases and pins that have expired.
     fn expire(&mut self) -> Result<()> {
         for (revision, holder) in self.deadlines.expired_with_holders(Instant::now().into_std()) {
-            self.query(&encode_query_of(holder, &Query::Release(revision)))?;
+            self.release(holder, revision)?;
         }
         let now = self.now();
         // Each time entry deletes a limited number of keys.
         while self.machine.next_deadline().is_some_and(|next| next <= now) {
             self.apply_time(now)?;
-        }
-        Ok(())
-    }
-
-    fn begin_read(&mut self, user: UserId, at: ReadAt) -> Result<()> {
-        self.expire()?;
-        if let Some(revision) = at.revision() {
-            self.deadlines.touch_of(user, revision, Instant::now().into_std());
         }
         Ok(())
     }
@@ -151,96 +130,39 @@ impl Inner {
     }
 }
 
-#[async_trait]
-impl Kv for MemoryKv {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        match self.read(at, &Query::GetMany { at: at.revision(), keys })? {
-            QueryReply::Values(read) => Ok(read),
-            _ => Err(mismatched_reply()),
-        }
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        match self.read(at, &Query::ContainsMany { at: at.revision(), keys })? {
-            QueryReply::Contained(read) => Ok(read),
-            _ => Err(mismatched_reply()),
-        }
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
-        match self.read(at, &Query::Page { at: at.revision(), scan })? {
-            QueryReply::Page(read) => Ok(read),
-            _ => Err(mismatched_reply()),
-        }
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
-        self.limits.check(&txn)?;
-        match self.propose(&Command::Txn { txn, once })? {
-            CommandReply::Committed(committed) => Ok(committed),
-            _ => Err(mismatched_reply()),
-        }
-    }
-
-    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
+impl backend::Backend for MemoryKv {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        self.limits.check_call(&call)?;
         let mut inner = self.lock();
         inner.expire()?;
-        match inner.query(&encode_query_of(self.user, &Query::Hold))? {
-            QueryReply::Held(revision) => {
-                inner.deadlines.hold_of(self.user, revision, hold, Instant::now().into_std());
-                Ok(revision)
+        match &call {
+            Call::Release(revision) => {
+                if let Some(holder) = inner.deadlines.release_of(self.user, *revision, &self.users.table())? {
+                    inner.release(holder, *revision)?;
+                }
+                return Ok(Answer::Done);
             }
-            _ => Err(mismatched_reply()),
+            Call::Update { update, .. } if has_deadline(update) => inner.update_time()?,
+            Call::Lookup {
+                lookup: ReadRequest::TimesToLive(_) | ReadRequest::Lease(_) | ReadRequest::Deadlines(_),
+                ..
+            } if inner.machine.next_deadline().is_some() => inner.update_time()?,
+            _ => {}
         }
-    }
-
-    async fn release(&self, revision: Revision) -> Result<()> {
-        let mut inner = self.lock();
-        inner.expire()?;
-        if let Some(holder) = inner.deadlines.release_of(self.user, revision, &self.users.table())? {
-            inner.query(&encode_query_of(holder, &Query::Release(revision)))?;
+        let hold = call.hold();
+        let answer = match command::encode_call(call, Some(self.user), self.user, self.session_limits)? {
+            EncodedCall::Command(command, decode) => decode(&inner.apply(Entry::command(command))?)?,
+            EncodedCall::Query(query, at, decode) => {
+                if let Some(revision) = at.revision() {
+                    inner.deadlines.touch_of(self.user, revision, Instant::now().into_std());
+                }
+                decode(&inner.machine.query(&query).map_err(storage_error)?)?
+            }
+        };
+        if let Some((revision, hold)) = answer.held_revision().zip(hold) {
+            inner.deadlines.hold_of(self.user, revision, hold, Instant::now().into_std());
         }
-        Ok(())
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        match self.propose(&Command::OpenSession { limits: self.session_limits })? {
-            CommandReply::SessionOpened(session) => Ok(session),
-            _ => Err(mismatched_reply()),
-        }
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        self.propose(&Command::CloseSession { session }).map(drop)
-    }
-
-    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
-        self.limits.check_update(&update)?;
-        let mut inner = self.lock();
-        inner.expire()?;
-        if has_deadline(&update) {
-            inner.update_time()?;
-        }
-        let command = command::encode_update_of(Some(self.user), &update, once);
-        command::decode_updated(&inner.apply(Entry::command(command))?)
-    }
-
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
-        let mut inner = self.lock();
-        inner.begin_read(self.user, at)?;
-        let needs_time =
-            matches!(lookup, ReadRequest::TimesToLive(_) | ReadRequest::Lease(_) | ReadRequest::Deadlines(_));
-        if needs_time && inner.machine.next_deadline().is_some() {
-            inner.update_time()?;
-        }
-        let query = command::encode_lookup_of(self.user, at.revision(), &lookup);
-        let read = command::decode_found(&inner.machine.query(&query).map_err(storage_error)?)?;
-        if let (ReadRequest::Open { hold, .. }, ReadResponse::Opened(ScanPage { more: true, .. })) =
-            (lookup, &read.value)
-        {
-            inner.deadlines.hold_of(self.user, read.revision, hold, Instant::now().into_std());
-        }
-        Ok(read)
+        Ok(answer)
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
@@ -297,10 +219,6 @@ fn has_deadline(update: &WriteRequest) -> bool {
 /// Converts an error of the map. A map in memory returns none.
 fn storage_error(error: StorageError) -> Error {
     Error::Unknown(error.to_string())
-}
-
-fn mismatched_reply() -> Error {
-    Error::Protocol("the state machine returned the reply to another kind of request".to_owned())
 }
 
 #[cfg(test)]

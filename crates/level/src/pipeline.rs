@@ -5,90 +5,12 @@ use std::{
     task::{Context, Poll},
 };
 
-use bytes::Bytes;
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 
-use crate::{
-    Committed, Error, IdempotencyKey, Kv, ReadAt, ReadRequest, ReadResponse, Result, ScanPage, ScanSpec, Txn, Value,
-    Versioned, WriteRequest, WriteResponse,
-};
+use crate::{Answer, Call, Kv, Result};
 
 /// Maximum number of answers that [`KvPipeline`] returns at once. Each of them may be large.
 const ANSWERS_MAX: usize = 16;
-
-/// Call of a [`Kv`](crate::Kv) method, as a value.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Call {
-    /// [`Kv::get_many`](crate::Kv::get_many).
-    GetMany {
-        /// Consistency of the read.
-        at: ReadAt,
-        /// Keys to read.
-        keys: Vec<Bytes>,
-    },
-    /// [`Kv::contains_many`](crate::Kv::contains_many).
-    ContainsMany {
-        /// Consistency of the read.
-        at: ReadAt,
-        /// Keys to look for.
-        keys: Vec<Bytes>,
-    },
-    /// [`Kv::page`](crate::Kv::page).
-    Page {
-        /// Consistency of the read.
-        at: ReadAt,
-        /// Range, order and size of the page.
-        scan: ScanSpec,
-    },
-    /// [`Kv::commit`](crate::Kv::commit).
-    Commit {
-        /// The transaction.
-        txn: Txn,
-        /// Idempotency key of the transaction.
-        once: Option<IdempotencyKey>,
-    },
-    /// [`Kv::update`](crate::Kv::update).
-    Update {
-        /// The update.
-        update: WriteRequest,
-        /// Idempotency key of the update.
-        once: Option<IdempotencyKey>,
-    },
-    /// [`Kv::lookup`](crate::Kv::lookup).
-    Lookup {
-        /// Consistency of the read.
-        at: ReadAt,
-        /// The request.
-        lookup: ReadRequest,
-    },
-    /// A write that takes effect only after an earlier write of its session, and fails with [`Error::Unavailable`] otherwise.
-    /// It needs a pipeline that [supports ordering](Pipeline::supports_order).
-    After {
-        /// Sequence number of the earlier write, which must be above the session's floor.
-        previous: u64,
-        /// A `Commit` or an `WriteRequest` with an idempotency key.
-        write: Box<Call>,
-    },
-}
-
-/// Result of a [`Call`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Answer {
-    /// Result of `GetMany`.
-    Values(Versioned<Vec<Option<Value>>>),
-    /// Result of `ContainsMany`.
-    Contained(Versioned<Vec<bool>>),
-    /// Result of `Page`.
-    Page(Versioned<ScanPage>),
-    /// Result of `Commit`.
-    Committed(Committed),
-    /// Result of `WriteRequest`.
-    Updated(WriteResponse),
-    /// Result of `ReadRequest`.
-    Found(Versioned<ReadResponse>),
-}
 
 /// Keeps many calls in flight from one task. [`Kv::pipeline`](crate::Kv::pipeline) returns one.
 ///
@@ -127,7 +49,7 @@ impl KvPipeline {
 impl Pipeline for KvPipeline {
     fn push(&mut self, number: u64, call: Call) {
         let kv = self.kv.clone();
-        self.calls.push(Box::pin(async move { (number, perform(&*kv, call).await) }));
+        self.calls.push(Box::pin(async move { (number, kv.call(call).await) }));
     }
 
     fn submit(&mut self) {}
@@ -147,24 +69,14 @@ impl Pipeline for KvPipeline {
     }
 }
 
-async fn perform(kv: &dyn Kv, call: Call) -> Result<Answer> {
-    match call {
-        Call::GetMany { at, keys } => kv.get_many(at, keys).await.map(Answer::Values),
-        Call::ContainsMany { at, keys } => kv.contains_many(at, keys).await.map(Answer::Contained),
-        Call::Page { at, scan } => kv.page(at, scan).await.map(Answer::Page),
-        Call::Commit { txn, once } => kv.commit(txn, once).await.map(Answer::Committed),
-        Call::Update { update, once } => kv.update(update, once).await.map(Answer::Updated),
-        Call::Lookup { at, lookup } => kv.lookup(at, lookup).await.map(Answer::Found),
-        Call::After { .. } => Err(Error::Unsupported("this store cannot order pipelined writes".to_owned())),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::task::Waker;
 
+    use bytes::Bytes;
+
     use super::*;
-    use crate::MemoryKv;
+    use crate::{MemoryKv, ReadAt};
 
     #[test]
     fn each_call_gets_one_answer_and_few_come_at_once() {

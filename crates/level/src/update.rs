@@ -240,6 +240,13 @@ pub struct Outcome {
     pub results: Vec<StepResult>,
 }
 
+impl Outcome {
+    /// Returns `true` if every condition held and the `then` branch ran, or `false` if `otherwise` ran.
+    pub fn succeeded(&self) -> bool {
+        self.held
+    }
+}
+
 /// Read request of [`Kv::lookup`](crate::Kv::lookup).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -295,6 +295,8 @@ impl User {
             Call::Update { update, .. } => self.check_update(update),
             Call::Lookup { lookup, .. } => self.check_lookup(lookup),
             Call::After { write, .. } => self.check_call(write),
+            Call::Snapshot { .. } | Call::Release(_) => self.check_reader(),
+            Call::OpenSession | Call::CloseSession(_) => self.check_writer(),
         }
     }
 }

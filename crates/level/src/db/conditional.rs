@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Level, WriteBatch, steps::copy, store::mismatched, write::committed};
-use crate::{Committed, Condition, Expiry, Outcome, ReadRequest, ReadResponse, Result, Revision, Step, Transaction};
+use super::{Level, WriteBatch, steps::copy};
+use crate::{Committed, Condition, Expiry, Outcome, ReadRequest, Result, Revision, Step, Transaction};
 
 impl Level {
     /// Sets a key that expires: after a [`Duration`], or with a [`Lease`](crate::Lease). A later write without an expiry makes it permanent.
@@ -18,9 +18,7 @@ impl Level {
         value: impl AsRef<[u8]>,
         expiry: impl Into<Expiry>,
     ) -> Result<Revision> {
-        let mut batch = WriteBatch::new();
-        batch.put_with(key, value, expiry);
-        Ok(self.write(batch).await?.revision)
+        Ok(self.store().write(&self.hooks, vec![Step::put_with(key, value, expiry)]).await?.revision)
     }
 
     /// Returns the time until a key expires. Returns `None` if it does not expire, or does not exist.
@@ -28,10 +26,8 @@ impl Level {
     /// # Errors
     /// As for [`Level::get`].
     pub async fn time_to_live(&self, key: impl AsRef<[u8]>) -> Result<Option<Duration>> {
-        match self.store().lookup(self.reader.at, ReadRequest::TimesToLive(vec![copy(key)])).await? {
-            ReadResponse::TimesToLive(times) => Ok(times.first().copied().flatten().flatten()),
-            _ => Err(mismatched()),
-        }
+        let response = self.store().lookup(self.reader.at, ReadRequest::TimesToLive(vec![copy(key)])).await?;
+        Ok(Vec::try_from(response)?.pop().flatten().flatten())
     }
 
     /// Sets a key if it does not exist. Returns the revision of the write, or `None` if the key exists.
@@ -60,7 +56,7 @@ impl Level {
     pub(crate) async fn put_if(&self, condition: Condition, key: Bytes, value: Bytes) -> Result<Option<Revision>> {
         let then = vec![Step::Put { key, value, expiry: Expiry::Never }];
         let outcome = self.transact(Transaction { conditions: vec![condition], then, otherwise: Vec::new() }).await?;
-        Ok(outcome.held.then_some(outcome.revision))
+        Ok(outcome.succeeded().then_some(outcome.revision))
     }
 
     /// Commits all changes of a batch together, if all conditions hold. Otherwise returns `None`.
@@ -74,7 +70,7 @@ impl Level {
     ) -> Result<Option<Committed>> {
         let conditions = conditions.into_iter().collect();
         let outcome = self.transact(Transaction { conditions, ..batch.into() }).await?;
-        Ok(outcome.held.then(|| committed(&outcome)))
+        Ok(outcome.succeeded().then(|| Committed::from(&outcome)))
     }
 
     /// Executes a conditional transaction, with steps for both cases and with reads.

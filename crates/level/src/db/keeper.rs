@@ -179,8 +179,9 @@ async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
 }
 
 fn renewed_leases(response: Result<WriteResponse>, expected: usize) -> Result<Vec<bool>> {
-    match response? {
-        WriteResponse::KeptAlive(renewed) if renewed.len() == expected => Ok(renewed),
-        _ => Err(Error::Unknown("the response belongs to another kind of request".to_owned())),
+    let renewed: Vec<bool> = response?.try_into()?;
+    if renewed.len() != expected {
+        return Err(Error::Unknown(format!("renewing {expected} leases returned {} results", renewed.len())));
     }
+    Ok(renewed)
 }

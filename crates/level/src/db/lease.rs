@@ -8,12 +8,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{
-    Level,
-    store::{Store, mismatched},
-    write::mismatched_update,
-};
-use crate::{Error, Expiry, LeaseId, LeaseStatus, ReadRequest, ReadResponse, Result, WriteRequest, WriteResponse};
+use super::{Level, store::Store};
+use crate::{Error, Expiry, LeaseId, LeaseStatus, ReadAt, ReadRequest, Result, WriteRequest};
 
 /// Handle of a lease. Keys that are [written with it](Level::put_with) are deleted when it expires or is revoked.
 ///
@@ -73,10 +69,8 @@ impl Level {
     /// As for [`Level::write`].
     pub async fn grant(&self, ttl: Duration) -> Result<Lease> {
         let sent = Instant::now();
-        match self.store().update(WriteRequest::Grant(ttl)).await? {
-            WriteResponse::Granted(id) => Ok(Lease::new(self.store().clone(), id, ttl, after(sent, ttl))),
-            _ => Err(mismatched_update()),
-        }
+        let id = self.store().update(WriteRequest::Grant(ttl)).await?.try_into()?;
+        Ok(Lease::new(self.store().clone(), id, ttl, after(sent, ttl)))
     }
 
     /// Returns a handle of an existing lease, or `None` if it has expired.
@@ -85,15 +79,9 @@ impl Level {
     /// As for [`Level::get`].
     pub async fn lease(&self, id: LeaseId) -> Result<Option<Lease>> {
         let sent = Instant::now();
-        let status = self.lease_status(id).await?;
+        let status: Option<LeaseStatus> =
+            self.store().lookup(self.reader.at, ReadRequest::Lease(id)).await?.try_into()?;
         Ok(status.map(|status| Lease::new(self.store().clone(), id, status.ttl, after(sent, status.remaining))))
-    }
-
-    async fn lease_status(&self, id: LeaseId) -> Result<Option<LeaseStatus>> {
-        match self.store().lookup(self.reader.at, ReadRequest::Lease(id)).await? {
-            ReadResponse::Lease(status) => Ok(status),
-            _ => Err(mismatched()),
-        }
     }
 }
 
@@ -120,17 +108,13 @@ impl Lease {
     pub async fn keep_alive(&self) -> Result<()> {
         let LeaseState { store, id, .. } = &*self.state;
         let sent = Instant::now();
-        match store.retry(|| store.kv().update(WriteRequest::KeepAlive(vec![*id]), None)).await? {
-            WriteResponse::KeptAlive(renewed) if renewed == [true] => {
-                self.state.renewed(sent);
-                Ok(())
-            }
-            WriteResponse::KeptAlive(_) => {
-                self.state.ended();
-                Err(Error::LeaseExpired(*id))
-            }
-            _ => Err(mismatched()),
+        let response = store.retry(|| store.kv().update(WriteRequest::KeepAlive(vec![*id]), None)).await?;
+        if Vec::<bool>::try_from(response)? != [true] {
+            self.state.ended();
+            return Err(Error::LeaseExpired(*id));
         }
+        self.state.renewed(sent);
+        Ok(())
     }
 
     /// Renews the lease in the background, until this handle and its clones are dropped.
@@ -167,10 +151,7 @@ impl Lease {
     /// # Errors
     /// As for [`Level::get`].
     pub async fn status(&self) -> Result<Option<LeaseStatus>> {
-        match self.state.store.lookup(crate::ReadAt::Linearizable, ReadRequest::Lease(self.id())).await? {
-            ReadResponse::Lease(status) => Ok(status),
-            _ => Err(mismatched()),
-        }
+        self.state.store.lookup(ReadAt::Linearizable, ReadRequest::Lease(self.id())).await?.try_into()
     }
 
     /// Ends the lease, and deletes its keys. Returns their number.
@@ -180,10 +161,7 @@ impl Lease {
     pub async fn revoke(self) -> Result<u64> {
         let revoked = self.state.store.update(WriteRequest::Revoke(self.id())).await?;
         self.state.ended();
-        match revoked {
-            WriteResponse::Revoked(keys) => Ok(keys),
-            _ => Err(mismatched_update()),
-        }
+        revoked.try_into()
     }
 }
 

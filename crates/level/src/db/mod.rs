@@ -44,7 +44,7 @@ pub(crate) use self::{hooks::Hooks, steps::copy, store::Reader};
 
 use self::{snapshot::PinnedRevision, store::Store};
 use crate::{
-    Codec, Committed, Error, KeyCodec, KeyRange, Kv, Op, ReadAt, ReadRequest, ReadResponse, Result, Revision, Sublevel,
+    Codec, Committed, Error, KeyCodec, KeyRange, Kv, ReadAt, ReadRequest, Result, Revision, Step, Sublevel,
     SublevelPath, Value, Versioned,
 };
 
@@ -187,8 +187,7 @@ impl Level {
     pub async fn count(&self, range: impl Into<KeyRange>) -> Result<u64> {
         let range = range.into();
         match self.store().lookup(self.reader.at, ReadRequest::Count(range.clone())).await {
-            Ok(ReadResponse::Count(keys)) => Ok(keys),
-            Ok(_) => Err(store::mismatched()),
+            Ok(response) => response.try_into(),
             // A node counts a limited number of keys at once, and an old one counts none. A scan always works.
             Err(Error::LimitExceeded { .. } | Error::Unsupported(_)) => {
                 let mut keys = Scan::<(Bytes, Bytes)>::new(self.reader.clone(), Ok(range), Bytes::new()).keys();
@@ -206,8 +205,7 @@ impl Level {
     /// # Errors
     /// As for [`Level::write`].
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Revision> {
-        let put = Op::Put { key: copy(key), value: copy(value) };
-        Ok(self.write(WriteBatch::single(put)).await?.revision)
+        Ok(self.store().write(&self.hooks, vec![Step::put(key, value)]).await?.revision)
     }
 
     /// Removes a key. Returns the revision of the write. Removing an absent key is not an error.
@@ -215,7 +213,7 @@ impl Level {
     /// # Errors
     /// As for [`Level::write`].
     pub async fn del(&self, key: impl AsRef<[u8]>) -> Result<Revision> {
-        Ok(self.write(WriteBatch::single(Op::Delete { key: copy(key) })).await?.revision)
+        Ok(self.store().write(&self.hooks, vec![Step::del(key)]).await?.revision)
     }
 
     /// Adds to the 64-bit decimal integer at a key, and returns the sum. An absent key counts as 0.
@@ -223,8 +221,7 @@ impl Level {
     /// # Errors
     /// [`Error::NotAnInteger`] if the value is not such an integer, or the sum does not fit. Otherwise as for [`Level::write`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
-        let increment = Op::Increment { key: copy(key), by };
-        let sum = self.write(WriteBatch::single(increment)).await?.integers.first().copied();
+        let sum = self.store().write(&self.hooks, vec![Step::increment(key, by)]).await?.integers.first().copied();
         sum.ok_or_else(|| Error::Unknown("the response to an increment has no sum".to_owned()))
     }
 
@@ -238,7 +235,7 @@ impl Level {
     /// # Errors
     /// [`Error::Unknown`] or [`Error::SessionExpired`] if the batch may have taken effect. After any other error it had no effect.
     pub async fn write(&self, batch: WriteBatch) -> Result<Committed> {
-        self.store().write(&self.hooks, batch).await
+        self.store().write(&self.hooks, batch.into_steps()).await
     }
 
     /// Returns a scan of the keys in `range`, in ascending order.

@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::{
     retry::{Attempts, HandleOptions},
     session::{AbandonedWrite, SequencedWrite, Sessions, is_session_full},
-    write::{mismatched_update, unknown_after},
+    write::unknown_after,
 };
 use crate::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, WriteRequest, WriteResponse};
 
@@ -83,10 +83,8 @@ impl OrderedWriter {
         let (mut pipeline, mut answers) = (self.pipeline(), Vec::new());
         pipeline.push(0, Call::Update { update, once: None });
         poll_fn(|cx| pipeline.poll_answers(cx, &mut answers)).await;
-        match answers.pop().map(|(_, answer)| answer).transpose()? {
-            Some(Answer::Updated(updated)) => Ok(updated),
-            _ => Err(mismatched_update()),
-        }
+        let Some((_, answer)) = answers.pop() else { unreachable!("a pipeline is ready only with an answer") };
+        answer?.try_into()
     }
 
     /// Waits until no write with an unknown outcome can take effect any more. Writes do this themselves; call it before a read.
@@ -162,10 +160,7 @@ impl Write {
     /// Returns the call for the next attempt.
     fn attempt(&mut self, previous: Option<u64>) -> Call {
         (self.state, self.has_previous) = (State::InFlight, previous.is_some());
-        let mut call = self.call.clone();
-        if let Call::Commit { once, .. } | Call::Update { once, .. } = &mut call {
-            *once = Some(self.sequence.once());
-        }
+        let call = self.call.clone().with_idempotency_key(self.sequence.idempotency_key());
         match previous {
             Some(previous) => Call::After { previous, write: Box::new(call) },
             None => call,

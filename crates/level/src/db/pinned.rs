@@ -5,9 +5,8 @@ use std::{ops::Deref, time::Duration};
 use super::{
     Level,
     snapshot::{PinnedRevision, Snapshot},
-    write::mismatched_update,
 };
-use crate::{Result, Revision, WriteRequest, WriteResponse};
+use crate::{Result, Revision, WriteRequest};
 
 /// [`Snapshot`] that all nodes have, so that it outlives each of them. It ends after the time of [`Level::pin`], not when it is dropped.
 ///
@@ -23,10 +22,7 @@ impl Level {
     /// # Errors
     /// As for [`Level::write`].
     pub async fn pin(&self, hold: Duration) -> Result<Pinned> {
-        match self.store().update(WriteRequest::Pin { hold, revision: None }).await? {
-            WriteResponse::Pinned(revision) => Ok(self.pinned(revision)),
-            _ => Err(mismatched_update()),
-        }
+        Ok(self.pinned(self.store().update(WriteRequest::Pin { hold, revision: None }).await?.try_into()?))
     }
 
     /// Opens the snapshot at a revision that [`Level::pin`] has pinned. Makes no request: reads return [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the pin has ended.

@@ -12,7 +12,7 @@ use super::{
     keeper::Keeper,
     retry::{Attempts, HandleOptions},
 };
-use crate::{Error, IdempotencyKey, Kv, Result, SessionId, Txn};
+use crate::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
 
 /// Maximum distance between the floor and the sequence number of a new write. Replicas must keep at least as many results for a session.
 const WINDOW: u64 = 512;
@@ -166,7 +166,7 @@ impl Pool {
     /// Without the check, the next write would find this out, and nobody could know whether it took effect.
     async fn check(&self, kv: &dyn Kv, session: &Arc<Session>, attempts: &mut Attempts) -> Result<()> {
         let write = session.begin(&mut session.sequences());
-        match attempts.retry(|| kv.commit(Txn::default(), Some(write.once()))).await {
+        match attempts.retry(|| kv.call(Call::write(Vec::new(), Some(write.idempotency_key())))).await {
             Ok(_) => session.sequences().last_used = Instant::now(),
             Err(Error::SessionExpired(_)) => self.forget(&write),
             Err(error) => return Err(error),
@@ -270,7 +270,7 @@ pub(super) struct SequencedWrite {
 
 impl SequencedWrite {
     /// Returns the idempotency key for the next attempt, with the current floor.
-    pub(super) fn once(&self) -> IdempotencyKey {
+    pub(super) fn idempotency_key(&self) -> IdempotencyKey {
         let floor = self.session.sequences().floor;
         IdempotencyKey { session: self.session.id, sequence: self.sequence, floor }
     }
@@ -338,14 +338,14 @@ mod tests {
         let second = begin(&session).unwrap();
         let third = begin(&session).unwrap();
         assert_eq!((first.sequence, second.sequence, third.sequence), (1, 2, 3));
-        assert_eq!(third.once().floor, 0);
+        assert_eq!(third.idempotency_key().floor, 0);
         drop(second);
-        assert_eq!(third.once().floor, 0, "the first write is still pending");
+        assert_eq!(third.idempotency_key().floor, 0, "the first write is still pending");
         drop(first);
-        assert_eq!(third.once().floor, 2);
+        assert_eq!(third.idempotency_key().floor, 2);
         drop(third);
         let fourth = begin(&session).unwrap();
-        assert_eq!((fourth.sequence, fourth.once().floor), (4, 3));
+        assert_eq!((fourth.sequence, fourth.idempotency_key().floor), (4, 3));
     }
 
     #[test]

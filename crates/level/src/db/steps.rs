@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{Condition, Expiry, KeyRange, LeaseId, Op, Revision, Step};
+use crate::{Condition, Expiry, KeyRange, LeaseId, Revision, Step};
 
 /// Copies bytes of any type.
 pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
@@ -86,32 +86,6 @@ impl Step {
             Step::Get(_) | Step::Clear { .. } => None,
         }
     }
-}
-
-impl From<Op> for Step {
-    fn from(op: Op) -> Step {
-        match op {
-            Op::Put { key, value } => Step::Put { key, value, expiry: Expiry::Never },
-            Op::Delete { key } => Step::Delete(key),
-            Op::Increment { key, by } => Step::Increment(key, by),
-        }
-    }
-}
-
-/// Converts steps to the operations that every cluster supports. Returns the steps if one of them is no such operation.
-pub(super) fn plain_ops(steps: Vec<Step>) -> Result<Vec<Op>, Vec<Step>> {
-    let is_plain =
-        |step: &Step| matches!(step, Step::Put { expiry: Expiry::Never, .. } | Step::Delete(_) | Step::Increment(..));
-    if !steps.iter().all(is_plain) {
-        return Err(steps);
-    }
-    let op = |step| match step {
-        Step::Put { key, value, .. } => Some(Op::Put { key, value }),
-        Step::Delete(key) => Some(Op::Delete { key }),
-        Step::Increment(key, by) => Some(Op::Increment { key, by }),
-        _ => None,
-    };
-    Ok(steps.into_iter().filter_map(op).collect())
 }
 
 impl From<Duration> for Expiry {

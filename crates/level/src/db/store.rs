@@ -90,11 +90,6 @@ impl Store {
     }
 }
 
-/// Returns the error for a response to another kind of read.
-pub(super) fn mismatched() -> Error {
-    Error::Protocol("the response belongs to another kind of request".to_owned())
-}
-
 /// View of the store for reads: with some consistency, or at a revision that cannot vanish.
 #[derive(Clone)]
 pub(crate) struct Reader {
@@ -145,10 +140,9 @@ impl Reader {
 
     pub(super) async fn times_to_live(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Option<Duration>>>> {
         let (expected, lookup) = (keys.len(), ReadRequest::TimesToLive(keys));
-        match self.read(|at| self.store.kv().lookup(at, lookup.clone())).await? {
-            ReadResponse::TimesToLive(times) => check_count(expected, times.len()).map(|()| times),
-            _ => Err(mismatched()),
-        }
+        let ttls: Vec<_> = self.read(|at| self.store.kv().lookup(at, lookup.clone())).await?.try_into()?;
+        check_count(expected, ttls.len())?;
+        Ok(ttls)
     }
 
     pub(super) async fn page(&self, scan: ScanSpec) -> Result<ScanPage> {
@@ -161,15 +155,13 @@ impl Reader {
         let hold = store.options.hold;
         let lookup = ReadRequest::Open { scan: scan.clone(), hold };
         if !store.skips_open() {
-            let pin_if_more = |found: Versioned<ReadResponse>| match found.value {
-                ReadResponse::Opened(page) => {
-                    let pin = page.more.then(|| PinnedRevision::new(store.clone(), found.revision, false));
-                    Ok(Versioned { value: (page, pin), revision: found.revision })
-                }
-                _ => Err(mismatched()),
+            let lookup = &lookup;
+            let request = |at| async move {
+                let Versioned { value, revision } = store.kv().lookup(at, lookup.clone()).await?;
+                let page = ScanPage::try_from(value)?;
+                let pin = page.more.then(|| PinnedRevision::new(store.clone(), revision, false));
+                Ok(Versioned { value: (page, pin), revision })
             };
-            let (lookup, pin_if_more) = (&lookup, &pin_if_more);
-            let request = |at| async move { pin_if_more(store.kv().lookup(at, lookup.clone()).await?) };
             match store.read(self.at, request).await {
                 Err(Error::Unsupported(_)) => store.scans_without_open.store(SCANS_WITHOUT_OPEN, Ordering::Relaxed),
                 opened => return Ok(opened?.value),

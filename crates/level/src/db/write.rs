@@ -1,40 +1,21 @@
-//! The way of a write: hooks, the choice of a request that the cluster supports, and attempts until the outcome is known.
+//! The write path: hooks, then retries until the outcome is known.
 
-use std::{future::Future, time::Duration};
+use std::time::Duration;
 
-use super::{hooks::Hooks, retry::Attempts, session::is_session_full, steps::plain_ops, store::Store};
-use crate::{
-    Committed, Error, IdempotencyKey, Op, Outcome, Result, Step, StepResult, Transaction, Txn, WriteBatch,
-    WriteRequest, WriteResponse,
-};
+use super::{hooks::Hooks, retry::Attempts, session::is_session_full, store::Store};
+use crate::{Answer, Call, Committed, Error, Outcome, Result, Step, Transaction, WriteRequest, WriteResponse};
 
 /// Pause before a write is repeated whose session had no room for the reply.
 const FULL_SESSION_PAUSE: Duration = Duration::from_millis(20);
 
 impl Store {
-    /// Commits a batch, and runs the hooks.
-    pub(crate) async fn write(&self, hooks: &Hooks, batch: WriteBatch) -> Result<Committed> {
-        if hooks.is_empty() {
-            return self.commit(batch.into_ops()).await;
-        }
-        let steps = hooks.before(batch.into_steps())?;
-        let committed = self.commit(plain_ops(steps.clone())).await?;
-        hooks.after(committed.revision, &steps);
-        Ok(committed)
-    }
-
-    /// Commits changes: as operations, which every cluster supports, or as steps if they are no operations.
-    async fn commit(&self, changes: std::result::Result<Vec<Op>, Vec<Step>>) -> Result<Committed> {
-        let ops = match changes {
-            Ok(ops) => ops,
-            Err(then) => {
-                let transaction = Transaction { then, ..Transaction::default() };
-                return Ok(committed(&self.execute(transaction).await?));
-            }
-        };
-        let txn = Txn { ops };
-        let committed = self.send(|once| self.kv().commit(txn.clone(), Some(once))).await?;
+    /// Applies steps unconditionally, and runs the hooks.
+    pub(crate) async fn write(&self, hooks: &Hooks, steps: Vec<Step>) -> Result<Committed> {
+        let steps = hooks.before(steps)?;
+        let written = if hooks.is_empty() { Vec::new() } else { steps.clone() };
+        let committed: Committed = self.send(Call::write(steps, None)).await?.try_into()?;
         self.saw(committed.revision);
+        hooks.after(committed.revision, &written);
         Ok(committed)
     }
 
@@ -46,40 +27,34 @@ impl Store {
         transaction.then = hooks.before(transaction.then)?;
         transaction.otherwise = hooks.before(transaction.otherwise)?;
         let outcome = self.execute(transaction.clone()).await?;
-        hooks.after(outcome.revision, if outcome.held { &transaction.then } else { &transaction.otherwise });
+        hooks.after(outcome.revision, if outcome.succeeded() { &transaction.then } else { &transaction.otherwise });
         Ok(outcome)
     }
 
     async fn execute(&self, transaction: Transaction) -> Result<Outcome> {
-        match self.update(WriteRequest::Transaction(transaction)).await? {
-            WriteResponse::Transaction(outcome) => {
-                self.saw(outcome.revision);
-                Ok(outcome)
-            }
-            _ => Err(mismatched_update()),
-        }
+        let outcome: Outcome = self.update(WriteRequest::Transaction(transaction)).await?.try_into()?;
+        self.saw(outcome.revision);
+        Ok(outcome)
     }
 
-    /// Sends a state-changing request, which takes effect once.
+    /// Sends a write request, which is applied at most once.
     pub(super) async fn update(&self, update: WriteRequest) -> Result<WriteResponse> {
-        self.send(|once| self.kv().update(update.clone(), Some(once))).await
+        self.send(Call::Update { update, once: None }).await?.try_into()
     }
 
-    /// Repeats a write until its outcome is known, or until the deadline. All attempts have the same sequence number, so that the write takes effect once (C22).
-    async fn send<T, F>(&self, attempt: impl Fn(IdempotencyKey) -> F) -> Result<T>
-    where
-        F: Future<Output = Result<T>>,
-    {
+    /// Retries a write until its outcome is known or the deadline passes.
+    /// All attempts share one sequence number, so the write is applied at most once (C22).
+    async fn send(&self, call: Call) -> Result<Answer> {
         let sessions = self.sessions.pool();
         let mut attempts = Attempts::new(&self.options);
         let write = sessions.begin(&**self.kv(), 1, &mut attempts).await?;
         let mut may_have_committed = false;
         loop {
-            let once = write.once();
-            let error = match attempts.call(attempt(once)).await {
+            let key = write.idempotency_key();
+            let error = match attempts.call(self.kv().call(call.clone().with_idempotency_key(key))).await {
                 Ok(response) => return Ok(response),
                 // The write had no effect. The replies to others are deleted when all earlier writes have ended, so the oldest one would wait in vain.
-                Err(error) if is_session_full(&error) && once.floor + 1 < once.sequence => {
+                Err(error) if is_session_full(&error) && key.floor + 1 < key.sequence => {
                     Error::Busy { retry_after: FULL_SESSION_PAUSE }
                 }
                 Err(error) => error,
@@ -106,21 +81,7 @@ impl Store {
     }
 }
 
-/// Returns the result of a transaction in the form of [`Kv::commit`](crate::Kv::commit).
-pub(super) fn committed(outcome: &Outcome) -> Committed {
-    let integers = outcome.results.iter().filter_map(|result| match result {
-        StepResult::Integer(sum) => Some(*sum),
-        _ => None,
-    });
-    Committed { revision: outcome.revision, integers: integers.collect() }
-}
-
 /// Returns the error for a write whose last attempt failed after an earlier one may have committed.
 pub(super) fn unknown_after(error: &Error) -> Error {
     Error::Unknown(format!("an earlier attempt got no response, and the last one failed: {error}"))
-}
-
-/// Returns the error for a response to another kind of update. The update may have taken effect.
-pub(super) fn mismatched_update() -> Error {
-    Error::Unknown("the response belongs to another kind of request".to_owned())
 }

@@ -3,6 +3,7 @@ use std::time::Duration;
 use futures_util::{FutureExt, StreamExt};
 
 use super::*;
+use crate::*;
 use crate::{
     Change, Changes, Condition, Expiry, KeyRange, LeaseId, LeaseStatus, Outcome, Step, StepResult, Transaction,
 };

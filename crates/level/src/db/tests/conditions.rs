@@ -106,7 +106,7 @@ async fn old_store_rejects_new_operations_and_executes_the_others() {
 }
 
 #[test]
-#[should_panic(expected = "is no `Txn`")]
+#[should_panic(expected = "cannot hold an expiry")]
 fn batch_with_an_expiry_does_not_lose_it() {
     let mut batch = WriteBatch::new();
     batch.put("a", "1").put_with("b", "2", LONG);
