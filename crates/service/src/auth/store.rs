@@ -4,18 +4,14 @@
 //! The store itself tracks who owns snapshots, pins, sessions and leases.
 
 use std::{
-    future,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
-use bytes::Bytes;
 use coracle::level::{
-    Answer, Call, ChangeStream, Changes, Committed, Error, IdempotencyKey, KeyRange, Kv, Pipeline, ReadAt, ReadRequest,
-    ReadResponse, Result, Revision, ScanPage, ScanSpec, SessionId, Txn, User, Value, Versioned, WatchSpec,
-    WriteRequest, WriteResponse, ended_watch,
+    Answer, Call, ChangeStream, Changes, Error, KeyRange, Kv, Pipeline, ReadResponse, Result, User, Versioned,
+    WatchSpec, ended_watch, store,
 };
 use futures_util::{Stream, future::BoxFuture};
 
@@ -31,18 +27,6 @@ impl CheckedKv {
     pub(super) fn new(caller: Caller, kv: Arc<dyn Kv>) -> CheckedKv {
         CheckedKv { caller, kv }
     }
-
-    /// Checks a call. Returns the user.
-    fn check(&self, check: impl FnOnce(&User) -> Result<()>) -> Result<Arc<User>> {
-        let user = self.caller.user()?;
-        check(&user)?;
-        Ok(user)
-    }
-
-    /// Returns the result of a read if the user is still the same.
-    fn confirm<T>(&self, user: &Arc<User>, read: T) -> Result<T> {
-        if is_same(&self.caller, user) { Ok(read) } else { Err(changed()) }
-    }
 }
 
 /// Returns whether the roles of a caller are still those with which a read was checked. Otherwise the read could show writes that the user may not see.
@@ -54,62 +38,24 @@ fn changed() -> Error {
     Error::Unavailable("the user has changed during the call".to_owned())
 }
 
-/// Checks the keys of a lease, which are a result of the lookup.
-fn check_found(user: &User, read: &Versioned<ReadResponse>) -> Result<()> {
-    if let ReadResponse::Lease(Some(lease)) = &read.value { user.check_keys(&lease.keys) } else { Ok(()) }
+/// Checks the answer to a read. `is_same_user` reports whether the caller still has the roles that allowed the read.
+fn check_answer(user: &User, answer: &Answer, is_same_user: impl FnOnce() -> bool) -> Result<()> {
+    match answer {
+        // A lease's keys are known only from the answer.
+        Answer::Found(Versioned { value: ReadResponse::Lease(Some(lease)), .. }) => user.check_keys(&lease.keys)?,
+        Answer::Values(_) | Answer::Contained(_) | Answer::Page(_) | Answer::Found(_) => {}
+        _ => return Ok(()),
+    }
+    if is_same_user() { Ok(()) } else { Err(changed()) }
 }
 
-#[tonic::async_trait]
-impl Kv for CheckedKv {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        let user = self.check(|user| user.check_keys(&keys))?;
-        self.confirm(&user, self.kv.get_many(at, keys).await?)
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        let user = self.check(|user| user.check_keys(&keys))?;
-        self.confirm(&user, self.kv.contains_many(at, keys).await?)
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
-        let user = self.check(|user| user.check_scan(&scan))?;
-        self.confirm(&user, self.kv.page(at, scan).await?)
-    }
-
-    /// Returns the future of the store as it is. An `async fn` would allocate a second one for each write.
-    fn commit<'life0, 'async_trait>(
-        &'life0 self,
-        txn: Txn,
-        once: Option<IdempotencyKey>,
-    ) -> BoxFuture<'async_trait, Result<Committed>>
-    where
-        'life0: 'async_trait,
-        Self: 'async_trait,
-    {
-        match self.check(|user| user.check_txn(&txn)) {
-            Ok(_) => self.kv.commit(txn, once),
-            Err(error) => Box::pin(future::ready(Err(error))),
-        }
-    }
-
-    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
-        self.check(User::check_reader)?;
-        self.kv.snapshot(hold).await
-    }
-
-    async fn release(&self, revision: Revision) -> Result<()> {
-        self.check(User::check_reader)?;
-        self.kv.release(revision).await
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        self.check(User::check_writer)?;
-        self.kv.open_session().await
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        self.check(User::check_writer)?;
-        self.kv.close_session(session).await
+impl store::Backend for CheckedKv {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        let user = self.caller.user()?;
+        user.check_call(&call)?;
+        let answer = self.kv.call(call).await?;
+        check_answer(&user, &answer, || is_same(&self.caller, &user))?;
+        Ok(answer)
     }
 
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
@@ -118,22 +64,10 @@ impl Kv for CheckedKv {
         Some(Box::new(CheckedPipeline { caller, pipeline, user: None, in_flight: 0, rejected: Vec::new() }))
     }
 
-    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
-        self.check(|user| user.check_update(&update))?;
-        self.kv.update(update, once).await
-    }
-
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
-        let user = self.check(|user| user.check_lookup(&lookup))?;
-        let read = self.kv.lookup(at, lookup).await?;
-        check_found(&user, &read)?;
-        self.confirm(&user, read)
-    }
-
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         let (caller, range, version) = (self.caller.clone(), spec.range.clone(), self.caller.version());
-        match self.check(|user| user.check_range(&range)) {
-            Ok(_) => {
+        match caller.user().and_then(|user| user.check_range(&range)) {
+            Ok(()) => {
                 let changed = Box::pin(caller.clone().changed(version));
                 Box::pin(CheckedWatch { caller, range, version, changed, changes: Some(self.kv.watch(spec)) })
             }
@@ -202,13 +136,9 @@ impl Pipeline for CheckedPipeline {
         let Some((version, user)) = &self.user else { return Poll::Ready(()) };
         let is_same = self.caller.version() == *version || is_same(&self.caller, user);
         for (_, answer) in &mut answers[before..] {
-            let checked = match answer {
-                Ok(Answer::Committed(_) | Answer::Updated(_)) | Err(_) => continue,
-                Ok(_) if !is_same => Err(changed()),
-                Ok(Answer::Found(read)) => check_found(user, read),
-                Ok(_) => continue,
-            };
-            if let Err(error) = checked {
+            if let Ok(unchecked) = answer
+                && let Err(error) = check_answer(user, unchecked, || is_same)
+            {
                 *answer = Err(error);
             }
         }
@@ -265,7 +195,8 @@ impl Stream for CheckedWatch {
 mod tests {
     use std::future::poll_fn;
 
-    use coracle::level::{KvPipeline, MemoryKv, Op, UserChange, UserCommand, UserRole};
+    use bytes::Bytes;
+    use coracle::level::{KvPipeline, MemoryKv, ReadAt, Revision, Step, UserChange, UserCommand, UserRole};
     use futures_util::{StreamExt, stream};
 
     use super::{super::AccessControl, *};
@@ -303,8 +234,7 @@ mod tests {
         assert!(matches!(answers(&mut pipeline).await[..], [(1, Ok(Answer::Values(_)))]));
 
         pipeline.push(2, read());
-        let put = Op::Put { key: Bytes::from("k"), value: Bytes::new() };
-        pipeline.push(3, Call::Commit { txn: Txn { ops: vec![put] }, once: None });
+        pipeline.push(3, Call::write(vec![Step::put("k", "")], None));
         add_user(&access).await;
         pipeline.push(4, read());
         assert!(matches!(answers(&mut pipeline).await[..], [(4, Err(Error::Unauthenticated(_)))]));
