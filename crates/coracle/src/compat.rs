@@ -3,3 +3,10 @@
 #[doc(hidden)]
 #[deprecated(since = "0.1.2", note = "renamed to `BootstrapMode`")]
 pub use crate::BootstrapMode as FoundingMode;
+use crate::StateEngine;
+
+impl StateEngine {
+    #[doc(hidden)]
+    #[deprecated(since = "0.1.2", note = "renamed to `StateEngine::Disk`")]
+    pub const DISK: StateEngine = StateEngine::Disk;
+}

@@ -28,7 +28,7 @@ mod incomplete_restore;
 mod local_kv;
 mod local_users;
 mod machine;
-#[cfg(feature = "file")]
+#[cfg(feature = "file-redb")]
 mod memory;
 mod metrics;
 mod multi_transport;
@@ -42,8 +42,11 @@ mod prepared;
 mod recorder;
 mod recovery;
 mod runtime;
+mod settings;
+#[cfg(all(feature = "file-redb", feature = "sled"))]
+mod sled_state;
 mod space;
-#[cfg(feature = "file")]
+#[cfg(feature = "file-redb")]
 mod state;
 mod storage_url;
 mod stored_machine;
@@ -56,7 +59,7 @@ pub use error::BuildError;
 pub use groups::{GroupBuilder, Groups, GroupsBuilder};
 pub use incomplete_restore::incomplete_restore;
 pub use local_kv::LocalKv;
-#[cfg(feature = "file")]
+#[cfg(feature = "file-redb")]
 pub use memory::machine_memory;
 pub use metrics::{Labels, Metric, Metrics, Samples};
 pub use node::Node;

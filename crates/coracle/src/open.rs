@@ -8,7 +8,7 @@ use coracle_storage::{Store, files::identity};
 use coracle_storage_redis::{RedisClient, RedisOptions, RedisStore};
 use coracle_transport::{Address, Route, Transport};
 
-#[cfg(feature = "file")]
+#[cfg(feature = "file-redb")]
 use crate::state::DirectoryState;
 use crate::{BuildError, StorageUrl, multi_transport::MultiTransport, storage_url::StateEngine};
 
@@ -69,10 +69,10 @@ pub(crate) fn open_stopped(url: &StorageUrl, options: &StoreOptions) -> Result<O
         return Ok(None);
     }
     match url {
-        #[cfg(feature = "file")]
+        #[cfg(feature = "file-redb")]
         StorageUrl::File { path, .. } if DirectoryState::exists(path)? => {
             use coracle_storage_file::{FileOptions, FileStore};
-            let state = Arc::new(DirectoryState::of_stopped_node(path));
+            let state = Arc::new(DirectoryState::of_stopped_node(path)?);
             Ok(Some(Arc::new(FileStore::open_with(path, FileOptions::default(), state)?)))
         }
         StorageUrl::File { path, .. } => file_store(path, StateEngine::Memory, options).map(Some),
@@ -130,7 +130,7 @@ fn sled_store(path: &Path) -> Result<Arc<dyn Store>, BuildError> {
     Err(BuildError::NotCompiled { what: format!("the storage sled:{}", path.display()), feature: "sled" })
 }
 
-#[cfg(feature = "file")]
+#[cfg(feature = "file-redb")]
 fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     use coracle_storage_file::{FileOptions, FileStore};
     let budget = options.memory_budget.unwrap_or_else(crate::memory::embedded_budget);
@@ -142,14 +142,12 @@ fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result
         options.segment_bytes = (volume.size_bytes / 32).clamp(4 << 20, options.segment_bytes);
     }
     Ok(Arc::new(match state {
-        StateEngine::DISK => {
-            FileStore::open_with(path, options, Arc::new(DirectoryState::new(path).with_budget(budget)))?
-        }
+        StateEngine::Disk => FileStore::open_with(path, options, Arc::new(DirectoryState::new(path, Some(budget))?))?,
         StateEngine::Memory => FileStore::open(path, options, memory_store()?)?,
     }))
 }
 
-#[cfg(not(feature = "file"))]
+#[cfg(not(feature = "file-redb"))]
 fn file_store(path: &Path, _: StateEngine, _: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     Err(BuildError::NotCompiled { what: format!("the storage file:{}", path.display()), feature: "file" })
 }

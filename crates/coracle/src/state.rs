@@ -1,38 +1,33 @@
-//! The key-value data on disk of a store whose log is in plain files.
+//! On-disk key-value data for `file:` storage.
 //!
-//! The database is opened when a group first needs it: state machines that have their state elsewhere need none.
+//! The database is opened lazily, because state machines that keep their state elsewhere do not need one.
 
 use std::{
     fs,
-    io::ErrorKind,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, Instant},
 };
 
-use coracle_core::{GroupId, Index};
-use coracle_storage::{Durability, KvEngine, KvStore, Result, ScanRange, StorageError, Store, files};
+use coracle_core::GroupId;
+use coracle_storage::{Durability, KvEngine, KvStore, Result, StorageError, files};
 use coracle_storage_file::Layout;
 use coracle_storage_redb::{RedbEngine, RedbOptions};
-use coracle_storage_sled::{SledOptions, SledStore};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
+
+use crate::BuildError;
+#[cfg(feature = "sled")]
+use crate::sled_state;
 
 /// Folder of the data in version 1 of the directory.
 const OLD: &str = "state";
 /// File in that folder with the data themselves.
-const SLED_DATA: &str = "db";
+pub(crate) const SLED_DATA: &str = "db";
 /// File of the data in version 2.
 const NEW: &str = "state.redb";
 /// File in the folder of version 1 that marks its data as copied.
-const MIGRATED: &str = "migrated";
+pub(crate) const MIGRATED: &str = "migrated";
 /// Name that migrated data gets before it is deleted.
 const DELETED: &str = "state.migrated";
-/// Rows copied at once.
-const PAGE_ROWS: usize = 4096;
-/// Bytes copied at once.
-const PAGE_BYTES: usize = 4 << 20;
-/// Time between two log lines about progress.
-const PROGRESS: Duration = Duration::from_secs(5);
 
 /// The key-value data in a directory.
 pub(crate) struct DirectoryState {
@@ -45,24 +40,26 @@ pub(crate) struct DirectoryState {
 }
 
 impl DirectoryState {
-    /// Returns the data in the directory `path`. The lock of the log keeps other processes out.
-    pub(crate) fn new(path: &Path) -> DirectoryState {
-        DirectoryState {
+    /// Returns the data in the directory `path`, with `budget` bytes for the page cache and write buffers. The log's lock keeps other processes out.
+    ///
+    /// Without sled, this rejects a directory that still needs migrating. Call it before opening the log, which writes to the directory.
+    pub(crate) fn new(path: &Path, budget: Option<u64>) -> std::result::Result<DirectoryState, BuildError> {
+        if cfg!(not(feature = "sled")) && has_sled_data(path)? {
+            let what = format!("reading the sled data that version 0.1.0 wrote to {}", path.display());
+            return Err(BuildError::NotCompiled { what, feature: "sled" });
+        }
+        let options = budget.map(|bytes| RedbOptions::with_budget(bytes.try_into().unwrap_or(usize::MAX)));
+        Ok(DirectoryState {
             path: path.to_owned(),
             is_kept: false,
-            options: RedbOptions::default(),
+            options: options.unwrap_or_default(),
             engine: Mutex::default(),
-        }
+        })
     }
 
-    /// Sets the memory for the page cache and write buffers.
-    pub(crate) fn with_budget(self, bytes: u64) -> DirectoryState {
-        DirectoryState { options: RedbOptions::with_budget(bytes.try_into().unwrap_or(usize::MAX)), ..self }
-    }
-
-    /// Returns the data of a stopped node. Unlike a start, this neither converts nor replaces them.
-    pub(crate) fn of_stopped_node(path: &Path) -> DirectoryState {
-        DirectoryState { is_kept: true, ..DirectoryState::new(path) }
+    /// Returns a stopped node's data, which is neither migrated nor replaced.
+    pub(crate) fn of_stopped_node(path: &Path) -> std::result::Result<DirectoryState, BuildError> {
+        Ok(DirectoryState { is_kept: true, ..DirectoryState::new(path, None)? })
     }
 
     /// Returns whether a directory has key-value data. A node whose state is in memory has none.
@@ -70,16 +67,11 @@ impl DirectoryState {
         let new = path.join(NEW);
         Ok(files::exists(&new)? || files::exists(&RedbEngine::damaged_path(&new))? || is_sled(&path.join(OLD))?)
     }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Arc<dyn KvEngine>>> {
-        // A panic leaves the engine either open or closed.
-        self.engine.lock()
-    }
 }
 
 impl KvEngine for DirectoryState {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
-        let mut engine = self.lock();
+        let mut engine = self.engine.lock();
         if let Some(open) = &*engine {
             return open.kv(group);
         }
@@ -100,19 +92,19 @@ impl KvEngine for DirectoryState {
     }
 
     fn check_space(&self) -> Result<()> {
-        self.lock().as_ref().map_or(Ok(()), |engine| engine.check_space())
+        self.engine.lock().as_ref().map_or(Ok(()), |engine| engine.check_space())
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        self.lock().as_ref().map_or(0, |engine| engine.unflushed_bytes())
+        self.engine.lock().as_ref().map_or(0, |engine| engine.unflushed_bytes())
     }
 
     fn reusable_bytes(&self) -> u64 {
-        self.lock().as_ref().map_or(0, |engine| engine.reusable_bytes())
+        self.engine.lock().as_ref().map_or(0, |engine| engine.reusable_bytes())
     }
 
     fn close(&self) {
-        if let Some(engine) = &*self.lock() {
+        if let Some(engine) = &*self.engine.lock() {
             engine.close();
         }
     }
@@ -121,27 +113,16 @@ impl KvEngine for DirectoryState {
 fn open(path: &Path, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
     let (old, new) = (path.join(OLD), path.join(NEW));
     if Layout::of(path)? == Some(Layout::Store) {
-        if is_sled(&old)? {
-            match migrate(&old, &new) {
-                Err(error) if is_no_space(&error) => {
-                    tracing::warn!(%error, "no space to copy the key-value data into the new format: using sled until the next start, which tries again");
-                    files::remove(&new)?;
-                    return Ok(Arc::new(SledData(open_old(&old)?)));
-                }
-                Err(error @ StorageError::Damaged { .. }) => {
-                    files::remove(&new)?;
-                    RedbEngine::set_aside(&new, &old, &error.to_string())?;
-                }
-                migrated => {
-                    migrated?;
-                    files::replace(&old.join(MIGRATED), b"")?;
-                }
-            }
+        #[cfg(feature = "sled")]
+        if is_sled(&old)?
+            && let Some(unmigrated) = sled_state::migrate(&old, &new)?
+        {
+            return Ok(unmigrated);
         }
         Layout::switch(path)?;
     }
     if let Err(error) = delete_migrated(&old, &path.join(DELETED)) {
-        tracing::warn!(%error, "cannot delete the key-value data of the old format, which are no longer needed");
+        tracing::warn!(%error, "cannot delete the migrated sled data, which is no longer needed");
     }
     match RedbEngine::open(&new, options.clone()) {
         Err(error @ StorageError::Damaged { .. }) => {
@@ -164,12 +145,17 @@ fn delete_migrated(old: &Path, deleted: &Path) -> Result<()> {
 
 /// Opens the data without a change of their version.
 fn open_kept(path: &Path) -> Result<Arc<dyn KvEngine>> {
-    let old = path.join(OLD);
-    // After an interrupted migration, the old data are the complete ones.
-    if Layout::of(path)? == Some(Layout::Store) && is_sled(&old)? {
-        return Ok(Arc::new(SledData(open_old(&old)?)));
+    // After an interrupted migration, only the old data is complete.
+    #[cfg(feature = "sled")]
+    if has_sled_data(path)? {
+        return sled_state::open(&path.join(OLD));
     }
     Ok(Arc::new(RedbEngine::open_verified(&path.join(NEW), RedbOptions::default())?))
+}
+
+/// Returns whether the key-value data in a directory has not been migrated from sled yet.
+fn has_sled_data(path: &Path) -> Result<bool> {
+    Ok(Layout::of(path)? == Some(Layout::Store) && is_sled(&path.join(OLD))?)
 }
 
 /// Returns whether a folder has a sled database, which may lack a file. A folder of the same name may belong to another program.
@@ -184,79 +170,7 @@ fn is_sled(path: &Path) -> Result<bool> {
     Ok(found > 1)
 }
 
-/// Copies the data of all groups out of sled. Deletes the remains of an earlier attempt first.
-fn migrate(old: &Path, new: &Path) -> Result<()> {
-    files::remove(new)?;
-    files::remove(&RedbEngine::damaged_path(new))?;
-    let from = open_old(old)?;
-    let to = RedbEngine::open(new, RedbOptions::default())?;
-    // A closed engine returns an error at once if there is no space for both copies, instead of waiting.
-    to.close();
-    tracing::info!(from = %old.display(), to = %new.display(), "copying the key-value data into the new format");
-    let mut progress = Progress { rows: 0, reported: Instant::now() };
-    for group in from.groups()? {
-        let source = from.kv(group)?;
-        // Data without an applied index are the remains of an interrupted snapshot installation. The state machine starts empty then.
-        if let Some(applied) = source.applied()? {
-            copy(&*source, &*to.kv(group)?, applied, &mut progress)?;
-        }
-    }
-    tracing::info!(rows = progress.rows, "copied the key-value data");
-    Ok(())
-}
-
-struct Progress {
-    rows: u64,
-    reported: Instant,
-}
-
-fn copy(from: &dyn KvStore, to: &dyn KvStore, applied: Index, progress: &mut Progress) -> Result<()> {
-    let mut range = ScanRange::all();
-    to.replace_begin()?;
-    loop {
-        let page = from.scan(&range, PAGE_ROWS, PAGE_BYTES)?;
-        let Some((last, _)) = page.last() else { return to.replace_end(applied) };
-        range.from = std::ops::Bound::Excluded(last.clone());
-        progress.rows += page.len() as u64;
-        to.replace_add(page)?;
-        if progress.reported.elapsed() > PROGRESS {
-            tracing::info!(rows = progress.rows, "copying the key-value data");
-            progress.reported = Instant::now();
-        }
-    }
-}
-
-fn open_old(path: &Path) -> Result<SledStore> {
-    let data = path.join(SLED_DATA);
-    if !files::exists(&data)? {
-        // sled would create an empty database.
-        return Err(files::io("open", &data)(ErrorKind::NotFound.into()));
-    }
-    SledStore::open(path, SledOptions::default())
-}
-
-fn is_no_space(error: &StorageError) -> bool {
-    match error {
-        StorageError::Full { .. } => true,
-        StorageError::Io { source, .. } => files::is_full(source),
-        _ => false,
-    }
-}
-
 /// Deletes a file or a folder if it exists.
 fn remove(path: &Path) -> Result<()> {
     if path.is_dir() { fs::remove_dir_all(path).map_err(files::io("delete", path)) } else { files::remove(path) }
-}
-
-/// The key-value data of a sled store.
-struct SledData(SledStore);
-
-impl KvEngine for SledData {
-    fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
-        self.0.kv(group)
-    }
-
-    fn durability(&self) -> Durability {
-        self.0.durability()
-    }
 }

@@ -35,19 +35,27 @@ pub enum StorageUrl {
     Redis(coracle_storage_redis::RedisUrl),
 }
 
-/// Place of the key-value data of a store with plain files, as in `file:./directory?state=memory`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+/// Where `file:` storage keeps the key-value data: [`Disk`](StateEngine::Disk), the default, or [`Memory`](StateEngine::Memory), as in `file:./directory?state=memory`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateEngine {
-    /// A database in the same directory, which may be larger than memory. The name comes from an earlier database. Use [`StateEngine::DISK`] instead.
-    #[default]
+    // This name stays the variant, because a constant cannot be imported with `use StateEngine::Sled`.
+    #[doc(hidden)]
+    #[deprecated(since = "0.1.2", note = "renamed to `StateEngine::Disk`")]
     Sled,
-    /// Memory. Each start rebuilds the data from the snapshot and the log.
+    /// In memory. The data is rebuilt from the snapshot and the log at every start.
     Memory,
 }
 
 impl StateEngine {
-    /// A database in the same directory.
-    pub const DISK: StateEngine = StateEngine::Sled;
+    /// In a redb database next to the log, so the data can be larger than memory. Use it like a variant, in patterns too.
+    #[expect(non_upper_case_globals, deprecated, reason = "this is the current name of the variant")]
+    pub const Disk: StateEngine = StateEngine::Sled;
+}
+
+impl Default for StateEngine {
+    fn default() -> StateEngine {
+        StateEngine::Disk
+    }
 }
 
 /// Error of a text that is not a valid storage URL.
@@ -98,7 +106,7 @@ impl StorageUrl {
                 found: found.unwrap_or_default(),
                 expected: "file or sled".to_owned(),
             }),
-            None if cfg!(feature = "file") => Ok(StorageUrl::File { path, state: StateEngine::default() }),
+            None if cfg!(feature = "file-redb") => Ok(StorageUrl::File { path, state: StateEngine::default() }),
             None => Ok(StorageUrl::Sled { path }),
         }
     }
@@ -117,7 +125,7 @@ impl fmt::Display for StorageUrl {
         match self {
             StorageUrl::Memory => f.write_str("memory:"),
             StorageUrl::Sled { path } => write!(f, "sled:{}", path.display()),
-            StorageUrl::File { path, state: StateEngine::DISK } => write!(f, "file:{}", path.display()),
+            StorageUrl::File { path, state: StateEngine::Disk } => write!(f, "file:{}", path.display()),
             StorageUrl::File { path, state: StateEngine::Memory } => write!(f, "file:{}?state=memory", path.display()),
             #[cfg(feature = "redis")]
             StorageUrl::Redis(url) => url.fmt(f),
@@ -189,7 +197,7 @@ fn home_directory(engine: &str, text: &str, home: Option<PathBuf>) -> Result<Pat
 fn state_engine(query: &str) -> Result<StateEngine, String> {
     match query {
         // `state=sled` is the older name of `state=disk`.
-        "" | "state=sled" | "state=disk" => Ok(StateEngine::DISK),
+        "" | "state=sled" | "state=disk" => Ok(StateEngine::Disk),
         "state=memory" => Ok(StateEngine::Memory),
         other => Err(format!("the option \"{other}\" is unknown: expected state=disk or state=memory")),
     }
@@ -222,8 +230,8 @@ mod tests {
         assert_eq!("sled:data".parse(), sled("data"));
         assert_eq!("sled:/var/lib/c".parse(), sled("/var/lib/c"));
         assert_eq!("sled:///var/lib/c".parse(), sled("/var/lib/c"));
-        assert_eq!("file:./data/n1".parse(), file("./data/n1", StateEngine::Sled));
-        assert_eq!("file:///data?state=sled".parse(), file("/data", StateEngine::Sled));
+        assert_eq!("file:./data/n1".parse(), file("./data/n1", StateEngine::Disk));
+        assert_eq!("file:///data?state=sled".parse(), file("/data", StateEngine::Disk));
         assert_eq!("file:/data?state=memory".parse(), file("/data", StateEngine::Memory));
         for url in ["memory:", "sled:./data/n1", "sled:/var/lib/c", "file:./a", "file:/a?state=memory"] {
             let parsed: StorageUrl = url.parse().unwrap();
@@ -283,7 +291,7 @@ mod tests {
     fn the_url_of_a_directory_has_the_engine_that_created_it() {
         let directory = tempfile::tempdir().unwrap();
         let engine = |path: &Path| StorageUrl::of_directory(path).map(|url| url.engine());
-        assert_eq!(engine(directory.path()).unwrap(), if cfg!(feature = "file") { "file" } else { "sled" });
+        assert_eq!(engine(directory.path()).unwrap(), if cfg!(feature = "file-redb") { "file" } else { "sled" });
         let mut identity = coracle_storage::Identity {
             node: coracle_core::NodeId(1),
             incarnation: coracle_core::Incarnation(1),

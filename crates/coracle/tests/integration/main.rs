@@ -22,3 +22,4 @@ mod tcp;
 mod udp;
 mod updates;
 mod verify;
+mod without_sled;

@@ -1,23 +1,11 @@
 //! Compatibility with directories of the first release.
 #![cfg(all(feature = "file", feature = "memory"))]
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, path::Path};
 
 use coracle::{Node, StoppedNode, StorageUrl, StoreOptions, core::FORMAT_MAX, restore};
 
-/// Unpacks a directory of the first release: `file`, `file-killed` (by SIGKILL), `file-memory` (with `state=memory`) or `sled`.
-fn unpack(name: &str) -> (tempfile::TempDir, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(format!("{name}.tar.gz"));
-    let status = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(folder.path()).status().unwrap();
-    assert!(status.success(), "tar: {status}");
-    let data = folder.path().join("data");
-    (folder, data)
-}
+use crate::common::unpack;
 
 /// Starts a node on a directory, checks all its data, writes once, and shuts the node down.
 async fn check(address: &str, url: &str, earlier_starts: i64) {

@@ -65,3 +65,16 @@ pub(crate) fn reserve(count: usize) -> Vec<String> {
     let ports = listeners.iter().map(|listener| listener.local_addr().unwrap().port());
     ports.map(|port| format!("/ip4/127.0.0.1/tcp/{port}")).collect()
 }
+
+/// Unpacks a directory of the first release: `file`, `file-killed` (by SIGKILL), `file-memory` (with `state=memory`) or `sled`.
+#[cfg(feature = "file-redb")]
+pub(crate) fn unpack(name: &str) -> (tempfile::TempDir, std::path::PathBuf) {
+    let folder = tempfile::tempdir().unwrap();
+    let archive =
+        std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(format!("{name}.tar.gz"));
+    let status =
+        std::process::Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(folder.path()).status().unwrap();
+    assert!(status.success(), "tar: {status}");
+    let data = folder.path().join("data");
+    (folder, data)
+}
