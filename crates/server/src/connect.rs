@@ -27,9 +27,9 @@ use crate::{
 
 /// Options for the connection to a cluster.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Connection to a cluster (all commands except serve)")]
+#[command(next_help_heading = "Client options (all commands except serve)")]
 pub(crate) struct ClusterArgs {
-    /// Client addresses of nodes in the cluster; some of them are enough
+    /// Client addresses of the cluster's nodes; any subset will do
     #[arg(
         long,
         global = true,
@@ -40,19 +40,19 @@ pub(crate) struct ClusterArgs {
         default_value = "127.0.0.1:9590,127.0.0.1:9591,127.0.0.1:9592"
     )]
     pub(crate) endpoints: Vec<String>,
-    /// Timeout of an operation, including retries [default: 10s; join and leave: 60s]
+    /// Timeout per operation, including retries [default: 10s; 60s for join and leave]
     #[arg(long, global = true, value_name = "DURATION", value_parser = parse::duration)]
     timeout: Option<Duration>,
-    /// File with the credentials of a user: its token, or USER:PASSWORD
+    /// File containing a token or USER:PASSWORD
     #[arg(long, global = true, env = "CORACLE_CREDENTIALS", value_name = "FILE")]
     credentials: Option<PathBuf>,
-    /// Don't poll the cluster for new members, or probe their advertised addresses
+    /// Don't discover new members or probe their advertised addresses
     #[arg(long, global = true, env = "CORACLE_NO_MEMBER_REFRESH", value_parser = FalseyValueParser::new())]
     no_member_refresh: bool,
     #[cfg(feature = "tls")]
     #[command(flatten)]
     pub(crate) tls: ClientTlsArgs,
-    /// Print the result as JSON, with one value per line if there are several
+    /// Print JSON, one value per line
     #[arg(long, global = true, help_heading = "Output")]
     pub(crate) json: bool,
 }
@@ -71,7 +71,7 @@ impl ClusterArgs {
     pub(crate) fn credentials(&self) -> Outcome<Option<Credentials>> {
         let Some(file) = &self.credentials else { return Ok(None) };
         let text = input::line(file).map_err(|failure| {
-            failure.hint("--credentials needs a file with a token or USER:PASSWORD. `coracle user recover` is for operators who have lost all credentials.")
+            failure.hint("--credentials takes a file containing a token or USER:PASSWORD. If all credentials are lost, see `coracle user recover --help`.")
         })?;
         Ok(Some(match text.split_once(':') {
             Some((user, password)) => Credentials::Password { user: user.to_owned(), password: password.to_owned() },
@@ -84,13 +84,13 @@ impl ClusterArgs {
 #[cfg(feature = "tls")]
 #[derive(Debug, Args)]
 pub(crate) struct ClientTlsArgs {
-    /// Connect with TLS, to nodes with certificates of this CA [env: CORACLE_CLIENT_TLS_CA=]
+    /// Connect over TLS and verify the nodes against this CA certificate [env: CORACLE_CLIENT_TLS_CA=]
     #[arg(long, global = true, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// Certificate of a user, instead of --credentials [env: CORACLE_CLIENT_TLS_CERT=]
+    /// Authenticate with this client certificate instead of --credentials [env: CORACLE_CLIENT_TLS_CERT=]
     #[arg(long, global = true, value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// Private key of this certificate [env: CORACLE_CLIENT_TLS_KEY=]
+    /// Private key for --tls-cert [env: CORACLE_CLIENT_TLS_KEY=]
     #[arg(long, global = true, value_name = "FILE")]
     tls_key: Option<PathBuf>,
 }
@@ -114,7 +114,7 @@ impl ClientTlsArgs {
             (None, None, None) => Ok(None),
             (Some(ca), None, None) => Ok(Some(ClientTls::new(ca))),
             (Some(ca), Some(certificate), Some(key)) => Ok(Some(ClientTls::new(ca).with_certificate(certificate, key))),
-            _ => Err(Failure::new(Code::Usage, "--tls-cert and --tls-key need each other and --tls-ca")),
+            _ => Err(Failure::new(Code::Usage, "--tls-cert and --tls-key must be used together, and require --tls-ca")),
         }
     }
 }
@@ -139,7 +139,7 @@ pub(crate) fn client_within(cluster: &ClusterArgs, deadline: Duration) -> Outcom
         tokio::spawn(async move {
             sleep(SILENCE_MAX).await;
             if let Some(reason) = reason_to_wait(&client.statuses().await) {
-                out::message(format_args!("{reason}; trying for up to {deadline:?} (--timeout)"));
+                out::message(format_args!("{reason}; retrying for up to {deadline:?} (--timeout)"));
             }
         });
     }
@@ -163,7 +163,7 @@ fn reason_to_wait(nodes: &[NodeView]) -> Option<String> {
     }
     let endpoints: Vec<&str> = nodes.iter().map(|node| &node.endpoint[..]).collect();
     let is_there = nodes.iter().any(|node| node.is_waiting || node.status.is_ok());
-    Some(format!("no node at {} {}", endpoints.join(", "), if is_there { "has a leader" } else { "responds" }))
+    Some(format!("no node at {} {}", endpoints.join(", "), if is_there { "has a leader" } else { "is responding" }))
 }
 
 /// Returns the options of a client, with the user's credentials.
@@ -237,7 +237,7 @@ pub(crate) async fn close(level: Level) {
 
 /// Returns the error for a response to another kind of request.
 pub(crate) fn mismatched() -> Error {
-    Error::Protocol("the response belongs to another kind of request".to_owned())
+    Error::Protocol("unexpected response type".to_owned())
 }
 
 #[cfg(test)]
@@ -254,7 +254,7 @@ mod tests {
         let endpoint = socket.local_addr().unwrap().to_string();
         let deadline = Duration::from_millis(600);
         let client = Client::connect_lazy([&endpoint], ClientOptions::default().with_deadline(deadline)).unwrap();
-        assert_eq!(reason_to_wait(&client.statuses().await), Some(format!("no node at {endpoint} responds")));
+        assert_eq!(reason_to_wait(&client.statuses().await), Some(format!("no node at {endpoint} is responding")));
         let error = level_on(client, deadline).put("k", "v").await.unwrap_err().to_string();
         assert!(error.contains("gave up after 600 ms") && !error.contains("previous attempt"), "{error}");
     }

@@ -44,6 +44,8 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// Next step for the user.
     hint: Option<String>,
+    /// Shell commands that the hint suggests.
+    pub(crate) commands: Vec<String>,
 }
 
 /// Result of a command.
@@ -52,7 +54,7 @@ pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 impl Failure {
     /// Creates a failure with a message that names the problem.
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Failure {
-        Failure { code, message: message.into(), hint: None }
+        Failure { code, message: message.into(), hint: None, commands: Vec::new() }
     }
 
     /// Creates a failure from an error of the operating system.
@@ -63,19 +65,21 @@ impl Failure {
     /// Adds the next step for the user.
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Failure {
         self.hint = Some(hint.into());
+        self.commands.clear();
         self
     }
 
     /// Adds the next step for the user, with commands that work as they are.
     pub(crate) fn steps(self, text: &str, commands: impl IntoIterator<Item = String>) -> Failure {
-        let commands = commands.into_iter().map(|command| format!("\n  {command}"));
-        self.hint(text.to_owned() + &commands.collect::<String>())
+        let commands: Vec<String> = commands.into_iter().collect();
+        let lines: String = commands.iter().map(|command| format!("\n  {command}")).collect();
+        Failure { commands, ..self.hint(text.to_owned() + &lines) }
     }
 
     /// Adds a sentence after the next step.
     pub(crate) fn note(self, note: &str) -> Failure {
         let hint = self.hint.iter().map(String::as_str).chain([note]).collect::<Vec<_>>().join("\n");
-        self.hint(hint)
+        Failure { hint: Some(hint), ..self }
     }
 
     /// Prints the message, if there is one, to standard error, and returns the exit code.
@@ -108,31 +112,28 @@ impl From<Error> for Failure {
         let failure = Failure::new(code(&error), message(&error));
         match &error {
             Error::NotLeader { .. } | Error::Unavailable(_) | Error::Closed => failure.hint(
-                "A majority of the nodes must be up and connected; `coracle status` shows them. --endpoints has their client addresses (port 9590 by default), and --timeout sets the time to wait for them.",
+                "A majority of the nodes must be up and connected; check with `coracle status`. Make sure --endpoints lists their client addresses (port 9590 by default), or raise --timeout to wait longer.",
             ),
             Error::Unknown(_) | Error::SessionExpired(_) => {
-                failure.hint("The write may have taken effect: read the key before you repeat the write.")
+                failure.hint("The write may have been applied: read the key before retrying.")
             }
             Error::SnapshotGone(_) => failure.hint(
-                "Run the command again, or use `coracle scan --consistency stale`, which needs no snapshot.",
+                "Retry, or use `coracle scan --consistency stale`, which does not need a snapshot.",
             ),
             Error::Unauthenticated(_) => failure.hint(
-                "--credentials names a file with a token or USER:PASSWORD, --tls-ca the CA for connections with TLS, and --tls-cert the certificate of a user. `coracle user recover` is for operators who have lost all credentials.",
+                "Authenticate with --credentials (a file containing a token or USER:PASSWORD) or --tls-cert, and pass --tls-ca if the nodes use TLS. If all credentials are lost, see `coracle user recover --help`.",
             ),
             Error::QuotaExceeded { .. } => {
-                failure.hint("The write had no effect. Delete keys, or raise the quota with `coracle quota set`.")
+                failure.hint("Nothing was written. Delete keys, or raise the quota with `coracle quota set`.")
             }
             Error::LowSpace => failure.hint(
-                "The write had no effect. Delete keys or add disk space; `coracle status` shows the nodes that are low.",
+                "Nothing was written. Delete keys or add disk space; `coracle status` shows which nodes are low.",
             ),
-            Error::PermissionDenied(_) => failure.hint("An admin can add roles with `coracle user change`."),
+            Error::PermissionDenied(_) => failure.hint("An admin can grant roles with `coracle user change`."),
             Error::Unsupported(_) => failure.hint(
-                "`coracle status` shows the cluster's format. Once all members run this version, the switch takes some seconds: repeat the command then.",
+                "Check the cluster format with `coracle status`. It is upgraded a few seconds after all members run this version; retry then.",
             ),
-            Error::Protocol(reason) if reason.contains("belong to different clusters") => {
-                failure.hint("`coracle status` shows the cluster of each node, and how a second one begins.")
-            }
-            Error::Protocol(_) => failure.hint("Check that --endpoints has client addresses, that --tls-ca is the CA of their certificates, and that the client and the nodes have compatible versions."),
+            Error::Protocol(_) => failure.hint("Check that --endpoints lists client addresses from a single cluster (see `coracle status`), that --tls-ca is the CA that signed their certificates, and that the client and node versions are compatible."),
             _ => failure,
         }
     }
@@ -143,8 +144,8 @@ impl From<ClusterError> for Failure {
         match error {
             ClusterError::Refused(refusal) => Failure::from(refusal),
             ClusterError::Call(Error::Unknown(why)) => {
-                Failure::new(Code::Unknown, format!("the outcome is unknown: {why}"))
-                    .hint("The operation may have taken effect: `coracle members` shows the current members.")
+                Failure::new(Code::Unknown, format!("outcome unknown: {why}"))
+                    .hint("The operation may have taken effect; check with `coracle members`.")
             }
             ClusterError::Call(error) => Failure::from(error),
             other => Failure::new(Code::Internal, other.to_string()),
@@ -155,17 +156,17 @@ impl From<ClusterError> for Failure {
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Failure {
         let (code, hint) = match refusal.kind {
-            RefusalKind::NotMember => (Code::NotFound, "`coracle members` shows the members."),
+            RefusalKind::NotMember => (Code::NotFound, "Run `coracle members` to list the members."),
             RefusalKind::ChangeInProgress => (
                 Code::Unavailable,
-                "Wait until `coracle members` shows no promotable or retiring member, or set a longer --timeout.",
+                "Wait until `coracle members` shows no promotable or retiring member, or raise --timeout.",
             ),
             RefusalKind::Unreachable => (
                 Code::Unavailable,
-                "Start the node there, and use the address for its peers, for example /ip4/10.0.0.4/tcp/9490, not the one for clients (--api, port 9590 by default).",
+                "Make sure the node is running, and use its peer address (such as /ip4/10.0.0.4/tcp/9490), not its client address (--api, port 9590 by default).",
             ),
             RefusalKind::NotTakenOver => {
-                (Code::Unavailable, "`coracle members` shows the leader, and the progress of the other members.")
+                (Code::Unavailable, "Run `coracle members` to see the leader and how far the other members have caught up.")
             }
             _ => return Failure::new(Code::Refused, refusal.reason),
         };
@@ -177,10 +178,10 @@ impl From<Refusal> for Failure {
 fn message(error: &Error) -> String {
     let Error::LimitExceeded { limit, max, got } = error else { return error.to_string() };
     match limit.as_str() {
-        "key_bytes_max" => format!("a key may have at most {max} bytes; this one has {got}"),
-        "value_bytes_max" => format!("a value may have at most {max} bytes; this one has {got}"),
-        "ttl_ms_min" => format!("a time to live must have at least {max} ms"),
-        "ttl_ms_max" => format!("a time to live may have at most {max} ms; this one has {got}"),
+        "key_bytes_max" => format!("key too large: {got} bytes, maximum {max}"),
+        "value_bytes_max" => format!("value too large: {got} bytes, maximum {max}"),
+        "ttl_ms_min" => format!("TTL too short: minimum {max} ms"),
+        "ttl_ms_max" => format!("TTL too long: {got} ms, maximum {max}"),
         _ => error.to_string(),
     }
 }
@@ -288,9 +289,9 @@ mod tests {
     fn limit_error_names_the_key_the_value_or_the_time() {
         let text =
             |limit: &str| Failure::from(Error::LimitExceeded { limit: limit.to_owned(), max: 4, got: 5 }).message;
-        assert_eq!(text("key_bytes_max"), "a key may have at most 4 bytes; this one has 5");
-        assert_eq!(text("value_bytes_max"), "a value may have at most 4 bytes; this one has 5");
-        assert_eq!(text("ttl_ms_min"), "a time to live must have at least 4 ms");
+        assert_eq!(text("key_bytes_max"), "key too large: 5 bytes, maximum 4");
+        assert_eq!(text("value_bytes_max"), "value too large: 5 bytes, maximum 4");
+        assert_eq!(text("ttl_ms_min"), "TTL too short: minimum 4 ms");
         assert!(text("holds_max").contains("holds_max"));
     }
 
@@ -318,9 +319,9 @@ mod tests {
         assert_eq!(text.lines().count(), 2, "{text}");
         assert!(text.contains("the connection broke") && text.contains("read the key"), "{text}");
         let text = Failure::from(Error::Unsupported("the cluster has format 1".to_owned())).to_string();
-        assert!(text.contains("repeat the command"), "{text}");
+        assert!(text.contains("retry then"), "{text}");
         let text = Failure::from(Error::Protocol("the endpoints belong to different clusters".to_owned())).to_string();
-        assert!(text.contains("`coracle status`") && !text.contains("--tls-ca"), "{text}");
+        assert!(text.contains("`coracle status`") && text.contains("a single cluster"), "{text}");
     }
 
     #[test]

@@ -25,7 +25,7 @@ static IS_TAKEN: AtomicBool = AtomicBool::new(false);
 /// Reads standard input up to its end, or to `bytes_max`.
 pub(crate) fn standard_input(bytes_max: u64) -> Outcome<Bytes> {
     if IS_TAKEN.swap(true, Ordering::Relaxed) {
-        return Err(Failure::new(Code::Usage, "two arguments read standard input; only one can"));
+        return Err(Failure::new(Code::Usage, "only one argument can be read from standard input"));
     }
     read(io::stdin().lock(), bytes_max, "standard input")
 }
@@ -76,7 +76,7 @@ pub(crate) fn line(path: &Path) -> Outcome<String> {
     let (text, _, is_damaged) = UTF_8.decode(&bytes);
     let text = text.trim_end_matches(['\r', '\n']);
     if is_damaged || text.is_empty() || text.contains('\n') {
-        return Err(Failure::new(Code::Usage, format!("{} does not have exactly one line of text", path.display())));
+        return Err(Failure::new(Code::Usage, format!("{} must contain exactly one line of text", path.display())));
     }
     Ok(text.to_owned())
 }

@@ -23,7 +23,7 @@ use crate::text;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
-    /// Lines of text
+    /// Human-readable text
     Text,
     /// One JSON object per line
     Json,
@@ -54,7 +54,7 @@ pub(crate) fn start(text: &str, format: LogFormat) -> Result<(), String> {
     };
     tracing_subscriber::registry().with(filter).with(log).init();
     if let Some(part) = mistyped {
-        tracing::warn!("\"{part}\" is not a level: the log has the level info");
+        tracing::warn!("unknown log level \"{part}\"; using info");
     }
     Ok(())
 }
@@ -90,9 +90,9 @@ impl<W: Write> Write for EscapedJson<W> {
 pub(crate) fn set_level(text: &str) -> Result<(), String> {
     let filter = parse(text)?;
     if let Some(part) = mistyped(text) {
-        return Err(format!("\"{part}\" is not a level"));
+        return Err(format!("unknown log level \"{part}\""));
     }
-    let handle = FILTER.get().ok_or("the log has not started")?;
+    let handle = FILTER.get().ok_or("logging is not initialized")?;
     handle.reload(filter).map_err(|error| error.to_string())?;
     tracing::info!(filter = text, "changed the log level");
     Ok(())
@@ -104,12 +104,12 @@ pub(crate) fn set_level(text: &str) -> Result<(), String> {
 fn parse(text: &str) -> Result<Targets, String> {
     let invalid = |reason: String| {
         format!(
-            "\"{text}\" is not a valid filter: {reason}; expected a level like info, or a filter like info,coracle_node=debug"
+            "invalid filter \"{text}\": {reason}; expected a level such as info, or a list such as info,coracle_node=debug"
         )
     };
     let parts: Vec<&str> = text.split(',').map(str::trim).filter(|part| !part.is_empty()).collect();
     if let Some(part) = parts.iter().find(|part| part.contains(['[', '{'])) {
-        return Err(invalid(format!("\"{part}\" is a filter by span, which is not supported")));
+        return Err(invalid(format!("span filters such as \"{part}\" are not supported")));
     }
     parts.join(",").parse().map_err(|error: ParseError| invalid(error.to_string()))
 }
@@ -135,7 +135,7 @@ mod tests {
             assert!(filter.would_enable("coracle_node::start", &Level::DEBUG), "{text}");
             assert!(filter.would_enable("h2", &Level::INFO) && !filter.would_enable("h2", &Level::DEBUG), "{text}");
         }
-        assert!(parse("info,coracle_node[node]=debug").unwrap_err().contains("by span"));
+        assert!(parse("info,coracle_node[node]=debug").unwrap_err().contains("span filters"));
         assert!(parse("a=b=c").is_err());
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct ShutdownRequest {
 
 impl ShutdownRequest {
     pub(crate) fn watch(standard_input: bool) -> Outcome<ShutdownRequest> {
-        let listen = |kind| signal(kind).map_err(|error| Failure::io("could not listen for signals", &error));
+        let listen = |kind| signal(kind).map_err(|error| Failure::io("could not install signal handlers", &error));
         Ok(ShutdownRequest {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,

@@ -1,4 +1,4 @@
-//! Options for keys, ranges and reads, which several commands have.
+//! Key, range and read options shared by several commands.
 
 use std::path::Path;
 
@@ -15,10 +15,10 @@ use crate::{
 /// Notation of keys and values on the command line.
 #[derive(Debug, Args)]
 pub(crate) struct Notation {
-    /// Read \xNN in keys and values as the byte with that hexadecimal number, which is the notation that `scan` and `get --json` print
+    /// Decode \xNN escapes in keys and values, as printed by `scan` and `get --json`
     #[arg(long)]
     escaped: bool,
-    /// Read @FILE as the unchanged content of a file, and @- as that of standard input. @@ stands for @ at the beginning of a key or a value
+    /// Read a key or value written as @FILE from that file, and @- from standard input. Use @@ for a literal leading @
     #[arg(long)]
     files: bool,
 }
@@ -37,15 +37,15 @@ impl Notation {
 }
 
 pub(crate) const KEY_HELP: &str =
-    "A key that begins with a hyphen goes after --, and options go before it: coracle COMMAND --timeout 3s -- -key";
+    "Put -- before a key that starts with a hyphen, and any options before that: coracle COMMAND --timeout 3s -- -key";
 
 /// Options for the consistency of a read.
 #[derive(Debug, Args)]
 pub(crate) struct ReadArgs {
-    /// Consistency of the read: linearizable; lease (the same as long as clocks drift little, on nodes with --lease); bounded:AGE (data of at most this age, for example bounded:500ms); stale (data of any node)
+    /// Read consistency: linearizable, lease (needs --lease on the nodes and low clock drift), bounded:AGE (e.g. bounded:500ms) or stale (whatever any node has)
     #[arg(long, value_name = "CONSISTENCY", value_parser = parse::consistency, default_value = "linearizable")]
     consistency: ReadAt,
-    /// Same as --consistency stale
+    /// Shorthand for --consistency stale
     #[arg(long, conflicts_with = "consistency")]
     stale: bool,
 }
@@ -60,13 +60,13 @@ impl ReadArgs {
 /// Range of keys.
 #[derive(Debug, Args)]
 pub(crate) struct RangeArgs {
-    /// All keys with this prefix
+    /// Select the keys with this prefix
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["from", "to"])]
     prefix: Option<String>,
-    /// First key of the range
+    /// Start of the range (inclusive)
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     from: Option<String>,
-    /// End of the range, which does not include this key
+    /// End of the range (exclusive)
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     to: Option<String>,
     #[command(flatten)]
@@ -84,14 +84,14 @@ impl RangeArgs {
     pub(crate) fn range_to_remove(&self) -> Outcome<KeyRange> {
         let texts = self.texts()?;
         let problem = if texts.iter().flatten().any(|text| text.is_empty()) {
-            "--prefix, --from or --to is empty, so that other keys would be removed as well"
+            "refusing to delete with an empty --prefix, --from or --to"
         } else if texts.iter().all(Option::is_none) {
-            "without a range, all keys would be removed"
+            "refusing to delete without a range: pass --prefix, --from or --to"
         } else {
             let [prefix, from, to] = texts;
             return Ok(key_range(prefix, from, to));
         };
-        Err(Failure::new(Code::Usage, problem).hint("To remove all keys, use --all instead."))
+        Err(Failure::new(Code::Usage, problem).hint("To delete every key, use --all."))
     }
 
     /// Returns the prefix, the first key and the end, as far as there are options for them.

@@ -40,17 +40,17 @@ use crate::{
     serve::args::ServeArgs,
 };
 
-pub(crate) const EXIT_CODES: &str = "Exit codes: 0 ok, 1 not found, 2 usage, 3 condition does not hold, 65 damaged data or rejected lines, 69 unavailable, 70 internal, 74 I/O, 75 outcome unknown, 77 refused, 78 configuration.";
+pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success, 1 not found, 2 usage error, 3 condition failed, 65 damaged data or rejected lines,\n69 unavailable, 70 internal error, 74 I/O error, 75 outcome unknown, 77 refused, 78 configuration error.";
 
 const EXAMPLES: &str = "\
 Examples:
-  coracle serve /ip4/127.0.0.1/tcp/9490      run a cluster of a single node, with its data in ./coracle-data
-  coracle put greeting hello                 in another terminal
-  coracle get greeting";
+  coracle serve /ip4/127.0.0.1/tcp/9490      Start a single-node cluster, with data in ./coracle-data
+  coracle put greeting hello                 Set a key
+  coracle get greeting                       Read it back
+  coracle watch --prefix config/             Follow changes under a prefix
+  coracle status --endpoints 10.0.0.1:9590   Check a remote node";
 
-/// Coracle: a replicated key-value store on Raft.
-///
-/// `coracle serve` runs a node. The other commands connect to a cluster.
+/// A distributed, strongly consistent key-value store built on Raft
 #[derive(Debug, Parser)]
 #[command(name = "coracle", version, after_help = format!("{EXAMPLES}\n\n{EXIT_CODES}"))]
 pub(crate) struct Cli {
@@ -88,7 +88,7 @@ impl Cli {
             let is_given = |name: &&&str| serve_matches.value_source(name) == Some(ValueSource::CommandLine);
             if let Some(name) = ["endpoints", "timeout", "credentials"].iter().find(is_given) {
                 let text =
-                    format!("--{name} is an option of the commands that connect to a cluster; `serve` runs a node");
+                    format!("--{name} is a client option and cannot be used with `coracle serve`");
                 return Err(Cli::command().error(ErrorKind::ArgumentConflict, text));
             }
         }
@@ -100,103 +100,108 @@ impl Cli {
 pub(crate) enum Command {
     /// Run a node
     Serve(Box<ServeArgs>),
-    /// Set a key
+    /// Set a key to a value
     Put(PutArgs),
-    /// Print the value of a key
+    /// Get the value of a key
     ///
-    /// A file or a pipe gets exactly the bytes of the value.
-    /// A terminal gets one line of text, in which \xNN is the byte with that hexadecimal number. `coracle put --escaped` reads this notation.
+    /// When the output is a file or a pipe, the value is written byte for byte.
+    /// On a terminal it is printed as one line, with unprintable bytes escaped as \xNN. `coracle put --escaped` accepts the same escapes.
     Get(GetArgs),
-    /// Remove a key
+    /// Delete a key
     Del(DelArgs),
-    /// Add to a decimal integer and print the sum; an absent key counts as 0
-    Incr(IncrArgs),
-    /// Print a range of keys and values in order
+    /// Increment an integer value and print the result
     ///
-    /// Text is printed unchanged, and \xNN is the byte with that hexadecimal number.
-    /// The other commands read this notation with --escaped. `coracle load` reads the output of `coracle scan --json`.
+    /// A missing key counts as 0.
+    Incr(IncrArgs),
+    /// List keys and values in order
+    ///
+    /// Unprintable bytes are escaped as \xNN, which other commands accept with --escaped.
+    /// The output of `coracle scan --json` can be fed to `coracle load`.
     Scan(ScanArgs),
-    /// Write a range of keys and values to a file, as of one revision
+    /// Export keys and values to NDJSON or CSV
     Dump(DumpArgs),
-    /// Store keys and values from a file
+    /// Import keys and values from NDJSON or CSV
     // `import` was a command for the output of `coracle scan --json` alone.
     #[command(visible_alias = "import")]
     Load(LoadArgs),
-    /// Remove a range of keys as one change, and print their number
+    /// Delete a range of keys atomically
     ///
-    /// The keys need a range: --prefix, --from or --to. To remove all keys, use --all.
+    /// Select the keys with --prefix, --from or --to, or pass --all to delete everything. Prints the number of deleted keys.
     Clear(ClearArgs),
-    /// Print the number of keys in a range
+    /// Count the keys in a range
     Count(CountArgs),
-    /// Print the time until a key expires, or "never"
-    Ttl(TtlArgs),
-    /// Print the changes of keys as they are committed
+    /// Show a key's remaining TTL
     ///
-    /// A line has the revision, "put", "deleted" or "expired", the key, and the new value, separated by tabs.
-    /// The command continues at another node if one fails.
+    /// Prints "never" if the key does not expire.
+    Ttl(TtlArgs),
+    /// Stream changes to a key or prefix
+    ///
+    /// Each line holds the revision, the event ("put", "deleted" or "expired"), the key and the new value, separated by tabs.
+    /// If a node fails, the watch resumes on another one.
     Watch(WatchArgs),
-    /// Execute a conditional transaction, which a JSON object describes
+    /// Run a conditional transaction
     Txn(TxnArgs),
-    /// Manage leases, whose keys are deleted together
+    /// Manage leases
     #[command(subcommand)]
     Lease(Lease),
-    /// Report and show which processes of a program are up
+    /// Track which application processes are alive
     #[command(subcommand)]
     Presence(PresenceCommand),
-    /// Manage users, who have to log in
+    /// Manage users and their roles
     #[command(subcommand)]
     User(User),
     /// Show the status of each node
     Status,
-    /// Show the nodes, their logs and their work, until Ctrl-C
+    /// Live view of roles, log positions and throughput
     ///
-    /// A terminal shows new values every second. Otherwise, the command prints them once.
+    /// Refreshes every second until you press Ctrl-C. If the output is not a terminal, prints once and exits.
     Top,
-    /// Compare the state of all replicas at one revision, without blocking writes
+    /// Check that all replicas hold the same data
     ///
-    /// A replica that disagrees with a majority of the voters rebuilds itself, except in the cluster's first comparison.
-    /// Exits with 0 if all replicas agree, 65 if some have diverged, and 69 if some could not be compared.
+    /// Compares the replicas at a single revision, without blocking writes.
+    /// A replica that disagrees with a majority of the voters is rebuilt automatically, except in the cluster's first comparison.
+    /// Exits with 0 if all replicas agree, 65 if any have diverged, and 69 if any could not be compared.
     Verify(VerifyArgs),
-    /// Show the nodes for which a new cluster waits, or bootstrap it without them
+    /// Show which nodes a new cluster is waiting for, or skip them
     Bootstrap(BootstrapArgs),
-    /// Show the members of the cluster and their progress
+    /// List members and their replication progress
     Members,
-    /// Add a node to the cluster, and wait until it is a voter
+    /// Add a node to the cluster
     Join(JoinArgs),
-    /// Remove a member, and wait until the removal is complete
+    /// Remove a node from the cluster
     Leave(LeaveArgs),
     /// Transfer leadership to another voter
     Transfer(TransferArgs),
-    /// Make a node avoid leadership for a while
+    /// Keep a node from leading for a while, e.g. during maintenance
     Weaken(WeakenArgs),
-    /// Make a node take a snapshot and compact its log
+    /// Take a snapshot and compact the log
     Snapshot(SnapshotArgs),
-    /// Show, set or remove the quota on the data size
+    /// Show, set or remove the storage quota
     Quota(QuotaArgs),
-    /// Return unused disk space to the file system, one node at a time
+    /// Reclaim unused disk space, one node at a time
     Defrag(DefragArgs),
     /// Change the log level of running nodes
     LogLevel(LogLevelArgs),
-    /// Write all data to a file, with leases and users
+    /// Back up all keys, leases and users to a file
     Backup(BackupArgs),
-    /// Create a cluster from a backup, or load its keys into a running one
+    /// Restore a backup into a new or running cluster
     Restore(RestoreArgs),
-    /// Create a new cluster from the data of a node, after the loss of a majority
+    /// Rebuild a cluster from a surviving node after quorum loss
     Recover(RecoverArgs),
-    /// Check the data of a stopped node, and show the next steps
+    /// Diagnose a stopped node's data directory
     Doctor(DoctorArgs),
-    /// Print a file for `coracle serve --config`, with all options and their defaults
+    /// Print a config file template for `coracle serve`
     Config,
-    /// Create a CA, and certificates for nodes and users
+    /// Generate a CA and TLS certificates for nodes and users
     #[cfg(feature = "tls")]
     Certs(CertsArgs),
-    /// Measure the latency of reads and writes
+    /// Benchmark read and write latency
     Bench(BenchArgs),
-    /// Run a demonstration on the cluster
+    /// Run a demo workload
     #[command(subcommand)]
     Demo(Demo),
-    /// Print a script that completes the commands in a shell
+    /// Generate shell completions
     Completions(CompletionsArgs),
-    /// Write the manual pages
+    /// Generate man pages
     Man(ManArgs),
 }

@@ -85,7 +85,7 @@ pub(crate) fn consistency(text: &str) -> Result<ReadAt, String> {
         None if text == "lease" => Ok(ReadAt::Lease),
         None if text == "stale" => Ok(ReadAt::Stale),
         Some(("bounded", max_age)) => duration(max_age).map(ReadAt::Bounded),
-        _ => Err("expected linearizable, lease, stale, or bounded:AGE like bounded:500ms".to_owned()),
+        _ => Err("expected linearizable, lease, stale or bounded:AGE, such as bounded:500ms".to_owned()),
     }
 }
 
@@ -100,7 +100,7 @@ pub(crate) fn duration_or_zero(text: &str) -> Result<Duration, String> {
 /// Parses the name of a cluster. It is a part of lines that other programs read.
 pub(crate) fn cluster_name(text: &str) -> Result<String, String> {
     if text.contains(['\n', '\r']) {
-        return Err("expected a name without line breaks".to_owned());
+        return Err("a cluster name cannot contain line breaks".to_owned());
     }
     Ok(text.to_owned())
 }
@@ -110,7 +110,7 @@ pub(crate) fn id_prefix(text: &str) -> Result<String, String> {
     if (1..=16).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(text.to_ascii_lowercase());
     }
-    Err("expected a node's ID or a prefix of it: 1 to 16 digits from 0 to 9 and a to f, as `coracle members` shows them"
+    Err("expected a node ID or a prefix of one: 1 to 16 hex digits, as shown by `coracle members`"
         .to_owned())
 }
 
@@ -123,9 +123,9 @@ pub(crate) struct DurationRange {
 
 /// Parses a range of durations such as `500ms..1s`.
 pub(crate) fn duration_range(text: &str) -> Result<DurationRange, String> {
-    let (min, max) = text.split_once("..").ok_or("expected a range like 500ms..1s")?;
+    let (min, max) = text.split_once("..").ok_or("expected a range such as 500ms..1s")?;
     let (min, max) = (duration(min)?, duration(max)?);
-    if min < max { Ok(DurationRange { min, max }) } else { Err(format!("{min:?} is not less than {max:?}")) }
+    if min < max { Ok(DurationRange { min, max }) } else { Err(format!("the minimum {min:?} is not less than the maximum {max:?}")) }
 }
 
 /// Parses an address at which peers reach a node, such as `/ip4/10.0.0.1/tcp/9490`. Rejects `0.0.0.0` and `::`: a node can listen on these, but nobody can connect to them.
@@ -133,7 +133,7 @@ pub(crate) fn address(text: &str) -> Result<Address, String> {
     let address: Address = text.parse().map_err(|error: AddressError| error.to_string())?;
     if let Route::Custom { .. } = address.route() {
         return Err(
-            "only a program with a transport of its own has such addresses; expected one like /ip4/10.0.0.1/tcp/9490"
+            "custom addresses need an application-defined transport; expected an address such as /ip4/10.0.0.1/tcp/9490"
                 .to_owned(),
         );
     }
@@ -143,7 +143,7 @@ pub(crate) fn address(text: &str) -> Result<Address, String> {
     {
         let all_interfaces = SocketAddr::new(ip, *port);
         return Err(format!(
-            "other nodes cannot connect to {ip}; expected the node's own address, like /ip4/10.0.0.1/tcp/9490; to listen on all interfaces, add --bind {all_interfaces} to `coracle serve`"
+            "other nodes cannot connect to {ip}; use the node's own address, such as /ip4/10.0.0.1/tcp/9490, and pass --bind {all_interfaces} to `coracle serve` to listen on all interfaces"
         ));
     }
     Ok(address)
@@ -152,14 +152,14 @@ pub(crate) fn address(text: &str) -> Result<Address, String> {
 /// Parses an IP address and a port to listen on, such as `127.0.0.1:9590`. Names are not allowed.
 pub(crate) fn socket(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| {
-        "expected an IP address and a port, like 127.0.0.1:9590 or [::1]:9590; port 0 lets the system choose".to_owned()
+        "expected an IP address and port, such as 127.0.0.1:9590 or [::1]:9590 (port 0 picks a free port)".to_owned()
     })
 }
 
 /// Parses the name of a text encoding, such as `windows-1252`.
 pub(crate) fn encoding(text: &str) -> Result<&'static Encoding, String> {
     Encoding::for_label_no_replacement(text.as_bytes())
-        .ok_or_else(|| format!("\"{text}\" is not an encoding; expected a name like utf-8, utf-16le or windows-1252"))
+        .ok_or_else(|| format!("unknown encoding \"{text}\"; expected a name such as utf-8, utf-16le or windows-1252"))
 }
 
 /// Parses an address to listen on for Redis clients, such as `127.0.0.1` or `127.0.0.1:9690`.
@@ -178,20 +178,20 @@ fn socket_or_ip(text: &str, port: u16) -> Result<SocketAddr, String> {
         Ok(ip) => Ok(SocketAddr::new(ip, port)),
         Err(_) => text
             .parse()
-            .map_err(|_| format!("expected an IP address, and a port if it is not {port}, like 127.0.0.1:0")),
+            .map_err(|_| format!("expected an IP address with an optional port, such as 127.0.0.1 or 127.0.0.1:{port}")),
     }
 }
 
 /// Parses a `HOST:PORT` to connect to.
 pub(crate) fn endpoint(text: &str) -> Result<String, String> {
-    let wrong = |reason: &str| format!("{reason}; expected HOST:PORT, like 127.0.0.1:9590");
-    let (host, port) = text.rsplit_once(':').ok_or_else(|| wrong("the port is missing"))?;
+    let wrong = |reason: &str| format!("{reason}; expected HOST:PORT, such as 127.0.0.1:9590");
+    let (host, port) = text.rsplit_once(':').ok_or_else(|| wrong("missing port"))?;
     if host.is_empty() {
-        return Err(wrong("the host is missing"));
+        return Err(wrong("missing host"));
     }
     match port.parse::<u16>() {
         Ok(port) if port > 0 => Ok(text.to_owned()),
-        _ => Err(wrong(&format!("\"{port}\" is not a port from 1 to 65535"))),
+        _ => Err(wrong(&format!("invalid port \"{port}\" (must be 1 to 65535)"))),
     }
 }
 
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn invalid_endpoint_or_socket_error_names_the_reason() {
         assert_eq!(endpoint("a.example:9590"), Ok("a.example:9590".to_owned()));
-        assert!(endpoint("a.example").unwrap_err().contains("port is missing"));
+        assert!(endpoint("a.example").unwrap_err().contains("missing port"));
         assert!(endpoint("a.example:0").unwrap_err().contains("\"0\""));
         assert!(socket("localhost:9590").unwrap_err().contains("IP address"));
     }

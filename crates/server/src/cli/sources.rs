@@ -78,7 +78,7 @@ impl Setting {
         };
         let args = match &values[..] {
             [] => return Ok(None),
-            [_, _, ..] if !is_list => return Err("expected one value"),
+            [_, _, ..] if !is_list => return Err("expected a single value"),
             [value] if !option.get_action().takes_values() => match value.to_str() {
                 Some("true") => vec![format!("--{}", key(option)).into()],
                 Some("false") => Vec::new(),
@@ -236,7 +236,7 @@ impl Sources {
         {
             let file = file.display();
             return invalid(format!(
-                "{file} has no addresses of the node; expected a line like addresses = [\"/ip4/127.0.0.1/tcp/9490\"]"
+                "{file} sets no addresses for this node; add a line such as addresses = [\"/ip4/127.0.0.1/tcp/9490\"]"
             ));
         }
         let subject = text.lines().next().unwrap_or_default();
@@ -272,7 +272,7 @@ fn from_file(options: &[Arg], file: &Path) -> Result<Vec<(Setting, String)>, Err
     let mut settings = Vec::new();
     for (name, value) in table {
         let Some(option) = options.iter().find(|option| key(option) == name) else {
-            return Err(invalid(format!("{place} has the unknown option {name}; `coracle config` prints all options")));
+            return Err(invalid(format!("unknown option \"{name}\" in {place}; run `coracle config` to list all options")));
         };
         let setting = values(value).and_then(|values| Setting::new(option, values));
         let setting = setting.map_err(|reason| invalid(format!("{name} in {place}: {reason}")))?;
@@ -298,7 +298,7 @@ fn values(value: Value) -> Result<Vec<OsString>, &'static str> {
         Value::Boolean(is_on) => vec![is_on.to_string().into()],
         Value::Array(items) => items.into_iter().map(values).collect::<Result<Vec<_>, _>>()?.concat(),
         Value::Float(_) | Value::Datetime(_) | Value::Table(_) => {
-            return Err("expected a text in quotes, a whole number, true, false, or a list");
+            return Err("expected a quoted string, an integer, a boolean or an array");
         }
     })
 }
@@ -376,8 +376,8 @@ mod tests {
             (&[("CORACLE_LEASE", "maybe")], "", ["CORACLE_LEASE", "true or false"]),
             (&[], "heart-beat = \"1s\"", ["heart-beat", "coracle config"]),
             (&[], "config = \"a\"", ["config", "coracle config"]),
-            (&[], "heartbeat = [\"1s\", \"2s\"]", ["heartbeat", "one value"]),
-            (&[], "heartbeat = 1.5", ["heartbeat", "in quotes"]),
+            (&[], "heartbeat = [\"1s\", \"2s\"]", ["heartbeat", "single value"]),
+            (&[], "heartbeat = 1.5", ["heartbeat", "quoted string"]),
             (&[], "heartbeat = ", ["coracle.toml", "not valid"]),
         ] {
             let error = read("/memory/1", variables, file).unwrap_err();
@@ -389,7 +389,7 @@ mod tests {
         assert!(Cli::read(&args, &|_| None).unwrap_err().to_string().contains("/nonexistent/coracle.toml"));
         assert_eq!(read("--help", &[], "heartbeat = ").unwrap_err().exit_code(), 0);
         let text = read("", &[], "lease = true").unwrap_err().to_string();
-        assert!(text.contains("coracle.toml has no addresses") && text.contains("addresses = ["), "{text}");
+        assert!(text.contains("coracle.toml sets no addresses") && text.contains("addresses = ["), "{text}");
     }
 
     #[test]

@@ -75,11 +75,11 @@ fn values_and_increments_may_begin_with_a_hyphen() {
 #[test]
 fn parse_error_names_the_option_and_the_reason() {
     for (line, flag, part) in [
-        ("coracle --endpoints localhost status", "--endpoints", "port is missing"),
-        ("coracle --timeout 5 status", "--timeout", "unit is missing"),
+        ("coracle --endpoints localhost status", "--endpoints", "missing port"),
+        ("coracle --timeout 5 status", "--timeout", "missing unit"),
         ("coracle serve /memory/1 --api localhost:1", "--api", "IP address"),
         ("coracle serve /memory/1 --election-timeout 2s..1s", "--election-timeout", "not less"),
-        ("coracle serve /memory/1 --heartbeat x", "--heartbeat", "not a"),
+        ("coracle serve /memory/1 --heartbeat x", "--heartbeat", "invalid duration"),
         ("coracle serve /ip4/127.0.0.1/udp/9490", "<ADDRESS>", "udp"),
         ("coracle serve /memory/1 --peers /memory/2,nonsense", "--peers", "nonsense"),
         ("coracle serve /memory/1 --storage rocks:./a", "--storage", "rocks"),
@@ -116,7 +116,7 @@ fn serve_rejects_options_for_a_cluster_connection() {
     parse("coracle --timeout 1s status").unwrap();
     for line in ["coracle serve /memory/1 --endpoints a:1", "coracle --timeout 1s serve /memory/1"] {
         let error = parse(line).unwrap_err();
-        assert!(error.exit_code() == 2 && error.to_string().contains("`serve` runs a node"), "{error}");
+        assert!(error.exit_code() == 2 && error.to_string().contains("is a client option"), "{error}");
     }
 }
 
@@ -256,9 +256,9 @@ fn options_between_key_and_value_are_still_options() {
 fn invalid_put_arguments_are_rejected() {
     for (args, part) in [
         (&["k", "--", "--timeout", "3s"][..], "'3s'"),
-        (&["--help", "v"], "not the only argument"),
-        (&["k", "v", "--help"], "not the only argument"),
-        (&["--help", "--help"], "not the only argument"),
+        (&["--help", "v"], "--help is ambiguous"),
+        (&["k", "v", "--help"], "--help is ambiguous"),
+        (&["--help", "--help"], "--help is ambiguous"),
         (&["k", "--timeout", "3s"], "<VALUE>"),
         (&["-x", "v"], "'-- -x'"),
         (&["k"], "<VALUE>"),

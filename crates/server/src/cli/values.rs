@@ -87,13 +87,13 @@ fn with_literal_value(args: &[OsString], key_at: usize) -> Option<Vec<OsString>>
 }
 
 fn not_utf8(mut command: Command) -> Error {
-    let text = r"an argument is not UTF-8; write each such byte of a key or value as \xNN, and add --escaped";
+    let text = r"an argument is not valid UTF-8; to use arbitrary bytes in a key or value, write them as \xNN and pass --escaped";
     command.error(ErrorKind::InvalidUtf8, text)
 }
 
 fn help_is_ambiguous(mut command: Command) -> Error {
     let text = format!(
-        "--help is not the only argument; `coracle {0} --help` shows the help, and `coracle {0} -- …` reads all arguments after -- as keys and values",
+        "--help is ambiguous next to other arguments; run `coracle {0} --help` for help, or `coracle {0} -- …` to treat everything after -- as keys and values",
         command.get_name()
     );
     command.error(ErrorKind::ArgumentConflict, text)

@@ -25,30 +25,30 @@ use crate::{
 };
 
 const BENCH_HELP: &str = "\
-Clients write and read random keys below a prefix of this run, which the command removes at the end.
-A client has one request in flight, so that the throughput is the number of clients divided by the latency.
-Ctrl-C ends the measurement early.
+Clients read and write random keys under a unique prefix, which is deleted afterwards.
+Each client keeps one request in flight, so throughput is the number of clients divided by the latency.
+Press Ctrl-C to stop early.
 
 Examples:
   coracle bench --clients 64 --duration 30s
-  coracle bench --reads 90 --value-bytes 4096";
+  coracle bench --reads 90 --value-bytes 4KiB";
 
 #[derive(Debug, Args)]
 #[command(after_help = BENCH_HELP)]
 pub(crate) struct BenchArgs {
-    /// Number of concurrent clients, each with a session and a connection of its own
+    /// Number of concurrent clients, each with its own session and connection
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub(crate) clients: u16,
-    /// Duration of the measurement
+    /// How long to run
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse::duration)]
     pub(crate) duration: Duration,
-    /// Percentage of the requests that are linearizable reads
+    /// Percentage of requests that are linearizable reads
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) reads: u8,
-    /// Number of different keys
+    /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) keys: u32,
-    /// Size of each value in bytes
+    /// Value size, such as 100 or 4KiB (at most 1MiB)
     #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
     pub(crate) value_bytes: u32,
 }
@@ -104,7 +104,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: BenchArgs) -> Outcome {
     match removed {
         Ok(_) => Ok(()),
         Err(error) => {
-            Err(Failure::from(error).hint(format!("`coracle clear --prefix {prefix}` removes the keys of this run.")))
+            Err(Failure::from(error).hint(format!("Run `coracle clear --prefix {prefix}` to delete the benchmark's keys.")))
         }
     }
 }
@@ -128,7 +128,7 @@ async fn measure(cluster: &ClusterArgs, load: &Arc<Load>) -> Outcome<Latencies> 
             }
         };
         let Some(client) = client else { return Ok(all) };
-        let failed = |error| Failure::new(Code::Internal, format!("a client's task failed: {error}"));
+        let failed = |error| Failure::new(Code::Internal, format!("client task failed: {error}"));
         let latencies = client.map_err(failed)??;
         // Histograms with equal bounds can always be added.
         let _ = all.reads.add(latencies.reads).and_then(|()| all.writes.add(latencies.writes));

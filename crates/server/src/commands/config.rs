@@ -11,10 +11,10 @@ use crate::{
 };
 
 const HEAD: &str = "\
-# Options of a node, for `coracle serve --config FILE`.
-# All of them are shown with their defaults. Remove the # before an option to change it.
-# An empty text or list means that the option is not set.
-# Environment variables override this file, for example CORACLE_LOG_LEVEL for log-level. The command line overrides both.
+# Node configuration for `coracle serve --config FILE`.
+# Every option is listed with its default. Uncomment a line to change it.
+# An empty string or array leaves the option unset.
+# Environment variables (such as CORACLE_LOG_LEVEL for log-level) override this file, and flags override both.
 ";
 
 pub(crate) fn run(cluster: &ClusterArgs) -> Outcome {

@@ -17,8 +17,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 const DECODED_BYTES: usize = 4096;
 /// Beginnings of files that are not text, with the reasons.
 const NOT_TEXT: [(&[u8], &str); 2] = [
-    (b"PK\x03\x04", "this is an archive or a workbook, and not text; save a workbook as CSV"),
-    (b"\x1f\x8b", "the text is compressed; `gzip -dc FILE` decompresses it"),
+    (b"PK\x03\x04", "this is a ZIP archive or a workbook, not text; save a workbook as CSV first"),
+    (b"\x1f\x8b", "the file is compressed; decompress it with `gzip -dc FILE`"),
 ];
 /// A text without a mark has at most one zero byte among this number of bytes, unless it is UTF-16.
 const BYTES_PER_ZERO: usize = 20;
@@ -128,8 +128,8 @@ pub(crate) fn read_text(input: impl Read, name: &str, given: Option<&'static Enc
     String::from_utf8(text).map_err(|error| {
         let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
         let line = valid.iter().filter(|byte| **byte == b'\n').count() + 1;
-        Failure::new(Code::Usage, format!("{name}: line {line} has bytes that are invalid in the text's encoding"))
-            .hint("Save the text as UTF-8, or name its encoding with --encoding.")
+        Failure::new(Code::Usage, format!("{name}: line {line} contains bytes that are invalid in the file's encoding"))
+            .hint("Save the file as UTF-8, or specify its encoding with --encoding.")
     })
 }
 
@@ -141,7 +141,7 @@ fn is_utf32(head: &[u8]) -> bool {
 /// Determines the encoding of a text without a byte-order mark, or returns the reason why it is not clear.
 fn detect(head: &[u8], is_whole: bool) -> Result<&'static Encoding, String> {
     if is_utf32(head) {
-        return Err("the text is UTF-32, which is not supported; save it as UTF-8".to_owned());
+        return Err("UTF-32 is not supported; save the file as UTF-8".to_owned());
     }
     if let Some((_, reason)) = NOT_TEXT.iter().find(|(beginning, _)| head.starts_with(beginning)) {
         return Err((*reason).to_owned());
@@ -151,7 +151,7 @@ fn detect(head: &[u8], is_whole: bool) -> Result<&'static Encoding, String> {
     }
     // In UTF-16, Cyrillic letters look like pairs of ASCII characters. Only spaces and line ends have zero bytes.
     if head.iter().filter(|byte| **byte == 0).count() * BYTES_PER_ZERO > head.len() {
-        return Err("the text has many zero bytes; if it is UTF-16, add --encoding utf-16le".to_owned());
+        return Err("the file contains many zero bytes; if it is UTF-16, pass --encoding utf-16le".to_owned());
     }
     let is_valid = match std::str::from_utf8(head) {
         Ok(_) => true,
@@ -171,7 +171,7 @@ fn detect(head: &[u8], is_whole: bool) -> Result<&'static Encoding, String> {
     }
     let name = guess.name().to_lowercase();
     Err(format!(
-        "the text is neither UTF-8 nor clearly Windows-1252; name its encoding, for example with --encoding {name}"
+        "cannot detect the encoding (neither UTF-8 nor clearly Windows-1252); specify it, for example with --encoding {name}"
     ))
 }
 

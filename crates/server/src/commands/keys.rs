@@ -22,19 +22,19 @@ use crate::{
 };
 
 const PUT_HELP: &str = "\
-The argument after KEY, or after KEY --, is the value, even if it looks like an option: coracle put key --help
-Options go before KEY or after VALUE. A key that begins with a hyphen goes after --: coracle put -- -key value
-The only exception is the value -, which reads standard input. Scripts that store arbitrary values should use it:
+The argument after KEY (or after KEY --) is always the value, even if it looks like an option: coracle put key --help
+Put options before KEY or after VALUE, and -- before a key that starts with a hyphen: coracle put -- -key value
+The one special value is -, which reads standard input. Scripts should use it to store arbitrary values:
   printf %s \"$value\" | coracle put -- \"$key\" -
-With --files, keys and values can come from files:
+With --files, keys and values can be read from files:
   coracle put --files photo @photo.jpg";
 
 #[derive(Debug, Args)]
 #[command(after_help = PUT_HELP)]
 pub(crate) struct PutArgs {
-    /// The key
+    /// Key to set
     pub(crate) key: String,
-    /// The value; - reads it unchanged from standard input
+    /// Value to store, or - to read it from standard input
     #[arg(allow_hyphen_values = true)]
     pub(crate) value: String,
     #[command(flatten)]
@@ -46,16 +46,16 @@ pub(crate) struct PutArgs {
 /// Options of `coracle put` for the end of a key's life, and for conditions.
 #[derive(Debug, Args)]
 pub(crate) struct PutOptions {
-    /// Delete the key after this time, for example 30s, 12h or 7d
+    /// Expire the key after this long, such as 30s, 12h or 7d
     #[arg(long, value_name = "DURATION", value_parser = parse::ttl, conflicts_with = "lease")]
     ttl: Option<Duration>,
-    /// Delete the key together with this lease, from `coracle lease grant`
+    /// Attach the key to a lease from `coracle lease grant`
     #[arg(long, value_name = "ID")]
     lease: Option<u64>,
-    /// Set the key only if it does not exist. Otherwise exit with code 3
+    /// Only set the key if it does not exist; otherwise exit with code 3
     #[arg(long, conflicts_with = "if_value")]
     if_absent: bool,
-    /// Set the key only if it has this value. Otherwise exit with code 3
+    /// Only set the key if it currently has this value; otherwise exit with code 3
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     if_value: Option<String>,
 }
@@ -84,7 +84,7 @@ pub(crate) async fn put(cluster: &ClusterArgs, args: PutArgs) -> Outcome {
     };
     let (condition, expiry) = (args.options.condition(&key, &args.notation)?, args.options.expiry());
     let problem =
-        if let Some(Condition::Absent(_)) = condition { "exists" } else { "does not have the expected value" };
+        if let Some(Condition::Absent(_)) = condition { "already exists" } else { "does not have the expected value" };
     let (held, revision) = connect::with_level(cluster, async |level| match condition {
         None => level.put_with(&key, value, expiry).await.map(|revision| (true, revision)),
         Some(condition) => {
@@ -100,13 +100,13 @@ pub(crate) async fn put(cluster: &ClusterArgs, args: PutArgs) -> Outcome {
     if held {
         return Ok(());
     }
-    Err(Failure::new(Code::NotHeld, format!("the key \"{}\" {problem}", text::line(&key))))
+    Err(Failure::new(Code::NotHeld, format!("key \"{}\" {problem}", text::line(&key))))
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = KEY_HELP)]
 pub(crate) struct GetArgs {
-    /// The key
+    /// Key to read
     pub(crate) key: String,
     #[command(flatten)]
     pub(crate) notation: Notation,
@@ -152,11 +152,11 @@ fn as_json(key: &Bytes, found: Option<&Value>, revision: Revision) -> Json {
 }
 
 fn missing(key: &[u8]) -> Failure {
-    let failure = Failure::new(Code::NotFound, format!("there is no key \"{}\"", text::line(key)));
+    let failure = Failure::new(Code::NotFound, format!("key \"{}\" not found", text::line(key)));
     // The user may have copied the key from the output of another command.
     let is_escaped = std::str::from_utf8(key).is_ok_and(|text| text::bytes(text) != key);
     if is_escaped {
-        failure.hint(r"With --escaped, \xNN in KEY is the byte with that hexadecimal number.")
+        failure.hint(r"Pass --escaped to decode \xNN escapes in KEY.")
     } else {
         failure
     }
@@ -165,7 +165,7 @@ fn missing(key: &[u8]) -> Failure {
 #[derive(Debug, Args)]
 #[command(after_help = KEY_HELP)]
 pub(crate) struct DelArgs {
-    /// The key
+    /// Key to delete
     pub(crate) key: String,
     #[command(flatten)]
     pub(crate) notation: Notation,
@@ -181,11 +181,11 @@ pub(crate) async fn del(cluster: &ClusterArgs, args: DelArgs) -> Outcome {
 #[derive(Debug, Args)]
 #[command(after_help = KEY_HELP)]
 pub(crate) struct IncrArgs {
-    /// The key
+    /// Key to increment
     pub(crate) key: String,
     #[command(flatten)]
     pub(crate) notation: Notation,
-    /// Number to add
+    /// Amount to add; may be negative
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub(crate) by: i64,
 }
@@ -207,7 +207,7 @@ pub(crate) async fn incr(cluster: &ClusterArgs, args: IncrArgs) -> Outcome {
 #[derive(Debug, Args)]
 #[command(after_help = KEY_HELP)]
 pub(crate) struct TtlArgs {
-    /// The key
+    /// Key to inspect
     pub(crate) key: String,
     #[command(flatten)]
     pub(crate) notation: Notation,
@@ -246,13 +246,13 @@ pub(crate) async fn count(cluster: &ClusterArgs, args: CountArgs) -> Outcome {
 pub(crate) struct ClearArgs {
     #[command(flatten)]
     pub(crate) range: RangeArgs,
-    /// Remove all keys
+    /// Delete every key
     #[arg(long, conflicts_with_all = ["prefix", "from", "to"])]
     pub(crate) all: bool,
-    /// Maximum number of keys to remove. One command removes at most 100,000
+    /// Delete at most this many keys. A single command can delete up to 100,000
     #[arg(long, value_name = "N")]
     pub(crate) limit: Option<u32>,
-    /// With --limit: remove the last keys of the range
+    /// With --limit: delete from the end of the range
     #[arg(long, requires = "limit")]
     pub(crate) reverse: bool,
 }
@@ -267,7 +267,7 @@ pub(crate) async fn clear(cluster: &ClusterArgs, args: ClearArgs) -> Outcome {
         let removed = clear_ranges(level, ranges, args.limit, args.reverse).await;
         removed.map_err(|error| match error {
             Error::LimitExceeded { .. } => {
-                Failure::from(error).hint("Nothing was removed. Repeat the command with --limit until it prints 0.")
+                Failure::from(error).hint("Nothing was deleted. Run the command with --limit, repeatedly, until it prints 0.")
             }
             error => error.into(),
         })

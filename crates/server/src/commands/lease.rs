@@ -24,31 +24,31 @@ const RENEWALS: u32 = 3;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Lease {
-    /// Grant a lease, and print its ID
+    /// Create a lease and print its ID
     Grant {
-        /// Time to live after each renewal, for example 30s
+        /// TTL, restarted by each renewal, such as 30s
         #[arg(value_name = "DURATION", value_parser = parse::ttl)]
         ttl: Duration,
     },
-    /// Renew leases until the command is interrupted, and print each renewal
+    /// Keep leases alive until interrupted
     ///
-    /// Each renewal is for the full time to live. If a lease has expired or was revoked, the command ends with exit code 1.
+    /// Each renewal restores the full TTL and is printed. Exits with code 1 if a lease has expired or been revoked.
     KeepAlive {
-        /// Renew the leases once, and print nothing
+        /// Renew once, silently, and exit
         #[arg(long)]
         once: bool,
-        /// IDs of the leases
+        /// Lease IDs
         #[arg(value_name = "ID", required = true)]
         ids: Vec<u64>,
     },
-    /// End a lease, delete its keys, and print their number
+    /// Revoke a lease, delete its keys and print how many there were
     Revoke {
-        /// ID of the lease
+        /// Lease ID
         id: u64,
     },
-    /// Show the remaining time and the keys of a lease
+    /// Show a lease's remaining TTL and attached keys
     Show {
-        /// ID of the lease
+        /// Lease ID
         id: u64,
     },
 }
@@ -83,7 +83,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, command: Lease) -> Outcome {
                 let (ttl, remaining) = (status.ttl.as_millis(), status.remaining.as_millis());
                 return out::line(json!({ "id": id, "ttl_ms": ttl, "remaining_ms": remaining, "keys": keys }));
             }
-            out::line(format_args!("{} of {} remain", millis(status.remaining), millis(status.ttl)))?;
+            out::line(format_args!("{} of {} remaining", millis(status.remaining), millis(status.ttl)))?;
             status.keys.iter().try_for_each(|key| out::line(text::line(key)))
         }
     }
@@ -115,7 +115,7 @@ async fn renew_repeatedly(cluster: &ClusterArgs, client: &Client, leases: &[Leas
             }
             // Leases cannot expire while the cluster has no leader, so only an answer ends the command.
             Err(error) if error.is_retryable() || error.has_unknown_outcome() => {
-                out::message(format_args!("warning: could not renew the leases; trying again: {error}"));
+                out::message(format_args!("warning: lease renewal failed, retrying: {error}"));
             }
             Err(error) => return Err(failure(error)),
         }
@@ -143,7 +143,7 @@ fn failure(error: Error) -> Failure {
     // The reply to a renewal does not tell these cases apart.
     Failure::new(Code::NotFound, format!("lease {lease} has expired, never existed, or can no longer be renewed")).hint(
         "A lease cannot be renewed once its owner is removed or loses write access to one of its keys. \
-         Its keys are deleted when it expires. `coracle lease grant` grants a new one.",
+         Its keys are deleted when it expires. Create a new lease with `coracle lease grant`.",
     )
 }
 

@@ -23,14 +23,14 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = COMPLETIONS_HELP)]
 pub(crate) struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate completions for
     #[arg(value_enum)]
     pub(crate) shell: Shell,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// Directory for a page of each command, for example /usr/local/share/man/man1
+    /// Output directory, such as /usr/local/share/man/man1
     #[arg(value_name = "DIRECTORY")]
     pub(crate) directory: PathBuf,
 }
@@ -51,7 +51,7 @@ pub(crate) fn pages(cluster: &ClusterArgs, args: &ManArgs) -> Outcome {
     let folder = args.directory.display();
     create_directory(&args.directory)?;
     let written = clap_mangen::generate_to(Cli::command(), &args.directory).and_then(|()| list_pages(args));
-    let pages = written.map_err(|error| Failure::io(format_args!("could not write the pages to {folder}"), &error))?;
+    let pages = written.map_err(|error| Failure::io(format_args!("could not write man pages to {folder}"), &error))?;
     out::result(cluster, json!({ "files": pages }), format_args!("wrote {} pages to {folder}", pages.len()))
 }
 

@@ -39,7 +39,7 @@ impl Output {
             }
             let mut file = OpenOptions::new().write(true).create_new(is_new).mode(mode).open(&part)?;
             if file.metadata()?.len() < bytes {
-                return Err(io::Error::other("it is shorter than the file of --resume states"));
+                return Err(io::Error::other("the file is shorter than recorded in the --resume file"));
             }
             file.set_len(bytes)?;
             file.seek(SeekFrom::End(0))?;
@@ -47,7 +47,7 @@ impl Output {
         };
         let file = open().map_err(|error| {
             let failure = Failure::io(format_args!("could not open {name}"), &error);
-            if is_new { failure } else { failure.hint("Delete the file of --resume to begin again.") }
+            if is_new { failure } else { failure.hint("Delete the --resume file to start over.") }
         })?;
         Ok(Output::File { file, part, path: path.to_owned() })
     }
@@ -96,7 +96,7 @@ pub(crate) fn check_destination(path: &Path) -> Outcome {
 /// Creates a directory and those around it, as far as they do not exist.
 pub(crate) fn create_directory(path: &Path) -> Outcome {
     fs::create_dir_all(path).map_err(|error| {
-        let failed = format!("could not create the directory {}", path.display());
+        let failed = format!("could not create directory {}", path.display());
         match path.ancestors().find(|path| path.is_file()) {
             Some(file) => Failure::new(Code::Io, format!("{failed}: {} is a file", file.display())),
             None => Failure::io(failed, &error),

@@ -16,7 +16,7 @@ use crate::{
 };
 
 const STORE_HELP: &str = "\
-The processes of a cluster share a store: the database at --endpoints, or a Redis server.
+A group of processes shares one store: the Coracle cluster at --endpoints, or a Redis server.
 
 Examples:
   coracle presence beat web-1:8080
@@ -24,30 +24,30 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PresenceCommand {
-    /// Print the processes that are up, then each change
+    /// List the live processes, then stream changes
     ///
-    /// A line has "up", "recovered", "left" or "down", the ID and the incarnation of the process, separated by tabs.
-    /// "unavailable" and "available" are about the store. After "missed", some changes are missing.
-    /// The command takes no deaths away from the processes that clean up.
+    /// Each line holds the event ("up", "recovered", "left" or "down"), the process ID and its incarnation, separated by tabs.
+    /// "unavailable" and "available" refer to the store, and "missed" means that some events were lost.
+    /// Watching is passive: it never claims a death that another process should clean up after.
     #[command(after_help = STORE_HELP)]
     Watch {
         #[command(flatten)]
         cluster: PresenceCluster,
     },
-    /// Print the processes that are up
+    /// List the live processes
     #[command(after_help = STORE_HELP)]
     List {
         #[command(flatten)]
         cluster: PresenceCluster,
     },
-    /// Report a process as up until this command is stopped, which is a clean leave
+    /// Send heartbeats for a process until stopped, then leave cleanly
     #[command(after_help = STORE_HELP)]
     Beat {
-        /// ID of the process. Default: the host name, and the port in the environment variable PORT
+        /// Process ID. Default: the host name and the port in $PORT
         id: Option<String>,
         #[command(flatten)]
         cluster: PresenceCluster,
-        /// Leave when standard input closes, so that the command does not outlive the process that started it
+        /// Leave when standard input closes, so that the command does not outlive its parent process
         #[arg(long)]
         exit_with_stdin: bool,
     },
@@ -56,13 +56,13 @@ pub(crate) enum PresenceCommand {
 /// Store and name of a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct PresenceCluster {
-    /// Name of the cluster of processes
+    /// Name of the process group
     #[arg(long, value_name = "NAME", default_value = "default")]
     pub(crate) cluster: String,
-    /// Redis server with the presence, instead of the database at --endpoints
+    /// Use this Redis server as the store, instead of the cluster at --endpoints
     #[arg(long, value_name = "URL")]
     pub(crate) redis: Option<String>,
-    /// Time without a heartbeat after which a process is dead. All processes of a cluster need the same
+    /// Declare a process dead after this long without a heartbeat. Must be the same for all processes in the group
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, default_value = "1s")]
     pub(crate) dead_after: Duration,
 }

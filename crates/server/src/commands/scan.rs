@@ -20,15 +20,15 @@ const PAGE_KEYS: u32 = 1000;
 pub(crate) struct ScanArgs {
     #[command(flatten)]
     pub(crate) range: RangeArgs,
-    /// Print the range in descending order
+    /// List keys in descending order
     #[arg(long)]
     pub(crate) reverse: bool,
-    /// Maximum number of keys to print
+    /// Print at most this many keys
     #[arg(long, value_name = "N")]
     pub(crate) limit: Option<u64>,
     #[command(flatten)]
     pub(crate) reads: ReadArgs,
-    /// Print only the keys
+    /// Print keys only, without values
     #[arg(long)]
     pub(crate) keys: bool,
 }

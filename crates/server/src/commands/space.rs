@@ -17,10 +17,10 @@ use crate::{
 };
 
 const QUOTA_HELP: &str = "\
-The data size is the total length of all keys and values. A write that would grow it beyond the quota fails; reads, deletes and expiry continue.
+The data size is the total length of all keys and values. Writes that would take it over the quota fail; reads, deletes and expiry keep working.
 
 Examples:
-  coracle quota               show the data size and the quota
+  coracle quota               Show the data size and the quota
   coracle quota set 8GiB
   coracle quota remove";
 
@@ -37,7 +37,7 @@ enum Quota {
     Show,
     /// Set the quota
     Set {
-        /// The quota, for example 500MiB or 8GB
+        /// Maximum data size, such as 500MiB or 8GB
         #[arg(value_name = "SIZE", value_parser = parse_quota)]
         bytes: u64,
     },
@@ -48,8 +48,8 @@ enum Quota {
 /// Parses a quota. Elsewhere 0 often means unlimited, but here it would block all new data.
 fn parse_quota(text: &str) -> Result<u64, String> {
     match parse::size(text)? {
-        0 => Err("expected more than 0 bytes; `coracle quota remove` removes the quota".to_owned()),
-        u64::MAX => Err("expected less than 16EiB".to_owned()),
+        0 => Err("the quota must be more than 0 bytes; use `coracle quota remove` to remove it".to_owned()),
+        u64::MAX => Err("the quota must be less than 16EiB".to_owned()),
         bytes => Ok(bytes),
     }
 }
@@ -79,17 +79,17 @@ pub(super) fn describe(data: &pb::DataUsage) -> String {
 }
 
 const DEFRAG_HELP: &str = "\
-Nodes return the space of deleted data by themselves after a while. This command does it now: each node compacts its log and shrinks its data file, while it keeps serving.
+Nodes eventually reclaim the space of deleted data on their own. This command does it now: each node compacts its log and shrinks its data file while it keeps serving.
 The command waits as long as each node needs, unless --timeout is set.
 
 Examples:
-  coracle defrag              the nodes at --endpoints
-  coracle defrag --all        all members";
+  coracle defrag              Defragment the nodes in --endpoints
+  coracle defrag --all        Defragment every member";
 
 #[derive(Debug, Args)]
 #[command(after_help = DEFRAG_HELP)]
 pub(crate) struct DefragArgs {
-    /// Defragment all members of the cluster, instead of only the nodes at --endpoints
+    /// Defragment every member, not just the nodes in --endpoints
     #[arg(long)]
     all: bool,
 }

@@ -38,7 +38,7 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
         return Err(Failure::new(Code::Unavailable, format!("no node at {endpoints} belongs to a cluster yet")));
     }
     let failure = Failure::new(Code::Unavailable, format!("no node responded at {endpoints}"));
-    Err(failure.hint("Start the nodes with `coracle serve`, or set their client addresses with --endpoints."))
+    Err(failure.hint("Start the nodes with `coracle serve`, or point --endpoints at their client addresses."))
 }
 
 /// Facts that a node reports outside of its status. They are absent if it does not respond, or runs an older version.
@@ -98,7 +98,7 @@ fn low_disks(views: &[NodeView], details: &[Details]) -> Vec<String> {
     };
     let mut lines: Vec<String> = views.iter().zip(details).filter_map(line).collect();
     if !lines.is_empty() {
-        lines.push("Writes that add data are refused while no majority has room. Delete keys and run `coracle defrag`, or add disk space.".to_owned());
+        lines.push("Writes that add data are refused until a majority has free space. Delete keys and run `coracle defrag`, or add disk space.".to_owned());
     }
     lines
 }
@@ -111,9 +111,9 @@ fn different_clusters(views: &[NodeView]) -> Option<String> {
         return None;
     }
     let each: Vec<String> =
-        clusters.iter().map(|(endpoint, cluster)| format!("{endpoint} to {}", id(*cluster))).collect();
+        clusters.iter().map(|(endpoint, cluster)| format!("{endpoint} is in {}", id(*cluster))).collect();
     Some(format!(
-        "These nodes belong to different clusters: {}. A node bootstraps a cluster of its own if it starts on a new directory without --peers, --join, --standby and --discover.",
+        "These nodes belong to different clusters: {}. A node that starts on an empty directory without --peers, --join, --standby or --discover bootstraps its own cluster.",
         each.join(", ")
     ))
 }
@@ -131,10 +131,10 @@ fn missing_leader(views: &[NodeView]) -> Vec<&'static str> {
         2 * voters().filter(|voter| voter.connected).count() > voters().count()
     };
     let full = is_any_full.then_some(
-        "These nodes have no leader, and a node with a full disk cannot elect one. Free some space on the full disks, or enlarge them: the cluster then recovers by itself. Never delete files in a node's directory.",
+        "These nodes have no leader, and nodes with a full disk cannot elect one. Free some space or grow the disks, and the cluster will recover on its own. Never delete files from a node's data directory.",
     );
     let missing = (!is_any_full || !members.iter().any(reaches_majority)).then_some(
-        "These nodes have no leader, so they reject writes. Start the missing nodes: a majority of the voters must be up and connected. If too many are lost, `coracle recover --help` has the next steps.",
+        "These nodes have no leader and are rejecting writes. Start the missing nodes: a majority of the voters must be up and connected. If too many are lost for good, see `coracle recover --help`.",
     );
     full.into_iter().chain(missing).collect()
 }
@@ -276,7 +276,7 @@ mod tests {
         assert!(!table(&[of(1), waiting.clone(), of(1)], &[]).contains("different clusters"));
         let table = table(&[of(1), waiting, of(1), of(2)], &[]);
         let clusters =
-            "127.0.0.1:1 to 0000000000000001, 127.0.0.1:1 to 0000000000000001, 127.0.0.1:2 to 0000000000000002";
+            "127.0.0.1:1 is in 0000000000000001, 127.0.0.1:1 is in 0000000000000001, 127.0.0.1:2 is in 0000000000000002";
         assert!(table.contains(clusters) && table.contains(" waiting "), "{table}");
     }
 

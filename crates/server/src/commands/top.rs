@@ -145,10 +145,10 @@ impl View {
     fn summary(&self) -> String {
         let up = self.members.iter().filter(|member| self.nodes.contains_key(&member.node_id)).count();
         let leader = match self.leader() {
-            Some(leader) => format!("{} leads in term {}", short_id(leader.node_id), leader.term),
-            None => "there is no leader".to_owned(),
+            Some(leader) => format!("leader {} in term {}", short_id(leader.node_id), leader.term),
+            None => "no leader".to_owned(),
         };
-        format!("{leader}, {up} of {} members respond", self.members.len())
+        format!("{leader}, {up} of {} members up", self.members.len())
     }
 
     fn text(&self) -> String {
@@ -277,7 +277,7 @@ mod tests {
             view.nodes.insert(node_id(&measured), (measured, Rates::default()));
         }
         let text = view.text();
-        assert!(text.starts_with("0001 leads in term 7, 2 of 3 members respond\n"), "{text}");
+        assert!(text.starts_with("leader 0001 in term 7, 2 of 3 members up\n"), "{text}");
         let row = |id: &str| text.lines().skip(1).find(|line| line.starts_with(id)).unwrap().to_owned();
         assert!(row("0001").contains("leader") && row("0002").contains("follower"), "{text}");
         assert!(row("0003").contains("unreachable"), "{text}");

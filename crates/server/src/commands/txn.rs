@@ -18,35 +18,35 @@ use crate::{
     input, out, text,
 };
 
-const TXN_HELP: &str = r#"The transaction is a JSON object with conditions in "if", steps in "then" if all of them hold, and steps in "else" otherwise.
-Each part can be absent. Keys and values have the notation of `coracle scan --json`, or come from files: {"file": "photo.jpg"}.
+const TXN_HELP: &str = r#"A transaction is a JSON object. If all conditions in "if" hold, the steps in "then" run; otherwise the steps in "else" do.
+All three are optional. Keys and values are strings with \xNN escapes, as in `coracle scan --json`, or files: {"file": "photo.jpg"}.
 
 Conditions:
   {"exists": "KEY"}
   {"absent": "KEY"}
   {"revision_is": {"key": "KEY", "revision": N}}
   {"value_is": {"key": "KEY", "value": "VALUE"}}
-  {"unchanged": {"prefix": "PREFIX", "after": N}}      no key was written or deleted after revision N
+  {"unchanged": {"prefix": "PREFIX", "after": N}}              No key was written or deleted after revision N
 Steps:
   {"get": "KEY"}
-  {"put": {"key": "KEY", "value": "VALUE", "ttl": "30s"}}      or "lease": ID, or neither
+  {"put": {"key": "KEY", "value": "VALUE", "ttl": "30s"}}      Or "lease": ID, or neither
   {"delete": "KEY"}
   {"increment": {"key": "KEY", "by": N}}
   {"clear": {"prefix": "PREFIX", "limit": N, "reverse": true}}
-  {"clear": {"all": true}}      removes all keys
-A range is a "prefix", or has a "from" and a "to". Without any of them, it has all keys.
-A "clear" without a range, or with an empty "prefix" or "from", is executed with a warning.
+  {"clear": {"all": true}}                                     Delete every key
+A range is either a "prefix", or "from" and "to". If all are omitted, it covers every key.
+A "clear" with no range, or with an empty "prefix" or "from", runs but prints a warning.
 
-The output is a JSON object: "held" is whether all conditions held, "revision" the revision of the transaction, and "results" has an item for each executed step.
-If a condition does not hold, the exit code is 3.
+The output is a JSON object: "held" says whether all conditions held, "revision" is the transaction's revision, and "results" has one item per step that ran.
+If a condition fails, the exit code is 3.
 
-Example: claim a name for a minute
+Example: take a lock for one minute
   coracle txn '{"if": [{"absent": "lock"}], "then": [{"put": {"key": "lock", "value": "me", "ttl": "1m"}}]}'"#;
 
 #[derive(Debug, Args)]
 #[command(after_help = TXN_HELP)]
 pub(crate) struct TxnArgs {
-    /// The transaction; - reads it from standard input, and @FILE from a file
+    /// Transaction as JSON, @FILE to read it from a file, or - for standard input
     #[arg(default_value = "-")]
     pub(crate) transaction: String,
 }
@@ -67,7 +67,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: TxnArgs) -> Outcome {
     let outcome = connect::with_level(cluster, async |level| level.transact(transaction).await).await?;
     let results: Vec<_> = outcome.results.iter().map(result).collect();
     out::line(json!({ "held": outcome.held, "revision": outcome.revision.0, "results": results }))?;
-    if outcome.held { Ok(()) } else { Err(Failure::new(Code::NotHeld, "a condition does not hold")) }
+    if outcome.held { Ok(()) } else { Err(Failure::new(Code::NotHeld, "transaction condition failed")) }
 }
 
 /// Returns the transaction, and a warning if it may remove more keys than intended.
@@ -79,8 +79,8 @@ fn parse_input(input: &[u8]) -> Outcome<(Transaction, Option<&'static str>)> {
         Ok((input.into_transaction()?, warning))
     });
     parsed.map_err(|error| {
-        let hint = "`coracle txn --help` describes the input.";
-        Failure::new(Code::Usage, format!("the input is not a transaction: {error}")).hint(hint)
+        let hint = "See `coracle txn --help` for the syntax.";
+        Failure::new(Code::Usage, format!("invalid transaction: {error}")).hint(hint)
     })
 }
 
@@ -124,7 +124,7 @@ impl Input {
 struct Text(Bytes);
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a text, or {\"file\": \"PATH\"}")]
+#[serde(untagged, expecting = "expected a string or {\"file\": \"PATH\"}")]
 enum TextSource {
     Text(String),
     File { file: PathBuf },
@@ -232,7 +232,7 @@ impl InputStep {
                     (None, None) => Expiry::Never,
                     (Some(Ttl(ttl)), None) => Expiry::After(ttl),
                     (None, Some(lease)) => Expiry::Lease(LeaseId(lease)),
-                    (Some(_), Some(_)) => return Err("a put has a \"ttl\" or a \"lease\", not both".to_owned()),
+                    (Some(_), Some(_)) => return Err("a put takes either \"ttl\" or \"lease\", not both".to_owned()),
                 };
                 Step::put_with(key, value, expiry)
             }
@@ -240,7 +240,7 @@ impl InputStep {
             InputStep::Increment { key, by } => Step::increment(key, by),
             InputStep::Clear { prefix, from, to, all, limit, reverse } => {
                 if all.is_some_and(|all| all == (prefix.is_some() || from.is_some() || to.is_some())) {
-                    return Err(r#"a clear needs either "all": true or a range"#.to_owned());
+                    return Err(r#"a clear takes either "all": true or a range"#.to_owned());
                 }
                 Step::Clear { range: range(prefix, from, to)?, limit, reverse: reverse.unwrap_or_default() }
             }
@@ -250,7 +250,7 @@ impl InputStep {
 
 fn range(prefix: Option<Text>, from: Option<Text>, to: Option<Text>) -> Result<KeyRange, String> {
     if prefix.is_some() && (from.is_some() || to.is_some()) {
-        return Err("a range has a \"prefix\", or a \"from\" and a \"to\", not both".to_owned());
+        return Err("a range takes either \"prefix\" or \"from\" and \"to\", not both".to_owned());
     }
     Ok(key_range(prefix, from, to))
 }
@@ -333,8 +333,8 @@ mod tests {
             (r#"{"when": []}"#, "when"),
             (r#"{"if": [{"missing": "a"}]}"#, "missing"),
             (r#"{"then": [{"put": {"key": "a"}}]}"#, "value"),
-            (r#"{"then": [{"put": {"key": "a", "value": 5}}]}"#, "expected a text"),
-            (r#"{"then": [{"put": {"key": "a", "value": "b", "ttl": "5"}}]}"#, "unit is missing"),
+            (r#"{"then": [{"put": {"key": "a", "value": 5}}]}"#, "expected a string"),
+            (r#"{"then": [{"put": {"key": "a", "value": "b", "ttl": "5"}}]}"#, "missing unit"),
             (r#"{"then": [{"put": {"key": "a", "value": "b", "ttl": "5s", "lease": 1}}]}"#, "not both"),
             (r#"{"then": [{"clear": {"prefix": "a", "from": "b"}}]}"#, "not both"),
             (r#"{"then": [{"clear": {"prefix": "a", "all": true}}]}"#, "either"),

@@ -24,10 +24,9 @@ use crate::{
 };
 
 const ADD_HELP: &str = "\
-Roles: `read` reads and watches keys, `write` also changes them, and `admin` also changes users and the cluster.
-read:PREFIX and write:PREFIX are for the keys that begin with PREFIX, in which \\xNN is the byte with that hexadecimal number.
-
-The first user must be an admin. From then on, all clients have to log in.
+Roles: `read` can read and watch keys, `write` can also modify them, and `admin` can also manage users and the cluster.
+read:PREFIX and write:PREFIX apply only to keys under PREFIX, which may contain \\xNN escapes.
+The first user must be an admin. Once it exists, every client must authenticate.
 
 Examples:
   coracle user add ada --role admin --output ada.token
@@ -35,40 +34,40 @@ Examples:
   coracle --credentials ada.token user add bob --role read --password-file bob.password";
 
 const CHANGE_HELP: &str = "\
-With --output, the file may be the one of --credentials: it keeps the old token until the new one is valid. With `> FILE`, the shell empties the file first.
+--output can be the same file as --credentials: the old token stays there until the new one is valid. Don't use `> FILE` for this, because the shell truncates the file first.
 
 Examples:
   coracle --credentials ada.token user change ada --output ada.token
   coracle --credentials ada.token user change web --role read:config/";
 
 const RECOVER_HELP: &str = "\
-Run this on the machine of a node, with access to the directory of its data. The node must be running, and the cluster must have a leader.
-The user gets the role `admin` and new credentials, and is added if there is none of this name.
+Run this on a node's machine, with access to its data directory. The node must be running, and the cluster must have a leader.
+The user is given the `admin` role and new credentials, and is created if necessary.
 
 Example:
   coracle user recover ada --dir /var/lib/coracle/coracle-data --endpoints 127.0.0.1:9590 --output ada.token";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum User {
-    /// Add a user. Without other credentials, this prints a new token
+    /// Add a user, and print a new token unless other credentials are given
     #[command(after_help = ADD_HELP)]
     Add(UserArgs),
-    /// Change the roles or the credentials of a user. Its connections get the new roles at once
+    /// Change a user's roles or credentials; new roles apply to open connections immediately
     #[command(after_help = CHANGE_HELP)]
     Change(UserArgs),
-    /// Remove a user. Its connections lose their access at once
+    /// Remove a user; open connections lose access immediately
     Remove {
-        /// Name of the user
+        /// User name
         name: String,
     },
-    /// Show the users
+    /// List users
     List,
-    /// Make a user an admin with new credentials, after all admins have lost theirs
+    /// Regain admin access after all admin credentials are lost
     #[command(after_help = RECOVER_HELP)]
     Recover {
-        /// Name of the user
+        /// User name
         name: String,
-        /// Directory of the data of a node
+        /// A running node's data directory
         #[arg(long, value_name = "DIRECTORY", default_value = "./coracle-data")]
         dir: PathBuf,
         #[command(flatten)]
@@ -78,9 +77,9 @@ pub(crate) enum User {
 
 #[derive(Debug, Args)]
 pub(crate) struct UserArgs {
-    /// Name of the user
+    /// User name
     pub(crate) name: String,
-    /// Role of the user, in place of earlier ones: read, write, admin, read:PREFIX or write:PREFIX. A user may have several
+    /// Role to grant: read, write, admin, read:PREFIX or write:PREFIX. Repeat for several roles. Replaces the existing roles
     #[arg(long = "role", value_name = "ROLE", value_parser = parse_role)]
     pub(crate) roles: Vec<pb::UserRole>,
     #[command(flatten)]
@@ -90,16 +89,16 @@ pub(crate) struct UserArgs {
 /// New credentials of a user.
 #[derive(Debug, Args)]
 pub(crate) struct NewCredentials {
-    /// Print a new token. The cluster keeps only its hash, so that nothing can show it again
+    /// Generate and print a new token. The cluster stores only its hash, so it cannot be shown again
     #[arg(long)]
     pub(crate) token: bool,
-    /// Create a new token, and write it to this file when the cluster has accepted it. Only you can read the file
+    /// Generate a new token and, once the cluster accepts it, write it to this file, readable only by you
     #[arg(long, value_name = "FILE")]
     pub(crate) output: Option<PathBuf>,
-    /// File with the new password; - reads standard input
+    /// Read the new password from this file, or - for standard input
     #[arg(long, value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,
-    /// Accept certificates with the user's name, from `coracle certs --user`. --certificate=false ends this
+    /// Let the user authenticate with a certificate from `coracle certs --user`; --certificate=false disables this
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) certificate: Option<bool>,
 }
@@ -142,7 +141,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, command: User) -> Outcome {
             let admin = pb::UserRole { right: "admin".to_owned(), prefix: Bytes::new() };
             let change = Change::new(name, vec![admin], &credentials, true)?;
             let changed = recover(cluster, own, &recovery, &change.request).await;
-            change.finish(cluster, changed, "is an admin")
+            change.finish(cluster, changed, "is now an admin")
         }
     }
 }
@@ -153,8 +152,8 @@ async fn add(cluster: &ClusterArgs, args: UserArgs) -> Outcome {
     }
     let client = connect::client(cluster)?;
     if client.users().await?.iter().any(|user| user.name == args.name) {
-        return Err(Failure::new(Code::Refused, format!("there is a user {} already", args.name))
-            .hint("`coracle user change` changes it."));
+        return Err(Failure::new(Code::Refused, format!("user \"{}\" already exists", args.name))
+            .hint("Use `coracle user change` to modify it."));
     }
     let change = Change::new(args.name, args.roles, &args.credentials, true)?;
     let changed = client.set_user(change.request.clone()).await.map_err(failure);
@@ -164,8 +163,8 @@ async fn add(cluster: &ClusterArgs, args: UserArgs) -> Outcome {
 async fn change(cluster: &ClusterArgs, args: UserArgs) -> Outcome {
     let NewCredentials { token, output, password_file, certificate } = &args.credentials;
     if args.roles.is_empty() && !token && output.is_none() && password_file.is_none() && certificate.is_none() {
-        let failure = Failure::new(Code::Usage, "there is nothing to change");
-        return Err(failure.hint("Add --role, --token, --password-file or --certificate."));
+        let failure = Failure::new(Code::Usage, "nothing to change");
+        return Err(failure.hint("Pass --role, --token, --password-file or --certificate."));
     }
     let client = connect::client(cluster)?;
     find(&client, &args.name).await?;
@@ -179,8 +178,8 @@ async fn find(client: &Client, name: &str) -> Outcome {
     if client.users().await?.iter().any(|user| user.name == name) {
         return Ok(());
     }
-    let failure = Failure::new(Code::NotFound, format!("there is no user {name}"));
-    Err(failure.hint("`coracle user list` shows the users."))
+    let failure = Failure::new(Code::NotFound, format!("user \"{name}\" not found"));
+    Err(failure.hint("Run `coracle user list` to list the users."))
 }
 
 /// Changes the user through the node that accepts the token, which is the one with the token's directory. Only nodes of the cluster `own` are asked.
@@ -201,7 +200,7 @@ async fn recover(
         let failure = match client.statuses().await.pop().map(|view| view.status) {
             // A cluster without users accepts changes from every client, with any token.
             Some(Ok(status)) if status.cluster_id.map(ClusterId) != own => {
-                "the node belongs to another cluster than the directory".to_owned()
+                "this node and the directory belong to different clusters".to_owned()
             }
             Some(Err(error)) => error.to_string(),
             _ => match client.set_user_through(endpoint, request.clone()).await {
@@ -217,15 +216,15 @@ async fn recover(
         };
         failures.push(format!("{endpoint}: {failure}"));
     }
-    Err(Failure::new(code, format!("no node has accepted the change: {}", failures.join("; ")))
-        .hint("--endpoints must have the client address of the node with this directory."))
+    Err(Failure::new(code, format!("no node accepted the change: {}", failures.join("; ")))
+        .hint("--endpoints must include the client address of the node that owns this directory."))
 }
 
 /// Returns the failure of a change. The general one has the next step for changes of members.
 fn failure(error: ClusterError) -> Failure {
     let failure = Failure::from(error);
     if failure.code == Code::Unknown {
-        failure.hint("The change may have taken effect: `coracle user list` shows the users.")
+        failure.hint("The change may have taken effect; check with `coracle user list`.")
     } else {
         failure
     }
@@ -266,20 +265,20 @@ impl Change {
                 file.publish()?;
                 let path = file.path.display();
                 let json = json!({ "user": name, "token": null, "file": path.to_string() });
-                out::result(cluster, json, format_args!("{name} {result}, and {path} has the token"))
+                out::result(cluster, json, format_args!("{name} {result}; token written to {path}"))
             }
             (Ok(()), None) => {
                 let text = token.clone().unwrap_or_else(|| format!("{name} {result}"));
                 out::result(cluster, json!({ "user": name, "token": token }), text)
             }
             (Err(failure), Some(file)) if is_unknown => Err(failure.hint(format!(
-                "The change may have taken effect. Then the new token is valid, which is in {}. {} is unchanged.",
+                "The change may have taken effect. If so, the valid token is in {}; {} is unchanged.",
                 file.new.display(),
                 file.path.display()
             ))),
             (Err(failure), None) if is_unknown && token.is_some() => {
                 out::result(cluster, json!({ "user": name, "token": token }), token.unwrap_or_default())?;
-                Err(failure.hint("The change may have taken effect. Then the printed token is valid."))
+                Err(failure.hint("The change may have taken effect. If so, the printed token is valid."))
             }
             (Err(failure), file) => {
                 if let Some(file) = file {
@@ -307,7 +306,7 @@ fn as_json(user: &pb::User) -> Json {
 
 fn table(users: &[pb::User]) -> String {
     if users.is_empty() {
-        return "there are no users: every client may do everything".to_owned();
+        return "no users: authentication is disabled, and every client has full access".to_owned();
     }
     let mut rows = vec![["USER", "LOGIN", "ROLES"].map(str::to_owned)];
     rows.extend(users.iter().map(|user| {

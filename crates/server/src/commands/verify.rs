@@ -17,7 +17,7 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// Rebuild a replica that disagrees with the majority even in the cluster's first comparison, or after failed rebuilds
+    /// Rebuild a replica that disagrees with the majority, even in the cluster's first comparison or after failed rebuilds
     #[arg(long)]
     trust_majority: bool,
 }
@@ -26,23 +26,23 @@ pub(crate) struct VerifyArgs {
 const NEXT_STEPS: [(Verdict, &str); 5] = [
     (
         Verdict::Rebuilding,
-        "The marked replica sets its data aside and rebuilds it from the others. Run `coracle verify` again once it has caught up.",
+        "The marked replica is setting its data aside and rebuilding from the others. Run `coracle verify` again once it has caught up.",
     ),
     (
         Verdict::Deferred,
-        "Replicas are rebuilt one at a time, the leader first. If the replica that goes first is lost, remove it with `coracle leave`.",
+        "Replicas are rebuilt one at a time, leader first. If the replica that is next in line is lost, remove it with `coracle leave`.",
     ),
     (
         Verdict::Unconfirmed,
-        "Nothing was changed, because damage may have spread to the majority before a comparison could notice it. Compare their data with `coracle scan --consistency stale`. If the majority is right, run `coracle verify --trust-majority`; otherwise remove the wrong nodes with `coracle leave`, and add empty ones.",
+        "Nothing was changed, because the damage may have spread to the majority before the first comparison. Inspect each node's data with `coracle scan --consistency stale`. If the majority is right, run `coracle verify --trust-majority`; otherwise remove the bad nodes with `coracle leave` and add empty ones.",
     ),
     (
         Verdict::RebuildFailed,
-        "Rebuilding has not helped. Check that machine's memory and disk. Then replace the node, or retry with `coracle verify --trust-majority`.",
+        "Rebuilding did not help. Check that machine's memory and disk, then replace the node or retry with `coracle verify --trust-majority`.",
     ),
     (
         Verdict::NoMajority,
-        "Nothing was changed, because no hash has a majority of the voters. Start any missing nodes and try again. Otherwise compare the data with `coracle scan --consistency stale`, remove the wrong nodes with `coracle leave`, and add empty ones.",
+        "Nothing was changed, because no majority of the voters agrees on a hash. Start any missing nodes and retry. Otherwise, inspect each node's data with `coracle scan --consistency stale`, remove the bad nodes with `coracle leave` and add empty ones.",
     ),
 ];
 
@@ -59,7 +59,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
         return Ok(());
     }
     Err(Failure::new(Code::Unavailable, "not all replicas could be compared")
-        .hint("`coracle status` shows which nodes are down or behind. Replicas also need the same hash version."))
+        .hint("Run `coracle status` to see which nodes are down or behind. All replicas must also use the same hash version."))
 }
 
 /// Adds each node's newest comparison to the JSON output of `coracle status`, and any alarm to its text.
@@ -78,7 +78,7 @@ pub(super) async fn add_to_status(
         nodes[at]["comparison"] = comparison.as_ref().map_or(Json::Null, as_json);
     }
     match comparisons.iter().flatten().max_by_key(|comparison| comparison.revision).and_then(alarm) {
-        Some(alarm) => (nodes, format!("{text}\nAlarm: {alarm}. `coracle verify` shows the next step.")),
+        Some(alarm) => (nodes, format!("{text}\nAlarm: {alarm}. Run `coracle verify` for next steps.")),
         None => (nodes, text),
     }
 }

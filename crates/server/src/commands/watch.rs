@@ -14,14 +14,14 @@ use crate::{
 #[derive(Debug, Args)]
 #[command(after_help = KEY_HELP)]
 pub(crate) struct WatchArgs {
-    /// The key. Without KEY and --prefix, all keys
+    /// Key to watch. Default: all keys, unless --prefix is given
     key: Option<String>,
     /// Watch all keys with this prefix
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with = "key")]
     prefix: Option<String>,
     #[command(flatten)]
     notation: Notation,
-    /// Begin with the changes after this revision, which an earlier command has printed
+    /// Start after this revision, for example to resume an earlier watch
     #[arg(long, value_name = "REVISION")]
     after: Option<u64>,
 }
@@ -55,13 +55,13 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: WatchArgs) -> Outcome {
                 }
             }
             WatchEvent::Disconnected(error) => {
-                out::message(format_args!("warning: the watch has lost the cluster; retrying: {error}"));
+                out::message(format_args!("warning: watch disconnected, retrying: {error}"));
             }
-            WatchEvent::Reconnected => out::message("the watch has reconnected"),
+            WatchEvent::Reconnected => out::message("watch reconnected"),
             _ => {}
         }
     }
-    Err(Failure::new(Code::Unavailable, "the watch has ended"))
+    Err(Failure::new(Code::Unavailable, "watch closed"))
 }
 
 fn line(revision: Revision, change: &Change) -> String {

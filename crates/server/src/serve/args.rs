@@ -24,119 +24,120 @@ pub(super) const DEFAULT_DIRECTORY: &str = "./coracle-data";
 
 const SERVE_EXAMPLES: &str = "\
 Examples:
-  A single node:                coracle serve /ip4/127.0.0.1/tcp/9490
-  One of three nodes of a new cluster:
-                                coracle serve A --peers A,B,C
-  A new node of an existing cluster, added through A or B:
-                                coracle serve D --join A,B
-  A node that waits until `coracle join D` adds it to a cluster:
-                                coracle serve D --standby
-  One of three nodes that find each other on the local network:
-                                coracle serve A --discover --founders 3
-  With TLS (see: coracle certs --help):
-                                coracle serve /ip4/10.0.0.1/tcp/9490/tls --tls-ca ca.pem --tls-cert 10.0.0.1.pem --tls-key 10.0.0.1.key";
+  Run a single node:
+    coracle serve /ip4/127.0.0.1/tcp/9490
+  Bootstrap a three-node cluster (A, B and C are peer addresses; run this for each of them):
+    coracle serve A --peers A,B,C
+  Join an existing cluster through A or B:
+    coracle serve D --join A,B
+  Wait to be added with `coracle join D`:
+    coracle serve D --standby
+  Bootstrap from three nodes that discover each other on the local network:
+    coracle serve A --discover --bootstrap-expect 3
+  Use TLS between nodes (see `coracle certs --help`):
+    coracle serve /ip4/10.0.0.1/tcp/9490/tls --tls-ca ca.pem --tls-cert 10.0.0.1.pem --tls-key 10.0.0.1.key";
 
 #[derive(Debug, Args)]
 #[command(after_help = format!("{SERVE_EXAMPLES}\n\n{EXIT_CODES}"))]
 pub(crate) struct ServeArgs {
-    /// Address at which peers reach this node, for example /ip4/127.0.0.1/tcp/9490, or /ip4/10.0.0.1/tcp/9490/tls with TLS. A node may have several addresses
+    /// Peer address at which other nodes reach this one, such as /ip4/127.0.0.1/tcp/9490. Append /tls to use TLS. A node can have several addresses
     #[arg(required = true, value_name = "ADDRESS", value_parser = parse::address)]
     pub(crate) addresses: Vec<Address>,
-    /// Addresses of all nodes of a new cluster. Without --peers, --join, --standby and --discover, the node bootstraps a cluster of its own. Once the node belongs to a cluster, it only looks there for members that have moved
+    /// Bootstrap a new cluster from these peer addresses. Without --peers, --join, --standby or --discover, the node bootstraps a single-node cluster. After that, the list is only used to find members that have moved
     #[arg(long, value_name = "ADDRESS,…", value_delimiter = ',', value_parser = parse::address, conflicts_with_all = ["join", "standby"])]
     pub(crate) peers: Vec<Address>,
-    /// Join the cluster of these nodes: the node asks one after the other until one adds it. Ignored once the node belongs to this cluster
+    /// Join an existing cluster through these members, trying each in turn. Ignored once the node is a member
     #[arg(long, value_name = "ADDRESS,…", value_delimiter = ',', value_parser = parse::address, conflicts_with = "standby")]
     pub(crate) join: Vec<Address>,
-    /// With --join: join as a learner, which receives the log and does not vote
+    /// With --join: join as a learner, which replicates the log but does not vote
     #[arg(long, requires = "join", conflicts_with_all = ["peers", "standby"])]
     pub(crate) learner: bool,
-    /// Wait until `coracle join` adds this node to a cluster. Ignored once the node belongs to a cluster
+    /// Wait to be added to a cluster with `coracle join`. Ignored once the node is a member
     #[arg(long)]
     pub(crate) standby: bool,
-    /// Find the other nodes of --cluster on the local network, by mDNS. The node joins their cluster, and announces itself to later nodes
+    /// Discover the nodes of --cluster on the local network over mDNS, join them, and announce this node to later ones
     #[arg(long, conflicts_with_all = ["peers", "join", "standby"])]
     pub(crate) discover: bool,
-    /// With --discover: bootstrap a new cluster with exactly this number of nodes, if there is none. All of them need the same number
+    /// With --discover: if no cluster exists, bootstrap one from exactly this many nodes. Must be the same on all of them
     #[arg(long, value_name = "N", requires = "discover", value_parser = clap::value_parser!(u16).range(1..=63))]
     pub(crate) founders: Option<u16>,
-    /// Name of the cluster. Nodes with different names reject each other, and do not find each other
+    /// Cluster name. Nodes only discover and accept peers with the same name
     #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
     pub(crate) cluster: String,
-    /// Storage of this node: file:DIRECTORY, sled:DIRECTORY, memory: or redis://HOST:PORT/0?namespace=NAME, with &password-file=FILE if the server needs a password. Default: ./coracle-data, with the engine that created it, or with file: if it is new
+    /// Storage backend: file:DIRECTORY, sled:DIRECTORY, memory: or redis://HOST:PORT/0?namespace=NAME (add &password-file=FILE if needed). Default: ./coracle-data, opened with the engine that created it, or file: if it is new
     #[arg(long, value_name = "URL")]
     pub(crate) storage: Option<StorageUrl>,
-    /// Accept a Redis server that can lose acknowledged writes because of its settings
+    /// Accept a Redis server whose settings can lose acknowledged writes
     #[arg(long)]
     pub(crate) allow_weaker_durability: bool,
-    /// Memory for the page cache and write buffers of file: storage, for example 2GiB. It is only allocated as the data needs it. Default: an eighth of the machine's or container's memory
+    /// Memory for the page cache and write buffers of file: storage, such as 2GiB. Allocated on demand. Default: 1/8 of the machine's or container's memory
     #[arg(long, value_name = "SIZE", value_parser = parse::memory_budget)]
     pub(crate) memory_budget: Option<u64>,
-    /// Free disk space to keep for elections, deletes and compaction, for example 500MiB. While no majority has more, writes that add data are refused. 0 disables it. Default: 5% of the volume, from 32MiB to 1GiB
+    /// Disk space to keep free for elections, deletes and compaction, such as 500MiB. Writes that add data are refused unless a majority has more than this free. 0 disables the reserve. Default: 5% of the volume, between 32MiB and 1GiB
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     pub(crate) disk_reserve: Option<u64>,
-    /// Address to listen on for clients
+    /// Listen address for gRPC clients
     #[arg(long, value_name = "IP:PORT", value_parser = parse::socket, default_value = "127.0.0.1:9590")]
     pub(crate) api: SocketAddr,
-    /// Address at which clients reach this node, if it differs from --api
+    /// Client address to advertise, if different from --api
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::endpoint)]
     pub(crate) advertise_api: Option<String>,
-    /// Address to listen on for Redis clients, for example 127.0.0.1, with port 9690 by default. Without this option, there is no such port
+    /// Serve Redis clients on this address, such as 127.0.0.1. The port defaults to 9690. Disabled unless set
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse::redis_socket)]
     pub(crate) redis: Option<SocketAddr>,
-    /// Address to listen on for metrics, health checks and the dashboard, for example 127.0.0.1, with port 9790 by default. It uses TLS if --api does. Without this option, there is no such port
+    /// Serve metrics, health checks and the dashboard on this address, such as 127.0.0.1. The port defaults to 9790, and uses TLS if --api does. Disabled unless set
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse::http_socket)]
     pub(crate) http: Option<SocketAddr>,
-    /// Metadata of this node, which all members can read, for example rack=7. `coracle members` shows it. Default: the cluster keeps what it has
+    /// Node metadata, such as rack=7, visible to all members and in `coracle members`. Default: keep the current value
     #[arg(long, value_name = "TEXT")]
     pub(crate) metadata: Option<String>,
-    /// Addresses to listen on for peers, if they differ from ADDRESS. They use TLS if ADDRESS does
+    /// Listen address for peers, if different from ADDRESS. Uses TLS if ADDRESS does
     #[arg(long, value_name = "IP:PORT", value_parser = parse::socket)]
     pub(crate) bind: Vec<SocketAddr>,
-    /// Allow plaintext connections with other machines: with clients unless --api-tls is set, and with peers whose addresses do not use TLS
+    /// Allow plaintext connections on non-loopback addresses: from clients unless --api-tls is set, and with peers whose addresses do not end in /tls
     #[arg(long)]
     pub(crate) insecure: bool,
-    /// Number of threads for clients and peers. Storage has its own threads. Default: half of the cores
+    /// Worker threads for client and peer traffic. Storage has its own threads. Default: half the CPU cores
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub(crate) threads: Option<u16>,
-    /// Interval between heartbeats of the leader
+    /// Leader heartbeat interval
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, default_value = "100ms")]
     pub(crate) heartbeat: Duration,
-    /// Election timeout: start an election after a random time in this range without a leader
+    /// Election timeout. A node that hears from no leader for a random time in this range starts an election
     #[arg(long, value_name = "MIN..MAX", value_parser = parse::duration_range, default_value = "500ms..1s")]
     pub(crate) election_timeout: DurationRange,
-    /// Allow lease reads, which the leader answers without a message to other nodes
+    /// Enable lease reads, which the leader serves without contacting other nodes
     ///
-    /// With each response to a heartbeat, a node promises to vote for no other node during the smallest election timeout.
-    /// Lease reads can return old data if the clocks of two nodes drift apart by more than 10 percent, or if a machine is suspended or its process paused for longer than this timeout.
+    /// By answering a heartbeat, a node promises not to vote for anyone else for the minimum election timeout.
+    /// Lease reads can be stale if two nodes' clocks drift apart by more than 10%, or if a machine or process is paused for longer than that timeout.
     /// Other reads do not depend on clocks.
     #[arg(long)]
     pub(crate) lease: bool,
-    /// Abort a membership change if, for this long, a new voter is unreachable or makes no progress, or the new voters have no majority
+    /// Abort a membership change if a new voter is unreachable or makes no progress for this long, or the new voters cannot form a quorum
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, default_value = "30s")]
     pub(crate) promotion_timeout: Duration,
-    /// Time between periodic comparisons of the replicas (see: coracle verify --help), or "off"
+    /// How often to compare the replicas (see `coracle verify --help`), or "off"
     #[arg(long, value_name = "DURATION", value_parser = parse::interval, default_value = "1h")]
     pub(crate) verify_interval: parse::Interval,
-    /// Compact the log when it has more applied entries than this. With state=memory, the next snapshot also waits until the log has grown by the size of the last one
+    /// Compact the log once it holds more applied entries than this. With state=memory, compaction also waits until the log has grown by the size of the last snapshot
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), default_value_t = 100_000)]
     pub(crate) log_entries_max: u64,
-    /// Compact the log when it is larger than this, with the same exception as --log-entries-max
+    /// Compact the log once it exceeds this size, such as 256MiB. With state=memory, the same exception as for --log-entries-max applies
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..), default_value_t = 256 << 20)]
     pub(crate) log_bytes_max: u64,
-    /// Number of applied entries that a compaction keeps for slow peers. Peers that are further behind need a snapshot. Less than --log-entries-max; default: a tenth of it
+    /// Applied entries to keep after compaction, so that slow peers can catch up without a snapshot. Must be less than --log-entries-max. Default: a tenth of it
     #[arg(long, value_name = "N")]
     pub(crate) log_entries_kept: Option<u64>,
-    /// Filter for the log on standard error: error, warn, info, debug, trace, or a level for each target, such as info,coracle_node=debug
+    /// Log level (error, warn, info, debug or trace), or per-target levels such as info,coracle_node=debug. Logs go to standard error
     #[arg(long, value_name = "FILTER", default_value = "info")]
     pub(crate) log_level: String,
-    /// Format of the log
+    /// Log format
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     pub(crate) log_format: LogFormat,
-    /// Shut down when standard input closes, so that the node does not outlive the process that started it
+    /// Shut down when standard input closes, so that the node does not outlive its parent process
     #[arg(long)]
     pub(crate) exit_with_stdin: bool,
-    /// File with options, as `coracle config` prints it. Environment variables override it, for example CORACLE_LOG_LEVEL for --log-level, and the command line overrides both
+    /// TOML config file; `coracle config` prints a template. Environment variables such as CORACLE_LOG_LEVEL override the file, and flags override both
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// The arguments on the command line.
@@ -151,18 +152,18 @@ pub(crate) struct ServeArgs {
 /// Files for TLS: all three, or none.
 #[cfg(feature = "tls")]
 #[derive(Debug, Args)]
-#[command(next_help_heading = "TLS (coracle certs creates the files)")]
+#[command(next_help_heading = "TLS (generate the files with `coracle certs`)")]
 pub(crate) struct TlsArgs {
-    /// Certificate of the cluster's CA
+    /// The cluster's CA certificate
     #[arg(long, env = "CORACLE_TLS_CA", value_name = "FILE", requires_all = ["tls_cert", "tls_key"])]
     pub(crate) tls_ca: Option<PathBuf>,
-    /// Certificate of this node, for the host of its address
+    /// This node's certificate, valid for the host in its address
     #[arg(long, env = "CORACLE_TLS_CERT", value_name = "FILE", requires_all = ["tls_ca", "tls_key"])]
     pub(crate) tls_cert: Option<PathBuf>,
-    /// Private key of this node's certificate
+    /// Private key for --tls-cert
     #[arg(long, env = "CORACLE_TLS_KEY", value_name = "FILE", requires_all = ["tls_ca", "tls_cert"])]
     pub(crate) tls_key: Option<PathBuf>,
-    /// Require TLS from clients, with the same certificate. This includes Redis clients. Clients on other machines can then connect without --insecure, as users or with a certificate of the CA
+    /// Require TLS on the client ports too, including Redis, using the same certificate. Remote clients then need no --insecure, and authenticate as a user or with a certificate signed by the CA
     #[arg(long, requires = "tls_ca")]
     pub(crate) api_tls: bool,
 }

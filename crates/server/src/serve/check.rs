@@ -31,16 +31,16 @@ fn listeners(args: &ServeArgs) -> Outcome {
     let clients = [("--api", Some(args.api)), ("--redis", args.redis), ("--http", args.http)];
     let clients = clients.into_iter().find_map(|(option, address)| Some((option, address.filter(is_open)?)));
     let (option, address) = match (peers, bind, clients) {
-        (Some(address), ..) => ("the peer address", address.to_string()),
+        (Some(address), ..) => ("peer address", address.to_string()),
         (None, Some(bind), _) => ("--bind", bind.to_string()),
         (None, None, Some((option, address))) => (option, address.to_string()),
         (None, None, None) => return Ok(()),
     };
     let text = format!(
-        "{option} {address} allows plaintext connections with other machines: anybody on the network could read and change the data"
+        "{option} {address} allows plaintext connections from other machines: anyone on the network could read and modify the data"
     );
     let failure = Failure::new(Code::Configuration, text);
-    let text = "Use a loopback address, use TLS (between nodes with addresses that end with /tls, and for clients with --api-tls), or add --insecure if you trust the network:";
+    let text = "Use a loopback address, enable TLS (/tls addresses for peers, --api-tls for clients), or pass --insecure if you trust the network:";
     Err(failure.steps(text, [next_steps::with_switch(args, "insecure")]))
 }
 
@@ -48,9 +48,9 @@ fn storage(args: &ServeArgs) -> Outcome {
     if !args.storage.as_ref().is_some_and(StorageUrl::is_plaintext_beyond_this_machine) {
         return Ok(());
     }
-    let text = "--storage is a Redis server on another machine without TLS: anybody on the network could read and change the data";
+    let text = "--storage points to a remote Redis server without TLS: anyone on the network could read and modify the data";
     let failure = Failure::new(Code::Configuration, text);
-    let text = "Use rediss://, or add --insecure if you trust the network:";
+    let text = "Use rediss://, or pass --insecure if you trust the network:";
     Err(failure.steps(text, [next_steps::with_switch(args, "insecure")]))
 }
 
@@ -62,11 +62,11 @@ pub(crate) fn binds(args: &ServeArgs) -> Outcome<Vec<Address>> {
     let other = others.iter().find(|other| kind(other) != (is_tls, is_grpc));
     if let (Some(_), Some(other)) = (args.bind.first(), other) {
         let text =
-            format!("{first} and {other} use different protocols: it is not clear which of these --bind should use");
+            format!("--bind is ambiguous: {first} and {other} use different protocols");
         // The empty list also overrides a file.
         let without = args.written.command(&["bind"], &["--bind="]);
         return Err(Failure::new(Code::Usage, text)
-            .steps("Use one protocol for all addresses, or leave --bind out:", [without]));
+            .steps("Use the same protocol for all addresses, or omit --bind:", [without]));
     }
     let bind = |bind: &SocketAddr| {
         let address = Address::from(*bind);
@@ -82,7 +82,7 @@ pub(crate) fn log_entries_kept(args: &ServeArgs) -> Outcome<u64> {
     if kept < max {
         return Ok(kept);
     }
-    let text = format!("--log-entries-kept is {kept}; expected less than --log-entries-max, which is {max}");
+    let text = format!("--log-entries-kept is {kept}, but must be less than --log-entries-max ({max})");
     let default = next_steps::with_option(args, "log-entries-kept", &(max / 10).to_string());
     Err(Failure::new(Code::Usage, text).steps("Use the default:", [default]))
 }

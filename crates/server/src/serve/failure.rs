@@ -28,7 +28,7 @@ fn message(error: &BuildError) -> String {
             max,
             heartbeat,
         }))) => format!(
-            "--election-timeout is {min:?}..{max:?} and --heartbeat is {heartbeat:?}; expected an election timeout of at least two heartbeats"
+            "--election-timeout {min:?}..{max:?} is too short for --heartbeat {heartbeat:?}: it must be at least two heartbeats"
         ),
         BuildError::Several(errors) => errors.iter().map(message).collect::<Vec<_>>().join("; "),
         error => error.to_string(),
@@ -46,19 +46,19 @@ pub(super) fn from_listen_error(
     let failure = Failure::io(format_args!("could not listen for {clients} at {address}"), error);
     if let (io::ErrorKind::AddrInUse, Some(process)) = (error.kind(), args.directory().and_then(holder)) {
         let text = format!(
-            "Process {process} already runs a node with {}. Stop it first, or choose other addresses and another --storage:",
+            "Process {process} is already running a node on {}. Stop it, or use different addresses and a different --storage:",
             args.place()
         );
         return failure.steps(&text, [format!("kill {process}")]);
     }
     if option != "api" || error.kind() != io::ErrorKind::AddrNotAvailable {
-        let text = "Choose another address. With port 0, the system chooses the port:";
+        let text = "Choose another address, or use port 0 to pick a free port:";
         return failure.steps(text, [next_steps::with_option(args, option, "127.0.0.1:0")]);
     }
     let all = if address.is_ipv4() { "0.0.0.0" } else { "[::]" };
     let (listen, advertise) = (format!("{all}:{}", address.port()), address.to_string());
     let options = ["--api", &listen, "--advertise-api", &advertise];
-    let text = "This machine does not have this address. If clients reach the node there, listen on all addresses:";
+    let text = "This address is not assigned to this machine. If clients reach the node through it anyway, listen on all interfaces:";
     failure.steps(text, [args.written.command(&["api", "advertise_api"], &options)])
 }
 
@@ -77,29 +77,29 @@ fn from_stop_reason(reason: &StopReason, args: &ServeArgs, replacement: impl FnO
             replacement()
         }
         StopReason::Damaged(cause) if is_caused_by(cause, &Fatal::Damaged { at: none }) => (
-            "A restart does not help, because no other member has a copy. \
-             If a backup has later data, use it with `coracle restore`. This command keeps everything before the damage:"
+            "Restarting will not help, because no other member has a copy. \
+             If you have a newer backup, use `coracle restore`. Otherwise, recover everything before the damage:"
                 .to_owned(),
             vec![directory.map_or(again, |path| format!("coracle recover {}", quote(&next_steps::absolute(path))))],
         ),
         StopReason::Damaged(_) => (
-            "Start the node again. It repairs its log with entries from its peers, or reports the next steps:".to_owned(),
+            "Restart the node. It will repair its log from its peers, or tell you what to do next:".to_owned(),
             vec![again],
         ),
         StopReason::Storage(_) => (
-            "Check the disk and the data, and start the node again:".to_owned(),
+            "Check the disk and the data, then restart the node:".to_owned(),
             directory.map(next_steps::doctor).into_iter().chain([again]).collect(),
         ),
-        _ => ("Start the node again:".to_owned(), vec![again]),
+        _ => ("Restart the node:".to_owned(), vec![again]),
     };
-    Err(Failure::new(code, format!("the node has stopped: {reason}")).steps(&text, commands))
+    Err(Failure::new(code, format!("node stopped: {reason}")).steps(&text, commands))
 }
 
 /// Returns the failure for a node that has stopped, given its last status.
 pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, status: &NodeStatus) -> Outcome {
     if matches!(reason, StopReason::Damaged(_)) && status.is_state_behind && status.damaged_entries == 0 {
         let (text, commands) = next_steps::after_failed_rebuild(args, status);
-        return Err(Failure::new(Code::Damaged, format!("the node has stopped: {reason}")).steps(&text, commands));
+        return Err(Failure::new(Code::Damaged, format!("node stopped: {reason}")).steps(&text, commands));
     }
     from_stop_reason(reason, args, || next_steps::replace_restored(args, status))
 }
@@ -140,6 +140,6 @@ mod tests {
         let recover = steps(format!("{alone}: more"));
         assert!(recover.contains("\n  coracle recover /") && recover.ends_with("/data"), "{recover}");
         let other = steps("the log could not be written: damaged data in d: x".to_owned());
-        assert!(other.contains("Start the node again") && other.contains("\n  coracle serve /ip4/"), "{other}");
+        assert!(other.contains("Restart the node") && other.contains("\n  coracle serve /ip4/"), "{other}");
     }
 }

@@ -20,7 +20,7 @@ pub(super) fn repeated_peer(peers: &[Address]) -> Option<String> {
     let repeated = &peers[(0..peers.len()).find(|at| is_repeated(*at))?];
     let nodes = (0..peers.len()).filter(|at| !is_repeated(*at)).count();
     let nodes = count(nodes as u64, "node", "nodes");
-    Some(format!("--peers has {repeated} more than once, which counts as one node: a new cluster has {nodes}"))
+    Some(format!("--peers lists {repeated} more than once; duplicates are ignored, so a new cluster will have {nodes}"))
 }
 
 /// Warns if the node still waits after some seconds, and an address that is meant for it may be mistyped.
@@ -55,7 +55,7 @@ fn in_address(args: &ServeArgs, own: &Address) -> Option<Steps> {
     let own = own.to_string();
     let right = most_similar(&listed, &own).filter(|_| !listed.contains(&own))?;
     let text =
-        format!("The name in this node's address {own} does not resolve. If {right} is this node, use that address:");
+        format!("Cannot resolve the host name in this node's address {own}. If you meant {right}, use that instead:");
     Some((text, vec![args.written.command(&["addresses"], &[right])]))
 }
 
@@ -70,7 +70,7 @@ fn in_peers(args: &ServeArgs, missing: &[String]) -> Option<Steps> {
     let right = peers.iter().map(|peer| if peer == mistyped { own.as_str() } else { peer.as_str() });
     let right: Vec<&str> = right.collect();
     let text = format!(
-        "None of the --peers is this node's address {own}. If {mistyped} is meant to be this node, correct it:"
+        "--peers does not include this node's address {own}. If {mistyped} is a typo for it, correct the list:"
     );
     Some((text, vec![with_option(args, "peers", &right.join(","))]))
 }
@@ -108,7 +108,7 @@ mod tests {
     fn repeated_peer_is_named_with_the_number_of_nodes() {
         let [one, two] = ["/ip4/10.0.0.1/tcp/9490", "/ip4/10.0.0.2/tcp/9490"];
         let warning = repeated_peer(&args(&format!("--peers {one},{two},{two}")).peers).unwrap();
-        assert!(warning.contains(two) && warning.ends_with("has 2 nodes"), "{warning}");
+        assert!(warning.contains(two) && warning.ends_with("will have 2 nodes"), "{warning}");
         assert_eq!(repeated_peer(&args(&format!("--peers {one},{two}")).peers), None);
     }
 

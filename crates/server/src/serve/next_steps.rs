@@ -55,7 +55,7 @@ pub(super) fn with_option(args: &ServeArgs, name: &str, value: &str) -> String {
 }
 
 fn options() -> Steps {
-    ("This explains the options:".to_owned(), vec!["coracle serve --help".to_owned()])
+    ("For the available options, see:".to_owned(), vec!["coracle serve --help".to_owned()])
 }
 
 /// Returns the absolute path of a directory. Logs are often read in another directory than that of the node's process.
@@ -73,24 +73,24 @@ fn storage(error: &StorageError, args: &ServeArgs) -> Steps {
     match error {
         StorageError::Locked { .. } => match directory.and_then(holder) {
             Some(process) => (
-                "Stop the other process before this one starts, or choose another directory with --storage:".to_owned(),
+                "Stop the other process first, or choose another directory with --storage:".to_owned(),
                 vec![format!("kill {process}")],
             ),
             None => (
-                "Stop the other process, or choose another place:".to_owned(),
+                "Stop the other process, or use different storage:".to_owned(),
                 vec![with_option(args, "storage", &format!("file:{}", other_directory(args)))],
             ),
         },
         StorageError::Damaged { .. } => damaged(args),
         StorageError::Lost { .. } => (
-            "This node must not vote, because it has lost acknowledged data. To replace it, run `coracle leave` with its ID, which `coracle members` shows, \
-             then start it with --join and another namespace. This command starts it in spite of the loss:"
+            "This node has lost acknowledged data and must not vote. To replace it, look up its ID with `coracle members`, remove it with `coracle leave`, \
+             and start it with --join and a new namespace. To start it despite the loss:"
                 .to_owned(),
             vec![with_switch(args, "allow-weaker-durability")],
         ),
         StorageError::Invalid(_) if matches!(args.storage, Some(StorageUrl::Redis(_))) => (
-            "Change the server's settings or the URL. \
-             This command accepts a server that can lose acknowledged writes, but not one that evicts keys:"
+            "Fix the Redis server's settings or the URL. \
+             To accept a server that can lose acknowledged writes (but never one that evicts keys):"
                 .to_owned(),
             vec![with_switch(args, "allow-weaker-durability")],
         ),
@@ -100,7 +100,7 @@ fn storage(error: &StorageError, args: &ServeArgs) -> Steps {
         }
         _ => match directory {
             Some(directory) => ("Check the disk and the data:".to_owned(), vec![doctor(directory)]),
-            None => ("Check the server, and start the node again:".to_owned(), vec![restart(args)]),
+            None => ("Check the storage server, then restart the node:".to_owned(), vec![restart(args)]),
         },
     }
 }
@@ -118,17 +118,17 @@ fn not_writable(error: &io::Error, args: &ServeArgs) -> Steps {
             let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             let directory = quote(&absolute(directory));
             (
-                "The directory or a file in it belongs to another user. As root, give it to the user of this process, and start the node again:"
+                "The directory, or a file in it, belongs to another user. Change its owner as root, then restart the node:"
                     .to_owned(),
                 vec![format!("chown -R {user}:{group} {directory}"), restart(args)],
             )
         }
         (Some(_), io::ErrorKind::ReadOnlyFilesystem) => (
-            "The file system is read-only, perhaps because of an error of the disk. Make it writable, and start the node again:".to_owned(),
+            "The file system is read-only, possibly after a disk error. Make it writable, then restart the node:".to_owned(),
             vec![restart(args)],
         ),
         _ => (
-            format!("{} is not a directory that this process can write to. Choose another one:", args.place()),
+            format!("{} is not a writable directory. Choose another one:", args.place()),
             vec![with_option(args, "storage", "file:~/coracle-data")],
         ),
     }
@@ -143,17 +143,17 @@ fn other_directory(args: &ServeArgs) -> String {
 fn damaged(args: &ServeArgs) -> Steps {
     let Some(directory) = args.directory() else {
         return (
-            "Do not delete the data while the other nodes may need this copy. This shows their state:".to_owned(),
+            "Do not delete the data: the other nodes may still need this copy. Check their state:".to_owned(),
             vec!["coracle members".to_owned()],
         );
     };
-    let keep = format!("Do not delete {} while the other nodes may need this copy.", absolute(directory));
+    let keep = format!("Do not delete {}: the other nodes may still need this copy.", absolute(directory));
     match (identity::read(directory), others(args)) {
         (Ok(Some(identity)), Some(others)) => (
-            format!("{keep} Once a majority of them has a complete copy, replace this node:"),
+            format!("{keep} Once a majority of them have a complete copy, replace this node:"),
             replace(args, identity.node, None, &others),
         ),
-        _ => (format!("{keep} This shows the extent of the damage:"), vec![doctor(directory)]),
+        _ => (format!("{keep} Check the extent of the damage:"), vec![doctor(directory)]),
     }
 }
 
@@ -179,7 +179,7 @@ fn replace(args: &ServeArgs, member: NodeId, endpoints: Option<&str>, join: &str
 pub(super) fn replace_restored(args: &ServeArgs, status: &NodeStatus) -> Steps {
     let (place, commands) = replace_member(args, status);
     let text = format!(
-        "The node's data is older than that, for example because its disk was restored from a backup. The data cannot be used any more, and a restart would fail again. Replace the node{place}:"
+        "The node has lost writes that it acknowledged, for example because its disk was restored from a backup. Its data is no longer usable, and a restart would fail again. Replace the node{place}:"
     );
     (text, commands)
 }
@@ -187,14 +187,14 @@ pub(super) fn replace_restored(args: &ServeArgs, status: &NodeStatus) -> Steps {
 /// Returns the next steps after a node could not rebuild its damaged key-value data.
 pub(super) fn after_failed_rebuild(args: &ServeArgs, status: &NodeStatus) -> Steps {
     if status.members.len() < 2 {
-        let text = "The damaged data was kept. Check what is left of it, and restore a backup into a new directory:";
+        let text = "The damaged data was kept. Check what is left of it, then restore a backup into a new directory:";
         let restore = "coracle restore --help".to_owned();
         return (text.to_owned(), args.directory().map(doctor).into_iter().chain([restore]).collect());
     }
     let (place, commands) = replace_member(args, status);
     let text = format!(
-        "The damaged data was kept. If the other members were only unreachable, start this node again. \
-         If none of them has the data, use `coracle restore`. Otherwise replace the node{place}:"
+        "The damaged data was kept. If the other members were merely unreachable, restart this node. \
+         If none of them has the data, use `coracle restore`. Otherwise, replace the node{place}:"
     );
     (text, commands)
 }
@@ -207,7 +207,7 @@ fn replace_member(args: &ServeArgs, status: &NodeStatus) -> (&'static str, Vec<S
     let clients: Vec<&str> = others.iter().map(|member| member.client_address.as_str()).collect();
     let endpoints = clients.join(",");
     let (place, endpoints) = if clients.iter().any(is_here) {
-        (", and run the first command on the leader's machine", None)
+        (" (run the first command on the leader's machine)", None)
     } else {
         ("", Some(&endpoints[..]))
     };
@@ -226,7 +226,7 @@ fn other_engine(args: &ServeArgs) -> Steps {
 
 fn newer_version() -> Steps {
     (
-        "Install the version that the other nodes have. This shows it:".to_owned(),
+        "Install the same version as the other nodes. To find out which one they run:".to_owned(),
         vec!["coracle status --json".to_owned()],
     )
 }
@@ -235,12 +235,12 @@ fn newer_version() -> Steps {
 fn listen(address: &str, error: &io::Error, args: &ServeArgs) -> Steps {
     let (text, command) = match error.kind() {
         io::ErrorKind::AddrInUse => (
-            "Another process may use this port. Stop it, or choose another port. This shows it:",
+            "Another process may be using this port. Stop it, or choose another port. To find the process:",
             "ss -ltnp".to_owned(),
         ),
         _ if address.starts_with("/unix/") => return options(),
         io::ErrorKind::PermissionDenied => (
-            "Choose another port. On Linux, this shows the first one that every user may use:",
+            "Choose an unprivileged port. On Linux, the lowest one is:",
             "cat /proc/sys/net/ipv4/ip_unprivileged_port_start".to_owned(),
         ),
         // A name can also lack an address of the requested family.
@@ -251,7 +251,7 @@ fn listen(address: &str, error: &io::Error, args: &ServeArgs) -> Steps {
             };
             let all = if address.starts_with("/ip6/") { "[::]" } else { "0.0.0.0" };
             (
-                "This machine does not have this address. If peers still reach the node there, listen on all addresses:",
+                "This address is not assigned to this machine. If peers reach the node through it anyway, listen on all interfaces:",
                 with_option(args, "bind", &format!("{all}:{port}")),
             )
         }
@@ -263,14 +263,14 @@ fn not_bootstrapped(refusal: &FoundingRefusal, args: &ServeArgs) -> Steps {
     match refusal {
         FoundingRefusal::NotMember { address, .. } => (
             format!(
-                "If that cluster is left over from an experiment, start the node at {address} with another --storage. Otherwise join it:"
+                "If that cluster is left over from an experiment, restart the node at {address} with a different --storage. Otherwise, join it:"
             ),
             vec![args.written.command(&WAYS, &["--join", address])],
         ),
         FoundingRefusal::Wiped { member } => wiped(args, *member),
         FoundingRefusal::ClusterName { theirs, .. } => cluster_name(args, theirs),
         FoundingRefusal::ListsDisagree { theirs, .. } => (
-            "Correct the list of the other node, or use it here:".to_owned(),
+            "Fix --peers on the other node, or use its list here:".to_owned(),
             vec![args.written.command(&WAYS, &["--peers", &theirs.replace(", ", ",")])],
         ),
         FoundingRefusal::Copied { address, .. } => copied(args, address),
@@ -289,23 +289,23 @@ fn not_accepted(refusal: &JoinRefusal, args: &ServeArgs) -> Steps {
         JoinRefusal::Wiped { member } | JoinRefusal::Incarnation { node: member } => wiped(args, *member),
         JoinRefusal::Copied { address, .. } => copied(args, address),
         JoinRefusal::StateMachine { .. } => other_machine(),
-        _ => ("This shows the members of the cluster:".to_owned(), vec!["coracle members".to_owned()]),
+        _ => ("Check the cluster's members:".to_owned(), vec!["coracle members".to_owned()]),
     }
 }
 
 fn other_machine() -> Steps {
-    let text = "`coracle serve` runs only the key-value store. Check the addresses of the other nodes. This explains the options:";
+    let text = "`coracle serve` only runs the key-value store. Check that the peer addresses are correct. For the available options, see:";
     (text.to_owned(), vec!["coracle serve --help".to_owned()])
 }
 
 fn cluster_name(args: &ServeArgs, name: &str) -> Steps {
-    ("Use the same name:".to_owned(), vec![with_option(args, "cluster", name)])
+    ("Use the same cluster name:".to_owned(), vec![with_option(args, "cluster", name)])
 }
 
 /// Returns the next steps for a member that has lost its directory.
 fn wiped(args: &ServeArgs, member: NodeId) -> Steps {
     let text = "If the node's data is in another directory, or on a disk that is not mounted, start the node with that data. \
-                Otherwise remove the lost member, with the client address of another one in --endpoints, and join as a new node:"
+                Otherwise, remove the lost member (point --endpoints at another member) and join as a new node:"
         .to_owned();
     let join = |others: String| args.written.command(&WAYS, &["--join", &others]);
     let start = others(args).map_or_else(|| restart(args), join);
@@ -316,7 +316,7 @@ fn copied(args: &ServeArgs, member: &str) -> Steps {
     let new = format!("file:{}", other_directory(args));
     let without = [&WAYS[..], &["storage"]].concat();
     (
-        "To move the existing node, stop its process first. To add another node, start it with an empty directory:"
+        "To move the existing node, stop it first. To add a new node, start it with an empty directory:"
             .to_owned(),
         vec![args.written.command(&without, &["--storage", &new, "--join", member])],
     )
@@ -327,15 +327,15 @@ fn configuration(problem: &Configuration, args: &ServeArgs) -> Steps {
         Configuration::ClusterName { found, .. } => cluster_name(args, found),
         Configuration::Engine { .. } => other_engine(args),
         Configuration::StateMachine { .. } => (
-            "`coracle serve` cannot open an application's data. Start it with an empty directory:".to_owned(),
+            "`coracle serve` cannot open data written by another application. Use an empty directory:".to_owned(),
             vec![with_option(args, "storage", &format!("file:{}", other_directory(args)))],
         ),
         Configuration::IdentityMissing | Configuration::ClusterId { .. } | Configuration::NotInLog { .. } => {
             damaged(args)
         }
         Configuration::RestoreIncomplete => (
-            "Repeat `coracle restore` with the same --storage, or use another namespace for a node without the backup's data. \
-             This explains the command:"
+            "Run `coracle restore` again with the same --storage, or use another namespace to start without the backup's data. \
+             For details, see:"
                 .to_owned(),
             vec!["coracle restore --help".to_owned()],
         ),
@@ -366,9 +366,9 @@ pub(super) fn certificate(address: &str, args: &ServeArgs) -> Steps {
     let create = format!("coracle certs --force --dir {} --host {}", quote(&folder), quote(host));
     // Without a CA in the directory, the command creates one, whose certificates the other nodes reject.
     let text = if Path::new(&file("ca.key")).exists() {
-        "Create a certificate for this address, and use it:"
+        "Issue a certificate for this address, then start the node with it:"
     } else {
-        "Create a certificate for this address in the directory with the cluster's ca.pem and ca.key, copy it to this machine, and use it. \
+        "Issue a certificate for this address in the directory with the cluster's ca.pem and ca.key, copy it to this machine, and start the node with it. \
          Only the first node of a new cluster needs a new CA:"
     };
     (text.to_owned(), vec![create, start])
@@ -487,7 +487,7 @@ pub(super) mod tests {
         let text = || certificate("/ip4/10.0.0.1/tcp/9490", &args).0;
         assert!(text().contains("with the cluster's ca.pem and ca.key"), "{}", text());
         std::fs::write(file("ca.key"), "").unwrap();
-        assert_eq!(text(), "Create a certificate for this address, and use it:");
+        assert_eq!(text(), "Issue a certificate for this address, then start the node with it:");
     }
 
     #[test]

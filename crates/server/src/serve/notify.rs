@@ -1,4 +1,6 @@
-//! Messages to the service manager, for a service of systemd with `Type=notify` (`man sd_notify`).
+//! Notifications for a systemd service with `Type=notify` (`man sd_notify`).
+//!
+//! The `sd-notify` crate is not used because it cannot connect to abstract sockets, which container runtimes pass in `NOTIFY_SOCKET`.
 
 use std::{
     env,
@@ -44,7 +46,7 @@ impl ServiceManager {
         if let Some(socket) = &self.0
             && let Err(error) = socket.send(change.as_bytes())
         {
-            tracing::warn!(%error, change, "could not report to the service manager");
+            tracing::warn!(%error, change, "could not notify the service manager");
         }
     }
 
@@ -76,13 +78,13 @@ fn address(name: &OsStr) -> io::Result<SocketAddr> {
     SocketAddr::from_pathname(name)
 }
 
-/// Adds the way to start a service to a failure with a command for a terminal. That command would run as another user, and often in another directory.
+/// Explains how to restart a service if the failure suggests a `coracle serve` command. Typed into a terminal, that command would run as another user, and often in another directory.
 pub(crate) fn explain_service(failure: Failure) -> Failure {
-    let has_command = failure.to_string().contains("\n  coracle serve ");
+    let has_command = failure.commands.iter().any(|command| command.starts_with("coracle serve "));
     let groups = env::var_os("NOTIFY_SOCKET").filter(|_| has_command).and_then(|_| fs::read_to_string(CGROUPS).ok());
     match groups.as_deref().and_then(service) {
         Some(name) => failure.note(&format!(
-            "This node is a service: put its options into the file of --config, and start it with `systemctl restart {name}`."
+            "This node runs as a service: put these options in its --config file, then run `systemctl restart {name}`."
         )),
         None => failure,
     }

@@ -20,7 +20,7 @@ const CLIENTS_MAX: usize = 4096;
 /// A node with room for fewer client connections than this logs a warning.
 const CLIENTS_WARNING: usize = 512;
 
-const HOW_TO_RAISE: &str = "`ulimit -Hn` shows and raises the limit. For a service, set LimitNOFILE= in systemd, or --ulimit nofile= in Docker.";
+const HOW_TO_RAISE: &str = "Check and raise the limit with `ulimit -Hn`. For a service, set LimitNOFILE= in systemd or --ulimit nofile= in Docker.";
 
 /// Raises the soft limit of open files to the hard one. If the system rejects this, the soft limit does not change.
 pub(crate) fn raise_limit() {
@@ -44,7 +44,7 @@ pub(crate) fn clients_max(addresses: usize, ports: usize) -> Outcome<usize> {
         tracing::warn!(
             limit,
             clients_max,
-            "the limit of open files leaves room for few client connections. {HOW_TO_RAISE}"
+            "the open file limit leaves room for only a few client connections. {HOW_TO_RAISE}"
         );
     }
     Ok(clients_max)
@@ -55,7 +55,7 @@ fn clients_below(limit: usize, addresses: usize, ports: usize) -> Outcome<usize>
     let left = limit.saturating_sub(reserved) / ports;
     if left < CLIENTS_MIN {
         let needed = reserved + CLIENTS_MIN * ports;
-        let text = format!("the limit of open files is {limit}; expected at least {needed}");
+        let text = format!("open file limit too low: {limit}, need at least {needed}");
         return Err(Failure::new(Code::Configuration, text).hint(HOW_TO_RAISE));
     }
     Ok(left.min(CLIENTS_MAX))

@@ -44,7 +44,7 @@ impl Ca {
     fn load(folder: &Path, certificate: &str, key: &str) -> Outcome<Ca> {
         let unusable = |name: &str, error: rcgen::Error| {
             let file = folder.join(name);
-            Failure::new(Code::Configuration, format!("{} is not valid for a CA: {error}", file.display()))
+            Failure::new(Code::Configuration, format!("invalid CA file {}: {error}", file.display()))
         };
         let key = KeyPair::from_pem(key).map_err(|error| unusable(KEY, error))?;
         let issuer = Issuer::from_ca_cert_pem(certificate, key).map_err(|error| unusable(CERTIFICATE, error))?;
@@ -80,7 +80,7 @@ pub(super) fn set_validity(params: &mut CertificateParams, days: u32) {
 }
 
 fn incomplete(folder: &Path, present: &str, missing: &str) -> Failure {
-    let text = format!("{} contains {present}, but not {missing}", folder.display());
+    let text = format!("{} contains {present} but not {missing}", folder.display());
     Failure::new(Code::Configuration, text)
-        .hint("Restore the missing file, or choose another directory with --dir to create another CA.")
+        .hint("Restore the missing file, or use --dir to create a new CA in another directory.")
 }

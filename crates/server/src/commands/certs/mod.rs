@@ -27,33 +27,33 @@ use crate::{
 };
 
 const CERTS_HELP: &str = "\
-Each node needs ca.pem, HOST.pem and HOST.key, and an address that ends with /tls.
-Nodes accept a peer only with a certificate of the same CA for the host of the peer's address.
-The first run creates the CA. Later runs use it if ca.pem and ca.key are in the directory, and never replace it.
-A user who logs in with a certificate needs ca.pem, NAME.pem and NAME.key, and a role: coracle user add NAME --role ROLE --certificate
+Each node needs ca.pem, HOST.pem, HOST.key and an address ending in /tls.
+Nodes only accept a peer whose certificate is signed by the same CA and matches the host in its address.
+The first run creates the CA. Later runs reuse ca.pem and ca.key from the directory, and never replace them.
+To authenticate with a certificate, a user needs ca.pem, NAME.pem, NAME.key and a role: coracle user add NAME --role ROLE --certificate
 
 Examples:
   coracle certs --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3
-  coracle certs --host a.example,10.0.0.4           one node with two names
-  coracle certs --host 10.0.0.1 --force --days 90   a new certificate for an existing node
-  coracle certs --user web                          a certificate for the user web";
+  coracle certs --host a.example,10.0.0.4           One node with two names
+  coracle certs --host 10.0.0.1 --force --days 90   Renew a node's certificate
+  coracle certs --user web                          Issue a client certificate for user web";
 
 #[derive(Debug, Args)]
 #[command(after_help = CERTS_HELP)]
 pub(crate) struct CertsArgs {
-    /// Directory of the certificates and keys
+    /// Directory for the certificates and keys
     #[arg(long, value_name = "DIRECTORY", default_value = "./certs")]
     pub(crate) dir: PathBuf,
-    /// Host in a node's address: an IP address or a name. Further names of the same node follow after commas
+    /// Issue a node certificate for this IP address or host name. Separate several names for the same node with commas
     #[arg(long = "host", required_unless_present = "users", value_name = "HOST[,HOST]…", value_parser = parse_hosts)]
     pub(crate) hosts: Vec<Hosts>,
-    /// Name of a user who logs in with the certificate
+    /// Issue a client certificate for this user
     #[arg(long = "user", value_name = "NAME", value_parser = parse_user)]
     pub(crate) users: Vec<String>,
-    /// Number of days for which certificates are valid. A new CA is valid for at least ten years
+    /// Validity period in days. A new CA is valid for at least ten years
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=36_500), default_value_t = 825)]
     pub(crate) days: u32,
-    /// Replace existing certificates and keys of these hosts and users
+    /// Overwrite existing certificates and keys for these hosts and users
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -80,10 +80,10 @@ fn parse_hosts(text: &str) -> Result<Hosts, String> {
     let host = |text: &str| {
         let has_only_numbers = text.contains('.') && text.chars().all(|c| c.is_ascii_digit() || c == '.');
         if has_only_numbers && text.parse::<Ipv4Addr>().is_err() {
-            return Err(format!("\"{text}\" is not an IP address"));
+            return Err(format!("invalid IP address \"{text}\""));
         }
         let address =
-            Address::tcp(text, 0).map_err(|error| format!("{}; expected an IP address or a name", error.reason))?;
+            Address::tcp(text, 0).map_err(|error| format!("{}; expected an IP address or a host name", error.reason))?;
         Ok(address.host().unwrap_or(text).to_owned())
     };
     text.split(',').map(host).collect::<Result<_, _>>().map(Hosts)
@@ -93,7 +93,7 @@ fn parse_hosts(text: &str) -> Result<Hosts, String> {
 fn parse_user(name: &str) -> Result<String, String> {
     let is_allowed = |character: char| character.is_alphanumeric() || "-_.@".contains(character);
     if name.starts_with(['.', '-']) || name.is_empty() || !name.chars().all(is_allowed) {
-        return Err("expected letters, digits, -, _, . and @".to_owned());
+        return Err("a user name may only contain letters, digits, -, _, . and @, and cannot start with . or -".to_owned());
     }
     Ok(name.to_owned())
 }
@@ -157,17 +157,17 @@ fn check(args: &CertsArgs) -> Outcome {
     for (at, subject) in subjects(args).enumerate() {
         let name = subject.file_name();
         if name == ca::FILE_NAME {
-            let text = format!("the name \"{name}\" is not allowed: its files would have the names of the CA's files");
+            let text = format!("the name \"{name}\" is reserved for the CA's files");
             return Err(Failure::new(Code::Usage, text));
         }
         if subjects(args).take(at).any(|earlier| earlier.file_name() == name) {
             let option = if matches!(subject, Subject::Node(_)) { "--host" } else { "--user" };
-            return Err(Failure::new(Code::Usage, format!("{option} {name} occurs twice")));
+            return Err(Failure::new(Code::Usage, format!("{option} {name} is given twice")));
         }
         let files = files_of(&args.dir, &name);
         if let Some(file) = [files.certificate, files.key].iter().find(|file| file.exists() && !args.force) {
-            let failure = Failure::new(Code::Refused, format!("{} exists already", file.display()));
-            return Err(failure.hint("Add --force to replace it, or choose another directory with --dir."));
+            let failure = Failure::new(Code::Refused, format!("{} already exists", file.display()));
+            return Err(failure.hint("Pass --force to overwrite it, or choose another directory with --dir."));
         }
     }
     Ok(())
@@ -204,7 +204,7 @@ fn issue(args: &CertsArgs, ca: &Ca, subject: Subject<'_>, staged: &mut StagedFil
     }
     match Tls::load(&TlsFiles { ca: ca.file.clone(), certificate, key }) {
         Ok(_) => Ok(()),
-        Err(error) => Err(Failure::new(Code::Configuration, format!("the new certificate cannot be used: {error}"))),
+        Err(error) => Err(Failure::new(Code::Configuration, format!("the new certificate is unusable: {error}"))),
     }
 }
 
@@ -243,9 +243,9 @@ fn summary(args: &CertsArgs, is_new: bool) -> String {
     let (folder, days) = (args.dir.display(), args.days);
     let mut lines = Vec::new();
     if is_new {
-        lines.push(format!("created {folder}/{}: certificate of the CA; each node needs a copy", ca::CERTIFICATE));
+        lines.push(format!("created {folder}/{}: CA certificate; copy it to every node", ca::CERTIFICATE));
         lines.push(format!(
-            "created {folder}/{}: private key of the CA; no node needs it, so keep it where only you can read it",
+            "created {folder}/{}: CA private key; nodes do not need it, so keep it somewhere safe",
             ca::KEY
         ));
     }
@@ -257,10 +257,10 @@ fn summary(args: &CertsArgs, is_new: bool) -> String {
             Subject::Node(hosts) => (hosts.0.join(" and "), format!("coracle serve {}", hosts.address())),
             Subject::User(name) => {
                 let add = format!("coracle user add {name} --role ROLE --certificate");
-                (format!("the user {name}"), format!("{add}\ncoracle status"))
+                (format!("user {name}"), format!("{add}\ncoracle status"))
             }
         };
-        lines.push(format!("created {certificate} and {key}: for {owner}, valid for {days} days"));
+        lines.push(format!("created {certificate} and {key} for {owner}, valid for {days} days"));
         commands.push(format!("{command} --tls-ca {ca} --tls-cert {certificate} --tls-key {key}"));
     }
     lines.extend(commands);

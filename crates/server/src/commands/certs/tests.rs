@@ -67,7 +67,7 @@ fn certificate_of_a_user_is_for_clients_only() {
     let ada = files_of(folder.path(), "ada");
     let error = Tls::load(&ada).unwrap_err().to_string();
     assert!(error.contains("ada.pem") && error.contains("only for clients"), "no node can use it: {error}");
-    for (rest, part) in [("--user ada", "ada.pem exists already"), ("--user b --user b", "--user b occurs twice")] {
+    for (rest, part) in [("--user ada", "ada.pem already exists"), ("--user b --user b", "--user b is given twice")] {
         assert!(failure(folder.path(), rest).to_string().contains(part), "{rest}");
     }
     for invalid in ["a/b", "..", "a:b"] {
@@ -110,7 +110,7 @@ fn existing_certificates_require_force_and_the_ca_is_never_replaced() {
     certs(folder.path(), "--host a.example").unwrap();
     let before = contents(folder.path());
     let failure = failure(folder.path(), "--host b.example --host a.example");
-    assert!(failure.code == Code::Refused && failure.to_string().contains("a.example.pem exists already"), "{failure}");
+    assert!(failure.code == Code::Refused && failure.to_string().contains("a.example.pem already exists"), "{failure}");
     assert_eq!(contents(folder.path()), before, "no file was created for the other host");
     certs(folder.path(), "--host a.example --force").unwrap();
     let after = contents(folder.path());
@@ -126,11 +126,12 @@ fn invalid_ca_is_rejected_before_files_are_created() {
     let path = |name: &str| folder.path().join(name);
     certs(folder.path(), "--host a.example").unwrap();
     let (certificate, key) = (fs::read(path("ca.pem")).unwrap(), fs::read(path("ca.key")).unwrap());
+    let invalid = |name: &str| format!("invalid CA file {}", path(name).display());
     for (certificate, key, part) in [
-        (Some(certificate.as_slice()), None, "contains ca.pem, but not ca.key"),
-        (None, Some(key.as_slice()), "contains ca.key, but not ca.pem"),
-        (Some(b"nonsense".as_slice()), Some(key.as_slice()), "ca.pem is not valid for a CA"),
-        (Some(certificate.as_slice()), Some(b"nonsense".as_slice()), "ca.key is not valid for a CA"),
+        (Some(certificate.as_slice()), None, "contains ca.pem but not ca.key"),
+        (None, Some(key.as_slice()), "contains ca.key but not ca.pem"),
+        (Some(b"nonsense".as_slice()), Some(key.as_slice()), &invalid("ca.pem")),
+        (Some(certificate.as_slice()), Some(b"nonsense".as_slice()), &invalid("ca.key")),
         (Some(certificate.as_slice()), Some(fs::read(path("a.example.key")).unwrap().as_slice()), "is not of the CA"),
     ] {
         for (name, content) in [("ca.pem", certificate), ("ca.key", key)] {
@@ -146,7 +147,7 @@ fn invalid_ca_is_rejected_before_files_are_created() {
 #[test]
 fn invalid_hosts_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
-    for (rest, part) in [("--host ca", "\"ca\""), ("--host a --host A", "--host a occurs twice")] {
+    for (rest, part) in [("--host ca", "\"ca\""), ("--host a --host A", "--host a is given twice")] {
         let failure = failure(folder.path(), rest);
         assert!(failure.code == Code::Usage && failure.to_string().contains(part), "{failure}");
     }

@@ -35,22 +35,22 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Demo {
-    /// Count words with one replicated increment each, and compare the result with a count on this machine
+    /// Count words with one replicated increment each, and check the result against a local count
     Words(WordsArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct WordsArgs {
-    /// Text files. Default: a short text that is part of the program, repeated
+    /// Text files to count. Default: a short built-in text, repeated
     #[arg(long, value_name = "FILE", num_args = 1..)]
     pub(crate) input: Vec<PathBuf>,
-    /// Encoding of the text files, for example windows-1252. Default: UTF-8, UTF-16 or Windows-1252, as far as that is clear
+    /// Encoding of the input files, such as windows-1252. Default: detect UTF-8, UTF-16 or Windows-1252
     #[arg(long, value_name = "NAME", value_parser = parse::encoding)]
     pub(crate) encoding: Option<&'static Encoding>,
-    /// Number of concurrent clients, each with a session of its own
+    /// Number of concurrent clients, each with its own session
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub(crate) clients: u16,
-    /// Stop when standard input closes, so that the demo does not outlive the process that started it
+    /// Stop when standard input closes, so that the demo does not outlive its parent process
     #[arg(long)]
     pub(crate) exit_with_stdin: bool,
 }
@@ -68,19 +68,19 @@ pub(crate) async fn words(cluster: &ClusterArgs, args: WordsArgs) -> Outcome {
     tokio::select! {
         outcome = count_and_compare(cluster, &args) => outcome,
         // The process that started the demo has ended, so that the result would have no reader. The counts remain in the cluster.
-        _ = closed => Err(Failure::new(Code::Io, "standard input was closed before the words were counted")),
+        _ = closed => Err(Failure::new(Code::Io, "standard input closed before the demo finished")),
     }
 }
 
 async fn count_and_compare(cluster: &ClusterArgs, args: &WordsArgs) -> Outcome {
     let words = words::read(&args.input, args.encoding)?;
     if words.is_empty() {
-        return Err(Failure::new(Code::Usage, "--input: the texts contain no words"));
+        return Err(Failure::new(Code::Usage, "--input: the files contain no words"));
     }
     let client = connect::client(cluster)?;
     let prefix = format!("word/{}/", run_id());
     if !cluster.json {
-        out::line(format_args!("counting {} words under the keys {prefix}…", words.len()))?;
+        out::line(format_args!("counting {} words under the prefix {prefix}", words.len()))?;
     }
     let work = Arc::new(Work::new(prefix.clone(), words));
     let began = Instant::now();
@@ -117,7 +117,7 @@ async fn count(client: &Client, cluster: &ClusterArgs, args: &WordsArgs, work: &
                 None => break Ok(()),
                 Some(Ok(Ok(one))) => measured.add(&one),
                 Some(Ok(Err(failure))) => break Err(failure),
-                Some(Err(error)) => break Err(Failure::new(Code::Internal, format!("a client's task failed: {error}"))),
+                Some(Err(error)) => break Err(Failure::new(Code::Internal, format!("client task failed: {error}"))),
             },
             _ = ticks.tick() => {
                 progress.show(work.done(), work.total(), rate.update(work.done()), &watch.states())?;

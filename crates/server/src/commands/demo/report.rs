@@ -183,10 +183,10 @@ impl Report {
                 self.latency(0.99),
                 self.latency(1.0)
             ),
-            format!("longest time without an acknowledged write: {} ms", self.longest_gap.as_millis()),
+            format!("longest gap between acknowledged writes: {} ms", self.longest_gap.as_millis()),
         ];
         if self.measured.unknown > 0 {
-            lines.push(format!("increments whose outcome is unknown: {}", self.measured.unknown));
+            lines.push(format!("increments with an unknown outcome: {}", self.measured.unknown));
         }
         lines.push(self.verdict());
         lines.join("\n")
@@ -200,7 +200,7 @@ impl Report {
             let found = difference.found.as_deref().unwrap_or("no count");
             format!("  {}: expected {}, found {found}", difference.word, difference.expected)
         });
-        let head = format!("the counts of {} words are wrong:", self.differences.len());
+        let head = format!("wrong counts for {} words:", self.differences.len());
         std::iter::once(head).chain(listed).collect::<Vec<_>>().join("\n")
     }
 }

@@ -31,7 +31,7 @@ pub(crate) fn read(files: &[PathBuf], encoding: Option<&'static Encoding>) -> Ou
         let mut limited = input::open(file)?.take(left + 1);
         let text = read_text(&mut limited, &name, encoding);
         left = limited.limit().checked_sub(1).ok_or_else(|| {
-            let text = format!("the texts may have at most {INPUT_BYTES_MAX} bytes together; {name} exceeds this");
+            let text = format!("input too large: {name} takes the total above {INPUT_BYTES_MAX} bytes");
             Failure::new(Code::Usage, text)
         })?;
         all.extend(words(&text?));

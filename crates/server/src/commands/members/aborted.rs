@@ -36,14 +36,14 @@ impl AbortReason {
     pub(super) fn text(self) -> String {
         match self {
             AbortReason::Silent(node) => {
-                format!("node {} did not respond within the --promotion-timeout", id(node))
+                format!("node {} did not respond within --promotion-timeout", id(node))
             }
             AbortReason::Stalled(node) => {
-                format!("node {} responds, but its log made no progress within the --promotion-timeout", id(node))
+                format!("node {} is responding, but its log made no progress within --promotion-timeout", id(node))
             }
             AbortReason::TooSlow(node) => format!("node {} cannot keep up with the write load", id(node)),
             AbortReason::NoMajority => {
-                "no majority of the new voters responded within the --promotion-timeout".to_owned()
+                "no majority of the new voters responded within --promotion-timeout".to_owned()
             }
             AbortReason::Unknown => "the change did not complete in time".to_owned(),
         }
@@ -53,20 +53,20 @@ impl AbortReason {
     pub(super) fn remedy(self) -> String {
         match self {
             AbortReason::Silent(node) => {
-                format!("Check that node {} runs, and that its peers reach it at its address", id(node))
+                format!("Check that node {} is running and that its peers can reach its address", id(node))
             }
             AbortReason::Stalled(node) => {
-                format!("Check the log output of node {} for the cause, such as a disk that hangs or is full", id(node))
+                format!("Check node {}'s logs for the cause, such as a stalled or full disk", id(node))
             }
             AbortReason::TooSlow(node) => {
-                format!("Give node {} a faster disk or network, or wait until the write load is lower", id(node))
+                format!("Give node {} a faster disk or network, or wait for the write load to drop", id(node))
             }
             AbortReason::NoMajority => {
                 "Start the members that `coracle members` shows as silent, or remove one of them with `coracle leave`"
                     .to_owned()
             }
             AbortReason::Unknown => {
-                "Check `coracle members` for silent and lagging members, and the log output of the former leader for the reason"
+                "Check `coracle members` for silent or lagging members, and the previous leader's logs for the cause"
                     .to_owned()
             }
         }

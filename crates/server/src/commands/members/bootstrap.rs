@@ -18,13 +18,13 @@ use crate::{
 };
 
 const BOOTSTRAP_HELP: &str = "\
-The nodes of a new cluster wait until all nodes of their --peers have responded. Without options, this command shows the missing ones.
-With --without, the others bootstrap the cluster without the given nodes. Give the client addresses of all of them with --endpoints.
+A new cluster forms only after every node in --peers has responded. Without options, this command lists the missing nodes.
+With --without, the remaining nodes bootstrap without the given ones. List the client addresses of all remaining nodes in --endpoints.
 
-Risk: a missing node may already have the cluster's data. If another node has lost its own copy, the two would not notice it, and a second cluster would begin without that data.
-Only use --without for nodes that never belonged to the cluster, or if you accept that loss. Start a missing node instead if you can.
-`coracle join` adds a node later.
-After `coracle serve --discover --founders N`, another founder has to take the place of a node that is left out.
+Warning: a missing node may already hold the cluster's data. If another node has lost its copy, nothing would detect that, and a second cluster would start without the data.
+Use --without only for nodes that never belonged to the cluster, or if you accept that loss. If you can, start the missing node instead.
+You can add a skipped node later with `coracle join`.
+With `coracle serve --discover --bootstrap-expect N`, another node must take the skipped node's place.
 
 Examples:
   coracle bootstrap
@@ -33,7 +33,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = BOOTSTRAP_HELP)]
 pub(crate) struct BootstrapArgs {
-    /// Bootstrap the cluster without these absent nodes. The addresses are those of --peers
+    /// Bootstrap without these nodes, given by their addresses in --peers
     #[arg(long, value_name = "ADDRESS,…", value_delimiter = ',', value_parser = parse::address)]
     pub(crate) without: Vec<Address>,
 }
@@ -43,9 +43,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Explanation for an operator who sees missing nodes.
 const RISK: &str = "\
-The cluster is bootstrapped as soon as these nodes respond: start them, or correct their addresses.
-`coracle bootstrap --without ADDRESS` continues without a node that is gone.
-This is safe only if the nodes never had a cluster: if one of them has lost its data and the absent one still has it, a second cluster begins without that data.";
+The cluster will bootstrap as soon as these nodes respond. Start them, or fix their addresses.
+To skip a node that is gone for good, run `coracle bootstrap --without ADDRESS`.
+This is safe only if the nodes never formed a cluster: if one has lost its data and the skipped node still has it, a second cluster starts without that data.";
 
 /// A node that waits for others.
 struct Waiting {
@@ -58,8 +58,8 @@ pub(crate) async fn bootstrap(cluster: &ClusterArgs, args: BootstrapArgs) -> Out
     let waiting = find_waiting(&client).await?;
     if waiting.is_empty() {
         let endpoints = cluster.endpoints.join(", ");
-        return Err(Failure::new(Code::NotFound, format!("no node at {endpoints} waits for the nodes of its --peers"))
-            .hint("`coracle status` shows the nodes. --endpoints sets their client addresses."));
+        return Err(Failure::new(Code::NotFound, format!("no node at {endpoints} is waiting for its --peers"))
+            .hint("Check the nodes with `coracle status`, and their client addresses in --endpoints."));
     }
     if args.without.is_empty() {
         return out::result(cluster, as_json(&waiting), format_args!("{}\n{RISK}", describe(&waiting)));
@@ -71,9 +71,9 @@ pub(crate) async fn bootstrap(cluster: &ClusterArgs, args: BootstrapArgs) -> Out
     let result = json!({ "without": absent });
     let absent = absent.join(", ");
     match timeout(cluster.timeout(), wait_for_cluster(&client, &waiting)).await {
-        Ok(()) => out::result(cluster, result, format_args!("the cluster was bootstrapped without {absent}")),
-        Err(_) => Err(Failure::new(Code::Unavailable, format!("the nodes no longer wait for {absent}, but have no cluster yet"))
-            .hint("--endpoints must have the client addresses of all nodes that are present. `coracle bootstrap` shows the nodes for which they still wait.")),
+        Ok(()) => out::result(cluster, result, format_args!("bootstrapped the cluster without {absent}")),
+        Err(_) => Err(Failure::new(Code::Unavailable, format!("the nodes are no longer waiting for {absent}, but have not formed a cluster yet"))
+            .hint("--endpoints must list the client addresses of all remaining nodes. Run `coracle bootstrap` to see what they are still waiting for.")),
     }
 }
 
@@ -83,7 +83,7 @@ async fn find_waiting(client: &Client) -> Outcome<Vec<Waiting>> {
     for NodeView { endpoint, is_waiting, status } in client.statuses().await {
         if status.is_ok() {
             return Err(Failure::new(Code::Refused, format!("the node at {endpoint} already belongs to a cluster"))
-                .hint("Nodes of its --peers become members when they reach it. `coracle join` adds others."));
+                .hint("The nodes in its --peers become members once they reach it. Add any others with `coracle join`."));
         }
         if is_waiting {
             let missing = client.missing_nodes(&endpoint).await?;
@@ -99,7 +99,7 @@ fn describe(waiting: &[Waiting]) -> String {
     let lines = waiting.iter().flat_map(|node| {
         node.missing
             .iter()
-            .map(|missing| format!("{} waits for {}: {}", node.endpoint, missing.address, missing.reason))
+            .map(|missing| format!("{} is waiting for {}: {}", node.endpoint, missing.address, missing.reason))
     });
     lines.collect::<Vec<_>>().join("\n")
 }
@@ -119,8 +119,8 @@ fn calls<'a>(waiting: &'a [Waiting], absent: &'a [String]) -> Outcome<Vec<(&'a s
         let waits = |node: &&Waiting| node.missing.iter().any(|missing| missing.address == *address);
         calls.extend(waiting.iter().filter(waits).map(|node| (node.endpoint.as_str(), address.as_str())));
         if calls.len() == before {
-            return Err(Failure::new(Code::NotFound, format!("no node waits for {address}"))
-                .hint("`coracle bootstrap` shows the missing nodes, with the addresses to use."));
+            return Err(Failure::new(Code::NotFound, format!("no node is waiting for {address}"))
+                .hint("Run `coracle bootstrap` to list the missing nodes and their addresses."));
         }
     }
     Ok(calls)
@@ -163,6 +163,6 @@ mod tests {
     #[test]
     fn missing_nodes_are_listed_with_the_reason() {
         let text = describe(&[waiting("a:1", &["/memory/3", "/memory/4"])]);
-        assert!(text.starts_with("a:1 waits for /memory/3: connection refused\na:1 waits for /memory/4"), "{text}");
+        assert!(text.starts_with("a:1 is waiting for /memory/3: connection refused\na:1 is waiting for /memory/4"), "{text}");
     }
 }

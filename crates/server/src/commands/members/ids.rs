@@ -18,15 +18,15 @@ pub(crate) fn find_in(members: &[pb::Member], prefix: &str) -> Outcome<u64> {
         members.iter().map(|member| member.node_id).filter(|node| id(*node).starts_with(prefix)).collect();
     match found[..] {
         [node] => Ok(node),
-        [] => Err(Failure::new(Code::NotFound, format!("no member has an ID that begins with {prefix}"))
-            .hint("`coracle members` shows the members.")),
+        [] => Err(Failure::new(Code::NotFound, format!("no member ID starts with {prefix}"))
+            .hint("Run `coracle members` to list the members.")),
         _ => {
             let all: Vec<String> = found.iter().map(|node| id(*node)).collect();
             Err(Failure::new(
                 Code::Usage,
-                format!("several members have an ID that begins with {prefix}: {}", all.join(", ")),
+                format!("ambiguous member ID {prefix}: matches {}", all.join(", ")),
             )
-            .hint("Add more digits."))
+            .hint("Use a longer prefix."))
         }
     }
 }

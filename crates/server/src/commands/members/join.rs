@@ -22,9 +22,9 @@ use crate::{
 };
 
 const JOIN_HELP: &str = "\
-Start the node with `coracle serve ADDRESS --standby`, before or after this command.
-A new voter catches up first. If it does not catch up in time, the change is aborted and the node stays a learner.
-The command can be repeated, and then also makes a learner a voter.
+Start the node with `coracle serve ADDRESS --standby`, before or after running this command.
+The command waits until the node has caught up and become a voter. If it does not catch up in time, the change is aborted and the node stays a learner.
+The command is safe to repeat, and also promotes an existing learner to voter.
 
 Examples:
   coracle join /ip4/10.0.0.4/tcp/9490
@@ -34,10 +34,10 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = JOIN_HELP)]
 pub(crate) struct JoinArgs {
-    /// Address at which peers reach the node, for example /ip4/10.0.0.4/tcp/9490
+    /// Peer address of the new node, such as /ip4/10.0.0.4/tcp/9490
     #[arg(value_name = "ADDRESS", value_parser = parse::address)]
     pub(crate) address: Address,
-    /// Add the node as a learner, which receives the log and does not vote
+    /// Add the node as a learner, which replicates the log but does not vote
     #[arg(long)]
     pub(crate) learner: bool,
 }
@@ -68,7 +68,7 @@ pub(crate) async fn join(cluster: &ClusterArgs, args: JoinArgs) -> Outcome {
         Ok(End::Removed) => {
             let text = format!("node {} was removed before it became a {}", id(node), role(args.learner));
             Err(Failure::new(Code::Refused, text)
-                .hint("Another `coracle leave` removed it. Repeat this command to add it again."))
+                .hint("A concurrent `coracle leave` removed it. Run this command again to add it back."))
         }
         Err(_) => Err(timed_out(node, &seen, timeout)),
     }
@@ -79,7 +79,7 @@ fn role(learner: bool) -> &'static str {
 }
 
 fn joined(node: u64, is_voter: bool, learner: bool) -> String {
-    let note = if is_voter && learner { "; --learner does not take its vote away" } else { "" };
+    let note = if is_voter && learner { "; --learner does not demote an existing voter" } else { "" };
     format!("node {} is a {}{note}", id(node), role(!is_voter))
 }
 
@@ -163,10 +163,10 @@ fn end_of_change(members: &pb::MembersResponse, node: u64, learner: bool, seen: 
 
 fn aborted(node: u64, reason: AbortReason, args: &JoinArgs) -> Failure {
     let node = id(node);
-    let text = format!("the change was aborted, and node {node} stays a learner: {}", reason.text());
+    let text = format!("membership change aborted, node {node} stays a learner: {}", reason.text());
     let address = &args.address;
     Failure::new(Code::Refused, text).hint(format!(
-        "{}. Then repeat `coracle join {address}`, or remove the node with `coracle leave {node}`.",
+        "{}. Then retry `coracle join {address}`, or remove the node with `coracle leave {node}`.",
         reason.remedy()
     ))
 }
@@ -176,9 +176,9 @@ fn timed_out(node: u64, seen: &Seen, timeout: Duration) -> Failure {
         Seen::CaughtUp { index, last } => format!("it has caught up to index {index} of {last}"),
         Seen::Nothing => "no leader reported its progress".to_owned(),
     };
-    let text = format!("node {} is not a voter after {timeout:?}: {progress}", id(node));
+    let text = format!("node {} is still not a voter after {timeout:?}: {progress}", id(node));
     Failure::new(Code::Unavailable, text)
-        .hint("The node is a member and continues to catch up; `coracle members` shows its progress. You can repeat the command with a longer --timeout.")
+        .hint("The node is a member and keeps catching up. Follow its progress with `coracle members`, or retry with a longer --timeout.")
 }
 
 #[cfg(test)]

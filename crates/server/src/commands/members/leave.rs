@@ -17,17 +17,17 @@ use crate::{
 };
 
 const LEAVE_HELP: &str = "\
-The leader can be removed like any other member: it transfers leadership first.
-The removed node keeps running, but does not take part in the cluster any more. Stop it afterwards.
-`coracle join` adds it again: with the same ID if it still has its directory, and as a new node otherwise.
+The command waits until the removal is committed. You can remove the leader too: it transfers leadership first.
+The removed node keeps running but no longer takes part in the cluster, so stop it afterwards.
+`coracle join` adds it back, with the same ID if it still has its data directory and as a new node otherwise.
 
-Examples:
-  coracle leave 7f3a          a prefix of an ID that `coracle members` shows";
+Example:
+  coracle leave 7f3a          Any unique prefix of an ID from `coracle members`";
 
 #[derive(Debug, Args)]
 #[command(after_help = LEAVE_HELP)]
 pub(crate) struct LeaveArgs {
-    /// The member's ID, or a unique prefix of it
+    /// Member ID, or a unique prefix of it
     #[arg(value_name = "ID", value_parser = parse::id_prefix)]
     pub(crate) id: String,
 }
@@ -59,20 +59,20 @@ fn with_hint(failure: Failure, node: u64, members: &[pb::Member]) -> Failure {
         return failure;
     }
     failure.hint(
-        "No other member is a voter: add one with `coracle join` first. To delete the whole cluster, stop the node and delete its data.",
+        "This is the last voter; add another with `coracle join` first. To delete the whole cluster, stop the node and delete its data.",
     )
 }
 
 fn aborted(node: u64, reason: AbortReason) -> Failure {
     let node = id(node);
-    let text = format!("the change was aborted, and node {node} stays a voter: {}", reason.text());
-    Failure::new(Code::Refused, text).hint(format!("{}. Then repeat `coracle leave {node}`.", reason.remedy()))
+    let text = format!("membership change aborted, node {node} stays a voter: {}", reason.text());
+    Failure::new(Code::Refused, text).hint(format!("{}. Then retry `coracle leave {node}`.", reason.remedy()))
 }
 
 fn timed_out(node: u64, time_max: Duration) -> Failure {
-    let text = format!("the removal of node {} is not complete after {time_max:?}", id(node));
+    let text = format!("node {} has still not been removed after {time_max:?}", id(node));
     Failure::new(Code::Unavailable, text).hint(
-        "A majority of the remaining voters must be up, and so must promotable members; `coracle members` shows them. The change continues. If the leader aborts it after its --promotion-timeout, repeat the command.",
+        "A majority of the remaining voters and all promotable members must be up; check with `coracle members`. The change is still in progress. Retry if the leader aborts it after --promotion-timeout.",
     )
 }
 

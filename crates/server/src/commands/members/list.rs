@@ -64,7 +64,7 @@ fn table(response: &pb::MembersResponse, durabilities: &Durabilities, metadata: 
     if !is_from_leader(response) {
         let node = id(response.node_id);
         text.push_str(&format!(
-            "\nnode {node} responded, which is not the leader and does not know the progress of the others"
+            "\nanswered by node {node}, which is not the leader, so replication progress is unknown"
         ));
     }
     text
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn members_table_names_a_source_that_is_not_the_leader() {
         let table = table(&pb::MembersResponse { node_id: 2, ..response() }, &durabilities(), &metadata());
-        assert!(table.ends_with("does not know the progress of the others"), "{table}");
+        assert!(table.ends_with("replication progress is unknown"), "{table}");
     }
 
     #[test]

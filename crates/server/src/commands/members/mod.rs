@@ -29,13 +29,13 @@ use crate::{
 
 const TRANSFER_HELP: &str = "\
 Examples:
-  coracle transfer            to the voter with the longest log
-  coracle transfer 7f3a       to this member";
+  coracle transfer            Transfer to the most up-to-date voter
+  coracle transfer 7f3a       Transfer to a specific member";
 
 #[derive(Debug, Args)]
 #[command(after_help = TRANSFER_HELP)]
 pub(crate) struct TransferArgs {
-    /// The new leader's ID, or a unique prefix of it. Default: the voter with the longest log
+    /// ID of the new leader, or a unique prefix of it. Default: the most up-to-date voter
     #[arg(value_name = "ID", value_parser = parse::id_prefix)]
     pub(crate) id: Option<String>,
 }
@@ -52,19 +52,19 @@ pub(crate) async fn transfer(cluster: &ClusterArgs, args: TransferArgs) -> Outco
 }
 
 const WEAKEN_HELP: &str = "\
-Use this before maintenance of a machine. A leader transfers leadership, and a follower lets other nodes campaign first. Both continue to vote.
+Use this before taking a machine down for maintenance. A leader transfers leadership, and a follower lets others campaign first. The node still votes.
 
 Examples:
   coracle weaken 7f3a --for 5m
-  coracle weaken 7f3a --for 0s      ends it";
+  coracle weaken 7f3a --for 0s      Cancel";
 
 #[derive(Debug, Args)]
 #[command(after_help = WEAKEN_HELP)]
 pub(crate) struct WeakenArgs {
-    /// The member's ID, or a unique prefix of it
+    /// Member ID, or a unique prefix of it
     #[arg(value_name = "ID", value_parser = parse::id_prefix)]
     pub(crate) id: String,
-    /// Time during which the node avoids leadership; 0s ends it
+    /// How long the node should avoid leadership; 0s cancels
     #[arg(long = "for", value_name = "DURATION", value_parser = parse::duration_or_zero)]
     pub(crate) duration: Duration,
 }
@@ -77,22 +77,22 @@ pub(crate) async fn weaken(cluster: &ClusterArgs, args: WeakenArgs) -> Outcome {
     let text = if args.duration.is_zero() {
         format!("node {} no longer avoids leadership", id(node))
     } else {
-        format!("node {} avoids leadership for {:?}", id(node), args.duration)
+        format!("node {} will avoid leadership for {:?}", id(node), args.duration)
     };
     out::result(cluster, json!({ "id": id(node), "duration_ms": args.duration.as_millis() }), text)
 }
 
 const SNAPSHOT_HELP: &str = "\
-The node compacts its log as far as its state is durable. --log-entries-kept of `coracle serve` sets how many of these entries it keeps.
+The node compacts its log up to the point where its state is durable, keeping the number of entries set by `coracle serve --log-entries-kept`.
 
 Examples:
-  coracle snapshot            on the leader
-  coracle snapshot 7f3a       on this member";
+  coracle snapshot            Snapshot the leader
+  coracle snapshot 7f3a       Snapshot a specific member";
 
 #[derive(Debug, Args)]
 #[command(after_help = SNAPSHOT_HELP)]
 pub(crate) struct SnapshotArgs {
-    /// The member's ID, or a unique prefix of it. Default: the leader
+    /// Member ID, or a unique prefix of it. Default: the leader
     #[arg(value_name = "ID", value_parser = parse::id_prefix)]
     pub(crate) id: Option<String>,
 }
@@ -105,12 +105,12 @@ pub(crate) async fn snapshot(cluster: &ClusterArgs, args: SnapshotArgs) -> Outco
         None => None,
     };
     let index = client.take_snapshot(node).await?;
-    let text = format!("the snapshot covers everything up to index {index}");
+    let text = format!("snapshot taken at index {index}");
     out::result(cluster, json!({ "index": index }), text)
 }
 
 const LOG_LEVEL_HELP: &str = "\
-The level is in force until a node restarts. --log-level of `coracle serve` sets the one of a start.
+The change lasts until the node restarts. To make it permanent, use `coracle serve --log-level`.
 
 Examples:
   coracle log-level debug
@@ -119,7 +119,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = LOG_LEVEL_HELP)]
 pub(crate) struct LogLevelArgs {
-    /// Filter for the log: error, warn, info, debug, trace, or a level for each target
+    /// Log level (error, warn, info, debug or trace), or per-target levels
     #[arg(value_name = "FILTER")]
     pub(crate) filter: String,
 }
@@ -136,8 +136,8 @@ pub(crate) async fn log_level(cluster: &ClusterArgs, args: LogLevelArgs) -> Outc
         }
     }
     if changed.is_empty() {
-        return Err(Failure::new(Code::Unavailable, "no node changed its log level"));
+        return Err(Failure::new(Code::Unavailable, "could not change the log level on any node"));
     }
-    let text = format!("{} log with the level {}", changed.join(", "), args.filter);
+    let text = format!("{}: log level set to {}", changed.join(", "), args.filter);
     out::result(cluster, json!({ "changed": changed, "level": args.filter }), text)
 }

@@ -73,7 +73,7 @@ impl<'a> CollectionWriter<'a> {
             if let Some((count, first)) = self.empty.take() {
                 let (count, first) = (text::count(count, "collection", "collections"), text::line(&first));
                 out::message(format_args!(
-                    "warning: skipped {count} without elements, starting with \"{first}\"; older versions left Redis elements out of partial dumps"
+                    "warning: skipped {count} with no elements, starting with \"{first}\"; older versions left Redis elements out of partial dumps"
                 ));
             }
             return Ok(None);
@@ -153,7 +153,7 @@ impl<'a> CollectionWriter<'a> {
             let missing = text::count(transfer.missing, "element", "elements");
             return Ok(Err(Failure::new(
                 Code::Damaged,
-                format!("collection \"{key}\" is truncated: the input lacks {missing}"),
+                format!("collection \"{key}\" is truncated: the input is missing {missing}"),
             )));
         }
         let (mut previous, mut count_max): (Option<Revision>, _) = (None, PART_ELEMENTS);
@@ -185,7 +185,7 @@ impl<'a> CollectionWriter<'a> {
                     let (conditions, then) = (transfer.copier.guard(previous), vec![Step::del(target.key())]);
                     self.level.transact(Transaction { conditions, then, otherwise: Vec::new() }).await?;
                     let text =
-                        format!("collection \"{key}\" was deleted, because it could be copied only in part: {error}");
+                        format!("collection \"{key}\" was deleted because it could only be partly copied: {error}");
                     return Ok(Err(Failure::new(Code::Refused, text)));
                 }
                 Err(error) => return Err(error.into()),

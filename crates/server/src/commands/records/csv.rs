@@ -1,4 +1,6 @@
 //! Reads the rows of a CSV file.
+//!
+//! The `csv` crate is not used because it never rejects malformed input: a stray quote would silently merge rows.
 
 use std::{
     io::{self, BufRead},
@@ -81,7 +83,7 @@ impl<R: BufRead> Rows<R> {
             size += 1;
             match (place, byte) {
                 (Place::Quoted, None) => {
-                    row.fault = Some("a quote is not closed");
+                    row.fault = Some("unclosed quote");
                 }
                 (Place::Quoted, Some(b'"')) => place = Place::AfterQuote,
                 (Place::AfterQuote, Some(b'"')) => {
@@ -101,7 +103,7 @@ impl<R: BufRead> Rows<R> {
                 (Place::Start, Some(b' ')) if self.is_trimmed => {}
                 (Place::AfterQuote, Some(b' ')) => {}
                 (Place::AfterQuote, Some(_)) => {
-                    row.fault.get_or_insert("a cell continues after its closing quote");
+                    row.fault.get_or_insert("unexpected text after a closing quote");
                     // Later quotes in the cell would otherwise include the lines after it.
                     place = Place::Unquoted;
                 }
@@ -116,7 +118,7 @@ impl<R: BufRead> Rows<R> {
                 return Ok(Some(row));
             }
             if size > self.row_bytes_max {
-                row.fault = Some("the row is too long; a quote may not be closed");
+                row.fault = Some("row too long, possibly because of an unclosed quote");
                 row.cells.clear();
                 cell.bytes = Vec::new();
                 size = 0;
@@ -186,7 +188,7 @@ mod tests {
         let faults: Vec<(u64, &str)> =
             found.iter().filter_map(|(line, row)| Some((*line, *row.as_ref().err()?))).collect();
         assert!(
-            matches!(faults[..], [(2, after), (3, open)] if after.contains("closing quote") && open.contains("not closed"))
+            matches!(faults[..], [(2, after), (3, open)] if after.contains("closing quote") && open.contains("unclosed quote"))
         );
         assert_eq!(found.len(), 3);
     }

@@ -31,30 +31,30 @@ use crate::{
 };
 
 const DUMP_HELP: &str = "\
-Each line has a key, a value, and the remaining time to live in milliseconds if the key expires.
-A Redis collection in the range is followed by its elements, one per line.
-Bytes that are not text are written as \\xNN. In CSV, so is the first character of a value that a spreadsheet would read as a formula.
+The dump is a consistent view of a single revision. Each line holds a key, its value and, if it expires, its remaining TTL in milliseconds.
+A Redis collection is followed by its elements, one per line.
+Non-text bytes are escaped as \\xNN. In CSV, so is the first character of anything a spreadsheet would treat as a formula.
 `coracle load` restores the exact bytes.
-Until it is complete, FILE has the name FILE.part.
+The output is written to FILE.part and renamed once complete.
 
 Examples:
   coracle dump backup.ndjson
   coracle dump users.csv --prefix user/
   coracle dump | gzip > backup.ndjson.gz
-  coracle dump backup.ndjson --resume dump.state      repeat this command after an interruption";
+  coracle dump backup.ndjson --resume dump.state      Run it again to resume after an interruption";
 
 #[derive(Debug, Args)]
 #[command(after_help = DUMP_HELP)]
 pub(crate) struct DumpArgs {
-    /// File to write. Default: -, which is standard output
+    /// Output file. Default: standard output (-)
     #[arg(value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// Format. Default: csv if FILE ends with .csv, and ndjson otherwise
+    /// Output format. Default: csv if FILE ends in .csv, otherwise ndjson
     #[arg(long, value_enum)]
     pub(crate) format: Option<Format>,
     #[command(flatten)]
     pub(crate) range: RangeArgs,
-    /// Record the progress in this file, and continue from there if it exists. The cluster keeps the data of the first attempt for ten minutes
+    /// Save progress to this file, and resume from it if it exists. An interrupted dump can be resumed for ten minutes
     #[arg(long, value_name = "STATE", requires = "file")]
     pub(crate) resume: Option<PathBuf>,
 }
@@ -90,7 +90,7 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     let range = args.range.range()?;
     let file = args.file.filter(|file| file != Path::new("-"));
     if file.is_none() && args.resume.is_some() {
-        return Err(Failure::new(Code::Usage, "--resume needs a FILE, since standard output cannot be continued"));
+        return Err(Failure::new(Code::Usage, "--resume requires a FILE: a dump to standard output cannot be resumed"));
     }
     let is_csv_file =
         file.as_ref().is_some_and(|file| file.extension().is_some_and(|it| it.eq_ignore_ascii_case("csv")));
@@ -99,8 +99,8 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     let state = StateFile(args.resume);
     let recorded: Option<Progress> = state.read()?;
     if recorded.as_ref().is_some_and(|progress| progress.options != options) {
-        let text = "the interrupted dump had another format or range";
-        return Err(Failure::new(Code::Usage, text).hint("Delete the file of --resume to begin again."));
+        let text = "cannot resume: the interrupted dump used a different format or range";
+        return Err(Failure::new(Code::Usage, text).hint("Delete the --resume file to start over."));
     }
     let level = connect::level(cluster)?;
     let output = Output::open(file.as_deref(), recorded.as_ref().map_or(0, |progress| progress.bytes), MODE)?;
@@ -124,7 +124,7 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     connect::close(level).await;
     if let Err(failure) = written {
         if can_continue {
-            return Err(failure.hint("Repeat the command within ten minutes to continue."));
+            return Err(failure.hint("Run the command again within ten minutes to resume."));
         }
         dump.output.discard();
         return Err(failure);
@@ -135,7 +135,7 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     let (file, Progress { revision, keys, .. }) = (file.display(), dump.progress);
     let summary = json!({ "file": file.to_string(), "keys": keys, "revision": revision });
     let keys = text::count(keys, "key", "keys");
-    out::result(cluster, summary, format_args!("{file} has {keys}, as of revision {revision}"))
+    out::result(cluster, summary, format_args!("wrote {keys} to {file} at revision {revision}"))
 }
 
 /// View of the cluster's data at one revision. It is kept until this is released, and for a while after an interruption.
@@ -157,12 +157,12 @@ impl View {
                 Ok(View { snapshot: level.snapshot().await?, renewals: None })
             }
             Err(error @ Error::SnapshotGone(_)) => {
-                let text = format!("the interrupted dump cannot be continued: {error}");
-                Err(Failure::new(Code::NotFound, text).hint("Delete the file of --resume to begin again."))
+                let text = format!("cannot resume the interrupted dump: {error}");
+                Err(Failure::new(Code::NotFound, text).hint("Delete the --resume file to start over."))
             }
             // A pin changes no data, so that another attempt does no harm.
             Err(Error::Unknown(reason) | Error::Unavailable(reason)) => Err(Failure::from(Error::Unavailable(reason))
-                .note("Without a majority, `coracle scan --json --consistency stale` prints the data of one node.")),
+                .note("Without a quorum, you can still export one node's data with `coracle scan --json --consistency stale`.")),
             Err(error) => Err(error.into()),
         }
     }

@@ -28,36 +28,36 @@ use crate::{
 };
 
 const LOAD_HELP: &str = "\
-NDJSON has an object with \"key\" and \"value\" in each line. CSV has a row with the column names \"key\" and \"value\", and may have other rows above it.
-Both can have a \"ttl_ms\": the key is deleted after this number of milliseconds.
-\\xNN in keys and values is the byte with that hexadecimal number, as in the output of `coracle dump` and `coracle scan --json`.
-Keys that are not in the file do not change. A Redis collection replaces the existing key whole, after the other keys are stored.
+NDJSON input has one object per line, with the fields \"key\" and \"value\". CSV input has a header row with those column names, which may be preceded by other rows.
+In both, an optional \"ttl_ms\" expires the key after that many milliseconds.
+\\xNN escapes in keys and values are decoded, as written by `coracle dump` and `coracle scan --json`.
 
-Lines that cannot be stored are rejected with their number and the reason, and the others are stored. Then the exit code is 65.
-The encoding is UTF-8, UTF-16 or Windows-1252, as far as that is clear, and --encoding names any other.
+Keys that are not in the file are left alone. Redis collections are stored last, and replace the existing key entirely.
+Invalid lines are reported with their line number and skipped. The rest are still stored, and the exit code is 65.
+UTF-8, UTF-16 and Windows-1252 are detected automatically; use --encoding for anything else.
 
 Examples:
   coracle load backup.ndjson
   coracle load customers.csv --columns id,email
-  coracle load words.txt --columns 1,2 --separator tab      a file without column names
-  coracle load backup.ndjson --resume load.state            repeat this command after an interruption";
+  coracle load words.txt --columns 1,2 --separator tab      A file without a header row
+  coracle load backup.ndjson --resume load.state            Run it again to resume after an interruption";
 
 #[derive(Debug, Args)]
 #[command(after_help = LOAD_HELP)]
 pub(crate) struct LoadArgs {
-    /// File to read. Default: -, which is standard input
+    /// Input file. Default: standard input (-)
     #[arg(value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// Format. Default: ndjson if a line begins with {, and csv otherwise
+    /// Input format. Default: ndjson if a line starts with {, otherwise csv
     #[arg(long, value_enum)]
     pub(crate) format: Option<Format>,
-    /// Encoding of the file, for example windows-1251
+    /// Input encoding, such as windows-1251
     #[arg(long, value_name = "NAME", value_parser = parse::encoding)]
     pub(crate) encoding: Option<&'static Encoding>,
-    /// Record the progress in this file, and continue from there if it exists
+    /// Save progress to this file, and resume from it if it exists
     #[arg(long, value_name = "STATE")]
     pub(crate) resume: Option<PathBuf>,
-    /// Keep \xNN in keys and values as these four characters, for files of other programs
+    /// Don't decode \xNN escapes; use this for files from other programs
     #[arg(long)]
     pub(crate) literal: bool,
     #[command(flatten)]
@@ -94,13 +94,13 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
     let Load { level, state, progress: Progress { stored, rejected, .. }, spool, rejections, bar } = load;
     bar.finish_and_clear();
     connect::close(level).await;
-    let stored_keys = text::count(stored, "key is", "keys are");
+    let stored_keys = text::count(stored, "key", "keys");
     if let Err(failure) = loaded {
         let next = match &state.0 {
-            Some(_) => "Repeat the command to continue.",
-            None => "You can load the file again without harm. --resume would continue after an interruption.",
+            Some(_) => "Run the command again to resume.",
+            None => "It is safe to load the file again. Use --resume to pick up where an interrupted load left off.",
         };
-        return Err(failure.hint(format!("{stored_keys} stored. {next}")));
+        return Err(failure.hint(format!("{stored_keys} stored so far. {next}")));
     }
     state.remove()?;
     let summary = json!({ "stored": stored, "rejected": rejected, "rejections": rejections });
@@ -109,13 +109,13 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
         return Ok(());
     }
     let named = rejections.len() as u64;
-    let rest = if rejected > named { format!(", of which {named} are named") } else { String::new() };
+    let rest = if rejected > named { format!(" ({named} shown)") } else { String::new() };
     let lines = text::count(rejected, "line", "lines");
     let were = if rejected == 1 { "was" } else { "were" };
     let hint = if spool.is_empty() {
-        "Correct these lines, and load them again."
+        "Fix these lines and load them again."
     } else {
-        "Correct these lines, and load the whole file again: a Redis collection needs all of its lines."
+        "Fix these lines and load the whole file again: a Redis collection must be loaded in one piece."
     };
     Err(Failure::new(Code::Damaged, format!("{lines} of {name} {were} rejected{rest}")).hint(hint))
 }
@@ -199,7 +199,7 @@ impl Load {
                     }
                 }
                 _ => {
-                    let text = format!("{name} is not the file whose progress --resume has: line {last} differs");
+                    let text = format!("cannot resume: {name} is not the file recorded by --resume (line {last} differs)");
                     return Err(Failure::new(Code::Usage, text));
                 }
             }

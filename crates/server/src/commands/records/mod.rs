@@ -26,7 +26,7 @@ pub(crate) use self::{
 pub(crate) enum Format {
     /// One JSON object per line
     Ndjson,
-    /// A table for spreadsheets
+    /// Comma-separated values, for spreadsheets
     Csv,
 }
 

@@ -20,15 +20,15 @@ use crate::{
 
 /// Layout of a CSV file.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "CSV files")]
+#[command(next_help_heading = "CSV options")]
 pub(crate) struct CsvArgs {
-    /// Columns with the keys and the values: their names, or their numbers if the file has no names
+    /// Key and value columns, by name, or by number if there is no header row
     #[arg(long, value_name = "KEY,VALUE", value_parser = parse_columns, default_value = "key,value")]
     pub(super) columns: Columns,
-    /// Character between the columns, or "tab". Default: a comma, semicolon, tab or |, as the column names show
+    /// Column separator, or "tab". Default: detect a comma, semicolon, tab or | from the header
     #[arg(long, value_name = "CHARACTER", value_parser = parse_separator)]
     pub(crate) separator: Option<u8>,
-    /// Remove spaces around keys and values without quotes. Otherwise their lines are rejected, because the spaces may belong to them
+    /// Trim spaces around unquoted keys and values. Without this, such lines are rejected as ambiguous
     #[arg(long)]
     pub(crate) trim: bool,
 }
@@ -44,7 +44,7 @@ pub(super) enum Columns {
 
 /// Parses the columns of keys and values: two names such as `id,email`, or two numbers from 1 such as `1,2`.
 pub(super) fn parse_columns(text: &str) -> Result<Columns, String> {
-    let wrong = || "expected two different names like id,email, or two numbers from 1 like 1,2".to_owned();
+    let wrong = || "expected two different column names such as id,email, or two column numbers such as 1,2".to_owned();
     let (key, value) = text.split_once(',').ok_or_else(wrong)?;
     let [key, value] = [key, value].map(|name| name.trim().to_lowercase());
     if key.is_empty() || value.is_empty() || key == value {
@@ -62,7 +62,7 @@ pub(super) fn parse_separator(text: &str) -> Result<u8, String> {
     match text.as_bytes() {
         b"tab" | b"\\t" => Ok(b'\t'),
         [byte] if byte.is_ascii() && !byte.is_ascii_alphanumeric() && !b"\"\r\n".contains(byte) => Ok(*byte),
-        _ => Err("expected a character like ; or |, or \"tab\"".to_owned()),
+        _ => Err("expected a single character such as ; or |, or \"tab\"".to_owned()),
     }
 }
 
@@ -103,8 +103,8 @@ impl<R: Read> Records<R> {
         let format = args.format.unwrap_or_else(|| if is_json() { Format::Ndjson } else { Format::Csv });
         let source = match format {
             Format::Ndjson if first == Some(&b'[') => {
-                return Err(wrong("it has a JSON array; expected one object per line".to_owned())
-                    .hint("`jq -c '.[]' FILE` prints the objects of an array in this form."));
+                return Err(wrong("found a JSON array; expected one object per line".to_owned())
+                    .hint("Convert it with `jq -c '.[]' FILE`."));
             }
             Format::Ndjson => Source::Ndjson { text, line: 0 },
             Format::Csv if first.is_none() => {
@@ -181,7 +181,7 @@ fn next_object(text: &mut impl BufRead, number: &mut u64) -> io::Result<Parsed> 
         *number += 1;
         if line.len() == LINE_BYTES_MAX && line.last() != Some(&b'\n') {
             text.skip_until(b'\n')?;
-            return Ok(Some((*number, Err("the line is longer than 16 MiB".to_owned()))));
+            return Ok(Some((*number, Err("line too long: maximum 16 MiB".to_owned()))));
         }
         if !line.trim_ascii().is_empty() {
             let fields = serde_json::from_slice(&line).map_err(|error| {
@@ -222,7 +222,7 @@ impl Layout {
                     }
                 }
                 Err(format!(
-                    "no row has the column names \"{key}\" and \"{value}\"; name the columns with --columns, for example id,email, or 1,2 if the file has no names"
+                    "no header row with the columns \"{key}\" and \"{value}\"; select the columns with --columns, such as id,email, or 1,2 if there is no header"
                 ))
             }
             Columns::Numbered { key, value } => {
@@ -238,8 +238,8 @@ impl Layout {
                         let (separator, key, value) = (*separator, *key, *value);
                         Ok(Layout { separator, rows_above, columns: None, key, value, ttl: None })
                     }
-                    [] => Err(format!("the first row has no column {}; --separator sets the separator", last + 1)),
-                    _ => Err("several characters may separate the columns; choose one with --separator".to_owned()),
+                    [] => Err(format!("the first row has no column {}; set the separator with --separator", last + 1)),
+                    _ => Err("ambiguous column separator; choose one with --separator".to_owned()),
                 }
             }
         }
@@ -255,7 +255,7 @@ impl Layout {
             if let (Some(key), Some(value)) = (position(key), position(value)) {
                 let is_repeated = |at: usize| names[at + 1..].contains(&names[at]);
                 return match [key, value].into_iter().find(|at| is_repeated(*at)) {
-                    Some(at) => Err(format!("several columns have the name \"{}\"", names[at])),
+                    Some(at) => Err(format!("duplicate column \"{}\"", names[at])),
                     None => {
                         // People and programs also write this name as words. Without its column, the keys would never expire.
                         let ttl = names.iter().position(|name| name.replace([' ', '-'], "_") == TTL);
@@ -272,7 +272,7 @@ impl Layout {
         if let Some(fault) = row.fault {
             let Row { line, last_line, .. } = row;
             let is_single = line == last_line;
-            let lost = if is_single { String::new() } else { format!("; lines {line} to {last_line} are not stored") };
+            let lost = if is_single { String::new() } else { format!("; lines {line} to {last_line} were skipped") };
             return Err(format!("{fault}{lost}"));
         }
         // A value such as "Berlin, Germany" without quotes has two cells, and would lose the second one.
@@ -280,13 +280,13 @@ impl Layout {
         if surplus.any(|cell| cell.is_quoted || !cell.bytes.trim_ascii().is_empty()) {
             let separator = char::from(self.separator).escape_default();
             return Err(format!(
-                "there are more cells than column names; write a text with the separator \"{separator}\" in quotes, or name all columns"
+                "more cells than header columns; put text that contains \"{separator}\" in quotes, or name every column"
             ));
         }
         let field = |at: usize, name: &str| {
-            let cell = row.cells.get(at).ok_or_else(|| format!("column {} with the {name} is missing", at + 1))?;
+            let cell = row.cells.get(at).ok_or_else(|| format!("missing column {} (the {name})", at + 1))?;
             let text = std::str::from_utf8(&cell.bytes)
-                .map_err(|_| format!("the {name} has bytes that are invalid in the file's encoding"))?;
+                .map_err(|_| format!("the {name} contains bytes that are invalid in the file's encoding"))?;
             let trimmed = text.trim();
             if cell.is_quoted || trimmed.len() == text.len() {
                 Ok(text.to_owned())
@@ -294,14 +294,14 @@ impl Layout {
                 Ok(trimmed.to_owned())
             } else {
                 Err(format!(
-                    "the {name} begins or ends with a space; write it in quotes, or remove the space with --trim"
+                    "the {name} has leading or trailing spaces; put it in quotes, or pass --trim"
                 ))
             }
         };
         let ttl_ms = self.ttl.and_then(|at| row.cells.get(at)).map(column_name).unwrap_or_default();
         let ttl_ms = match &ttl_ms[..] {
             "" => None,
-            number => Some(number.parse::<u64>().map_err(|_| format!("the {TTL} is not a number of milliseconds"))?),
+            number => Some(number.parse::<u64>().map_err(|_| format!("invalid {TTL}: expected a number of milliseconds"))?),
         };
         let key = field(self.key, "key")?;
         // Spreadsheets have such rows for units and sums. They would replace each other.

@@ -19,8 +19,8 @@ impl StateFile {
         let Some(path) = &self.0 else { return Ok(None) };
         let Some(text) = input::text_if_exists(path)? else { return Ok(None) };
         serde_json::from_str(&text).map(Some).map_err(|error| {
-            let text = format!("{} does not have the progress of this command: {error}", path.display());
-            Failure::new(Code::Usage, text).hint("Name another file with --resume, or delete this one to begin again.")
+            let text = format!("{} is not a --resume file for this command: {error}", path.display());
+            Failure::new(Code::Usage, text).hint("Pass another file to --resume, or delete this one to start over.")
         })
     }
 

@@ -123,7 +123,7 @@ fn other_tables_need_the_names_or_numbers_of_their_columns() {
     assert_eq!(pairs(b"7,a@example.org;x\n", "--columns 1,2 --separator ,")[0].1, "a@example.org;x");
     let reason = |file: &str, options: &str| read(file.as_bytes(), options).unwrap_err().to_string();
     assert!(reason(customers, "").contains("--columns"));
-    assert!(reason("key,value,key\n", "").contains("several columns have the name \"key\""));
+    assert!(reason("key,value,key\n", "").contains("duplicate column \"key\""));
     assert!(reason("a,b;c\n", "--columns 1,2").contains("--separator"));
     assert!(reason("a\n", "--columns 1,2").contains("no column 2"));
     assert!(reason("[\n{\"key\": \"a\"}]", "").contains("JSON array"));
@@ -159,7 +159,7 @@ fn value_with_a_separator_is_not_cut() {
 fn open_quote_costs_only_the_lines_up_to_the_next_quote() {
     let file = "key,value\na,\"1\nb,2\nc,\"3\"\nd,4\n";
     let (lines, reasons) = rejections(file, "");
-    assert!(lines == [2] && reasons.ends_with("lines 2 to 4 are not stored"), "{lines:?}: {reasons}");
+    assert!(lines == [2] && reasons.ends_with("lines 2 to 4 were skipped"), "{lines:?}: {reasons}");
     let last = read(file.as_bytes(), "").unwrap().pop().unwrap();
     assert_eq!((last.0, last.1.unwrap().key), (5, Bytes::from("d")));
 }

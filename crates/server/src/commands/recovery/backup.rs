@@ -26,26 +26,26 @@ use crate::{
 };
 
 const BACKUP_HELP: &str = "\
-A backup has all keys, times to live, leases and users, as of one revision. It includes every write that was acknowledged before the command.
-It also has the users' password hashes, so that only the owner can read a new FILE.
-FILE gets its name when it is complete and checked. `coracle restore` reads it.
+A backup holds all keys, TTLs, leases and users at a single revision, including every write acknowledged before the command started.
+It contains password hashes, so a new FILE is readable only by its owner.
+FILE appears only once it is complete and verified. Restore it with `coracle restore`.
 
 Examples:
   coracle backup monday.backup
   coracle backup --verify monday.backup
-  coracle backup | ssh backup 'umask 077; cat > new.backup'      to another machine; check it before it replaces an older one
-  coracle backup node.backup --from ./coracle-data      from the data of a stopped node";
+  coracle backup node.backup --from ./coracle-data            Back up a stopped node
+  coracle backup | ssh backup 'umask 077; cat > new.backup'   Verify the copy before it replaces an older one";
 
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP_HELP)]
 pub(crate) struct BackupArgs {
-    /// File to write. Default: standard output
+    /// Output file. Default: standard output
     #[arg(value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
-    /// Check FILE instead of writing it. - is standard input
+    /// Verify FILE instead of writing it; - reads standard input
     #[arg(long, requires = "file", conflicts_with = "from")]
     pub(crate) verify: bool,
-    /// Read the data of a stopped node instead of a running cluster: its directory, or its storage URL
+    /// Back up a stopped node's data directory or storage URL instead of a running cluster
     #[arg(long, value_name = "DIRECTORY")]
     pub(crate) from: Option<String>,
 }
@@ -65,8 +65,8 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
     }
     let file = file.filter(|file| file != Path::new("-"));
     if file.is_none() && io::stdout().is_terminal() {
-        let failure = Failure::new(Code::Usage, "a backup is not text, and standard output is a terminal");
-        return Err(failure.hint("Name a file: coracle backup FILE"));
+        let failure = Failure::new(Code::Usage, "refusing to write a binary backup to a terminal");
+        return Err(failure.hint("Specify a file: coracle backup FILE"));
     }
     let written = match from {
         Some(place) => {
@@ -80,7 +80,7 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
         None => copy(cluster, file.as_deref()).await?,
     };
     let Some(file) = file else { return Ok(()) };
-    out::result(cluster, as_json(&written), format_args!("{} has {}", file.display(), describe(&written)))
+    out::result(cluster, as_json(&written), format_args!("wrote {}: {}", file.display(), describe(&written)))
 }
 
 /// Copies the data of a running cluster.

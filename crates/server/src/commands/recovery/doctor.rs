@@ -26,7 +26,7 @@ use crate::{
 };
 
 const DOCTOR_HELP: &str = "\
-The command reads all data of the stopped node. If it finds a problem, it prints the command for the next step, and exits with code 65.
+Reads all of a stopped node's data. If it finds a problem, it prints the commands that fix it and exits with code 65.
 
 Example:
   coracle doctor /var/lib/coracle/coracle-data";
@@ -34,7 +34,7 @@ Example:
 #[derive(Debug, Args)]
 #[command(after_help = DOCTOR_HELP)]
 pub(crate) struct DoctorArgs {
-    /// Directory of the node's data
+    /// The node's data directory
     #[arg(value_name = "DIRECTORY", default_value = "./coracle-data")]
     pub(crate) directory: PathBuf,
 }
@@ -45,11 +45,11 @@ const GROUP: GroupId = GroupId(1);
 const FREE_BYTES_MIN: u64 = 64 << 20;
 
 const UNREADABLE: &str = "\
-Do not delete this copy while other nodes may need it. A single node needs a backup (`coracle restore`).
-Otherwise remove this node once a majority of the others has a complete copy, move its data away, and start it with --join:";
+Do not delete this copy: other nodes may still need it. A single-node cluster must be restored from a backup (`coracle restore`).
+Otherwise, once a majority of the others have a complete copy, remove this node, move its data aside and start it with --join:";
 const NO_NODE: &str = "\
-Name the directory in --storage of `coracle serve`. A copy of it needs all of its files; `identity` is missing here.
-This starts a new node:";
+Pass the directory given to `coracle serve --storage`. A copy must include every file, and `identity` is missing here.
+To start a new node instead:";
 
 /// A problem with its next step.
 struct Problem {
@@ -71,8 +71,8 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let mut problems = problems(&Known { node: &node, url: &url, path }, data.as_ref().err());
     if let Some(free) = free.filter(|free| *free < FREE_BYTES_MIN) {
         problems.push(Problem {
-            text: format!("the disk has only {} of free space", HumanBytes(free)),
-            step: "Free some space. This shows the largest files:",
+            text: format!("low disk space: only {} free", HumanBytes(free)),
+            step: "Free some space. To find the largest files:",
             commands: vec![format!("du -a {} | sort -n | tail", quote(&path.display().to_string()))],
         });
     }
@@ -145,43 +145,43 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Vec<Proble
     if let Some(error) = unreadable {
         let text = format!("the data is damaged: {error}");
         problems.push(if is_alone {
-            let step = "No other node has a copy. If there is a backup, create a new cluster from it:";
+            let step = "No other node has a copy. If you have a backup, create a new cluster from it:";
             Problem { text, step, commands: vec!["coracle restore --help".to_owned()] }
         } else {
-            let step = "Replace this node. Add its usual options to the last command:";
+            let step = "Replace this node, adding its usual options to the last command:";
             Problem { text, step, commands: known.replace() }
         });
     }
     if let Some(damaged) = known.node.damaged_state() {
-        let step = "The node rebuilds this data from its snapshot and its log when it starts:";
+        let step = "Start the node, and it will rebuild this data from its snapshot and log:";
         problems.push(Problem { text: damaged.to_owned(), step, commands: vec![known.start("")] });
     }
     let recorded = known.node.identity().clusters.get(&GROUP);
     if let (Some(recorded), Some(membership)) = (recorded, known.node.membership())
         && *recorded != membership.cluster
     {
-        let text = format!("the identity is of cluster {recorded}, and the log is of cluster {}", membership.cluster);
+        let text = format!("the identity file belongs to cluster {recorded}, but the log belongs to cluster {}", membership.cluster);
         problems.push(Problem {
             text,
-            step: "These files are from different nodes. Copy all files of one node, or use this data for a new cluster:",
+            step: "These files come from different nodes. Copy all files from a single node, or create a new cluster from this data:",
             commands: vec![format!("coracle recover {place}")],
         });
     }
     if let Some(first) = log.damaged.first() {
-        let damaged = count(log.damaged.len() as u64, "entry of the log is", "entries of the log are");
-        let text = format!("{damaged} damaged, from index {first} on");
+        let damaged = count(log.damaged.len() as u64, "log entry is", "log entries are");
+        let text = format!("{damaged} damaged, starting at index {first}");
         let is_needed = known.node.end().1 < log.last_index;
         problems.push(if is_alone && is_needed {
-            let step = "No other node has a copy. This keeps everything before the damage:";
+            let step = "No other node has a copy. To recover everything before the damage:";
             Problem { text, step, commands: vec![format!("coracle recover {place}")] }
         } else {
-            let step = "The node repairs its log when it starts. Use its usual options, for example:";
+            let step = "Start the node with its usual options, and it will repair its log. For example:";
             Problem { text, step, commands: vec![known.start("")] }
         });
     }
     for damaged in known.node.damaged_snapshots() {
         let text = damaged.clone();
-        let step = "The node does not need this snapshot, but the disk may have faults. Make a backup of the cluster:";
+        let step = "The node does not need this snapshot, but the disk may be failing. Back up the cluster:";
         problems.push(Problem { text, step, commands: vec!["coracle backup coracle.backup".to_owned()] });
     }
     problems
@@ -191,18 +191,18 @@ fn text(node: &StoppedNode, data: Option<&BackupSummary>, free: Option<u64>, pro
     let (identity, log, (term, end)) = (node.identity(), node.log(), node.end());
     let members = node.membership().map_or(0, |membership| membership.nodes.len() as u64);
     let mut lines = vec![
-        format!("node     {}, with the engine {}", identity.node, identity.engine),
-        format!("cluster  {}, with {}", identity.cluster_name, count(members, "member", "members")),
+        format!("node     {} (engine {})", identity.node, identity.engine),
+        format!("cluster  {} ({})", identity.cluster_name, count(members, "member", "members")),
         format!(
-            "log      from index {} to {}, readable up to {end} in term {term}",
+            "log      index {} to {}, readable up to {end} in term {term}",
             log.base.index.next(),
             log.last_index
         ),
     ];
     lines.extend(data.map(|data| format!("data     {}", describe(data))));
-    lines.extend(free.map(|free| format!("disk     {} of free space", HumanBytes(free))));
+    lines.extend(free.map(|free| format!("disk     {} free", HumanBytes(free))));
     if problems.is_empty() {
-        lines.push("no problems".to_owned());
+        lines.push("no problems found".to_owned());
     }
     for Problem { text, step, commands } in problems {
         lines.push(format!("\nproblem: {text}\n{step}\n  {}", commands.join("\n  ")));

@@ -61,7 +61,7 @@ pub(super) fn replace(
         let place = if new.exists() { new } else { old };
         let storage = quote(&format!("{}:{}", url.engine(), place.display()));
         Failure::io(format_args!("could not replace {}", path.display()), &error)
-            .hint(format!("The new cluster is complete. Start the node with --storage {storage}."))
+            .hint(format!("The new cluster's data is complete. Start the node with --storage {storage}."))
     })?;
     files::sync_dir(parent(path)).map_err(RecoveryError::from)?;
     Ok(restored)

@@ -21,19 +21,19 @@ pub(crate) fn check_start(directory: &Path) -> Outcome {
     if is_half_recovered(&path) {
         let text = format!("`coracle recover` was interrupted, and {place} has no data yet");
         let failure = Failure::new(Code::Configuration, text);
-        return Err(failure.steps("This completes it:", [format!("coracle recover {}", quote(&place))]));
+        return Err(failure.steps("Run it again to finish:", [format!("coracle recover {}", quote(&place))]));
     }
     let Some(remains) = incomplete_restore(directory) else {
         return Ok(());
     };
     if [&remains, &path].iter().any(|directory| holder(directory).is_some()) {
-        let text = format!("`coracle restore` is still writing the data of {place}");
-        return Err(Failure::new(Code::Configuration, text).hint("Start the node when that command has ended."));
+        let text = format!("`coracle restore` is still writing to {place}");
+        return Err(Failure::new(Code::Configuration, text).hint("Start the node once the restore has finished."));
     }
-    let text = format!("`coracle restore` was interrupted, and {place} has no complete data");
+    let text = format!("`coracle restore` was interrupted, and the data in {place} is incomplete");
     let delete = format!("rm -r {}", quote(&remains.display().to_string()));
     Err(Failure::new(Code::Configuration, text)
-        .steps("Repeat that command. To start a node without the data of the backup, check that this path has nothing else, and delete it:", [delete]))
+        .steps("Run the restore again. To start without the backup's data instead, check that this path holds nothing else and delete it:", [delete]))
 }
 
 /// Returns the path of a node's directory if `coracle recover` was interrupted between its last two steps: the old data has another name already, and the new data has its final name not yet.

@@ -24,7 +24,7 @@ const BATCH_BYTES: usize = 1 << 20;
 
 pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String) -> Outcome {
     if backup == "-" {
-        let text = "--prefix reads the backup twice, which standard input does not allow";
+        let text = "--prefix cannot be used with standard input, because the backup is read twice";
         return Err(Failure::new(Code::Usage, text).hint("Write the backup to a file first."));
     }
     let level = connect::level(cluster)?;
@@ -41,8 +41,7 @@ pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String) 
     };
     connect::close(level).await;
     let stored = stored?;
-    let are = if stored == 1 { "is" } else { "are" };
-    let text = format!("{} of {backup} {are} stored, with the prefix \"{prefix}\"", count(stored, "key", "keys"));
+    let text = format!("{} stored from {backup} under the prefix \"{prefix}\"", count(stored, "key", "keys"));
     out::result(cluster, json!({ "stored": stored, "prefix": prefix }), text)
 }
 
@@ -71,8 +70,8 @@ async fn store_collections(level: &Level, spool: &Spool, prefix: &[u8], mut stor
 }
 
 fn interrupted(failure: Failure, stored: u64) -> Failure {
-    let stored = count(stored, "key is", "keys are");
-    failure.hint(format!("{stored} stored. Repeat the command to store all of them."))
+    let stored = count(stored, "key", "keys");
+    failure.hint(format!("{stored} stored so far. Run the command again to store the rest."))
 }
 
 /// Keys that are stored together.
@@ -88,7 +87,7 @@ fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outco
     // The first pass checks the whole backup before anything is stored. It also finds the time to which the deadlines refer.
     let summary = Source::open(backup)?.read(|_| Ok(()))?;
     let send = |batch: Batch| -> Result<()> {
-        batches.blocking_send(batch).map_err(|_| StorageError::Stopped("the cluster accepts no keys".to_owned()))
+        batches.blocking_send(batch).map_err(|_| StorageError::Stopped("the cluster stopped accepting writes".to_owned()))
     };
     let (mut batch, mut spool, mut failure) = (Batch::default(), Spool::default(), None);
     let read = Source::open(backup)?.read(|key| {

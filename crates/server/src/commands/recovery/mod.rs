@@ -45,7 +45,7 @@ const PIECE_BYTES: usize = 1 << 20;
 /// Starting revision of a restored or recovered cluster.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct RevisionArgs {
-    /// Start the new cluster at this revision, which should be above any that clients have seen. Default: the data's revision plus 10^9, or the Unix time in microseconds if that is larger
+    /// Starting revision of the new cluster; should be higher than any that clients have seen. Default: the data's revision plus 10^9, or the Unix time in microseconds if that is larger
     #[arg(long, value_name = "N")]
     revision: Option<u64>,
 }
@@ -107,7 +107,7 @@ fn describe(backup: &BackupSummary) -> String {
     let keys = count(backup.keys, "key", "keys");
     let leases = count(backup.leases.len() as u64, "lease", "leases");
     let users = count(backup.users, "user", "users");
-    format!("{keys}, {leases} and {users}, as of revision {}", backup.revision)
+    format!("{keys}, {leases} and {users} at revision {}", backup.revision)
 }
 
 /// Returns the contents of [`describe`] as JSON.
@@ -128,18 +128,18 @@ impl From<RecoveryError> for Failure {
             RecoveryError::Store(BuildError::Storage(StorageError::Locked { place })) => {
                 let failure = Failure::new(Code::Configuration, text);
                 match holder(Path::new(&place)) {
-                    Some(process) => failure.steps("Stop this process first:", [format!("kill {process}")]),
-                    None => failure.hint("Stop this process first."),
+                    Some(process) => failure.steps("Stop that process first:", [format!("kill {process}")]),
+                    None => failure.hint("Stop that process first."),
                 }
             }
             RecoveryError::Store(error) => Failure::new(start_code(&error), text),
             RecoveryError::NotEmpty { .. } => Failure::new(Code::Configuration, text)
-                .hint("Name a new directory, for example with --storage file:./restored. To add the keys to a running cluster instead, use --prefix."),
+                .hint("Choose a new directory, such as --storage file:./restored. To load the keys into a running cluster instead, use --prefix."),
             RecoveryError::Incomplete { .. } => Failure::new(Code::Damaged, text).hint(
-                "If the cluster has a leader, start this node as usual: it gets a complete copy. `coracle backup` then reads the running cluster. Without a leader, repeat this command with the data of another node.",
+                "If the cluster has a leader, start this node as usual so that it receives a complete copy, then run `coracle backup` against the running cluster. Otherwise, retry with another node's data.",
             ),
             RecoveryError::RevisionTooLow { .. } => {
-                Failure::new(Code::Usage, text).hint("Omit --revision, or pass one above any that clients have seen.")
+                Failure::new(Code::Usage, text).hint("Omit --revision, or pass one higher than any that clients have seen.")
             }
             RecoveryError::RevisionTooHigh { .. } => {
                 Failure::new(Code::Usage, text).hint("Check this machine's clock, or pass a lower --revision.")

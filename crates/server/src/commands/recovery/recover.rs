@@ -33,13 +33,13 @@ use crate::{
 };
 
 const RECOVER_HELP: &str = "\
-Without a majority of its voters, a cluster accepts no writes. If the lost nodes can start again with their data, start them: the cluster then continues without a loss.
-Otherwise stop one of the remaining nodes, and run this command on its machine. --endpoints names the other nodes that still run.
-The command shows the end of each remaining node's log, explains the possible loss, and asks for confirmation.
+A cluster that has lost a majority of its voters cannot accept writes. If the lost nodes can be restarted with their data, do that instead: nothing is lost.
 
-The node becomes the only member of a new cluster. Its old data stays in DIRECTORY.old.
+Otherwise, stop one surviving node and run this command on its machine, with the other survivors in --endpoints.
+The command shows where each survivor's log ends, explains what may be lost, and asks for confirmation.
+The node then becomes the only member of a new cluster. Its old data is kept in DIRECTORY.old.
 Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
-If the command is interrupted, repeat it.
+If the command is interrupted, run it again.
 
 Examples:
   coracle recover
@@ -48,10 +48,10 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = RECOVER_HELP)]
 pub(crate) struct RecoverArgs {
-    /// Directory of the node's data
+    /// The node's data directory
     #[arg(value_name = "DIRECTORY", default_value = "./coracle-data")]
     pub(crate) directory: PathBuf,
-    /// Do not ask for confirmation
+    /// Skip the confirmation prompt
     #[arg(long)]
     pub(crate) yes: bool,
     #[command(flatten)]
@@ -61,11 +61,11 @@ pub(crate) struct RecoverArgs {
 /// Time after which no member names a leader that was lost before this command.
 const LOST_LEADER_TIME: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_millis(250);
-const PLACE: &str = "Name the directory in --storage of `coracle serve`, or ./coracle-data where the node was started.";
+const PLACE: &str = "Pass the directory given to `coracle serve --storage`, or ./coracle-data in the node's working directory.";
 
 pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome {
     if cluster.json && !args.yes {
-        return Err(Failure::new(Code::Usage, "--json needs --yes: the command cannot ask for confirmation"));
+        return Err(Failure::new(Code::Usage, "--json requires --yes, because it cannot prompt for confirmation"));
     }
     if let Some(path) = half_recovered(&args.directory) {
         let (old, _) = names(&path);
@@ -78,8 +78,8 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     let (old, new) = names(&path);
     if let Some(taken) = [&old, &new].into_iter().find(|path| path.exists()) {
         let taken = taken.display().to_string();
-        let text = format!("{taken} exists already, perhaps from an earlier recovery");
-        return Err(Failure::new(Code::Configuration, text).steps("Move it away:", [rename(&taken, ".1")]));
+        let text = format!("{taken} already exists, possibly from an earlier recovery");
+        return Err(Failure::new(Code::Configuration, text).steps("Move it aside:", [rename(&taken, ".1")]));
     }
     let url = directory(&path)?;
     let opened = url.clone();
@@ -166,17 +166,17 @@ async fn ask_others(
             continue;
         }
         if let Some(leader) = status.leader_id {
-            let text = format!("the cluster has the leader {}, and needs no recovery", NodeId(leader));
+            let text = format!("the cluster needs no recovery: node {} is its leader", NodeId(leader));
             let show = format!("coracle members --endpoints {}", view.endpoint);
             return Err(
-                Failure::new(Code::Refused, text).steps("Start this node again. This shows the cluster:", [show])
+                Failure::new(Code::Refused, text).steps("Restart this node. To check the cluster:", [show])
             );
         }
         let end = client.log_end(&view.endpoint).await;
         let pb::LogEndResponse { term, index, .. } = end.map_err(|error| {
-            let text = format!("node {id} does not show the end of its log: {error}");
+            let text = format!("could not get the last log entry from node {id}: {error}");
             Failure::new(Code::Unavailable, text)
-                .hint("Install this version there, or stop the node before you repeat this command.")
+                .hint("Upgrade that node to this version, or stop it, and then retry.")
         })?;
         others.insert(id, Remaining { term: Term(term), index: Index(index) });
     }
@@ -189,9 +189,9 @@ impl Survey {
         if self.members.nodes.iter().all(|node| node.client_address != endpoint) {
             return Ok(());
         }
-        let text = format!("the node at {endpoint} belongs to the cluster {other} now, for example after a recovery");
+        let text = format!("the node at {endpoint} now belongs to cluster {other}, possibly after a recovery");
         Err(Failure::new(Code::Configuration, text).hint(
-            "To add this node to that cluster, start it with an empty directory and with --join. To recover its data nevertheless, stop the other node before you repeat this command.",
+            "To add this node to that cluster, start it with an empty directory and --join. To recover its data anyway, stop the other node and retry.",
         ))
     }
 
@@ -204,7 +204,7 @@ impl Survey {
             let left = voters.iter().filter(|id| is_left(id)).count();
             let text = format!("{left} of {} voters are left, which is a majority", voters.len());
             return Err(Failure::new(Code::Refused, text).hint(
-                "Start this node again: the cluster then continues without a loss. If it cannot, stop the other nodes before you repeat this command.",
+                "Restart this node, and the cluster will continue without data loss. If that is not possible, stop the other nodes and retry.",
             ));
         }
         match others.iter().find(|(_, other)| (other.term, other.index) > self.end) {
@@ -212,11 +212,11 @@ impl Survey {
             Some((id, other)) => {
                 let (term, index) = self.end;
                 let text = format!(
-                    "node {id} has later entries than this node: its log ends at index {} in term {}, and this one at index {index} in term {term}",
+                    "node {id} has a more recent log: it ends at index {} in term {}, while this node's ends at index {index} in term {term}",
                     other.index, other.term
                 );
                 Err(Failure::new(Code::Refused, text).hint(
-                    "Start this node again, and recover that one instead. If its data cannot be used, stop it before you repeat this command.",
+                    "Restart this node and recover that one instead. If its data is unusable, stop it and retry.",
                 ))
             }
         }
@@ -240,21 +240,21 @@ impl Survey {
 
     fn explain(&self, others: &BTreeMap<NodeId, Remaining>) -> String {
         let (term, index) = self.end;
-        let damage = if self.is_complete { "" } else { " The entry after it is damaged." };
+        let damage = if self.is_complete { "" } else { " The next entry is damaged." };
         let mut lines = vec![
-            format!("\nThe new cluster gets everything up to index {index} in term {term}.{damage}"),
-            "- The last writes of this node take effect, even if their clients got no answer.".to_owned(),
+            format!("\nThe new cluster will contain everything up to index {index} in term {term}.{damage}"),
+            "- This node's latest writes will take effect, even if they were never acknowledged.".to_owned(),
         ];
         if self.members.nodes.iter().any(|node| node.id != self.own && !others.contains_key(&node.id)) {
             let of_missing = [
-                "- Writes that only the nodes without a response have are lost. They may have been acknowledged.",
-                "- If the data of such a node is left, start the node first, so that this command can compare the logs. If it runs, name its client address in --endpoints.",
-                "- Later, these nodes must not start with their old data. A majority of them would continue the old cluster beside the new one.",
+                "- Writes held only by unreachable nodes will be lost, even if they were acknowledged.",
+                "- If such a node still has its data, start it first so that the logs can be compared. If it is running, add its client address to --endpoints.",
+                "- Never restart those nodes with their old data afterwards: a majority of them would revive the old cluster alongside the new one.",
             ];
             lines.extend(of_missing.map(str::to_owned));
         }
         if self.members.node(self.own).is_none() {
-            lines.push("- This node was removed from its cluster, and may lack many later writes.".to_owned());
+            lines.push("- This node was removed from its cluster and may be missing many later writes.".to_owned());
         }
         lines.join("\n") + "\n"
     }
@@ -267,7 +267,7 @@ fn confirm() -> Outcome {
     if answer.trim() == "yes" {
         return Ok(());
     }
-    Err(Failure::new(Code::Refused, "not confirmed; nothing has changed"))
+    Err(Failure::new(Code::Refused, "not confirmed; nothing was changed"))
 }
 
 fn report(
@@ -290,7 +290,7 @@ fn report(
         "created cluster {created} with {}\n\
          It continues from revision {revision}.\n\
          Start this node as before. Its old data is in {}.\n\
-         To add a node, start it with an empty directory and with --join {join}.",
+         To add more nodes, start each with an empty directory and --join {join}.",
         describe(backup),
         old.display()
     );
@@ -333,8 +333,8 @@ mod tests {
             let survey = Survey { own: NodeId(1), end: (Term(2), Index(9)), is_complete: false, members };
             survey.explain(&BTreeMap::new())
         };
-        assert!(explain(&[1]).contains("is damaged") && !explain(&[1]).contains("are lost"));
-        assert!(explain(&[1, 2]).contains("are lost") && !explain(&[1, 2]).contains("was removed"));
+        assert!(explain(&[1]).contains("is damaged") && !explain(&[1]).contains("will be lost"));
+        assert!(explain(&[1, 2]).contains("will be lost") && !explain(&[1, 2]).contains("was removed"));
         assert!(explain(&[2, 3]).contains("was removed"));
     }
 
@@ -344,7 +344,7 @@ mod tests {
         check(&voters, true, &[(2, 1, 100)]).unwrap();
         for later in [(2, 2, 10), (2, 3, 1)] {
             let failure = check(&voters, true, &[later]).unwrap_err().to_string();
-            assert!(failure.contains("later entries") && failure.contains("0000000000000002"), "{failure}");
+            assert!(failure.contains("more recent log") && failure.contains("0000000000000002"), "{failure}");
         }
     }
 }

@@ -21,15 +21,15 @@ use crate::{
 };
 
 const RESTORE_HELP: &str = "\
-BACKUP is a file of `coracle backup`, - for standard input, or the directory of a stopped node, or a copy of one.
+BACKUP is a file written by `coracle backup`, - for standard input, or a stopped node's data directory (or a copy of it).
 
-Without --prefix, the command creates the data of a new cluster's first node. The next steps are to start this node, and to add as many others as the cluster should have.
-The new cluster has an ID of its own: nodes and clients of the old cluster are refused.
-Its revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
+By default, the command creates the data directory for the first node of a new cluster. Start that node, then add the others.
+The new cluster has its own ID, so it rejects the old cluster's nodes and clients.
+Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
 
-With --prefix, the command adds the keys to a running cluster, and replaces existing keys of the same name. A Redis collection is copied whole. Keys of a lease get a time to live instead. Users are not loaded.
+With --prefix, the keys are loaded into a running cluster instead, overwriting existing keys of the same name. Redis collections are copied whole, leased keys get a TTL instead, and users are not restored.
 
-If the command is interrupted, repeat it.
+If the command is interrupted, run it again.
 
 Examples:
   coracle restore monday.backup
@@ -39,10 +39,10 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_HELP)]
 pub(crate) struct RestoreArgs {
-    /// The backup
+    /// Backup file or data directory to restore from
     #[arg(value_name = "BACKUP")]
     pub(crate) backup: String,
-    /// Storage of the new cluster's first node, as for `coracle serve`. Default: ./coracle-data
+    /// Storage for the new cluster's first node, as in `coracle serve`. Default: ./coracle-data
     #[arg(long, value_name = "URL")]
     pub(crate) storage: Option<StorageUrl>,
     /// Name of the new cluster
@@ -50,7 +50,7 @@ pub(crate) struct RestoreArgs {
     pub(crate) cluster: String,
     #[command(flatten)]
     pub(crate) start: RevisionArgs,
-    /// Load the keys into a running cluster, with this text before each key
+    /// Load the keys into a running cluster, under this prefix
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["storage", "cluster", "revision"])]
     pub(crate) prefix: Option<String>,
 }
@@ -61,7 +61,7 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
         return load::load(cluster, backup, prefix).await;
     }
     if storage == Some(StorageUrl::Memory) {
-        return Err(Failure::new(Code::Usage, "memory: loses the data at the end of this command"));
+        return Err(Failure::new(Code::Usage, "cannot restore to memory: storage, because the data would be lost when the command exits"));
     }
     let mut start = "coracle serve /ip4/127.0.0.1/tcp/9490".to_owned();
     if let Some(storage) = &storage {
@@ -74,7 +74,7 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
     revision.warn_if_repeatable(restored.revision);
     let (new, node) = (id(restored.cluster.0), id(restored.node.0));
     let text = format!(
-        "created cluster {new} with {}\nIt continues from revision {}.\nStart its first node with its own addresses, for example:\n  {start}\nThen add the other nodes with --join and the address of this one.",
+        "created cluster {new} with {}\nIt continues from revision {}.\nStart the first node with its own address, for example:\n  {start}\nThen start the other nodes with --join and that address.",
         describe(&restored.backup),
         restored.revision
     );
@@ -103,10 +103,10 @@ fn create(backup: &str, storage: Option<StorageUrl>, name: &str, start: Revision
     let restored = coracle::restore_at(&storage, &StoreOptions::default(), name, &mut reader, start.requested());
     bar.finish_and_clear();
     let restored = restored.map_err(|error| match error {
-        RecoveryError::Store(BuildError::Storage(error @ StorageError::Damaged { .. }))
-            if directory.is_none_or(|path| !error.to_string().contains(&path.display().to_string())) =>
+        RecoveryError::Store(BuildError::Storage(ref error @ StorageError::Damaged { ref place, .. }))
+            if directory.is_none_or(|path| !Path::new(place).starts_with(path)) =>
         {
-            unreadable(&source.input.name, &error)
+            unreadable(&source.input.name, error)
         }
         error => error.into(),
     })?;

@@ -39,7 +39,7 @@ impl Source {
         let mut node = open(url).map_err(|error| match &error {
             RecoveryError::Store(BuildError::Storage(StorageError::Locked { .. })) => {
                 let failure = Failure::new(Code::Configuration, error.to_string());
-                let text = "If this is a running node, back up its cluster, which needs no stop:";
+                let text = "If this node is running, back up the cluster instead; there is no need to stop it:";
                 failure.steps(text, ["coracle backup coracle.backup".to_owned()])
             }
             _ => error.into(),

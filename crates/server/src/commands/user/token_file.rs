@@ -30,9 +30,9 @@ impl TokenFile {
         let opened = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new);
         let mut file = opened.map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => {
-                let text = format!("{} has the token of an earlier command, which may be valid", new.display());
+                let text = format!("{} holds a token from an earlier command, which may still be valid", new.display());
                 Failure::new(Code::Refused, text).steps(
-                    "Delete this file if the following command rejects the token. Otherwise use it, or give it another name:",
+                    "Test it with the command below. If it is rejected, delete the file; otherwise use it or rename it:",
                     [format!("coracle status --credentials {}", quote(&new.display().to_string()))],
                 )
             }
@@ -52,7 +52,7 @@ impl TokenFile {
     pub(super) fn publish(&self) -> Outcome {
         rename(&self.new, &self.path).map_err(|error| {
             let failure = Failure::io(format_args!("could not write {}", self.path.display()), &error);
-            failure.hint(format!("The new token is valid, and in {}.", self.new.display()))
+            failure.hint(format!("The new token is valid, and is saved in {}.", self.new.display()))
         })
     }
 
