@@ -143,10 +143,8 @@ impl From<ClusterError> for Failure {
     fn from(error: ClusterError) -> Failure {
         match error {
             ClusterError::Refused(refusal) => Failure::from(refusal),
-            ClusterError::Call(Error::Unknown(why)) => {
-                Failure::new(Code::Unknown, format!("outcome unknown: {why}"))
-                    .hint("The operation may have taken effect; check with `coracle members`.")
-            }
+            ClusterError::Call(Error::Unknown(why)) => Failure::new(Code::Unknown, format!("outcome unknown: {why}"))
+                .hint("The operation may have taken effect; check with `coracle members`."),
             ClusterError::Call(error) => Failure::from(error),
             other => Failure::new(Code::Internal, other.to_string()),
         }
@@ -165,9 +163,10 @@ impl From<Refusal> for Failure {
                 Code::Unavailable,
                 "Make sure the node is running, and use its peer address (such as /ip4/10.0.0.4/tcp/9490), not its client address (--api, port 9590 by default).",
             ),
-            RefusalKind::NotTakenOver => {
-                (Code::Unavailable, "Run `coracle members` to see the leader and how far the other members have caught up.")
-            }
+            RefusalKind::NotTakenOver => (
+                Code::Unavailable,
+                "Run `coracle members` to see the leader and how far the other members have caught up.",
+            ),
             _ => return Failure::new(Code::Refused, refusal.reason),
         };
         Failure::new(code, refusal.reason).hint(hint)

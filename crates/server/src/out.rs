@@ -31,9 +31,14 @@ pub(crate) fn message(text: impl Display) {
 /// Writes exactly these bytes and flushes them.
 pub(crate) fn bytes(bytes: &[u8]) -> Outcome {
     let mut out = io::stdout().lock();
-    out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
+    out.write_all(bytes).and_then(|()| out.flush()).map_err(failure)
+}
+
+/// Converts an error from writing to standard output.
+pub(crate) fn failure(error: io::Error) -> Failure {
+    match error.kind() {
         // The reader, such as `head`, has closed the pipe and needs no message.
         io::ErrorKind::BrokenPipe => Failure::silent(Code::Io),
         _ => Failure::io("could not write to standard output", &error),
-    })
+    }
 }

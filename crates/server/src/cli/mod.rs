@@ -15,7 +15,7 @@ use clap::{
 
 pub(crate) use self::keys::{KEY_HELP, Notation, RangeArgs, ReadArgs, key_range};
 use self::sources::{Sources, Variables};
-pub(crate) use self::sources::{WAYS, Written, key, options_in_files};
+pub(crate) use self::sources::{WAYS, Written, key, keys, options_in_files};
 #[cfg(feature = "tls")]
 use crate::commands::certs::CertsArgs;
 use crate::{
@@ -68,15 +68,14 @@ impl Cli {
     }
 
     pub(crate) fn read(args: &[OsString], variables: Variables<'_>) -> Result<Cli, Error> {
-        let parse = |args: &[OsString]| {
-            let parsed = values::parse(args).and_then(|matches| Cli::from_matches(&matches));
-            parsed.map_err(|error| sources::hide_login(error, args))
+        let parse = |args: &[OsString]| values::parse(args).and_then(|matches| Cli::from_matches(&matches));
+        let Some(serve_at) = values::command_at(args).filter(|at| args[*at] == "serve") else {
+            return parse(args).map_err(|error| sources::hide_login(error, args));
         };
-        let Some(serve_at) = values::command_at(args).filter(|at| args[*at] == "serve") else { return parse(args) };
         let (before, after) = args.split_at(serve_at + 1);
         let sources = Sources::read(after, variables)?;
         let args: Vec<_> = before.iter().cloned().chain(sources.args()).collect();
-        let mut cli = parse(&args).map_err(|error| sources.explain(error))?;
+        let mut cli = parse(&args).map_err(|error| sources.explain(error, &args))?;
         if let Command::Serve(args) = &mut cli.command {
             args.written = sources.written;
         }
@@ -87,8 +86,7 @@ impl Cli {
         if let Some(("serve", serve_matches)) = matches.subcommand() {
             let is_given = |name: &&&str| serve_matches.value_source(name) == Some(ValueSource::CommandLine);
             if let Some(name) = ["endpoints", "timeout", "credentials"].iter().find(is_given) {
-                let text =
-                    format!("--{name} is a client option and cannot be used with `coracle serve`");
+                let text = format!("--{name} is a client option and cannot be used with `coracle serve`");
                 return Err(Cli::command().error(ErrorKind::ArgumentConflict, text));
             }
         }

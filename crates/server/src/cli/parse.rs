@@ -2,6 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
     time::Duration,
 };
 
@@ -18,7 +19,7 @@ const REDIS_PORT: u16 = 9690;
 /// Default port for metrics and the dashboard.
 const HTTP_PORT: u16 = 9790;
 /// Maximum duration. No timer needs a longer one, and sums of such durations stay within the clock's range.
-const LONGEST: (Duration, &str) = (DAY, "a day");
+const LONGEST: (Duration, &str) = (DAY, "one day");
 /// Maximum time to live of a key or a lease.
 const LONGEST_TTL: (Duration, &str) = (Duration::from_secs(10 * 365 * 86_400), "ten years");
 
@@ -45,24 +46,31 @@ pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
 }
 
 fn duration_up_to((longest, longest_name): (Duration, &str), text: &str) -> Result<Duration, String> {
-    let wrong = |reason: &str| format!("{reason}; expected a number and a unit, like 100ms, 1.5s or 2m");
-    let unit = text.find(|c: char| c.is_ascii_alphabetic()).ok_or_else(|| wrong("the unit is missing"))?;
-    let (number, unit) = text.split_at(unit);
-    let seconds = match unit {
-        "us" => 1e-6,
-        "ms" => 1e-3,
-        "s" => 1.0,
-        "m" | "min" => 60.0,
-        "h" => 3600.0,
-        "d" if longest > DAY => 86_400.0,
-        other => return Err(wrong(&format!("\"{other}\" is not a unit"))),
-    };
-    let number: f64 = number.parse().map_err(|_| wrong(&format!("\"{number}\" is not a number")))?;
-    match Duration::try_from_secs_f64(number * seconds) {
-        Ok(duration) if duration.is_zero() => Err(wrong(&format!("\"{text}\" is not longer than zero"))),
-        Ok(duration) if duration <= longest => Ok(duration),
-        _ if number < 0.0 => Err(wrong(&format!("\"{text}\" is not longer than zero"))),
-        _ => Err(wrong(&format!("\"{text}\" is longer than {longest_name}"))),
+    match any_duration(text)? {
+        Duration::ZERO => Err(format!("duration too short: {text}, must be greater than zero")),
+        duration if duration > longest => Err(format!("duration too long: {text}, maximum {longest_name}")),
+        duration => Ok(duration),
+    }
+}
+
+/// Parses a duration in `humantime`'s syntax, or any decimal number with one unit. Saturates on overflow.
+fn any_duration(text: &str) -> Result<Duration, String> {
+    let invalid = |problem: &str| format!("{problem}; expected a number and a unit, such as 100ms, 1.5s or 2m");
+    let unit_at = text.find(char::is_alphabetic).ok_or_else(|| invalid("missing unit"))?;
+    // `humantime` can panic if the parts add up to `u64::MAX` seconds, which takes more digits than this.
+    if text.matches(char::is_numeric).count() <= 15
+        && let Ok(duration) = humantime::parse_duration(text)
+    {
+        return Ok(duration);
+    }
+    // Spellings that `humantime` rejects, but that have always worked here: `.5s`, `5.s`, `+5s`, `0.001h`.
+    let (number, unit) = text.split_at(unit_at);
+    let unit = unit.chars().all(char::is_alphabetic).then(|| humantime::parse_duration(&format!("1{unit}")));
+    match (number.parse::<f64>(), unit) {
+        (Ok(number), Some(Ok(unit))) => {
+            Ok(Duration::try_from_secs_f64(number.max(0.0) * unit.as_secs_f64()).unwrap_or(Duration::MAX))
+        }
+        _ => Err(invalid(&format!("invalid duration \"{text}\""))),
     }
 }
 
@@ -72,10 +80,13 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     size.map(|size| size.0).map_err(|_| "expected a size such as 512MiB or 2GB".to_owned())
 }
 
-/// Parses a memory budget. A tiny one is probably a number whose unit is missing.
-pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
-    let bytes = size(text)?;
-    if bytes >= 1 << 20 { Ok(bytes) } else { Err("expected at least 1MiB".to_owned()) }
+/// Returns a parser for sizes in `range`.
+pub(crate) fn size_in(range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    move |text| match size(text)? {
+        bytes if bytes < *range.start() => Err(format!("size too small: minimum {}", ByteSize(*range.start()))),
+        bytes if bytes > *range.end() => Err(format!("size too large: maximum {}", ByteSize(*range.end()))),
+        bytes => Ok(bytes),
+    }
 }
 
 /// Parses a consistency: `linearizable`, `lease`, `bounded:500ms` or `stale`.
@@ -91,8 +102,9 @@ pub(crate) fn consistency(text: &str) -> Result<ReadAt, String> {
 
 /// Parses a duration that may be zero, such as `0s`.
 pub(crate) fn duration_or_zero(text: &str) -> Result<Duration, String> {
-    match text.trim_end_matches(|c: char| c.is_ascii_alphabetic()) {
-        "0" if text.len() > 1 => Ok(Duration::ZERO),
+    match any_duration(text)? {
+        // A negative duration also comes out as zero.
+        Duration::ZERO if text.starts_with('0') => Ok(Duration::ZERO),
         _ => duration(text),
     }
 }
@@ -110,8 +122,7 @@ pub(crate) fn id_prefix(text: &str) -> Result<String, String> {
     if (1..=16).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(text.to_ascii_lowercase());
     }
-    Err("expected a node ID or a prefix of one: 1 to 16 hex digits, as shown by `coracle members`"
-        .to_owned())
+    Err("expected a node ID or a prefix of one: 1 to 16 hex digits, as shown by `coracle members`".to_owned())
 }
 
 /// Range of durations.
@@ -125,7 +136,11 @@ pub(crate) struct DurationRange {
 pub(crate) fn duration_range(text: &str) -> Result<DurationRange, String> {
     let (min, max) = text.split_once("..").ok_or("expected a range such as 500ms..1s")?;
     let (min, max) = (duration(min)?, duration(max)?);
-    if min < max { Ok(DurationRange { min, max }) } else { Err(format!("the minimum {min:?} is not less than the maximum {max:?}")) }
+    if min < max {
+        Ok(DurationRange { min, max })
+    } else {
+        Err(format!("the minimum {min:?} is not less than the maximum {max:?}"))
+    }
 }
 
 /// Parses an address at which peers reach a node, such as `/ip4/10.0.0.1/tcp/9490`. Rejects `0.0.0.0` and `::`: a node can listen on these, but nobody can connect to them.
@@ -176,9 +191,9 @@ fn socket_or_ip(text: &str, port: u16) -> Result<SocketAddr, String> {
     let ip = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text).parse();
     match ip {
         Ok(ip) => Ok(SocketAddr::new(ip, port)),
-        Err(_) => text
-            .parse()
-            .map_err(|_| format!("expected an IP address with an optional port, such as 127.0.0.1 or 127.0.0.1:{port}")),
+        Err(_) => text.parse().map_err(|_| {
+            format!("expected an IP address with an optional port, such as 127.0.0.1 or 127.0.0.1:{port}")
+        }),
     }
 }
 
@@ -205,17 +220,51 @@ mod tests {
         assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
         for (text, part) in [
-            ("10", "unit is missing"),
+            ("10", "missing unit"),
             ("x1s", "\"x1s\""),
-            ("5d", "\"d\""),
+            ("5x", "\"5x\""),
+            ("5d", "one day"),
+            ("18446744073709551615s1000ms", "invalid duration"),
             ("0s", "zero"),
             ("-1s", "zero"),
-            ("25h", "a day"),
-            ("9999999999999999999s", "a day"),
-            ("99999999999999999999h", "a day"),
+            ("25h", "one day"),
+            ("9999999999999999999s", "one day"),
+            ("99999999999999999999h", "one day"),
         ] {
             let error = duration(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn duration_spellings_of_earlier_versions_keep_their_meaning() {
+        let units =
+            [("us", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("min", 60.0), ("h", 3600.0), ("d", 86_400.0)];
+        for number in ["1", "007", "1.5", "1.05", ".5", "5.", "+5", "0.001", "2.50", "0.3333333333333333333333"] {
+            for (unit, seconds) in units {
+                let expected = Duration::from_secs_f64(number.parse::<f64>().unwrap() * seconds);
+                assert_eq!(ttl(&format!("{number}{unit}")), Ok(expected), "{number}{unit}");
+            }
+        }
+    }
+
+    #[test]
+    fn duration_may_have_several_parts_and_long_units() {
+        for text in ["1h30m", "1h 30min", "90 minutes", "1hour 1800secs"] {
+            assert_eq!(duration(text), Ok(Duration::from_secs(5400)), "{text}");
+        }
+    }
+
+    #[test]
+    fn size_is_a_number_of_bytes_or_has_a_unit() {
+        let size = size_in(1..=1 << 60);
+        for (text, bytes) in
+            [("5", 5), ("+5", 5), ("9007199254740993", (1 << 53) + 1), ("4KiB", 4096), ("2 GB", 2e9 as u64)]
+        {
+            assert_eq!(size(text), Ok(bytes), "{text}");
+        }
+        for (text, part) in [("0", "minimum 1 B"), ("2EiB", "maximum 1.0 EiB"), ("-1", "512MiB"), ("5x", "512MiB")] {
+            assert!(size(text).unwrap_err().contains(part), "{text}");
         }
     }
 
@@ -225,7 +274,7 @@ mod tests {
         assert_eq!(consistency("lease"), Ok(ReadAt::Lease));
         assert_eq!(consistency("stale"), Ok(ReadAt::Stale));
         assert_eq!(consistency("bounded:1.5s"), Ok(ReadAt::Bounded(Duration::from_millis(1500))));
-        assert!(consistency("bounded:5").unwrap_err().contains("unit is missing"));
+        assert!(consistency("bounded:5").unwrap_err().contains("missing unit"));
         for text in ["bounded", "strong", "stale:5s"] {
             assert!(consistency(text).unwrap_err().contains("bounded:500ms"));
         }

@@ -4,7 +4,7 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    fmt, fs,
+    fmt, fs, iter,
     os::unix::ffi::OsStrExt,
     path::Path,
 };
@@ -24,7 +24,7 @@ const ADDRESSES: &str = "addresses";
 /// ID of the option with the file's name.
 const CONFIG: &str = "config";
 /// IDs of the options for the way into a cluster. They exclude each other, so that only those of one source apply.
-pub(crate) const WAYS: [&str; 6] = ["peers", "join", "learner", "standby", "discover", "founders"];
+pub(crate) const WAYS: [&str; 6] = ["peers", "join", "learner", "standby", "discover", "bootstrap_expect"];
 
 /// Function that returns the value of an environment variable.
 pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<OsString>;
@@ -46,9 +46,9 @@ pub(crate) fn key(option: &Arg) -> &str {
     option.get_long().unwrap_or(ADDRESSES)
 }
 
-/// Returns the name of an option's environment variable.
-pub(crate) fn variable(option: &Arg) -> String {
-    format!("CORACLE_{}", key(option).to_uppercase().replace('-', "_"))
+/// Returns an option's current key, followed by its keys in earlier versions.
+pub(crate) fn keys(option: &Arg) -> impl Iterator<Item = &str> {
+    iter::once(key(option)).chain(option.get_all_aliases().unwrap_or_default())
 }
 
 /// An option with its value, as arguments of the command line.
@@ -121,7 +121,8 @@ impl Written {
                 Some(Err(name)) => (Some(name), None),
                 Some(Ok((name, value))) => (Some(name), Some(value)),
             };
-            let option = options.iter().find(|option| name.is_some() && option.get_long() == name);
+            let option =
+                options.iter().find(|option| !option.is_positional() && keys(option).any(|key| Some(key) == name));
             let id = option.map_or(name.unwrap_or(ADDRESSES), |option| option.get_id().as_str());
             let mut typed = vec![arg.clone()];
             if value.is_none() && option.is_some_and(|option| option.get_action().takes_values()) {
@@ -228,35 +229,42 @@ impl Sources {
         others.chain(&self.written.0).flat_map(|setting| setting.args.iter().cloned())
     }
 
-    /// Adds the place of an option to an error about it.
-    pub(super) fn explain(&self, error: Error) -> Error {
-        let text = error.to_string();
-        if let (Some(ContextValue::Strings(missing)), Some(file)) = (error.get(ContextKind::InvalidArg), &self.file)
-            && missing.iter().any(|argument| argument.starts_with("<ADDRESS>"))
+    /// Names the environment variable or file that an error's option came from, and hides logins in `args`.
+    pub(super) fn explain(&self, error: Error, args: &[OsString]) -> Error {
+        let arguments = |kind| match error.get(kind) {
+            Some(ContextValue::String(argument)) => vec![argument.clone()],
+            Some(ContextValue::Strings(arguments)) => arguments.clone(),
+            _ => Vec::new(),
+        };
+        let arguments = [arguments(ContextKind::InvalidArg), arguments(ContextKind::PriorArg)].concat();
+        // Each one looks like `--heartbeat <DURATION>`.
+        let names: Vec<&str> = arguments.iter().filter_map(|argument| argument.split(' ').next()).collect();
+        if let (ErrorKind::MissingRequiredArgument, Some(file)) = (error.kind(), &self.file)
+            && names.contains(&"<ADDRESS>...")
         {
             let file = file.display();
             return invalid(format!(
                 "{file} sets no addresses for this node; add a line such as addresses = [\"/ip4/127.0.0.1/tcp/9490\"]"
             ));
         }
-        let subject = text.lines().next().unwrap_or_default();
-        for (setting, place) in &self.others {
-            let Some(argument) = setting.args.first().map(|argument| argument.to_string_lossy()) else { continue };
-            let name = argument.split('=').next().unwrap_or_default();
-            if subject.contains(&format!("'{name} ")) || subject.contains(&format!("'{name}'")) {
-                let text = text.strip_prefix("error: ").unwrap_or(&text).trim_end();
-                return Error::raw(error.kind(), format!("{text}\nThis value comes from {place}.\n"));
-            }
-        }
-        error
+        let is_blamed = |setting: &Setting| {
+            let argument = setting.args.first().map(|argument| argument.to_string_lossy()).unwrap_or_default();
+            argument.split('=').next().is_some_and(|name| names.contains(&name))
+        };
+        let error = hide_login(error, args);
+        let Some((_, place)) = self.others.iter().find(|(setting, _)| is_blamed(setting)) else { return error };
+        let text = error.to_string();
+        let text = text.strip_prefix("error: ").unwrap_or(&text).trim_end();
+        Error::raw(error.kind(), format!("{text}\nThis value comes from {place}.\n"))
     }
 }
 
 fn from_environment(options: &[Arg], variables: Variables<'_>) -> Result<Vec<(Setting, String)>, Error> {
     let mut settings = Vec::new();
     for option in options {
-        let name = variable(option);
-        let Some(value) = variables(&name) else { continue };
+        let names = keys(option).map(|key| format!("CORACLE_{}", key.to_uppercase().replace('-', "_")));
+        let mut set = names.filter_map(|name| Some((variables(&name).filter(|value| !value.is_empty())?, name)));
+        let Some((value, name)) = set.next() else { continue };
         let setting = Setting::new(option, vec![value]).map_err(|reason| invalid(format!("{name}: {reason}")))?;
         settings.extend(setting.map(|setting| (setting, name)));
     }
@@ -271,8 +279,10 @@ fn from_file(options: &[Arg], file: &Path) -> Result<Vec<(Setting, String)>, Err
         .map_err(|error| invalid(format!("{place} is not valid{}", syntax_error(&text, &error))))?;
     let mut settings = Vec::new();
     for (name, value) in table {
-        let Some(option) = options.iter().find(|option| key(option) == name) else {
-            return Err(invalid(format!("unknown option \"{name}\" in {place}; run `coracle config` to list all options")));
+        let Some(option) = options.iter().find(|option| keys(option).any(|key| key == name)) else {
+            return Err(invalid(format!(
+                "unknown option \"{name}\" in {place}; run `coracle config` to list all options"
+            )));
         };
         let setting = values(value).and_then(|values| Setting::new(option, values));
         let setting = setting.map_err(|reason| invalid(format!("{name} in {place}: {reason}")))?;
@@ -366,6 +376,28 @@ mod tests {
         assert_eq!((args.peers.len(), args.standby), (2, false));
         let args = read("/memory/1 --peers=", &[], file).unwrap();
         assert_eq!(args.peers.len(), 0);
+    }
+
+    #[test]
+    fn bootstrap_expect_also_has_its_old_name_in_every_source() {
+        for (line, variables, file) in [
+            ("--bootstrap-expect 3", &[("CORACLE_FOUNDERS", "5")][..], "founders = 5"),
+            ("--founders 3", &[("CORACLE_BOOTSTRAP_EXPECT", "5")], "bootstrap-expect = 5"),
+            ("--founders=3", &[], ""),
+        ] {
+            let args = read(&format!("/memory/1 --discover {line}"), variables, file).unwrap();
+            assert_eq!(args.bootstrap_expect, Some(3), "{line}");
+            assert!(args.written.command(&WAYS, &[]).ends_with(" /memory/1"), "{line}");
+        }
+        for name in ["CORACLE_BOOTSTRAP_EXPECT", "CORACLE_FOUNDERS"] {
+            let args = read("/memory/1", &[("CORACLE_DISCOVER", "true"), (name, "3")], "").unwrap();
+            assert_eq!(args.bootstrap_expect, Some(3), "{name}");
+        }
+        for key in ["bootstrap-expect", "founders"] {
+            let args = read("/memory/1", &[], &format!("discover = true\n{key} = 3")).unwrap();
+            assert_eq!(args.bootstrap_expect, Some(3), "{key}");
+        }
+        assert!(!read("--help", &[], "").unwrap_err().to_string().contains("founders"));
     }
 
     #[test]

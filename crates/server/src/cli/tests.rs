@@ -180,7 +180,7 @@ fn ways_to_become_part_of_a_cluster_exclude_each_other() {
         "--join /memory/2 --learner",
         "--standby",
         "--discover",
-        "--discover --founders 3",
+        "--discover --bootstrap-expect 3",
     ] {
         parse(&format!("coracle serve /memory/1 {rest}")).unwrap();
     }
@@ -195,7 +195,7 @@ fn ways_to_become_part_of_a_cluster_exclude_each_other() {
         let error = parse(&format!("coracle serve /memory/1 {rest}")).unwrap_err();
         assert!(error.kind() == ErrorKind::ArgumentConflict && error.exit_code() == 2, "{error}");
     }
-    for (rest, required) in [("--learner", "--join"), ("--founders 3", "--discover")] {
+    for (rest, required) in [("--learner", "--join"), ("--bootstrap-expect 3", "--discover")] {
         let error = parse(&format!("coracle serve /memory/1 {rest}")).unwrap_err();
         assert!(error.exit_code() == 2 && error.to_string().contains(required), "{error}");
     }

@@ -9,7 +9,10 @@ use std::{
 };
 
 use clap::Args;
-use coracle::level::{KeyRange, Level};
+use coracle::{
+    core::Rng,
+    level::{KeyRange, Level},
+};
 use hdrhistogram::Histogram;
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
@@ -49,8 +52,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) keys: u32,
     /// Value size, such as 100 or 4KiB (at most 1MiB)
-    #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
-    pub(crate) value_bytes: u32,
+    #[arg(long, value_name = "SIZE", default_value_t = 100, value_parser = parse::size_in(0..=1 << 20))]
+    pub(crate) value_bytes: u64,
 }
 
 /// Quantiles in the report, with their names.
@@ -104,7 +107,8 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: BenchArgs) -> Outcome {
     match removed {
         Ok(_) => Ok(()),
         Err(error) => {
-            Err(Failure::from(error).hint(format!("Run `coracle clear --prefix {prefix}` to delete the benchmark's keys.")))
+            Err(Failure::from(error)
+                .hint(format!("Run `coracle clear --prefix {prefix}` to delete the benchmark's keys.")))
         }
     }
 }
@@ -137,17 +141,16 @@ async fn measure(cluster: &ClusterArgs, load: &Arc<Load>) -> Outcome<Latencies> 
 
 async fn run_client(level: Level, load: Arc<Load>, seed: u64) -> Outcome<Latencies> {
     let mut latencies = Latencies::new()?;
-    let mut random = seed;
+    let mut rng = Rng::new(seed);
     while Instant::now() < load.end && !load.is_interrupted.load(Ordering::Relaxed) {
-        random = next_random(random);
-        let key = format!("{}{}", load.prefix, random % u64::from(load.args.keys));
-        let is_read = (random >> 32) % 100 < u64::from(load.args.reads);
+        let key = format!("{}{}", load.prefix, rng.below(load.args.keys.into()));
+        let is_read = rng.below(100) < u64::from(load.args.reads);
         let start = Instant::now();
         let latencies = if is_read {
             level.get(key).await?;
             &mut latencies.reads
         } else {
-            level.put(key, value(random, load.args.value_bytes as usize)).await?;
+            level.put(key, value(&mut rng, load.args.value_bytes as usize)).await?;
             &mut latencies.writes
         };
         latency::record(latencies, start);
@@ -156,20 +159,11 @@ async fn run_client(level: Level, load: Arc<Load>, seed: u64) -> Outcome<Latenci
     Ok(latencies)
 }
 
-/// Returns the next number of a random sequence (SplitMix64).
-fn next_random(number: u64) -> u64 {
-    let sum = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mixed = (sum ^ (sum >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
-}
-
-/// Returns a value of this size, which compression would not make much smaller.
-fn value(mut random: u64, bytes: usize) -> Vec<u8> {
+/// Returns an incompressible value of this size.
+fn value(rng: &mut Rng, bytes: usize) -> Vec<u8> {
     let mut value = Vec::with_capacity(bytes + 8);
     while value.len() < bytes {
-        random = next_random(random);
-        value.extend(random.to_le_bytes());
+        value.extend(rng.next_u64().to_le_bytes());
     }
     value.truncate(bytes);
     value
@@ -245,6 +239,6 @@ mod tests {
 
     #[test]
     fn values_have_the_requested_size() {
-        assert_eq!([0, 1, 100].map(|bytes| value(7, bytes).len()), [0, 1, 100]);
+        assert_eq!([0, 1, 100].map(|bytes| value(&mut Rng::new(7), bytes).len()), [0, 1, 100]);
     }
 }

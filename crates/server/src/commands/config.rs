@@ -1,10 +1,10 @@
 //! `coracle config`: prints a file with all options of `coracle serve`.
 
 use clap::{Arg, ArgAction};
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Value as Json, json};
 
 use crate::{
-    cli::{key, options_in_files},
+    cli::{key, keys, options_in_files},
     connect::ClusterArgs,
     exit::Outcome,
     out,
@@ -20,8 +20,9 @@ const HEAD: &str = "\
 pub(crate) fn run(cluster: &ClusterArgs) -> Outcome {
     let options = options_in_files();
     if cluster.json {
-        let defaults: Map<_, _> = options.iter().map(|option| (key(option).to_owned(), default(option))).collect();
-        return out::line(Json::Object(defaults));
+        // Renamed options also keep their old key, which scripts may read.
+        let defaults = options.iter().flat_map(|option| keys(option).map(|key| (key.to_owned(), default(option))));
+        return out::line(Json::Object(defaults.collect()));
     }
     out::bytes(file(&options).as_bytes())
 }

@@ -155,11 +155,7 @@ fn missing(key: &[u8]) -> Failure {
     let failure = Failure::new(Code::NotFound, format!("key \"{}\" not found", text::line(key)));
     // The user may have copied the key from the output of another command.
     let is_escaped = std::str::from_utf8(key).is_ok_and(|text| text::bytes(text) != key);
-    if is_escaped {
-        failure.hint(r"Pass --escaped to decode \xNN escapes in KEY.")
-    } else {
-        failure
-    }
+    if is_escaped { failure.hint(r"Pass --escaped to decode \xNN escapes in KEY.") } else { failure }
 }
 
 #[derive(Debug, Args)]
@@ -266,9 +262,8 @@ pub(crate) async fn clear(cluster: &ClusterArgs, args: ClearArgs) -> Outcome {
     let cleared = connect::with_level(cluster, async |level| {
         let removed = clear_ranges(level, ranges, args.limit, args.reverse).await;
         removed.map_err(|error| match error {
-            Error::LimitExceeded { .. } => {
-                Failure::from(error).hint("Nothing was deleted. Run the command with --limit, repeatedly, until it prints 0.")
-            }
+            Error::LimitExceeded { .. } => Failure::from(error)
+                .hint("Nothing was deleted. Run the command with --limit, repeatedly, until it prints 0."),
             error => error.into(),
         })
     });

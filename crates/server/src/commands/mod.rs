@@ -3,6 +3,7 @@
 pub(crate) mod bench;
 #[cfg(feature = "tls")]
 pub(crate) mod certs;
+mod compat;
 pub(crate) mod config;
 pub(crate) mod demo;
 mod encoding;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use coracle::client::{Client, pb};
-use indicatif::HumanBytes;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -72,10 +72,10 @@ pub(super) fn describe(data: &pb::DataUsage) -> String {
     let counting = if data.is_counting { " so far (still counting older data)" } else { "" };
     let quota = match data.quota_bytes {
         None => "no quota".to_owned(),
-        Some(quota) if data.bytes < quota => format!("quota {}", HumanBytes(quota)),
-        Some(quota) => format!("quota {} reached: writes that add data are refused", HumanBytes(quota)),
+        Some(quota) if data.bytes < quota => format!("quota {}", ByteSize(quota)),
+        Some(quota) => format!("quota {} reached: writes that add data are refused", ByteSize(quota)),
     };
-    format!("Data size: {}{counting}, {quota}", HumanBytes(data.bytes))
+    format!("Data size: {}{counting}, {quota}", ByteSize(data.bytes))
 }
 
 const DEFRAG_HELP: &str = "\
@@ -108,7 +108,7 @@ pub(crate) async fn defrag(cluster: &ClusterArgs, args: DefragArgs) -> Outcome {
                 nodes.push(
                     json!({ "endpoint": endpoint, "id": id(node_id), "before_bytes": before, "after_bytes": after }),
                 );
-                format!("{} before, {} after", HumanBytes(before), HumanBytes(after))
+                format!("{} before, {} after", ByteSize(before), ByteSize(after))
             }
             Err(failure) => {
                 nodes.push(json!({ "endpoint": endpoint, "error": failure.message }));

@@ -1,5 +1,6 @@
 //! `coracle status`: shows the status of each node.
 
+use bytesize::ByteSize;
 use coracle::{
     client::{
         Client, NodeView,
@@ -8,7 +9,6 @@ use coracle::{
     level::Error,
 };
 use futures_util::future::join_all;
-use indicatif::HumanBytes;
 use serde_json::{Value as Json, json};
 
 use super::space;
@@ -93,7 +93,7 @@ fn table(views: &[NodeView], details: &[Details]) -> String {
 fn low_disks(views: &[NodeView], details: &[Details]) -> Vec<String> {
     let line = |(view, details): (&NodeView, &Details)| {
         let disk = details.low_disk()?;
-        let (free, reserve) = (HumanBytes(disk.free_bytes), HumanBytes(disk.reserve_bytes));
+        let (free, reserve) = (ByteSize(disk.free_bytes), ByteSize(disk.reserve_bytes));
         Some(format!("{}: low on disk space: {free} free, with a reserve of {reserve}", view.endpoint))
     };
     let mut lines: Vec<String> = views.iter().zip(details).filter_map(line).collect();
@@ -275,8 +275,7 @@ mod tests {
         };
         assert!(!table(&[of(1), waiting.clone(), of(1)], &[]).contains("different clusters"));
         let table = table(&[of(1), waiting, of(1), of(2)], &[]);
-        let clusters =
-            "127.0.0.1:1 is in 0000000000000001, 127.0.0.1:1 is in 0000000000000001, 127.0.0.1:2 is in 0000000000000002";
+        let clusters = "127.0.0.1:1 is in 0000000000000001, 127.0.0.1:1 is in 0000000000000001, 127.0.0.1:2 is in 0000000000000002";
         assert!(table.contains(clusters) && table.contains(" waiting "), "{table}");
     }
 

@@ -2,14 +2,21 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    io::{self, IsTerminal},
+    io::{self, IsTerminal, Stdout},
     mem,
     time::{Duration, Instant},
 };
 
+use bytesize::ByteSize;
 use coracle::{
     client::{Client, pb},
     level::Error,
+};
+use crossterm::{
+    cursor::{Hide, MoveTo, Show},
+    execute, queue,
+    style::Print,
+    terminal::{Clear, ClearType, DisableLineWrap, EnableLineWrap, EnterAlternateScreen, LeaveAlternateScreen},
 };
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
@@ -39,15 +46,15 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     let mut view = View::default();
     view.update(&client).await?;
     let is_live = !cluster.json && io::stdout().is_terminal();
-    let screen = if is_live { Some(Screen::open()?) } else { None };
+    let mut screen = is_live.then(Screen::open).transpose().map_err(out::failure)?;
     let mut shutdown = ShutdownRequest::watch(false)?;
     loop {
         tokio::select! {
             _ = shutdown.wait() => return Ok(()),
             () = sleep(INTERVAL) => view.update(&client).await?,
         }
-        if let Some(screen) = &screen {
-            screen.draw(&view.text())?;
+        if let Some(screen) = &mut screen {
+            screen.draw(&view.text()).map_err(out::failure)?;
             continue;
         }
         if view.nodes.is_empty() {
@@ -64,27 +71,31 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     }
 }
 
-/// Second screen of the terminal. Dropping it restores the first one.
-struct Screen;
+/// The terminal's alternate screen. Dropping it restores the main screen.
+struct Screen(Stdout);
 
 impl Screen {
-    fn open() -> Outcome<Screen> {
-        // The second screen, without a cursor and without line breaks in long lines.
-        out::bytes(b"\x1b[?1049h\x1b[?25l\x1b[?7l")?;
-        Ok(Screen)
+    fn open() -> io::Result<Screen> {
+        let mut screen = Screen(io::stdout());
+        execute!(screen.0, EnterAlternateScreen, Hide, DisableLineWrap)?;
+        Ok(screen)
     }
 
-    fn draw(&self, text: &str) -> Outcome {
-        // Each line replaces the old one, so that the screen does not flicker.
-        let lines = text::printable(text).replace('\n', "\x1b[K\r\n");
-        out::bytes(format!("\x1b[H{lines}\x1b[K\x1b[J").as_bytes())
+    fn draw(&mut self, text: &str) -> io::Result<()> {
+        queue!(self.0, MoveTo(0, 0))?;
+        // Overwriting line by line, instead of clearing first, avoids flicker.
+        for (row, line) in text::printable(text).split('\n').enumerate() {
+            let separator = if row == 0 { "" } else { "\r\n" };
+            queue!(self.0, Print(separator), Print(line), Clear(ClearType::UntilNewLine))?;
+        }
+        execute!(self.0, Clear(ClearType::FromCursorDown))
     }
 }
 
 impl Drop for Screen {
     fn drop(&mut self) {
         // The terminal may be closed.
-        let _ = out::bytes(b"\x1b[?7h\x1b[?25h\x1b[?1049l");
+        let _ = execute!(self.0, EnableLineWrap, Show, LeaveAlternateScreen);
     }
 }
 
@@ -209,7 +220,7 @@ fn short_id(node: u64) -> String {
 fn row(measured: &pb::Measurements, rates: &Rates, end: u64) -> [String; 13] {
     let status = measured.status.clone().unwrap_or_default();
     let millis = |millis: Option<f64>| millis.map_or_else(|| "-".to_owned(), |millis| format!("{millis:.1} ms"));
-    let mib = |bytes: u64| if bytes == 0 { "-".to_owned() } else { format!("{} MiB", bytes >> 20) };
+    let size = |bytes: u64| if bytes == 0 { "-".to_owned() } else { ByteSize(bytes).to_string() };
     [
         short_id(status.node_id),
         role(&status).to_owned(),
@@ -222,8 +233,8 @@ fn row(measured: &pb::Measurements, rates: &Rates, end: u64) -> [String; 13] {
         millis(rates.writes.p50),
         millis(rates.writes.p99),
         millis(rates.syncs.p99),
-        mib(measured.memory_bytes),
-        mib(measured.disk_free_bytes),
+        size(measured.memory_bytes),
+        size(measured.disk_free_bytes),
     ]
 }
 

@@ -58,8 +58,9 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: VerifyArgs) -> Outcome {
     if comparison.verdict == Verdict::Agreed.name() {
         return Ok(());
     }
-    Err(Failure::new(Code::Unavailable, "not all replicas could be compared")
-        .hint("Run `coracle status` to see which nodes are down or behind. All replicas must also use the same hash version."))
+    Err(Failure::new(Code::Unavailable, "not all replicas could be compared").hint(
+        "Run `coracle status` to see which nodes are down or behind. All replicas must also use the same hash version.",
+    ))
 }
 
 /// Adds each node's newest comparison to the JSON output of `coracle status`, and any alarm to its text.

@@ -59,8 +59,8 @@ pub(crate) struct ServeArgs {
     #[arg(long, conflicts_with_all = ["peers", "join", "standby"])]
     pub(crate) discover: bool,
     /// With --discover: if no cluster exists, bootstrap one from exactly this many nodes. Must be the same on all of them
-    #[arg(long, value_name = "N", requires = "discover", value_parser = clap::value_parser!(u16).range(1..=63))]
-    pub(crate) founders: Option<u16>,
+    #[arg(long, alias = "founders", value_name = "N", requires = "discover", value_parser = clap::value_parser!(u16).range(1..=63))]
+    pub(crate) bootstrap_expect: Option<u16>,
     /// Cluster name. Nodes only discover and accept peers with the same name
     #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
     pub(crate) cluster: String,
@@ -71,7 +71,8 @@ pub(crate) struct ServeArgs {
     #[arg(long)]
     pub(crate) allow_weaker_durability: bool,
     /// Memory for the page cache and write buffers of file: storage, such as 2GiB. Allocated on demand. Default: 1/8 of the machine's or container's memory
-    #[arg(long, value_name = "SIZE", value_parser = parse::memory_budget)]
+    // A tiny budget is probably a number whose unit was forgotten.
+    #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1 << 20..=u64::MAX))]
     pub(crate) memory_budget: Option<u64>,
     /// Disk space to keep free for elections, deletes and compaction, such as 500MiB. Writes that add data are refused unless a majority has more than this free. 0 disables the reserve. Default: 5% of the volume, between 32MiB and 1GiB
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
@@ -123,7 +124,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), default_value_t = 100_000)]
     pub(crate) log_entries_max: u64,
     /// Compact the log once it exceeds this size, such as 256MiB. With state=memory, the same exception as for --log-entries-max applies
-    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..), default_value_t = 256 << 20)]
+    #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1..=u64::MAX), default_value_t = 256 << 20)]
     pub(crate) log_bytes_max: u64,
     /// Applied entries to keep after compaction, so that slow peers can catch up without a snapshot. Must be less than --log-entries-max. Default: a tenth of it
     #[arg(long, value_name = "N")]

@@ -48,7 +48,8 @@ fn storage(args: &ServeArgs) -> Outcome {
     if !args.storage.as_ref().is_some_and(StorageUrl::is_plaintext_beyond_this_machine) {
         return Ok(());
     }
-    let text = "--storage points to a remote Redis server without TLS: anyone on the network could read and modify the data";
+    let text =
+        "--storage points to a remote Redis server without TLS: anyone on the network could read and modify the data";
     let failure = Failure::new(Code::Configuration, text);
     let text = "Use rediss://, or pass --insecure if you trust the network:";
     Err(failure.steps(text, [next_steps::with_switch(args, "insecure")]))
@@ -61,8 +62,7 @@ pub(crate) fn binds(args: &ServeArgs) -> Outcome<Vec<Address>> {
     let (is_tls, is_grpc) = kind(first);
     let other = others.iter().find(|other| kind(other) != (is_tls, is_grpc));
     if let (Some(_), Some(other)) = (args.bind.first(), other) {
-        let text =
-            format!("--bind is ambiguous: {first} and {other} use different protocols");
+        let text = format!("--bind is ambiguous: {first} and {other} use different protocols");
         // The empty list also overrides a file.
         let without = args.written.command(&["bind"], &["--bind="]);
         return Err(Failure::new(Code::Usage, text)

@@ -124,7 +124,8 @@ fn not_writable(error: &io::Error, args: &ServeArgs) -> Steps {
             )
         }
         (Some(_), io::ErrorKind::ReadOnlyFilesystem) => (
-            "The file system is read-only, possibly after a disk error. Make it writable, then restart the node:".to_owned(),
+            "The file system is read-only, possibly after a disk error. Make it writable, then restart the node:"
+                .to_owned(),
             vec![restart(args)],
         ),
         _ => (
@@ -304,9 +305,10 @@ fn cluster_name(args: &ServeArgs, name: &str) -> Steps {
 
 /// Returns the next steps for a member that has lost its directory.
 fn wiped(args: &ServeArgs, member: NodeId) -> Steps {
-    let text = "If the node's data is in another directory, or on a disk that is not mounted, start the node with that data. \
+    let text =
+        "If the node's data is in another directory, or on a disk that is not mounted, start the node with that data. \
                 Otherwise, remove the lost member (point --endpoints at another member) and join as a new node:"
-        .to_owned();
+            .to_owned();
     let join = |others: String| args.written.command(&WAYS, &["--join", &others]);
     let start = others(args).map_or_else(|| restart(args), join);
     (text, vec![format!("coracle leave {member}"), start])
@@ -316,8 +318,7 @@ fn copied(args: &ServeArgs, member: &str) -> Steps {
     let new = format!("file:{}", other_directory(args));
     let without = [&WAYS[..], &["storage"]].concat();
     (
-        "To move the existing node, stop it first. To add a new node, start it with an empty directory:"
-            .to_owned(),
+        "To move the existing node, stop it first. To add a new node, start it with an empty directory:".to_owned(),
         vec![args.written.command(&without, &["--storage", &new, "--join", member])],
     )
 }

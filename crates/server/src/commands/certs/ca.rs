@@ -56,7 +56,7 @@ impl Ca {
             let key = KeyPair::generate()?;
             let mut params = CertificateParams::default();
             // Each CA has a unique name. Otherwise a certificate of another CA would look like a forged one of this CA.
-            let number: String = key.public_key_raw().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
+            let number = hex::encode(key.public_key_raw().rchunks(4).next().unwrap_or_default());
             params.distinguished_name.push(DnType::CommonName, format!("Coracle CA {number}"));
             params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -82,8 +82,8 @@ fn parse_hosts(text: &str) -> Result<Hosts, String> {
         if has_only_numbers && text.parse::<Ipv4Addr>().is_err() {
             return Err(format!("invalid IP address \"{text}\""));
         }
-        let address =
-            Address::tcp(text, 0).map_err(|error| format!("{}; expected an IP address or a host name", error.reason))?;
+        let address = Address::tcp(text, 0)
+            .map_err(|error| format!("{}; expected an IP address or a host name", error.reason))?;
         Ok(address.host().unwrap_or(text).to_owned())
     };
     text.split(',').map(host).collect::<Result<_, _>>().map(Hosts)
@@ -93,7 +93,9 @@ fn parse_hosts(text: &str) -> Result<Hosts, String> {
 fn parse_user(name: &str) -> Result<String, String> {
     let is_allowed = |character: char| character.is_alphanumeric() || "-_.@".contains(character);
     if name.starts_with(['.', '-']) || name.is_empty() || !name.chars().all(is_allowed) {
-        return Err("a user name may only contain letters, digits, -, _, . and @, and cannot start with . or -".to_owned());
+        return Err(
+            "a user name may only contain letters, digits, -, _, . and @, and cannot start with . or -".to_owned()
+        );
     }
     Ok(name.to_owned())
 }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle::level::{Error, Level};
+use coracle::level::{Backoff, Error, Level};
 use hdrhistogram::Histogram;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time;
@@ -14,7 +14,8 @@ use crate::{commands::latency, exit::Outcome};
 
 /// Maximum time without an acknowledged increment of any client. After that the demo fails.
 pub(crate) const GAP_MAX: Duration = Duration::from_secs(60);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Words to count, and the progress of all clients.
 pub(crate) struct Work {
@@ -93,6 +94,7 @@ impl Work {
     /// Increments the count of a word. Retries attempts that had no effect until there was no acknowledgement for [`GAP_MAX`].
     async fn increment(&self, level: &Level, word: &str) -> Result<(), Error> {
         let key = format!("{}{word}", self.prefix);
+        let mut backoff = Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
         loop {
             let error = match level.increment(key.clone(), 1).await {
                 Ok(_) => {
@@ -108,7 +110,7 @@ impl Work {
             if !had_no_effect || self.acknowledgements().last.elapsed() > GAP_MAX {
                 return Err(error);
             }
-            time::sleep(RETRY_PAUSE).await;
+            time::sleep(backoff.next_pause()).await;
         }
     }
 

@@ -42,9 +42,7 @@ impl AbortReason {
                 format!("node {} is responding, but its log made no progress within --promotion-timeout", id(node))
             }
             AbortReason::TooSlow(node) => format!("node {} cannot keep up with the write load", id(node)),
-            AbortReason::NoMajority => {
-                "no majority of the new voters responded within --promotion-timeout".to_owned()
-            }
+            AbortReason::NoMajority => "no majority of the new voters responded within --promotion-timeout".to_owned(),
             AbortReason::Unknown => "the change did not complete in time".to_owned(),
         }
     }

@@ -83,7 +83,9 @@ async fn find_waiting(client: &Client) -> Outcome<Vec<Waiting>> {
     for NodeView { endpoint, is_waiting, status } in client.statuses().await {
         if status.is_ok() {
             return Err(Failure::new(Code::Refused, format!("the node at {endpoint} already belongs to a cluster"))
-                .hint("The nodes in its --peers become members once they reach it. Add any others with `coracle join`."));
+                .hint(
+                    "The nodes in its --peers become members once they reach it. Add any others with `coracle join`.",
+                ));
         }
         if is_waiting {
             let missing = client.missing_nodes(&endpoint).await?;
@@ -163,6 +165,9 @@ mod tests {
     #[test]
     fn missing_nodes_are_listed_with_the_reason() {
         let text = describe(&[waiting("a:1", &["/memory/3", "/memory/4"])]);
-        assert!(text.starts_with("a:1 is waiting for /memory/3: connection refused\na:1 is waiting for /memory/4"), "{text}");
+        assert!(
+            text.starts_with("a:1 is waiting for /memory/3: connection refused\na:1 is waiting for /memory/4"),
+            "{text}"
+        );
     }
 }

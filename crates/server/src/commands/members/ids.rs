@@ -22,11 +22,8 @@ pub(crate) fn find_in(members: &[pb::Member], prefix: &str) -> Outcome<u64> {
             .hint("Run `coracle members` to list the members.")),
         _ => {
             let all: Vec<String> = found.iter().map(|node| id(*node)).collect();
-            Err(Failure::new(
-                Code::Usage,
-                format!("ambiguous member ID {prefix}: matches {}", all.join(", ")),
-            )
-            .hint("Use a longer prefix."))
+            Err(Failure::new(Code::Usage, format!("ambiguous member ID {prefix}: matches {}", all.join(", ")))
+                .hint("Use a longer prefix."))
         }
     }
 }

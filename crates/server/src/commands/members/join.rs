@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use coracle::{
-    client::{Client, ClusterError, Refusal, RefusalKind, pb},
+    client::{Client, ClusterError, RefusalKind, pb},
+    level::Backoff,
     transport::Address,
 };
 use indicatif::ProgressBar;
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::{aborted::AbortReason, list::is_from_leader};
 use crate::{
     cli::parse,
-    commands::progress,
+    commands::{compat, progress},
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     node_state::id,
@@ -44,8 +45,9 @@ pub(crate) struct JoinArgs {
 
 /// Default timeout. A new node has to catch up.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
-/// Pause between requests to add a node that does not respond yet.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Pauses between attempts to add a node that is not responding yet.
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(100);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Interval between requests for the node's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
@@ -83,23 +85,19 @@ fn joined(node: u64, is_voter: bool, learner: bool) -> String {
     format!("node {} is a {}{note}", id(node), role(!is_voter))
 }
 
-/// Returns whether something else than the node's port for peers is at the address, such as its port for clients. The reason is only available as text.
-fn is_wrong_port(refusal: &Refusal) -> bool {
-    ["does not speak", "speaks another protocol"].iter().any(|part| refusal.reason.contains(part))
-}
-
 /// Asks the cluster to add the node, and repeats this while the node does not respond: it may still be starting.
 async fn request_join(client: &Client, args: &JoinArgs, deadline: Instant, progress: &ProgressBar) -> Outcome<u64> {
+    let mut backoff = Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
     loop {
         match client.join(&args.address.to_string(), args.learner).await {
             Err(ClusterError::Refused(refusal))
                 if refusal.kind == RefusalKind::Unreachable
-                    && !is_wrong_port(&refusal)
-                    && Instant::now() + RETRY_INTERVAL < deadline =>
+                    && !compat::is_wrong_port(&refusal)
+                    && Instant::now() + RETRY_PAUSE_MAX < deadline =>
             {
                 progress.set_message(crate::text::printable(refusal.reason));
                 progress.tick();
-                sleep(RETRY_INTERVAL).await;
+                sleep(backoff.next_pause()).await;
             }
             joined => return Ok(joined?),
         }

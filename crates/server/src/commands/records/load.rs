@@ -199,7 +199,8 @@ impl Load {
                     }
                 }
                 _ => {
-                    let text = format!("cannot resume: {name} is not the file recorded by --resume (line {last} differs)");
+                    let text =
+                        format!("cannot resume: {name} is not the file recorded by --resume (line {last} differs)");
                     return Err(Failure::new(Code::Usage, text));
                 }
             }

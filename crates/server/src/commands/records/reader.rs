@@ -293,15 +293,15 @@ impl Layout {
             } else if is_trimmed {
                 Ok(trimmed.to_owned())
             } else {
-                Err(format!(
-                    "the {name} has leading or trailing spaces; put it in quotes, or pass --trim"
-                ))
+                Err(format!("the {name} has leading or trailing spaces; put it in quotes, or pass --trim"))
             }
         };
         let ttl_ms = self.ttl.and_then(|at| row.cells.get(at)).map(column_name).unwrap_or_default();
         let ttl_ms = match &ttl_ms[..] {
             "" => None,
-            number => Some(number.parse::<u64>().map_err(|_| format!("invalid {TTL}: expected a number of milliseconds"))?),
+            number => {
+                Some(number.parse::<u64>().map_err(|_| format!("invalid {TTL}: expected a number of milliseconds"))?)
+            }
         };
         let key = field(self.key, "key")?;
         // Spreadsheets have such rows for units and sums. They would replace each other.

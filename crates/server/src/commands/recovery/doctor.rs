@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use bytesize::ByteSize;
 use clap::Args;
 use coracle::{
     RecoveryError, StoppedNode, StorageUrl,
@@ -10,7 +11,6 @@ use coracle::{
     storage::files::identity,
     transport::Address,
 };
-use indicatif::HumanBytes;
 use serde_json::{Value as Json, json};
 
 use super::{
@@ -71,7 +71,7 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     let mut problems = problems(&Known { node: &node, url: &url, path }, data.as_ref().err());
     if let Some(free) = free.filter(|free| *free < FREE_BYTES_MIN) {
         problems.push(Problem {
-            text: format!("low disk space: only {} free", HumanBytes(free)),
+            text: format!("low disk space: only {} free", ByteSize(free)),
             step: "Free some space. To find the largest files:",
             commands: vec![format!("du -a {} | sort -n | tail", quote(&path.display().to_string()))],
         });
@@ -160,7 +160,10 @@ fn problems(known: &Known<'_>, unreadable: Option<&RecoveryError>) -> Vec<Proble
     if let (Some(recorded), Some(membership)) = (recorded, known.node.membership())
         && *recorded != membership.cluster
     {
-        let text = format!("the identity file belongs to cluster {recorded}, but the log belongs to cluster {}", membership.cluster);
+        let text = format!(
+            "the identity file belongs to cluster {recorded}, but the log belongs to cluster {}",
+            membership.cluster
+        );
         problems.push(Problem {
             text,
             step: "These files come from different nodes. Copy all files from a single node, or create a new cluster from this data:",
@@ -193,14 +196,10 @@ fn text(node: &StoppedNode, data: Option<&BackupSummary>, free: Option<u64>, pro
     let mut lines = vec![
         format!("node     {} (engine {})", identity.node, identity.engine),
         format!("cluster  {} ({})", identity.cluster_name, count(members, "member", "members")),
-        format!(
-            "log      index {} to {}, readable up to {end} in term {term}",
-            log.base.index.next(),
-            log.last_index
-        ),
+        format!("log      index {} to {}, readable up to {end} in term {term}", log.base.index.next(), log.last_index),
     ];
     lines.extend(data.map(|data| format!("data     {}", describe(data))));
-    lines.extend(free.map(|free| format!("disk     {} free", HumanBytes(free))));
+    lines.extend(free.map(|free| format!("disk     {} free", ByteSize(free))));
     if problems.is_empty() {
         lines.push("no problems found".to_owned());
     }

@@ -87,7 +87,9 @@ fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outco
     // The first pass checks the whole backup before anything is stored. It also finds the time to which the deadlines refer.
     let summary = Source::open(backup)?.read(|_| Ok(()))?;
     let send = |batch: Batch| -> Result<()> {
-        batches.blocking_send(batch).map_err(|_| StorageError::Stopped("the cluster stopped accepting writes".to_owned()))
+        batches
+            .blocking_send(batch)
+            .map_err(|_| StorageError::Stopped("the cluster stopped accepting writes".to_owned()))
     };
     let (mut batch, mut spool, mut failure) = (Batch::default(), Spool::default(), None);
     let read = Source::open(backup)?.read(|key| {

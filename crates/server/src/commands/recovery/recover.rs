@@ -61,7 +61,8 @@ pub(crate) struct RecoverArgs {
 /// Time after which no member names a leader that was lost before this command.
 const LOST_LEADER_TIME: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_millis(250);
-const PLACE: &str = "Pass the directory given to `coracle serve --storage`, or ./coracle-data in the node's working directory.";
+const PLACE: &str =
+    "Pass the directory given to `coracle serve --storage`, or ./coracle-data in the node's working directory.";
 
 pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome {
     if cluster.json && !args.yes {
@@ -168,15 +169,12 @@ async fn ask_others(
         if let Some(leader) = status.leader_id {
             let text = format!("the cluster needs no recovery: node {} is its leader", NodeId(leader));
             let show = format!("coracle members --endpoints {}", view.endpoint);
-            return Err(
-                Failure::new(Code::Refused, text).steps("Restart this node. To check the cluster:", [show])
-            );
+            return Err(Failure::new(Code::Refused, text).steps("Restart this node. To check the cluster:", [show]));
         }
         let end = client.log_end(&view.endpoint).await;
         let pb::LogEndResponse { term, index, .. } = end.map_err(|error| {
             let text = format!("could not get the last log entry from node {id}: {error}");
-            Failure::new(Code::Unavailable, text)
-                .hint("Upgrade that node to this version, or stop it, and then retry.")
+            Failure::new(Code::Unavailable, text).hint("Upgrade that node to this version, or stop it, and then retry.")
         })?;
         others.insert(id, Remaining { term: Term(term), index: Index(index) });
     }

@@ -61,7 +61,10 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
         return load::load(cluster, backup, prefix).await;
     }
     if storage == Some(StorageUrl::Memory) {
-        return Err(Failure::new(Code::Usage, "cannot restore to memory: storage, because the data would be lost when the command exits"));
+        return Err(Failure::new(
+            Code::Usage,
+            "cannot restore to memory: storage, because the data would be lost when the command exits",
+        ));
     }
     let mut start = "coracle serve /ip4/127.0.0.1/tcp/9490".to_owned();
     if let Some(storage) = &storage {
