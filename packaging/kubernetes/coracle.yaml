@@ -1,7 +1,8 @@
-# A cluster of three nodes: kubectl apply --filename coracle.yaml
-# Nodes and clients connect without TLS here, so every program that reaches the pods can read the traffic. docs/operations/maintenance.md has the steps for TLS.
+# A three-node cluster: kubectl apply --filename coracle.yaml
+# Build the image `coracle` from packaging/container/Containerfile first, and make it available to your cluster.
+# TLS is disabled, so anything that can reach the pods can read their traffic. See docs/operations/security.md to enable it.
 
-# Names of the pods. Their IP addresses change, and their names do not.
+# Headless service that gives each pod a stable DNS name.
 apiVersion: v1
 kind: Service
 metadata:
@@ -10,7 +11,7 @@ metadata:
     app.kubernetes.io/name: coracle
 spec:
   clusterIP: None
-  # The nodes of a new cluster have to find each other before they are ready.
+  # Nodes must find each other to bootstrap the cluster, before any of them is ready.
   publishNotReadyAddresses: true
   selector: *labels
   ports:
@@ -18,11 +19,11 @@ spec:
       port: 9490
     - name: clients
       port: 9590
-    # The dashboard and the metrics of each pod.
+    # Per-pod metrics and dashboard.
     - name: http
       port: 9790
 ---
-# Address for clients: any node that is ready.
+# Client service, which routes to any ready node.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,7 +36,7 @@ spec:
     - name: clients
       port: 9590
 ---
-# Maintenance of machines stops one node at a time, so that a majority remains.
+# Evict one pod at a time, so that maintenance never costs the cluster its quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -55,7 +56,7 @@ metadata:
 spec:
   serviceName: coracle-nodes
   replicas: 3
-  # All nodes of a new cluster have to start together.
+  # Bootstrapping needs all nodes to start at once.
   podManagementPolicy: Parallel
   selector:
     matchLabels: *labels
@@ -63,7 +64,7 @@ spec:
     metadata:
       labels: *labels
     spec:
-      # Kubernetes would add variables that begin with CORACLE_, as those of the options do.
+      # Service links would inject CORACLE_* variables, the prefix that the node reads its options from.
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
       securityContext:
@@ -75,7 +76,7 @@ spec:
         - name: coracle
           image: coracle:latest
           imagePullPolicy: IfNotPresent
-          # The first three pods bootstrap the cluster. Later ones join it, and so does a pod that has lost its volume.
+          # The first three pods bootstrap the cluster. Later pods join it, as does a pod that has lost its volume.
           command:
             - /bin/sh
             - -c
@@ -83,7 +84,7 @@ spec:
               number=${HOSTNAME##*-}
               host() { echo "coracle-$1.coracle-nodes"; }
               peer() { echo "/dns/$(host "$1")/tcp/9490"; }
-              # The exit code 77 means that a cluster with users has rejected this command.
+              # Exit code 77 means that a cluster exists, but requires authentication.
               has_cluster() {
                 coracle status --endpoints "$(host 0):9590,$(host 1):9590,$(host 2):9590" >/dev/null 2>&1 || [ $? -eq 77 ]
               }
@@ -98,7 +99,7 @@ spec:
               containerPort: 9590
             - name: http
               containerPort: 9790
-          # A node that waits for others is alive, but not ready. The probes need neither a login nor TLS.
+          # A node that is waiting for its peers is live but not ready. The probes need no authentication or TLS.
           livenessProbe:
             httpGet:
               path: /health/live
