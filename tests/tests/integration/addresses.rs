@@ -128,12 +128,12 @@ fn c02_operator_bootstraps_a_cluster_without_an_absent_node() {
     nodes[..2].iter_mut().for_each(Node::start);
     let endpoints = format!("{},{}", nodes[0].endpoint(), nodes[1].endpoint());
     let bootstrap = |without: &[&str]| coracle(["--endpoints", &endpoints, "bootstrap"].iter().chain(without));
-    let missing = format!("waits for {}", peers[2]);
+    let missing = format!("is waiting for {}", peers[2]);
     eventually("both nodes name the missing one", || {
         let output = bootstrap(&[]);
         if output.stdout.matches(&missing).count() == 2 { Ok(()) } else { Err(format!("{output:?}")) }
     });
-    bootstrap(&["--without", "/memory/9"]).expect(1).stderr_has(&["no node waits for"]);
+    bootstrap(&["--without", "/memory/9"]).expect(1).stderr_has(&["no node is waiting for"]);
     bootstrap(&["--without", &peers[2], "--timeout", "60s"]).expect(0);
     nodes[..2].iter_mut().for_each(Node::expect_ready);
     coracle(["--endpoints", &endpoints, "put", "key", "value"]).expect(0);

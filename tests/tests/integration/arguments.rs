@@ -36,12 +36,12 @@ fn invalid_address_is_rejected_with_the_invalid_part() {
 #[test]
 fn invalid_option_is_rejected_with_the_expected_format() {
     for (flag, value, parts) in [
-        ("--heartbeat", "5", ["unit is missing", "100ms"]),
+        ("--heartbeat", "5", ["missing unit", "100ms"]),
         ("--election-timeout", "2s..1s", ["2s", "not less"]),
         ("--api", "localhost:1", ["expected an IP address", "127.0.0.1:9590"]),
-        ("--bind", "127.0.0.1", ["expected an IP address", "and a port"]),
-        ("--advertise-api", "host", ["port is missing", "HOST:PORT"]),
-        ("--log-level", "loud=nonsense=x", ["is not a valid filter", "info"]),
+        ("--bind", "127.0.0.1", ["expected an IP address", "and port"]),
+        ("--advertise-api", "host", ["missing port", "HOST:PORT"]),
+        ("--log-level", "loud=nonsense=x", ["invalid filter", "info"]),
         ("--log-entries-max", "0", ["0", "--log-entries-max"]),
         ("--log-bytes-max", "0", ["0", "--log-bytes-max"]),
         ("--log-entries-kept", "100000", ["less than --log-entries-max", "100000"]),
@@ -63,7 +63,7 @@ fn contradictory_timeouts_are_rejected_with_their_values() {
     let (folder, api) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", ports::free()));
     let storage = format!("sled:{}", folder.path().display());
     let output = coracle(["serve", &address, "--api", &api, "--storage", &storage, "--heartbeat", "1s"]);
-    output.expect(78).stderr_has(&["--election-timeout is 500ms..1s", "--heartbeat is 1s"]);
+    output.expect(78).stderr_has(&["--election-timeout 500ms..1s", "too short for --heartbeat 1s"]);
 }
 
 #[test]

@@ -206,7 +206,7 @@ fn recovery_compares_the_log_with_those_of_the_nodes_that_run() {
     cluster.nodes[running].wait();
     let (data, endpoint) = (text(&cluster.nodes[running].data), cluster.nodes[recovered].endpoint());
     let again = coracle(["recover", &data, "--yes", "--endpoints", &endpoint]);
-    again.expect(78).stderr_has(&["belongs to the cluster", "--join"]);
+    again.expect(78).stderr_has(&["now belongs to cluster", "--join"]);
 }
 
 /// Replaces the machines in the documentation by the nodes of a test, with their ports on this machine.

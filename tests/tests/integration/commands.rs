@@ -11,7 +11,7 @@ fn commands_on_keys_work_on_leader_and_follower() {
     let leader = cluster.leader();
     for node in [leader, cluster.others(leader)[0]] {
         let run = |args: &[&str]| cluster.cli_at(node, args);
-        run(&["get", "absent"]).expect(1).stderr_has(&["there is no key \"absent\""]);
+        run(&["get", "absent"]).expect(1).stderr_has(&["key \"absent\" not found"]);
         run(&["put", "text", "hello"]).expect(0);
         assert_eq!(run(&["get", "text"]).expect(0).stdout, "hello");
         run(&["incr", "text"]).expect(77).stderr_has(&["\"text\"", "not a 64-bit decimal integer"]);
@@ -134,7 +134,7 @@ async fn write_with_an_unknown_outcome_exits_with_75() {
         cluster.nodes[node].wait();
     }
     proxy.release();
-    let output = put.await.unwrap().expect(75).stderr_has(&["outcome is unknown", "read the key before you repeat"]);
+    let output = put.await.unwrap().expect(75).stderr_has(&["outcome unknown", "read the key before retrying"]);
     assert!(output.duration < Duration::from_secs(8), "{output:#?}");
     // The old leader has appended the write, and may still commit it. Both outcomes are allowed, but not a part of the write.
     for node in cluster.others(leader) {

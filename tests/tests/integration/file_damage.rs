@@ -62,7 +62,7 @@ enum Outcome {
 fn check_exit(code: Option<i32>, log: &str, file: &Path) -> Outcome {
     assert_eq!(code, Some(65), "{}: {log}", file.display());
     assert!(log.contains(&file.display().to_string()), "{} is not named: {log}", file.display());
-    if log.contains("the node has stopped") { Outcome::Stopped } else { Outcome::Refused }
+    if log.contains("node stopped: ") { Outcome::Stopped } else { Outcome::Refused }
 }
 
 /// Starts a node with a damaged file, and waits until it has all data or has stopped. Everything that it serves in the meantime has to be correct.

@@ -284,6 +284,6 @@ fn command_reports_the_exceeded_limit() {
     let endpoint = cluster.endpoints();
     let value = vec![b'v'; (1 << 20) + 1];
     let output = coracle_tests::cli::coracle_with(["--endpoints", &endpoint, "put", "key", "-"], &value);
-    output.expect(77).stderr_has(&["a value may have at most 1048576 bytes", "1048577"]);
+    output.expect(77).stderr_has(&["bytes, maximum 1048576", "1048577"]);
     cluster.cli(&["get", "key"]).expect(1);
 }

@@ -129,7 +129,7 @@ fn standby_node_reports_its_state_to_clients_until_it_joins() {
     });
     // The test does not wait for this timeout.
     let wrong = format!("/ip4/127.0.0.1/tcp/{}", cluster.nodes[node].api_port);
-    cluster.cli(&["join", &wrong, "--timeout", "1h"]).expect(69).stderr_has(&["not the one for clients"]);
+    cluster.cli(&["join", &wrong, "--timeout", "1h"]).expect(69).stderr_has(&["not its client address"]);
     let address = cluster.nodes[node].address();
     cluster.cli(&["join", &address]).expect(0);
     cluster.nodes[node].expect_ready();

@@ -121,14 +121,14 @@ fn doctor_shows_the_next_step_for_damaged_and_missing_data() {
         "{report}"
     );
     let text = coracle(["doctor", &data]).expect(0).stdout;
-    assert!(text.contains("1 key,") && text.ends_with("no problems\n"), "{text}");
+    assert!(text.contains("1 key,") && text.ends_with("no problems found\n"), "{text}");
 
     let state = node.data.join("state.redb");
     let mut bytes = fs::read(&state).unwrap();
     bytes.iter_mut().take(8192).for_each(|byte| *byte = !*byte);
     fs::write(&state, bytes).unwrap();
     let text = coracle(["doctor", &data]).expect(65).stdout;
-    assert!(text.contains("1 key,") && text.contains("rebuilds this data"), "{text}");
+    assert!(text.contains("1 key,") && text.contains("will rebuild this data"), "{text}");
     let backup = cluster.folder().join("backup").display().to_string();
     let written = coracle(["backup", &backup, "--from", &data]).expect(0).stdout;
     assert!(written.contains("1 key,"), "{written}");

@@ -119,7 +119,7 @@ fn interrupted_restore_into_redis_does_not_start_as_an_empty_cluster() {
     kill_restore(&cluster, &storage, || redis.command(&["KEYS", "*snapshots:1"]).unwrap().starts_with("*1"));
     // A refused start must not remove the traces of the restore.
     for _ in 0..2 {
-        coracle(node.arguments()).expect(78).stderr_has(&["Repeat `coracle restore`"]);
+        coracle(node.arguments()).expect(78).stderr_has(&["Run `coracle restore` again"]);
     }
     expect_restored(&cluster, &storage, &mut node);
 }
@@ -159,7 +159,7 @@ fn users_are_recovered_only_in_the_cluster_of_the_directory() {
     let directory = text(&cluster.nodes[0].data);
     let recovered = other.cli(&["user", "recover", "ada", "--dir", &directory]);
     recovered.expect(77).stderr_has(&["another cluster"]);
-    assert!(other.cli(&["user", "list"]).expect(0).stdout.contains("there are no users"));
+    assert!(other.cli(&["user", "list"]).expect(0).stdout.contains("no users: authentication is disabled"));
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn restored_node_stops_and_returns_after_the_printed_steps() {
     });
     assert!(attempts.is_some(), "{}", cluster.nodes[restored].log_tail());
     let log = cluster.nodes[restored].log_since_start();
-    assert!(log.contains("the log lost acknowledged entries") && !log.contains("Start the node again"), "{log}");
+    assert!(log.contains("the log lost acknowledged entries") && !log.contains("Restart the node"), "{log}");
     let endpoints = cluster.endpoints();
     next_steps::follow(&mut cluster.nodes[restored], &log, &endpoints);
     assert_ne!(cluster.id(restored), old);
@@ -72,7 +72,7 @@ fn damaged_node_without_peers_returns_after_the_printed_steps() {
         cluster.nodes[0].start();
         assert_eq!(cluster.nodes[0].wait().code(), Some(65), "{}", cluster.nodes[0].log_tail());
         let log = cluster.nodes[0].log_since_start();
-        assert!(log.contains("A restart does not help") && !log.contains("Start the node again"), "{log}");
+        assert!(log.contains("Restarting will not help") && !log.contains("Restart the node"), "{log}");
     }
     let log = cluster.nodes[0].log_since_start();
     let [recover] = printed_commands(&log)[..] else { panic!("expected one command: {log}") };
@@ -81,7 +81,7 @@ fn damaged_node_without_peers_returns_after_the_printed_steps() {
     // `coracle doctor` recommends the same command.
     let doctor = coracle(["doctor", &data.display().to_string()]).expect(65);
     assert!(printed_commands(&doctor.stdout).contains(&recover), "{doctor:?}");
-    shell(recover, cluster.folder(), &variables, "no\n").expect(77).stderr_has(&["nothing has changed"]);
+    shell(recover, cluster.folder(), &variables, "no\n").expect(77).stderr_has(&["nothing was changed"]);
     shell(recover, cluster.folder(), &variables, "yes\n").expect(0);
     cluster.restart_all();
     assert_eq!(cluster.cli(&["get", "before"]).expect(0).stdout, "1");

@@ -61,7 +61,7 @@ async fn interrupted_dump_and_load_continue_with_the_same_data() {
     load.kill().unwrap();
     load.wait().unwrap();
     cluster.cli(&["del", "early0000"]).expect(0);
-    assert_eq!(cluster.cli(&["load", &input, "--resume", &state]).expect(0).stdout, "1500 keys are stored\n");
+    assert_eq!(cluster.cli(&["load", &input, "--resume", &state]).expect(0).stdout, "1500 keys stored\n");
     assert!(!Path::new(&state).exists());
     cluster.cli(&["get", "early0000"]).expect(1);
     cluster.cli(&["load", &input]).expect(0);
@@ -77,7 +77,7 @@ async fn interrupted_dump_and_load_continue_with_the_same_data() {
     cluster
         .cli(&["dump", &dump, "--resume", &state, "--prefix", "late"])
         .expect(2)
-        .stderr_has(&["another format or range"]);
+        .stderr_has(&["a different format or range"]);
     let summary = cluster.cli(&["dump", &dump, "--resume", &state, "--json"]).expect(0).json();
     assert_eq!(summary["keys"], 1500, "{summary}");
     assert_eq!(cluster.cli(&["clear", "--all"]).expect(0).stdout, "1501\n");

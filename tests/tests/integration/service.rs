@@ -73,7 +73,7 @@ fn options_come_from_a_file_and_the_log_level_changes_at_run_time() {
     // The server logs each connection on this level.
     coracle(["status", "--endpoints", &endpoints]).expect(0);
     node.wait_for_log("DEBUG");
-    coracle(["log-level", "a=b=c", "--endpoints", &endpoints]).expect(77).stderr_has(&["is not a valid filter"]);
+    coracle(["log-level", "a=b=c", "--endpoints", &endpoints]).expect(77).stderr_has(&["invalid filter"]);
     node.signal("TERM");
     assert!(node.wait().success(), "{}", node.log_tail());
 }

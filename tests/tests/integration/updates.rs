@@ -31,7 +31,7 @@ fn succeeds(output: CommandOutput) -> Result<CommandOutput, String> {
 fn conditional_put_writes_only_if_its_condition_holds() {
     let cluster = start();
     cluster.cli(&["put", "code", "1", "--if-absent"]).expect(0);
-    cluster.cli(&["put", "code", "2", "--if-absent"]).expect(3).stderr_has(&["the key \"code\" exists"]);
+    cluster.cli(&["put", "code", "2", "--if-absent"]).expect(3).stderr_has(&["key \"code\" already exists"]);
     cluster.cli(&["put", "code", "2", "--if-value", "1"]).expect(0);
     cluster.cli(&["put", "code", "3", "--if-value", "1"]).expect(3).stderr_has(&["expected value"]);
     assert_eq!(cluster.cli(&["get", "code"]).expect(0).stdout, "2");

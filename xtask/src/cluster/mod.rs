@@ -233,7 +233,7 @@ fn bootstrap_arguments(ports: &[Ports], discover: bool, transport: &PeerTranspor
     }
     // The name differs from those of other clusters on this machine, and is the same in a run with --keep-data.
     let name = ports.first().map(Ports::endpoint).unwrap_or_default();
-    ["--discover", "--founders", &ports.len().to_string(), "--cluster", &name].map(str::to_owned).to_vec()
+    ["--discover", "--bootstrap-expect", &ports.len().to_string(), "--cluster", &name].map(str::to_owned).to_vec()
 }
 
 /// Prints commands for the running cluster.

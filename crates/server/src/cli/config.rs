@@ -3,11 +3,10 @@
 use clap::{Arg, ArgAction};
 use serde_json::{Value as Json, json};
 
+use super::sources::options_in_files;
 use crate::{
-    cli::{key, keys, options_in_files},
-    connect::ClusterArgs,
-    exit::Outcome,
-    out,
+    common::{connect::ClusterArgs, exit::Outcome, out},
+    serve::written::{key, keys},
 };
 
 const HEAD: &str = "\
@@ -64,8 +63,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        cli::{Cli, Written},
-        serve::args::ServeArgs,
+        cli::Cli,
+        serve::{args::ServeArgs, written::Written},
     };
 
     #[test]

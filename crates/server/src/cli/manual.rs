@@ -6,12 +6,14 @@ use clap::{Args, CommandFactory};
 use clap_complete::aot::{Shell, generate};
 use serde_json::json;
 
+use super::Cli;
 use crate::{
-    cli::Cli,
     commands::output::create_directory,
-    connect::ClusterArgs,
-    exit::{Failure, Outcome},
-    out,
+    common::{
+        connect::ClusterArgs,
+        exit::{Failure, Outcome},
+        out,
+    },
 };
 
 const COMPLETIONS_HELP: &str = "\

@@ -1,7 +1,10 @@
-//! The command line. Each command has its options beside its code.
+//! The command line: parses it and dispatches to [`commands`](crate::commands) or [`serve`](crate::serve).
+//!
+//! Each command defines its options next to its code.
 
-mod keys;
-pub(crate) mod parse;
+mod config;
+mod manual;
+mod run;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -13,9 +16,11 @@ use clap::{
     ArgMatches, CommandFactory, Error, FromArgMatches, Parser, Subcommand, error::ErrorKind, parser::ValueSource,
 };
 
-pub(crate) use self::keys::{KEY_HELP, Notation, RangeArgs, ReadArgs, key_range};
-use self::sources::{Sources, Variables};
-pub(crate) use self::sources::{WAYS, Written, key, keys, options_in_files};
+pub(crate) use self::run::run;
+use self::{
+    manual::{CompletionsArgs, ManArgs},
+    sources::{Sources, Variables},
+};
 #[cfg(feature = "tls")]
 use crate::commands::certs::CertsArgs;
 use crate::{
@@ -24,7 +29,6 @@ use crate::{
         demo::Demo,
         keys::{ClearArgs, CountArgs, DelArgs, GetArgs, IncrArgs, PutArgs, TtlArgs},
         lease::Lease,
-        manual::{CompletionsArgs, ManArgs},
         members::{BootstrapArgs, JoinArgs, LeaveArgs, LogLevelArgs, SnapshotArgs, TransferArgs, WeakenArgs},
         presence::PresenceCommand,
         records::{DumpArgs, LoadArgs},
@@ -36,11 +40,9 @@ use crate::{
         verify::VerifyArgs,
         watch::WatchArgs,
     },
-    connect::ClusterArgs,
+    common::{connect::ClusterArgs, exit::EXIT_CODES},
     serve::args::ServeArgs,
 };
-
-pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success, 1 not found, 2 usage error, 3 condition failed, 65 damaged data or rejected lines,\n69 unavailable, 70 internal error, 74 I/O error, 75 outcome unknown, 77 refused, 78 configuration error.";
 
 const EXAMPLES: &str = "\
 Examples:

@@ -2,35 +2,25 @@
 //!
 //! They become arguments of the command line, so that there is one definition of all options.
 
-use std::{
-    ffi::{OsStr, OsString},
-    fmt, fs, iter,
-    os::unix::ffi::OsStrExt,
-    path::Path,
-};
+use std::{ffi::OsString, fs, path::Path};
 
 use clap::{
-    Arg, ArgAction, Command, CommandFactory, Error,
+    Arg, Command, CommandFactory, Error,
     error::{ContextKind, ContextValue, ErrorKind},
 };
-use coracle::StorageUrl;
 use toml::{Table, Value};
 
 use super::Cli;
-use crate::{quote::quote, secrets::hide_logins};
-
-/// ID of the argument without a name.
-const ADDRESSES: &str = "addresses";
-/// ID of the option with the file's name.
-const CONFIG: &str = "config";
-/// IDs of the options for the way into a cluster. They exclude each other, so that only those of one source apply.
-pub(crate) const WAYS: [&str; 6] = ["peers", "join", "learner", "standby", "discover", "bootstrap_expect"];
+use crate::{
+    common::secrets::hide_logins,
+    serve::written::{CONFIG, Setting, Written, keys},
+};
 
 /// Function that returns the value of an environment variable.
 pub(super) type Variables<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// Returns the options of `coracle serve` that a file can have.
-pub(crate) fn options_in_files() -> Vec<Arg> {
+pub(super) fn options_in_files() -> Vec<Arg> {
     let mut options = options();
     options.retain(|option| option.get_id() != CONFIG);
     options
@@ -39,140 +29,6 @@ pub(crate) fn options_in_files() -> Vec<Arg> {
 fn options() -> Vec<Arg> {
     let definition = Cli::command();
     definition.find_subcommand("serve").into_iter().flat_map(Command::get_arguments).cloned().collect()
-}
-
-/// Returns the name of an option in a file.
-pub(crate) fn key(option: &Arg) -> &str {
-    option.get_long().unwrap_or(ADDRESSES)
-}
-
-/// Returns an option's current key, followed by its keys in earlier versions.
-pub(crate) fn keys(option: &Arg) -> impl Iterator<Item = &str> {
-    iter::once(key(option)).chain(option.get_all_aliases().unwrap_or_default())
-}
-
-/// An option with its value, as arguments of the command line.
-#[derive(Clone, PartialEq, Eq)]
-struct Setting {
-    id: String,
-    /// The arguments for the definition. A switch that is off and an empty list have none.
-    args: Vec<OsString>,
-    /// The arguments on the command line; empty for the other sources.
-    typed: Vec<OsString>,
-}
-
-impl Setting {
-    /// Creates the setting of an option with these values. Returns `None` if all of them are empty.
-    fn new(option: &Arg, values: Vec<OsString>) -> Result<Option<Setting>, &'static str> {
-        let is_list = matches!(option.get_action(), ArgAction::Append);
-        let parts = |value: OsString| match value.to_str() {
-            Some(text) if is_list => text.split(',').map(|part| OsString::from(part.trim())).collect::<Vec<_>>(),
-            _ => vec![value],
-        };
-        let values: Vec<OsString> = values.into_iter().flat_map(parts).filter(|value| !value.is_empty()).collect();
-        let argument = |value: &OsString| {
-            let Some(name) = option.get_long() else { return value.clone() };
-            let mut argument = OsString::from(format!("--{name}="));
-            argument.push(value);
-            argument
-        };
-        let args = match &values[..] {
-            [] => return Ok(None),
-            [_, _, ..] if !is_list => return Err("expected a single value"),
-            [value] if !option.get_action().takes_values() => match value.to_str() {
-                Some("true") => vec![format!("--{}", key(option)).into()],
-                Some("false") => Vec::new(),
-                _ => return Err("expected true or false"),
-            },
-            values => values.iter().map(argument).collect(),
-        };
-        Ok(Some(Setting { id: option.get_id().to_string(), args, typed: Vec::new() }))
-    }
-
-    fn is_way(&self) -> bool {
-        WAYS.contains(&&self.id[..])
-    }
-}
-
-/// Arguments of `coracle serve` as the user has written them.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Written(Vec<Setting>);
-
-/// Omits the storage password.
-impl fmt::Debug for Written {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.command(&[], &[]))
-    }
-}
-
-impl Written {
-    fn parse(options: &[Arg], args: &[OsString]) -> Written {
-        let mut settings = Vec::new();
-        let mut args = args.iter();
-        while let Some(arg) = args.next() {
-            if arg == "--" {
-                let addresses: Vec<OsString> = args.cloned().collect();
-                settings.push(Setting { id: ADDRESSES.to_owned(), args: addresses.clone(), typed: addresses });
-                break;
-            }
-            let text = arg.to_string_lossy();
-            let (name, value) = match text.strip_prefix("--").map(|option| option.split_once('=').ok_or(option)) {
-                None => (None, None),
-                Some(Err(name)) => (Some(name), None),
-                Some(Ok((name, value))) => (Some(name), Some(value)),
-            };
-            let option =
-                options.iter().find(|option| !option.is_positional() && keys(option).any(|key| Some(key) == name));
-            let id = option.map_or(name.unwrap_or(ADDRESSES), |option| option.get_id().as_str());
-            let mut typed = vec![arg.clone()];
-            if value.is_none() && option.is_some_and(|option| option.get_action().takes_values()) {
-                typed.extend(args.next().cloned());
-            }
-            let overriding = option.zip(value).and_then(|(option, value)| Written::overriding(option, value));
-            let args = overriding.unwrap_or_else(|| typed.clone());
-            settings.push(Setting { id: id.to_owned(), args, typed });
-        }
-        Written(settings)
-    }
-
-    /// Returns the arguments for a switch with a value or an empty list. The definition has neither: they only override the other sources.
-    fn overriding(option: &Arg, value: &str) -> Option<Vec<OsString>> {
-        let is_overriding = match option.get_action() {
-            ArgAction::Append => value.is_empty(),
-            action => !action.takes_values() && !value.is_empty(),
-        };
-        let setting = is_overriding.then(|| Setting::new(option, vec![value.into()]).ok())??;
-        Some(setting.map(|setting| setting.args).unwrap_or_default())
-    }
-
-    /// Returns the name of the file with further options.
-    fn config(&self) -> Option<OsString> {
-        let config = self.0.iter().rfind(|setting| setting.id == CONFIG)?;
-        match &config.args[..] {
-            [argument] => Some(OsStr::from_bytes(argument.as_bytes().strip_prefix(b"--config=")?).to_owned()),
-            [_, value] => Some(value.clone()),
-            _ => None,
-        }
-    }
-
-    /// Returns a command that starts the node with other options: without the ones with these IDs, and with `added`.
-    /// It has no password of a storage server, because errors also reach logs.
-    pub(crate) fn command(&self, without: &[&str], added: &[&str]) -> String {
-        let kept = self.0.iter().filter(|setting| !without.contains(&&setting.id[..]));
-        let kept = kept.flat_map(|setting| &setting.typed).map(|arg| quote(&without_login(&arg.to_string_lossy())));
-        let words = ["coracle", "serve"].map(str::to_owned).into_iter().chain(kept);
-        words.chain(added.iter().map(|arg| quote(arg))).collect::<Vec<_>>().join(" ")
-    }
-}
-
-/// Returns an argument without the login in the URL of a storage server.
-fn without_login(argument: &str) -> String {
-    let value = argument.strip_prefix("--storage=").unwrap_or(argument);
-    let option = &argument[..argument.len() - value.len()];
-    match value.parse::<StorageUrl>() {
-        Ok(url) if url.engine() == "redis" => format!("{option}{url}"),
-        _ => argument.to_owned(),
-    }
 }
 
 /// Removes anything that may be a login from an error about `args`, because errors also reach logs. The reason stays.
@@ -326,7 +182,7 @@ mod tests {
         super::{Command, ServeArgs},
         *,
     };
-    use crate::log::LogFormat;
+    use crate::serve::{log::LogFormat, written::WAYS};
 
     /// Parses a command line after `coracle serve`, with environment variables and the content of a file.
     fn read(line: &str, variables: &[(&str, &str)], file: &str) -> Result<ServeArgs, Error> {

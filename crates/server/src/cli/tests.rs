@@ -8,7 +8,7 @@ use coracle::{
 };
 
 use super::*;
-use crate::exit::Code;
+use crate::common::exit::Code;
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(line.split_whitespace())
@@ -91,7 +91,7 @@ fn parse_error_names_the_option_and_the_reason() {
         ("coracle serve /memory/1 --join /ip4/0.0.0.0/tcp/9490", "--join", "cannot connect to 0.0.0.0"),
         ("coracle join /ip4/0.0.0.0/tcp/9490", "<ADDRESS>", "cannot connect to 0.0.0.0"),
         ("coracle leave xyz", "<ID>", "coracle members"),
-        ("coracle weaken 7f --for 5", "--for", "unit is missing"),
+        ("coracle weaken 7f --for 5", "--for", "missing unit"),
     ] {
         let error = parse(line).unwrap_err();
         let text = error.to_string();

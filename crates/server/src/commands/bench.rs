@@ -18,13 +18,14 @@ use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
 use crate::{
-    cli::parse,
     commands::{demo, latency},
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    out,
-    shutdown::ShutdownRequest,
-    text,
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        out, parse,
+        shutdown::ShutdownRequest,
+        text,
+    },
 };
 
 const BENCH_HELP: &str = "\

@@ -7,7 +7,7 @@ use std::io::{self, BufRead, Chain, Cursor, Read};
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
-use crate::exit::{Code, Failure, Outcome};
+use crate::common::exit::{Code, Failure, Outcome};
 
 /// Number of bytes at the beginning of a text that show its encoding.
 const HEAD_BYTES: usize = 1 << 20;

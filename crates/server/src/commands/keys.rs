@@ -15,10 +15,12 @@ use coracle_redis::copy::without_reserved;
 use serde_json::{Value as Json, json};
 
 use crate::{
-    cli::{KEY_HELP, Notation, RangeArgs, ReadArgs, parse},
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    input, out, text,
+    commands::options::{KEY_HELP, Notation, RangeArgs, ReadArgs},
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        input, out, parse, text,
+    },
 };
 
 const PUT_HELP: &str = "\

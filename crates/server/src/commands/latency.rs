@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use hdrhistogram::Histogram;
 
-use crate::exit::{Code, Failure, Outcome};
+use crate::common::exit::{Code, Failure, Outcome};
 
 /// Maximum latency that is recorded: ten minutes.
 const MICROS_MAX: u64 = 600_000_000;

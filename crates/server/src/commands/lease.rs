@@ -10,11 +10,10 @@ use coracle::{
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    cli::parse,
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    out,
+    out, parse,
     shutdown::ShutdownRequest,
     text,
 };

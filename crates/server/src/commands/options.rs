@@ -6,10 +6,9 @@ use bytes::Bytes;
 use clap::Args;
 use coracle::level::{KeyRange, ReadAt};
 
-use super::parse;
-use crate::{
+use crate::common::{
     exit::{Code, Failure, Outcome},
-    input, text,
+    input, parse, text,
 };
 
 /// Notation of keys and values on the command line.

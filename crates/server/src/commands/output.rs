@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{
+use crate::common::{
     exit::{Code, Failure, Outcome},
     out,
 };

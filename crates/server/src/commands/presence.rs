@@ -6,11 +6,10 @@ use clap::{Args, Subcommand};
 use coracle_presence::{Error, Event, Node, Observer, Options, Presence, Store};
 use serde_json::{Value as Json, json};
 
-use crate::{
-    cli::parse,
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    out,
+    out, parse,
     shutdown::ShutdownRequest,
     text,
 };

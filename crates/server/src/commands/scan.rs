@@ -7,10 +7,12 @@ use coracle::level::{KeyRange, Kv, ReadAt, ScanSpec};
 use serde_json::json;
 
 use crate::{
-    cli::{RangeArgs, ReadArgs},
-    connect::{self, ClusterArgs},
-    exit::Outcome,
-    out, text,
+    commands::options::{RangeArgs, ReadArgs},
+    common::{
+        connect::{self, ClusterArgs},
+        exit::Outcome,
+        out, text,
+    },
 };
 
 /// Maximum number of keys in a page.

@@ -8,12 +8,11 @@ use coracle::client::{Client, pb};
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::{
-    cli::parse,
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     node_state::id,
-    out,
+    out, parse,
 };
 
 const QUOTA_HELP: &str = "\

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 
 use super::space;
-use crate::{
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     node_state::{id, member, problem, role},

@@ -22,7 +22,7 @@ use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 use tokio::time::sleep;
 
-use crate::{
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     node_state::{self, id, problem, role},

@@ -12,10 +12,12 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::{Value as Json, json};
 
 use crate::{
-    cli::{key_range, parse},
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    input, out, text,
+    commands::options::key_range,
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        input, out, parse, text,
+    },
 };
 
 const TXN_HELP: &str = r#"A transaction is a JSON object. If all conditions in "if" hold, the steps in "then" run; otherwise the steps in "else" do.

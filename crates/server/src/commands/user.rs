@@ -17,7 +17,7 @@ use coracle_service::internal::{RecoveryToken, new_token};
 use serde_json::{Value as Json, json};
 
 use self::token_file::TokenFile;
-use crate::{
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     input, out, text,

@@ -8,7 +8,7 @@ use coracle::{
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 
-use crate::{
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     node_state::id,

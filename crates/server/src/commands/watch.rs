@@ -5,10 +5,12 @@ use coracle::level::{Change, KeyRange, Revision, WatchEvent};
 use serde_json::{Value as Json, json};
 
 use crate::{
-    cli::{KEY_HELP, Notation},
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    out, text,
+    commands::options::{KEY_HELP, Notation},
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        out, text,
+    },
 };
 
 #[derive(Debug, Args)]

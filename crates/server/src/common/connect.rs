@@ -19,10 +19,9 @@ use coracle::{
 };
 use tokio::time::sleep;
 
-use crate::{
-    cli::parse,
+use super::{
     exit::{Code, Failure, Outcome},
-    input, out,
+    input, out, parse,
 };
 
 /// Options for the connection to a cluster.

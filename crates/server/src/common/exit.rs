@@ -9,7 +9,10 @@ use coracle::{
     storage::StorageError,
 };
 
-use crate::out;
+use super::out;
+
+/// Summary of [`Code`] for the help.
+pub(crate) const EXIT_CODES: &str = "Exit codes: 0 success, 1 not found, 2 usage error, 3 condition failed, 65 damaged data or rejected lines,\n69 unavailable, 70 internal error, 74 I/O error, 75 outcome unknown, 77 refused, 78 configuration error.";
 
 /// Exit code of a command, as in `sysexits.h` where that has a number for the case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +88,7 @@ impl Failure {
     /// Prints the message, if there is one, to standard error, and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if !self.message.is_empty() {
-            let text = crate::secrets::hide_logins(&self.to_string(), std::env::args_os());
+            let text = crate::common::secrets::hide_logins(&self.to_string(), std::env::args_os());
             out::message(format_args!("error: {text}"));
         }
         ExitCode::from(self.code as u8)

@@ -7,7 +7,7 @@ use std::{
 
 use serde_json::Value as Json;
 
-use crate::{
+use super::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
     text::printable,

@@ -318,7 +318,7 @@ mod tests {
     fn address_that_no_peer_can_reach_is_rejected() {
         assert_eq!(address("tcp+msgpack://10.0.0.1:1").unwrap().to_string(), "/ip4/10.0.0.1/tcp/1");
         assert!(address("/memory/1").is_ok() && address("/ip4/127.0.0.1/tcp/0").is_ok());
-        assert!(address("custom:room 7").unwrap_err().contains("transport of its own"));
+        assert!(address("custom:room 7").unwrap_err().contains("application-defined transport"));
         for (text, host, bind) in [
             ("/ip4/0.0.0.0/tcp/9490", "0.0.0.0", "--bind 0.0.0.0:9490"),
             ("/ip6/::/tcp/9490/tls", "::", "--bind [::]:9490"),

@@ -10,7 +10,7 @@ use tokio::{
     sync::oneshot,
 };
 
-use crate::exit::{Failure, Outcome};
+use super::exit::{Failure, Outcome};
 
 /// Sources of a request to shut down: signals, and the end of standard input.
 pub(crate) struct ShutdownRequest {

@@ -2,6 +2,7 @@
 
 use coracle_service::internal::text::put_escapes;
 pub(crate) use coracle_service::internal::text::{bytes, json, line, printable, printable_field};
+use unicode_width::UnicodeWidthStr;
 
 /// Characters at which spreadsheets begin a formula, in half and full width.
 const FORMULA_STARTS: &str = "=+-@＝＋－＠";
@@ -34,10 +35,11 @@ pub(crate) fn count(number: u64, one: &str, several: &str) -> String {
 /// Formats rows as lines. Each column is as wide as its widest cell.
 pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(printable_field)).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let width = |column: usize| rows.iter().map(|row| row[column].width()).max().unwrap_or(0);
     let widths: [usize; N] = std::array::from_fn(width);
     let line = |row: &[String; N]| {
-        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
+        let pad = |(cell, width): (&String, usize)| cell.clone() + &" ".repeat(width - cell.width());
+        let cells: Vec<String> = row.iter().zip(widths).map(pad).collect();
         cells.join("  ").trim_end().to_owned()
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -50,6 +52,12 @@ mod tests {
     #[test]
     fn cells_and_columns_escape_hidden_characters() {
         assert_eq!([cell(b"a\x1bb"), columns(&[["a\nb\u{202e}".to_owned()]])], [r"a\x1bb", r"a\u000ab\u202e"]);
+    }
+
+    #[test]
+    fn columns_align_wide_and_combining_characters() {
+        let rows = ["日本語", "e\u{301}", "abc"].map(|name| [name.to_owned(), "x".to_owned()]);
+        assert_eq!(columns(&rows), "日本語  x\ne\u{301}       x\nabc     x");
     }
 
     #[test]

@@ -12,11 +12,11 @@ use coracle::{StorageUrl, StoreOptions, transport::Address};
 #[cfg(test)]
 use crate::cli::{Cli, Command};
 use crate::{
-    cli::{
-        EXIT_CODES, Written,
+    common::{
+        exit::EXIT_CODES,
         parse::{self, DurationRange},
     },
-    log::LogFormat,
+    serve::{log::LogFormat, written::Written},
 };
 
 /// Directory of the data of a node without --storage.

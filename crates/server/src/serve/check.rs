@@ -9,7 +9,7 @@ use coracle::{
 
 use super::next_steps;
 use crate::{
-    exit::{Code, Failure, Outcome},
+    common::exit::{Code, Failure, Outcome},
     serve::args::ServeArgs,
 };
 

@@ -9,8 +9,10 @@ use coracle::{
 
 use super::next_steps::{self, Steps};
 use crate::{
-    exit::{Code, Failure, Outcome, start_code},
-    quote::{holder, quote},
+    common::{
+        exit::{Code, Failure, Outcome, start_code},
+        quote::{holder, quote},
+    },
     serve::args::ServeArgs,
 };
 

@@ -9,7 +9,7 @@ use coracle::{
 use tokio::{net::lookup_host, time::sleep};
 
 use super::next_steps::{Steps, with_option};
-use crate::{serve::args::ServeArgs, text::count};
+use crate::{common::text::count, serve::args::ServeArgs};
 
 /// Time for the other nodes to start.
 const DELAY: Duration = Duration::from_secs(5);

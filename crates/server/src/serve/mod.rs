@@ -3,12 +3,14 @@
 pub(crate) mod args;
 mod check;
 mod failure;
+pub(crate) mod log;
 mod mistyped;
 mod next_steps;
 mod notify;
 pub(crate) mod open_files;
 #[cfg(feature = "tls")]
 mod tls;
+pub(crate) mod written;
 
 use std::{net::SocketAddr, thread};
 
@@ -21,15 +23,19 @@ use tokio::signal::unix::{SignalKind, signal};
 pub(crate) use self::notify::explain_service;
 use self::{args::ServeArgs, notify::ServiceManager};
 use crate::{
-    cli::{Cli, Command},
     commands::recovery,
-    connect::ClusterArgs,
-    exit::{Code, Failure, Outcome},
-    log, out,
-    shutdown::ShutdownRequest,
+    common::{
+        connect::ClusterArgs,
+        exit::{Code, Failure, Outcome},
+        out,
+        shutdown::ShutdownRequest,
+    },
 };
 
-pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs) -> Outcome {
+/// Reads the options again and applies the log level, or returns why that failed.
+type Reload = fn() -> Result<(), String>;
+
+pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) -> Outcome {
     check::plaintext(&args)?;
     args.directory().map_or(Ok(()), recovery::check_start)?;
     let log_entries_kept = check::log_entries_kept(&args)?;
@@ -40,7 +46,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs) -> Outcome {
     if let Some(warning) = mistyped::repeated_peer(&args.peers) {
         tracing::warn!("{warning}");
     }
-    watch_log_level(&args)?;
+    watch_log_level(&args, reload)?;
     let manager = ServiceManager::connect();
     let ports = 1 + usize::from(args.redis.is_some()) + usize::from(args.http.is_some());
     let connections_max = open_files::clients_max(args.addresses.len(), ports)?;
@@ -94,7 +100,7 @@ pub(crate) fn threads(args: &ServeArgs) -> usize {
 /// Reads the options again after each SIGHUP, and applies the log level.
 ///
 /// Without a file of options, SIGHUP ends the process as usual, for example when its terminal closes.
-fn watch_log_level(args: &ServeArgs) -> Outcome {
+fn watch_log_level(args: &ServeArgs, reload: Reload) -> Outcome {
     if args.config.is_none() {
         return Ok(());
     }
@@ -102,12 +108,7 @@ fn watch_log_level(args: &ServeArgs) -> Outcome {
         signal(SignalKind::hangup()).map_err(|error| Failure::io("could not listen for signals", &error))?;
     tokio::spawn(async move {
         while requests.recv().await.is_some() {
-            let changed = match Cli::from_env() {
-                Ok(Cli { command: Command::Serve(args), .. }) => log::set_level(&args.log_level),
-                Ok(_) => Ok(()),
-                Err(error) => Err(error.to_string()),
-            };
-            if let Err(reason) = changed {
+            if let Err(reason) = reload() {
                 tracing::warn!(reason, "the log level stays as it is");
             }
         }
@@ -187,7 +188,7 @@ async fn start(
     } else if args.standby {
         builder = builder.standby();
     } else if let Some(discovery) = discovery {
-        builder = builder.discover(discovery.addresses(), args.founders.map_or(0, usize::from));
+        builder = builder.discover(discovery.addresses(), args.bootstrap_expect.map_or(0, usize::from));
     }
     let building = async { builder.build().await.map_err(|error| failure::from_start_error(error, args)) };
     tokio::pin!(building);

@@ -13,9 +13,11 @@ use coracle::{
 };
 
 use crate::{
-    cli::WAYS,
-    quote::{holder, quote, rename},
-    serve::args::{DEFAULT_DIRECTORY, ServeArgs},
+    common::quote::{holder, quote, rename},
+    serve::{
+        args::{DEFAULT_DIRECTORY, ServeArgs},
+        written::WAYS,
+    },
 };
 
 /// An explanation, and the commands.

@@ -14,7 +14,7 @@ use std::{
 
 use tokio::time;
 
-use crate::exit::Failure;
+use crate::common::exit::Failure;
 
 /// Maximum time to wait for a busy manager. Without READY=1, a service would never start.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);

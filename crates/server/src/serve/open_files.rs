@@ -3,7 +3,7 @@
 use coracle_service::internal::REJECTIONS_MAX;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::exit::{Code, Failure, Outcome};
+use crate::common::exit::{Code, Failure, Outcome};
 
 /// Soft limit to set if the hard one is unlimited. macOS rejects higher ones.
 const SOFT_LIMIT_MAX: u64 = 10_240;

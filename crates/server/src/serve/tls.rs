@@ -10,7 +10,7 @@ use coracle::{
 
 use super::next_steps;
 use crate::{
-    exit::{Code, Failure, Outcome},
+    common::exit::{Code, Failure, Outcome},
     serve::args::ServeArgs,
 };
 

@@ -98,7 +98,7 @@ fn put_get_incr_and_del_change_keys() {
     assert_eq!(node.ok(&["incr", "n", "-11"]), "-10\n");
     node.ok(&["del", "boat"]);
     let (code, out, err) = node.run(&["get", "boat"]);
-    assert!(code == 1 && out.is_empty() && err.contains("no key \"boat\""), "{code} {out}{err}");
+    assert!(code == 1 && out.is_empty() && err.contains("key \"boat\" not found"), "{code} {out}{err}");
     let json: Json = serde_json::from_str(&node.ok(&["get", "n", "--json"])).unwrap();
     assert_eq!((&json["value"], &json["version"]), (&Json::from("-10"), &Json::from(2)));
     node.ok(&["put", "boat", "x"]);
@@ -146,7 +146,7 @@ fn load_restores_an_export_exactly() {
     let export = from.ok(&["scan", "--json"]);
     assert_eq!(export.lines().count(), values.len());
     let loaded = feed(&to, &["load"], export.as_bytes());
-    assert!(loaded.status.success() && loaded.stdout == b"9 keys are stored\n", "{loaded:?}");
+    assert!(loaded.status.success() && loaded.stdout == b"9 keys stored\n", "{loaded:?}");
     assert_eq!(to.ok(&["scan", "--json"]), export);
     // The lines of `scan` have the same notation, which arguments accept too.
     for (line, value) in to.ok(&["scan"]).lines().zip(values) {
@@ -159,7 +159,7 @@ fn load_restores_an_export_exactly() {
     }
     assert_eq!(to.ok(&["scan", "--keys"]), "again\n");
     let (code, _, err) = to.run(&["get", "--escaped", r"\xff\x5cxff"]);
-    assert!(code == 1 && err.contains(r#"no key "\xff\x5cxff""#), "{err}");
+    assert!(code == 1 && err.contains(r#"key "\xff\x5cxff" not found"#), "{err}");
     let mut raw = coracle(&["get"]);
     let raw = raw.arg(OsStr::from_bytes(b"\xff")).output().unwrap();
     assert!(raw.status.code() == Some(2) && String::from_utf8(raw.stderr).unwrap().contains("--escaped"));
@@ -262,10 +262,10 @@ fn single_node_bootstrap_is_logged_once_and_later_peers_are_ignored() {
     let second = log(&[]);
     assert!(!second.contains("alone"), "{second}");
     let third = log(&["--peers", "/ip4/127.0.0.1/tcp/1,/ip4/127.0.0.1/tcp/2"]);
-    let parts = ["--peers is ignored", &storage, "another --storage", "--join /ip4/127.0.0.1/tcp/"];
+    let parts = ["--peers is ignored", &storage, "a different --storage", "--join /ip4/127.0.0.1/tcp/"];
     assert!(parts.iter().all(|part| third.contains(part)), "{third}");
     let fourth = log(&["--join", "/ip4/127.0.0.1/tcp/1"]);
-    assert!(fourth.contains("--join is ignored") && fourth.contains("another --storage"), "{fourth}");
+    assert!(fourth.contains("--join is ignored") && fourth.contains("a different --storage"), "{fourth}");
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn bootstrap_with_a_peer_of_an_existing_cluster_suggests_join() {
     let base = ["serve", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--storage", "memory:"];
     let (code, _, err) = run(&[&base[..], &["--peers", address]].concat());
     let next = format!("--join {address}");
-    assert!(code == 77 && err.contains(&next) && err.contains("another --storage"), "{code} {err}");
+    assert!(code == 77 && err.contains(&next) && err.contains("a different --storage"), "{code} {err}");
 }
 
 #[test]
@@ -414,8 +414,8 @@ fn operator_commands_work_on_a_single_node() {
     assert!(node.ready.contains(&format!("node={id}")), "{}", node.ready);
     let table = node.ok(&["members"]);
     assert!(table.contains(&id) && table.contains("leading"), "{table}");
-    assert!(node.ok(&["snapshot"]).contains("up to index"));
-    assert!(node.ok(&["snapshot", &id[..6]]).contains("up to index"));
+    assert!(node.ok(&["snapshot"]).contains("snapshot taken at index"));
+    assert!(node.ok(&["snapshot", &id[..6]]).contains("snapshot taken at index"));
     assert!(node.ok(&["weaken", &id[..6], "--for", "1s"]).contains(&id));
     assert!(node.ok(&["weaken", &id, "--for", "0s"]).contains("no longer avoids leadership"));
     assert!(node.ok(&["transfer", &id]).contains("is the leader"), "the node already leads");
@@ -428,11 +428,11 @@ fn operator_commands_work_on_a_single_node() {
     fails(&["leave", &id], 77, "coracle join");
     let other = if id.starts_with('0') { "1" } else { "0" };
     fails(&["leave", other], 1, "coracle members");
-    fails(&["join", "/ip4/127.0.0.1/tcp/1", "--timeout", "1s"], 69, "Start the node there");
+    fails(&["join", "/ip4/127.0.0.1/tcp/1", "--timeout", "1s"], 69, "Make sure the node is running");
     let port = node.api.strip_prefix("127.0.0.1:").unwrap();
     for ending in ["", "/http"] {
         let address = format!("/ip4/127.0.0.1/tcp/{port}{ending}");
-        fails(&["join", &address, "--timeout", "1s"], 69, "not the one for clients");
+        fails(&["join", &address, "--timeout", "1s"], 69, "not its client address");
     }
     fails(&["weaken", &id, "--for", "5"], 2, "--for");
 }

@@ -159,7 +159,7 @@ fn rows_in_key_order_load_whole() {
 fn incomplete_collections_are_reported_and_change_nothing() {
     let mut store = Store::filled();
     let (code, messages) = store.load(&lines("app:hash", "hash", []));
-    assert!(code == 0 && messages.contains("without elements, starting with \"app:hash\""), "{messages}");
+    assert!(code == 0 && messages.contains("with no elements, starting with \"app:hash\""), "{messages}");
     let (code, messages) = store.load(lines("app:hash", "hash", fields(1)).split_once('\n').unwrap().1);
     assert!(code == 0 && messages.contains("whose key is not in the file"), "{messages}");
     let too_large = lines("app:hash", "hash", fields(3).chain([("f".repeat(5000), String::new())]));
@@ -210,7 +210,7 @@ fn resumed_load_stores_the_collections_in_skipped_lines() {
     fs::write(&file, collections + "{\"key\":\"c\",\"value\":\"1\"}\n").unwrap();
     let progress = json!({ "line": 6, "key": "c", "collection": "a", "stored": 2, "rejected": 0 });
     fs::write(&state, progress.to_string()).unwrap();
-    assert_eq!(store.node.ok(&["load", &file, "--resume", &state]), "3 keys are stored\n");
+    assert_eq!(store.node.ok(&["load", &file, "--resume", &state]), "3 keys stored\n");
     assert_eq!([store.words("KEYS *"), store.words("HKEYS b")], ["b", "0 1"]);
 }
 

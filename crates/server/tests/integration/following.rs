@@ -61,6 +61,6 @@ fn watch_follows_a_replaced_node_and_warns_when_none_is_left() {
     new.ok(&["put", "k", "second"]);
     watching.wait_for("second");
     drop((old, new));
-    watching.wait_for("warning: the watch has lost the cluster");
+    watching.wait_for("warning: watch disconnected");
     assert!(watching.0.try_wait().unwrap().is_none(), "the watch keeps trying");
 }

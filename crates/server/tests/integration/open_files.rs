@@ -144,7 +144,7 @@ fn soft_limit_is_raised_and_a_too_low_hard_limit_is_rejected() {
     let output = limited("ulimit -n 100", &args).output().unwrap();
     let text = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(78), "{text}");
-    assert!(text.contains("the limit of open files is 100; expected at least") && text.contains("ulimit"), "{text}");
+    assert!(text.contains("open file limit too low: 100, need at least") && text.contains("ulimit"), "{text}");
 }
 
 #[test]

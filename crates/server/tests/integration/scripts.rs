@@ -54,7 +54,7 @@ fn keys_and_values_come_from_arguments_files_and_standard_input() {
     node.ok(&["del", "--files", &key]);
     assert_eq!(node.ok(&["count"]), "0\n");
     let (code, _, err) = node.run(&["put", "--files", "@-", "-"]);
-    assert!(code == 2 && err.contains("two arguments read standard input"), "{code} {err}");
+    assert!(code == 2 && err.contains("only one argument can be read from standard input"), "{code} {err}");
     let (code, _, err) = node.run(&["get", "--files", "@/nonexistent/key"]);
     assert!(code == 74 && err.contains("/nonexistent/key"), "{code} {err}");
 }
@@ -165,9 +165,7 @@ fn load_stores_valid_lines_and_names_the_others() {
     let (code, out, err) = node.run(&["load", path, "--json"]);
     let summary: Json = serde_json::from_str(&out).unwrap();
     assert_eq!((code, &summary["stored"], &summary["rejected"]), (65, &json!(2), &json!(2)), "{err}");
-    for part in
-        ["line 4: column 2 with the value is missing", "line 5: a value may have at most 1048576 bytes", "2 lines of"]
-    {
+    for part in ["line 4: missing column 2 (the value)", "line 5: value too large", "2 lines of"] {
         assert!(err.contains(part), "\"{part}\" is missing: {err}");
     }
     assert_eq!(node.ok(&["scan"]), "a\t=1+1\nd\tx\\x0d\\x0ay\n");

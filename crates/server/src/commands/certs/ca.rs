@@ -8,7 +8,7 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
 use super::{CLOCK_TOLERANCE_DAYS, files::StagedFiles, not_created};
-use crate::{
+use crate::common::{
     exit::{Code, Failure, Outcome},
     input,
 };

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::{
     commands::output::{Output, part_of},
-    exit::Outcome,
+    common::exit::Outcome,
 };
 
 /// Files with temporary names. They are deleted when this is dropped before they are published.

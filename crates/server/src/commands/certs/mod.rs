@@ -21,9 +21,11 @@ use serde_json::{Value as Json, json};
 use self::{ca::Ca, files::StagedFiles};
 use crate::{
     commands::output::create_directory,
-    connect::ClusterArgs,
-    exit::{Code, Failure, Outcome},
-    out,
+    common::{
+        connect::ClusterArgs,
+        exit::{Code, Failure, Outcome},
+        out,
+    },
 };
 
 const CERTS_HELP: &str = "\

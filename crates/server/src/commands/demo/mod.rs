@@ -25,11 +25,10 @@ use self::{
     watch::Watch,
     work::{Measured, Work},
 };
-use crate::{
-    cli::parse,
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    out,
+    out, parse,
     shutdown::watch_input,
 };
 

@@ -10,7 +10,7 @@ use super::{
     words::{self, Difference},
     work::{Measured, Work},
 };
-use crate::{exit::Outcome, out};
+use crate::common::{exit::Outcome, out};
 
 /// Number of most frequent words in the report.
 const TOP: usize = 10;

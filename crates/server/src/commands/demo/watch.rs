@@ -10,7 +10,7 @@ use tokio::{
     time::{self, MissedTickBehavior},
 };
 
-use crate::node_state::{id, role};
+use crate::common::node_state::{id, role};
 
 /// Interval between requests to a node.
 const INTERVAL: Duration = Duration::from_millis(100);

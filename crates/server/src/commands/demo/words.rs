@@ -6,8 +6,10 @@ use encoding_rs::Encoding;
 
 use crate::{
     commands::encoding::read_text,
-    exit::{Code, Failure, Outcome},
-    input,
+    common::{
+        exit::{Code, Failure, Outcome},
+        input,
+    },
 };
 
 /// Text that is used if the user names no file.

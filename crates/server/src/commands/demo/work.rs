@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time;
 
-use crate::{commands::latency, exit::Outcome};
+use crate::{commands::latency, common::exit::Outcome};
 
 /// Maximum time without an acknowledged increment of any client. After that the demo fails.
 pub(crate) const GAP_MAX: Duration = Duration::from_secs(60);
@@ -87,7 +87,7 @@ impl Work {
             }
             self.done.fetch_add(1, Ordering::Relaxed);
         }
-        crate::connect::close(level).await;
+        crate::common::connect::close(level).await;
         Ok(measured)
     }
 

@@ -3,7 +3,7 @@
 use coracle::client::pb;
 use serde_json::{Value as Json, json};
 
-use crate::node_state::id;
+use crate::common::node_state::id;
 
 /// Reason for which a leader aborted a membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,11 +10,10 @@ use coracle::{
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::{
-    cli::parse,
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    out,
+    out, parse,
 };
 
 const BOOTSTRAP_HELP: &str = "\

@@ -2,7 +2,7 @@
 
 use coracle::client::{Client, pb};
 
-use crate::{
+use crate::common::{
     exit::{Code, Failure, Outcome},
     node_state::id,
 };

@@ -14,12 +14,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::{aborted::AbortReason, list::is_from_leader};
 use crate::{
-    cli::parse,
     commands::{compat, progress},
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    node_state::id,
-    out,
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        node_state::id,
+        out, parse,
+    },
 };
 
 const JOIN_HELP: &str = "\
@@ -85,7 +86,7 @@ fn joined(node: u64, is_voter: bool, learner: bool) -> String {
     format!("node {} is a {}{note}", id(node), role(!is_voter))
 }
 
-/// Asks the cluster to add the node, and repeats this while the node does not respond: it may still be starting.
+/// Asks the cluster to add the node, retrying while the node is unreachable: it may still be starting.
 async fn request_join(client: &Client, args: &JoinArgs, deadline: Instant, progress: &ProgressBar) -> Outcome<u64> {
     let mut backoff = Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
     loop {
@@ -95,7 +96,7 @@ async fn request_join(client: &Client, args: &JoinArgs, deadline: Instant, progr
                     && !compat::is_wrong_port(&refusal)
                     && Instant::now() + RETRY_PAUSE_MAX < deadline =>
             {
-                progress.set_message(crate::text::printable(refusal.reason));
+                progress.set_message(crate::common::text::printable(refusal.reason));
                 progress.tick();
                 sleep(backoff.next_pause()).await;
             }

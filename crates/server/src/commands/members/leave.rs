@@ -8,12 +8,11 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{aborted::AbortReason, ids, list::is_from_leader};
-use crate::{
-    cli::parse,
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     node_state::id,
-    out,
+    out, parse,
 };
 
 const LEAVE_HELP: &str = "\

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 
 use super::aborted;
-use crate::{
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::Outcome,
     node_state::{self, id},

@@ -19,12 +19,11 @@ pub(crate) use self::{
     leave::{LeaveArgs, leave},
     list::members,
 };
-use crate::{
-    cli::parse,
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
     node_state::id,
-    out,
+    out, parse,
 };
 
 const TRANSFER_HELP: &str = "\

@@ -10,7 +10,7 @@ use coracle::level::{Error, Expiry, KeyRange, Level, Revision, Step, StepResult,
 use coracle_redis::copy::{Collection, Copier};
 
 use super::spool::{Marker, Spool};
-use crate::{
+use crate::common::{
     exit::{Code, Failure, Outcome},
     out, text,
 };

@@ -23,11 +23,12 @@ use tokio::{task::JoinHandle, time::sleep};
 
 use super::{Format, Record, resume::StateFile};
 use crate::{
-    cli::RangeArgs,
-    commands::{output::Output, progress},
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    out, text,
+    commands::{options::RangeArgs, output::Output, progress},
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        out, text,
+    },
 };
 
 const DUMP_HELP: &str = "\

@@ -19,12 +19,13 @@ use super::{
     resume::StateFile,
 };
 use crate::{
-    cli::parse,
     commands::{encoding::TextReader, progress},
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    input::Input,
-    out, text,
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        input::Input,
+        out, parse, text,
+    },
 };
 
 const LOAD_HELP: &str = "\

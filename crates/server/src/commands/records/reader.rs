@@ -14,8 +14,10 @@ use super::{
 };
 use crate::{
     commands::encoding::TextReader,
-    exit::{Code, Failure, Outcome},
-    text,
+    common::{
+        exit::{Code, Failure, Outcome},
+        text,
+    },
 };
 
 /// Layout of a CSV file.

@@ -6,8 +6,10 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     commands::output::with_suffix,
-    exit::{Code, Failure, Outcome},
-    input,
+    common::{
+        exit::{Code, Failure, Outcome},
+        input,
+    },
 };
 
 /// The file of `--resume`, if the user has named one.
@@ -30,7 +32,7 @@ impl StateFile {
         let new = with_suffix(path, ".new");
         let text = serde_json::to_vec(progress).unwrap_or_default();
         // The file is complete at any time, even if the process is killed here.
-        let written = crate::secrets::write_private(&new, &text).and_then(|_| fs::rename(&new, path));
+        let written = crate::common::secrets::write_private(&new, &text).and_then(|_| fs::rename(&new, path));
         written.map_err(|error| Failure::io(format_args!("could not write {}", path.display()), &error))
     }
 

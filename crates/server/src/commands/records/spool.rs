@@ -14,7 +14,7 @@ use redb::{
 };
 
 use super::Record;
-use crate::exit::{Failure, Outcome};
+use crate::common::exit::{Failure, Outcome};
 
 /// Marker, TTL in milliseconds and line number.
 type MarkerRow<'a> = (&'a [u8], Option<u64>, u64);

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     cli::{Cli, Command},
     commands::encoding::TextReader,
-    exit::Outcome,
+    common::exit::Outcome,
 };
 
 type Lines = Vec<(u64, Result<Record, String>)>;

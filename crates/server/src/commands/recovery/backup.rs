@@ -20,9 +20,11 @@ use super::{
 };
 use crate::{
     commands::output::Output,
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    out,
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        out,
+    },
 };
 
 const BACKUP_HELP: &str = "\

@@ -17,7 +17,7 @@ use super::{
     as_json, describe, open,
     source::{directory, read},
 };
-use crate::{
+use crate::common::{
     connect::ClusterArgs,
     exit::{Code, Failure, Outcome},
     out,

@@ -20,8 +20,10 @@ use super::{
 };
 use crate::{
     commands::output::{parent, with_suffix},
-    exit::{Failure, Outcome},
-    quote::quote,
+    common::{
+        exit::{Failure, Outcome},
+        quote::quote,
+    },
 };
 
 /// Returns the names of the old data, and of the new data if the exchange takes several steps.

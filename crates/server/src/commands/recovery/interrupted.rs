@@ -10,8 +10,10 @@ use coracle::{incomplete_restore, storage::files::identity};
 use super::exchange::names;
 use crate::{
     commands::output::parent,
-    exit::{Code, Failure, Outcome},
-    quote::{holder, quote},
+    common::{
+        exit::{Code, Failure, Outcome},
+        quote::{holder, quote},
+    },
 };
 
 /// Rejects the start of a new node in a directory whose data an interrupted command was writing. The node would begin with an empty cluster.

@@ -12,10 +12,12 @@ use tokio::sync::mpsc;
 use super::{blocking, source::Source};
 use crate::{
     commands::records::{CollectionWriter, Record, Spool, Written},
-    connect::{self, ClusterArgs},
-    exit::{Code, Failure, Outcome},
-    out,
-    text::count,
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        out,
+        text::count,
+    },
 };
 
 /// Maximum number of keys, and about the maximum size, of one write.

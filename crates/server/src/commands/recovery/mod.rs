@@ -32,7 +32,7 @@ pub(crate) use self::{
     recover::{RecoverArgs, recover},
     restore::{RestoreArgs, restore},
 };
-use crate::{
+use crate::common::{
     exit::{Code, Failure, Outcome, start_code},
     out,
     quote::holder,

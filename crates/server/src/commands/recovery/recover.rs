@@ -23,11 +23,10 @@ use super::{
     open,
     source::directory,
 };
-use crate::{
-    cli::parse,
+use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    out,
+    out, parse,
     quote::rename,
     text,
 };

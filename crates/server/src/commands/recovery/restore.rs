@@ -11,13 +11,14 @@ use super::{
     source::{Source, unreadable},
 };
 use crate::{
-    cli::parse,
     commands::progress,
-    connect::ClusterArgs,
-    exit::{Code, Failure, Outcome},
-    node_state::id,
-    out,
-    quote::quote,
+    common::{
+        connect::ClusterArgs,
+        exit::{Code, Failure, Outcome},
+        node_state::id,
+        out, parse,
+        quote::quote,
+    },
 };
 
 const RESTORE_HELP: &str = "\

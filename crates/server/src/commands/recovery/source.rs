@@ -14,8 +14,10 @@ use coracle::{
 use super::{PIECE_BYTES, open};
 use crate::{
     commands::progress,
-    exit::{Code, Failure, Outcome},
-    input::Input,
+    common::{
+        exit::{Code, Failure, Outcome},
+        input::Input,
+    },
 };
 
 pub(super) struct Source {

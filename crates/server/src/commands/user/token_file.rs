@@ -9,8 +9,10 @@ use std::{
 
 use crate::{
     commands::output::{check_destination, rename, with_suffix},
-    exit::{Code, Failure, Outcome},
-    quote::quote,
+    common::{
+        exit::{Code, Failure, Outcome},
+        quote::quote,
+    },
 };
 
 /// New token in a file with a temporary name. An earlier token at `path` stays there until the cluster has accepted the new one.
