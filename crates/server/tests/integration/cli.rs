@@ -262,10 +262,10 @@ fn single_node_bootstrap_is_logged_once_and_later_peers_are_ignored() {
     let second = log(&[]);
     assert!(!second.contains("alone"), "{second}");
     let third = log(&["--peers", "/ip4/127.0.0.1/tcp/1,/ip4/127.0.0.1/tcp/2"]);
-    let parts = ["--peers is ignored", &storage, "a different --storage", "--join /ip4/127.0.0.1/tcp/"];
+    let parts = ["--peers is ignored", &storage, "another --storage", "--join /ip4/127.0.0.1/tcp/"];
     assert!(parts.iter().all(|part| third.contains(part)), "{third}");
     let fourth = log(&["--join", "/ip4/127.0.0.1/tcp/1"]);
-    assert!(fourth.contains("--join is ignored") && fourth.contains("a different --storage"), "{fourth}");
+    assert!(fourth.contains("--join is ignored") && fourth.contains("another --storage"), "{fourth}");
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn bootstrap_with_a_peer_of_an_existing_cluster_suggests_join() {
     let base = ["serve", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--storage", "memory:"];
     let (code, _, err) = run(&[&base[..], &["--peers", address]].concat());
     let next = format!("--join {address}");
-    assert!(code == 77 && err.contains(&next) && err.contains("a different --storage"), "{code} {err}");
+    assert!(code == 77 && err.contains(&next) && err.contains("another --storage"), "{code} {err}");
 }
 
 #[test]
@@ -371,7 +371,7 @@ fn invalid_directory_or_address_exits_with_74_and_a_hint() {
     for engine in ["file", "sled"] {
         let storage = format!("{engine}:{}", file.path().display());
         let (code, _, err) = run(&["serve", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--storage", &storage]);
-        assert!(code == 74 && err.contains(&format!("{storage} is not a directory")), "{code} {err}");
+        assert!(code == 74 && err.contains(&format!("{storage} is not a writable directory")), "{code} {err}");
     }
     // This address is reserved for documentation, so that no machine has it.
     let elsewhere = ["serve", "/ip4/192.0.2.1/tcp/9490", "--insecure", "--api", "127.0.0.1:0", "--storage", "memory:"];

@@ -127,7 +127,7 @@ fn idle_connections_do_not_exhaust_the_open_files_of_a_node() {
         assert!(output.status.success(), "{output:?}\n{}", node.log());
         assert!(node.open_files() < 250, "{}", node.open_files());
     }
-    assert!(node.ok(&["snapshot"]).contains("up to index"));
+    assert!(node.ok(&["snapshot"]).contains("snapshot taken at index"));
     // Another node joins through the port that has all these open connections.
     let second = Node::start("ulimit -n 256", &["--storage", "memory:", "--join", &node.peers]);
     wait_until("the node is a member", || node.ok(&["members"]).matches("voter").count() == 2);
