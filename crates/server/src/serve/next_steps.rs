@@ -266,7 +266,7 @@ fn not_bootstrapped(refusal: &FoundingRefusal, args: &ServeArgs) -> Steps {
     match refusal {
         FoundingRefusal::NotMember { address, .. } => (
             format!(
-                "If that cluster is left over from an experiment, restart the node at {address} with a different --storage. Otherwise, join it:"
+                "If that cluster is left over from an experiment, restart the node at {address} with another --storage. Otherwise, join it:"
             ),
             vec![args.written.command(&WAYS, &["--join", address])],
         ),
