@@ -2,13 +2,13 @@
 
 use std::fs;
 
-/// Returns the commands of each code block in a section of `docs/operations/maintenance.md`, without comments.
+/// Returns the commands of each code block in a section of `docs/operations/recovery.md`, without comments.
 ///
 /// # Panics
 /// Panics if there is no such section.
 #[track_caller]
 pub fn operations(section: &str) -> Vec<Vec<String>> {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/maintenance.md")).unwrap();
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operations/recovery.md")).unwrap();
     let (_, text) = page.split_once(&format!("\n## {section}\n")).unwrap_or_else(|| panic!("no section {section}"));
     let text = text.split("\n## ").next().unwrap_or_default();
     // Every second part is inside of a block.

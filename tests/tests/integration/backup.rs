@@ -235,7 +235,7 @@ fn lost_majority_is_recovered_with_the_documented_commands() {
     });
     let old = cluster.status(0)["cluster"].clone();
     cluster.kill_all();
-    let (blocks, endpoints) = (docs::operations("Lost majority"), cluster.endpoints());
+    let (blocks, endpoints) = (docs::operations("Recover from quorum loss"), cluster.endpoints());
     let [survivor, others] = &blocks[..] else { panic!("expected two blocks: {blocks:?}") };
     for (index, commands) in [(0, survivor), (1, others), (2, others)] {
         let machine = cluster.nodes[index].data.parent().unwrap().to_owned();
