@@ -46,7 +46,7 @@ function addCard (cluster, number) {
 
 async function load () {
   const response = await fetch(MODULE)
-  if (!response.ok) throw new Error(`${MODULE} is missing. README.md has the command that builds it.`)
+  if (!response.ok) throw new Error(`${MODULE} not found. See README.md for the build command.`)
   const seed = new URLSearchParams(location.search).get('seed')
   return Cluster.load(await response.arrayBuffer(), Number(seed ?? 1))
 }
@@ -70,5 +70,5 @@ try {
     state.news.forEach(line => report(`${line.seconds.toFixed(1)} s: ${line.text}`))
   }, REFRESH_MS)
 } catch (error) {
-  report(`The cluster could not start: ${error.message}`)
+  report(`Failed to start the cluster: ${error.message}`)
 }

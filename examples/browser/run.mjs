@@ -18,12 +18,12 @@ function waitFor (condition, find) {
     const found = find(nodes)
     if (found) return found
     deadline ??= seconds + TIMEOUT_SECONDS
-    assert(seconds < deadline, `not in time: ${condition}`)
+    assert(seconds < deadline, `timed out waiting until ${condition}`)
     cluster.advance(10)
   }
 }
 
-const waitForLeader = () => waitFor('a node leads', nodes => nodes.find(node => node.role === 'leader')).number
+const waitForLeader = () => waitFor('a leader is elected', nodes => nodes.find(node => node.role === 'leader')).number
 
 /** Waits until all running nodes have exactly these values. */
 function waitForValues (expected) {
@@ -43,4 +43,4 @@ waitForValues({ boat: 'coracle', paddle: 'ash' })
 
 cluster.start(first)
 waitForValues({ boat: 'coracle', paddle: 'ash' })
-console.log('All nodes have all values.')
+console.log('All nodes converged on the same values.')

@@ -117,9 +117,9 @@ impl Node {
                     process.raft.handle(now, Input::EntriesRead { request, result: disk.read(from) });
                 }
                 Output::Event(Event::Role { role: Role::Leader, term, .. }) => {
-                    effects.push(Effect::Report(format!("node {} became leader of term {term}", id.0)));
+                    effects.push(Effect::Report(format!("node {} became leader at term {term}", id.0)));
                 }
-                Output::Fatal(error) => effects.push(Effect::Report(format!("node {} has failed: {error}", id.0))),
+                Output::Fatal(error) => effects.push(Effect::Report(format!("node {} failed: {error}", id.0))),
                 Output::Wake { at } => {
                     process.wake = at;
                     return effects;
@@ -175,7 +175,7 @@ impl Process {
         (0..u64::from(count)).filter_map(move |place| {
             let write = self.pending.remove(&(first.0 + place))?;
             Some(match outcome {
-                Outcome::Committed { first_index } => format!("{write} is committed at {}", first_index.plus(place)),
+                Outcome::Committed { first_index } => format!("{write} committed at index {}", first_index.plus(place)),
                 Outcome::Rejected(_) => format!("{write} was rejected by the leader"),
                 Outcome::Unknown => format!("{write} has an unknown outcome, because its leader stepped down"),
             })
