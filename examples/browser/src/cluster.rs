@@ -64,7 +64,7 @@ impl Cluster {
     /// Sets a key at the leader, as a client does. [`Cluster::show`] reports the outcome.
     pub fn write(&mut self, key: &str, value: &str) {
         if key.is_empty() || key.len().max(value.len()) > TEXT_BYTES_MAX {
-            return self.report(format!("keys must be 1 to {TEXT_BYTES_MAX} bytes, and values at most {TEXT_BYTES_MAX}"));
+            return self.report(format!("keys must be 1 to {TEXT_BYTES_MAX} bytes, values at most {TEXT_BYTES_MAX}"));
         }
         // A node that has lost its majority may still lead an earlier term.
         let leader = self.nodes.iter_mut().filter(|node| node.led_term().is_some()).max_by_key(|node| node.led_term());
