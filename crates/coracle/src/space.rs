@@ -152,6 +152,11 @@ impl DiskUsage {
 }
 
 impl Node {
+    /// Returns the node's data directory, or `None` if its store has none.
+    pub fn data_dir(&self) -> Option<&Path> {
+        self.space.directory.as_deref()
+    }
+
     /// Returns the size of the data that this node has applied, and the quota. Returns `None` before cluster format 5, and for a custom state machine.
     pub fn data_size(&self) -> Option<DataSize> {
         self.space.data_size()

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use coracle_level::{
     Error, KeyRange, Kv, Level, OrderedWriter, Outcome, ReadAt, Sessions, Transaction, User, UserId, WriteRequest,
 };
+use coracle_listener::Slots;
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -31,6 +32,8 @@ pub(crate) const MESSAGES_MAX: usize = 500;
 const LARGE_READS_MAX: usize = 4;
 /// Difference from which on a new distance between the Unix time and the log's time replaces the earlier one, in milliseconds.
 const CLOCK_MILLIS: u64 = 500;
+/// Idle time after which a connection can be evicted. Its client reconnects when it needs to.
+const IDLE_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// Maximum number of users whose session pools are remembered: twice as many as a store can have, because removed users stay.
 const POOLS_MAX: usize = 20_000;
@@ -58,8 +61,8 @@ pub(crate) struct Shared {
     /// Clients that wait for lists.
     pub(crate) waiting: Waiting,
     pub(crate) started: Instant,
-    /// Number of open connections.
-    pub(crate) connections: AtomicUsize,
+    /// Open connections.
+    pub(crate) slots: Slots,
     /// Number of connections since the start. The last one has this number as its ID.
     pub(crate) connections_total: AtomicU64,
     /// Number of requests since the start.
@@ -79,7 +82,7 @@ pub(crate) struct Shared {
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Node").field("connections", &self.connections).finish_non_exhaustive()
+        f.debug_struct("Node").field("connections", &self.slots.connections()).finish_non_exhaustive()
     }
 }
 
@@ -98,12 +101,12 @@ impl Node {
         let shared = Shared {
             hub: Arc::new(Hub::new(Level::new(kv.clone()), scheduler.clone())),
             scheduler,
+            slots: Slots::new("Redis", options.connections_max, IDLE_TIME_MIN),
             options,
             cursors: Arc::default(),
             scripts: Scripts::default(),
             waiting: Waiting::default(),
             started: Instant::now(),
-            connections: AtomicUsize::new(0),
             connections_total: AtomicU64::new(0),
             requests_total: AtomicU64::new(0),
             buffer_bytes: AtomicUsize::new(0),

@@ -3,13 +3,17 @@
 mod admin;
 mod auth;
 mod dashboard;
+mod error;
 mod grpc;
 mod listener;
 mod redis;
 mod server;
 mod text;
 
-pub use self::server::{Builder, Error, Listeners, Port, Server};
+pub use self::{
+    error::{Error, Port},
+    server::{Builder, Listeners, Server},
+};
 
 /// Code shared with the `coracle` binary. Not part of the public API: it can change in any release.
 #[doc(hidden)]
@@ -17,7 +21,7 @@ pub mod internal {
     pub use crate::{
         admin::{node_state, rates},
         auth::{recovery::RecoveryToken, secret::new_token},
-        grpc::REJECTIONS_MAX,
+        listener::open_files,
     };
 
     /// Text notation for bytes.

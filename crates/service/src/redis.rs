@@ -1,6 +1,6 @@
 //! The port for Redis clients.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use coracle::{
     Node,
@@ -20,21 +20,16 @@ use crate::{
 
 /// Port for Redis clients. It rejects them until the node is ready.
 pub(crate) struct RedisPort {
-    pub(crate) address: SocketAddr,
     node: oneshot::Sender<(Node, AccessControl)>,
     task: ServingTask,
 }
 
 impl RedisPort {
     /// Accepts connections from now on.
-    pub(crate) fn open(
-        (listener, address): (TcpListener, SocketAddr),
-        security: &PortSecurity,
-        connections_max: usize,
-    ) -> RedisPort {
+    pub(crate) fn open(listener: TcpListener, security: &PortSecurity, connections_max: usize) -> RedisPort {
         let ((node, ready), security) = (oneshot::channel(), security.clone());
         let task = ServingTask::start(|stop| serve(listener, security, ready, stop, connections_max));
-        RedisPort { address, node, task }
+        RedisPort { node, task }
     }
 
     /// Serves the data of a node from now on.

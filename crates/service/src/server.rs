@@ -1,219 +1,329 @@
 //! Binds the client ports and serves a node on them.
 
-use std::{fmt, io, net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, fmt, io, net::SocketAddr, sync::Arc};
 
 #[cfg(feature = "tls")]
 use coracle::transport::tls::Tls;
 use coracle::{BootstrapControl, Node};
-use tokio::net::TcpListener;
+use futures_util::future::{join_all, select_all};
+use tokio::{net::TcpListener, task::JoinSet};
 
 use crate::{
-    admin::{LocalNode, SetLogLevel, resources::ResourceMonitor},
+    Error, Port,
+    admin::{LocalNode, SetLogLevel},
     auth::AccessControl,
     dashboard::HttpPort,
     grpc::{self, ApiLimits},
-    listener::{self, PortSecurity, ServingTask},
+    listener::{PortSecurity, ServingTask, open_files},
     redis::RedisPort,
 };
 
-/// One of the client ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Port {
-    /// The gRPC API.
-    Grpc,
-    /// The Redis protocol.
-    Redis,
-    /// Metrics, health checks and the dashboard.
-    Http,
-}
-
-impl fmt::Display for Port {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Port::Grpc => "gRPC",
-            Port::Redis => "Redis",
-            Port::Http => "HTTP",
-        })
-    }
-}
-
-/// Error starting a server.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// A port could not be bound.
-    #[error("cannot listen for {port} clients on {address}: {source}")]
-    Bind {
-        /// The port.
-        port: Port,
-        /// The requested address.
-        address: SocketAddr,
-        /// The operating system's error.
-        source: io::Error,
-    },
-    /// Another system call failed.
-    #[error("cannot start the server: {0}")]
-    Io(#[from] io::Error),
-}
-
-/// Configures a [`Server`].
+/// Configures a [`Server`]. Created by [`Server::builder`].
+///
+/// Every port is off until it is given an address, such as `"127.0.0.1:9590"` or a [`SocketAddr`]. Port 0 picks a free
+/// port, which [`Server::address`] returns.
+#[must_use = "call serve() or bind() to open the ports"]
 pub struct Builder {
-    grpc: SocketAddr,
-    redis: Option<SocketAddr>,
-    http: Option<SocketAddr>,
+    ports: BTreeMap<Port, String>,
     security: PortSecurity,
-    limits: ApiLimits,
+    connections_max: Option<usize>,
     advertised: Option<String>,
-    directory: Option<PathBuf>,
+    not_ready_message: String,
     set_log_level: Option<SetLogLevel>,
 }
 
 impl Builder {
-    /// Serves Redis clients on `address`.
-    pub fn redis(self, address: Option<SocketAddr>) -> Builder {
-        Builder { redis: address, ..self }
+    /// Serves the gRPC API on `address`, for the `coracle` CLI, `coracle-client` and other gRPC clients.
+    pub fn grpc(self, address: impl ToString) -> Builder {
+        self.port(Port::Grpc, &address)
     }
 
-    /// Serves metrics and the dashboard on `address`.
-    pub fn http(self, address: Option<SocketAddr>) -> Builder {
-        Builder { http: address, ..self }
+    /// Serves the Redis protocol on `address`.
+    pub fn redis(self, address: impl ToString) -> Builder {
+        self.port(Port::Redis, &address)
     }
 
-    /// Requires TLS on all ports.
+    /// Serves Prometheus metrics, health checks and the dashboard on `address`.
+    pub fn http(self, address: impl ToString) -> Builder {
+        self.port(Port::Http, &address)
+    }
+
+    fn port(mut self, port: Port, address: &dyn ToString) -> Builder {
+        self.ports.insert(port, address.to_string());
+        self
+    }
+
+    /// Requires TLS on every port. Only health checks are still answered in plaintext.
+    ///
+    /// Clients can authenticate with a certificate signed by the same CA. Peer connections are configured separately,
+    /// with [`coracle::Builder::tls`].
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: Tls) -> Builder {
         self.security.tls = Some(tls);
         self
     }
 
-    /// Trusts clients on other hosts while the cluster has no users.
+    /// Trusts the network, like `coracle serve --insecure`. Off by default.
+    ///
+    /// This allows plaintext on non-loopback addresses. Until the cluster has users, it also gives **every client full
+    /// access**, with or without TLS.
     pub fn insecure(mut self, insecure: bool) -> Builder {
         self.security.trusts_network = insecure;
         self
     }
 
-    /// Limits the connections per port.
-    pub fn connections_max(mut self, connections_max: usize) -> Builder {
-        self.limits.connections_max = connections_max;
-        self
+    /// Sets the `host:port` at which clients reach the gRPC port, if that is not its listen address: behind NAT, or
+    /// when listening on `0.0.0.0`.
+    ///
+    /// [`Listeners::configure`] passes it to the node, and the dashboard accepts its host name.
+    pub fn advertise(self, address: impl ToString) -> Builder {
+        Builder { advertised: Some(address.to_string()), ..self }
     }
 
-    /// Sets the address that clients use to reach the gRPC port.
-    pub fn advertise(self, advertised: Option<String>) -> Builder {
-        Builder { advertised, ..self }
+    /// Limits the connections per port. At the limit, a new client replaces an idle connection or is rejected.
+    ///
+    /// By default, the ports share the file descriptors that the node does not need, up to 4,096 connections each.
+    /// Lower it if your application needs many descriptors itself. The HTTP port never takes more than 256.
+    pub fn connections_max(self, connections_max: usize) -> Builder {
+        Builder { connections_max: Some(connections_max), ..self }
     }
 
-    /// Sets the node's data directory.
-    pub fn data_dir(self, directory: Option<PathBuf>) -> Builder {
-        Builder { directory, ..self }
+    /// Sets what gRPC clients are told between [`bind`](Self::bind) and [`Listeners::serve`]. Defaults to "this node is
+    /// starting".
+    pub fn not_ready_message(self, message: impl Into<String>) -> Builder {
+        Builder { not_ready_message: message.into(), ..self }
     }
 
-    /// Handles requests to change the log level.
+    /// Handles `coracle log-level`, which is refused by default.
+    ///
+    /// `set` receives a filter such as `info,coracle_node=debug`, and returns an error message if it is invalid.
     pub fn on_log_level(self, set: impl Fn(&str) -> Result<(), String> + Send + Sync + 'static) -> Builder {
         Builder { set_log_level: Some(Arc::new(set)), ..self }
     }
 
-    /// Binds the ports. They reject requests with `reason` until the node is ready.
-    pub fn bind(self, reason: &'static str, control: BootstrapControl) -> Result<Listeners, Error> {
-        let (listener, address) = bind(Port::Grpc, self.grpc)?;
-        let (security, limits) = (self.security.clone(), self.limits);
-        let redis = self.redis.map(|address| bind(Port::Redis, address)).transpose()?;
-        let redis = redis.map(|listener| RedisPort::open(listener, &security, limits.connections_max));
-        let http = self.http.map(|address| bind(Port::Http, address)).transpose()?;
-        let http = http.map(|bound| HttpPort::open(bound, &security, limits.connections_max, self.advertised.clone()));
-        let listener = listener.into_std()?;
-        let later = TcpListener::from_std(listener.try_clone()?)?;
-        let listener = TcpListener::from_std(listener)?;
-        let not_ready = ServingTask::start(move |stop| async move {
-            grpc::reject_requests(listener, &security, reason, control, limits, stop).await;
-        });
-        Ok(Listeners { builder: self, grpc: (later, address), not_ready, redis, http })
+    /// Binds the ports and serves a running node. Shorthand for [`bind`](Self::bind) and [`Listeners::serve`].
+    ///
+    /// Build the node with [`client_address`](coracle::Builder::client_address) set to the gRPC address, so that clients
+    /// of other members can find it.
+    ///
+    /// # Errors
+    /// As for [`bind`](Self::bind).
+    pub async fn serve(self, node: &Node) -> Result<Server, Error> {
+        self.bind().await?.serve(node).await
+    }
+
+    /// Binds the ports before the node has started.
+    ///
+    /// # Errors
+    /// Fails if no port is configured, an address is invalid or in use, or a port would accept plaintext from other
+    /// hosts without [`insecure`](Self::insecure).
+    pub async fn bind(self) -> Result<Listeners, Error> {
+        let (mut addresses, mut listeners) = (BTreeMap::new(), BTreeMap::new());
+        for (port, address) in self.checked_addresses()? {
+            let failed = |source| Error::Bind { port, address, source };
+            let listener = coracle_listener::bind(address).map_err(failed)?;
+            addresses.insert(port, listener.local_addr().map_err(failed)?);
+            listeners.insert(port, listener);
+        }
+        let connections_max = self.connections_max.unwrap_or(open_files::default_connections_max(listeners.len()));
+        let (security, control) = (&self.security, BootstrapControl::default());
+        let mut take = |port| listeners.remove(&port);
+        let grpc = take(Port::Grpc).map(|listener| GrpcPort::open(listener, &self, connections_max, &control));
+        Ok(Listeners {
+            grpc: grpc.transpose()?,
+            redis: take(Port::Redis).map(|listener| RedisPort::open(listener, security, connections_max)),
+            http: take(Port::Http).map(|listener| HttpPort::open(listener, security, connections_max)),
+            addresses,
+            control,
+            advertised: self.advertised,
+            set_log_level: self.set_log_level,
+        })
+    }
+
+    fn checked_addresses(&self) -> Result<Vec<(Port, SocketAddr)>, Error> {
+        if self.ports.is_empty() {
+            return Err(Error::NoPorts);
+        }
+        let check = |(&port, text): (&Port, &String)| match text.parse() {
+            Ok(address) if self.security.allows(address) => Ok((port, address)),
+            Ok(address) => Err(Error::Plaintext { port, address }),
+            Err(_) => Err(Error::InvalidAddress { port, address: text.clone() }),
+        };
+        self.ports.iter().map(check).collect()
     }
 }
 
-fn bind(port: Port, address: SocketAddr) -> Result<(TcpListener, SocketAddr), Error> {
-    let bound = listener::bind(address).and_then(|listener| listener.local_addr().map(|address| (listener, address)));
-    bound.map_err(|source| Error::Bind { port, address, source })
+/// The gRPC port before the node has started.
+struct GrpcPort {
+    not_ready: ServingTask,
+    /// A second handle to the socket, so that clients queue up instead of being refused during the handover.
+    listener: TcpListener,
+    security: PortSecurity,
+    limits: ApiLimits,
 }
 
-/// Bound ports that wait for a node.
+impl GrpcPort {
+    fn open(
+        listener: TcpListener,
+        builder: &Builder,
+        connections_max: usize,
+        control: &BootstrapControl,
+    ) -> io::Result<GrpcPort> {
+        let limits = ApiLimits { connections_max, ..ApiLimits::default() };
+        let listener = listener.into_std()?;
+        let (first, listener) = (TcpListener::from_std(listener.try_clone()?)?, TcpListener::from_std(listener)?);
+        let (security, message, control) =
+            (builder.security.clone(), builder.not_ready_message.clone(), control.clone());
+        let not_ready = ServingTask::start(move |stop| async move {
+            grpc::reject_requests(first, &security, &message, control, limits, stop).await;
+        });
+        Ok(GrpcPort { not_ready, listener, security: builder.security.clone(), limits })
+    }
+
+    async fn start(self, local: Arc<LocalNode>, access: AccessControl) -> ServingTask {
+        let GrpcPort { not_ready, listener, security, limits } = self;
+        not_ready.stop().await;
+        ServingTask::start(move |stop| async move {
+            grpc::serve(listener, &security, access, local, limits, stop).await;
+        })
+    }
+}
+
+/// Bound ports that are waiting for their node. Created by [`Builder::bind`].
+///
+/// Building a node can take a long time, because a new cluster waits for all of its peers. Meanwhile, the ports answer
+/// liveness probes and `coracle bootstrap`, and tell other clients to retry.
+#[must_use = "dropping the listeners closes the ports"]
 pub struct Listeners {
-    builder: Builder,
-    grpc: (TcpListener, SocketAddr),
-    not_ready: ServingTask,
+    addresses: BTreeMap<Port, SocketAddr>,
+    grpc: Option<GrpcPort>,
     redis: Option<RedisPort>,
     http: Option<HttpPort>,
+    control: BootstrapControl,
+    advertised: Option<String>,
+    set_log_level: Option<SetLogLevel>,
 }
 
 impl Listeners {
-    /// Returns the address of the gRPC port.
-    pub fn grpc_address(&self) -> SocketAddr {
-        self.grpc.1
+    /// Returns the address that `port` is bound to, or `None` if it is off.
+    pub fn address(&self, port: Port) -> Option<SocketAddr> {
+        self.addresses.get(&port).copied()
     }
 
-    /// Starts serving `node`.
+    /// Sets a node's [client address](coracle::Builder::client_address) to the gRPC port, and lets `coracle bootstrap`
+    /// inspect its bootstrap.
+    ///
+    /// A wildcard address such as `0.0.0.0` is of no use to clients, so it needs [`Builder::advertise`].
+    pub fn configure(&self, node: coracle::Builder) -> coracle::Builder {
+        let node = node.bootstrap_control(self.control.clone());
+        let bound = self.address(Port::Grpc).filter(|address| !address.ip().is_unspecified());
+        match self.advertised.clone().or(bound.map(|address| address.to_string())) {
+            Some(address) => node.client_address(address),
+            None => node,
+        }
+    }
+
+    /// Returns the bootstrap control that [`configure`](Self::configure) gives to the node.
+    pub fn bootstrap_control(&self) -> &BootstrapControl {
+        &self.control
+    }
+
+    /// Starts serving `node` on the current tokio runtime.
+    ///
+    /// This replaces any handler set with `Node::answer_members`: servers use it to forward admin requests to the
+    /// leader.
+    ///
+    /// # Errors
+    /// Fails if the system's random number generator does.
     pub async fn serve(self, node: &Node) -> Result<Server, Error> {
-        let Listeners { builder, grpc: (listener, _), not_ready, redis, mut http } = self;
-        let Builder { security, limits, directory, set_log_level, .. } = builder;
-        not_ready.stop().await;
-        let access = AccessControl::new(node.kv(), directory.as_deref())?;
-        let resources = ResourceMonitor::new(directory.as_deref());
-        let local = LocalNode { node: node.clone(), resources, set_log_level };
-        local.answer_members();
-        http.iter_mut().for_each(|port| port.start(&local, &access));
-        let redis = redis.map(|port| (port.address, port.start(node, &access)));
-        let grpc = ServingTask::start(move |stop| async move {
-            grpc::serve(listener, &security, access, Arc::new(local), limits, stop).await;
-        });
-        Ok(Server { grpc, redis, http })
+        let access = AccessControl::new(node.kv(), node.data_dir())?;
+        let local = LocalNode::start(node.clone(), self.set_log_level);
+        let (mut ports, mut feed) = (Vec::new(), JoinSet::new());
+        if let Some(port) = self.http {
+            ports.push((Port::Http, port.start(&local, &access, self.advertised.as_deref(), &mut feed)));
+        }
+        if let Some(port) = self.redis {
+            ports.push((Port::Redis, port.start(node, &access)));
+        }
+        if let Some(port) = self.grpc {
+            if node.status().members.iter().any(|member| member.is_self && member.client_address.is_empty()) {
+                tracing::warn!(
+                    "this node joined its cluster without a client address, so clients cannot discover it; list it in their endpoints"
+                );
+            }
+            ports.push((Port::Grpc, port.start(Arc::clone(&local), access).await));
+        }
+        Ok(Server { addresses: self.addresses, ports, feed, _local: local })
     }
 }
 
-/// Serves a node to clients.
+/// Serves a node to clients, as `coracle serve` does.
+///
+/// The server keeps its node running. Dropping it closes all connections at once; [`shutdown`](Self::shutdown) drains
+/// them first.
+#[must_use = "dropping the server closes its ports"]
 pub struct Server {
-    grpc: ServingTask,
-    redis: Option<(SocketAddr, ServingTask)>,
-    http: Option<HttpPort>,
+    addresses: BTreeMap<Port, SocketAddr>,
+    /// Never empty.
+    ports: Vec<(Port, ServingTask)>,
+    /// Tasks that update the dashboard.
+    feed: JoinSet<()>,
+    /// Answers other members for as long as it exists.
+    _local: Arc<LocalNode>,
 }
 
 impl Server {
-    /// Returns a builder for a server with a gRPC port.
-    pub fn builder(grpc: SocketAddr) -> Builder {
-        let (security, limits) = (PortSecurity::plaintext(false), ApiLimits::default());
+    /// Returns a builder with all ports off.
+    pub fn builder() -> Builder {
         Builder {
-            grpc,
-            redis: None,
-            http: None,
-            security,
-            limits,
+            ports: BTreeMap::new(),
+            security: PortSecurity::plaintext(false),
+            connections_max: None,
             advertised: None,
-            directory: None,
+            not_ready_message: "this node is starting".to_owned(),
             set_log_level: None,
         }
     }
 
-    /// Returns the address of the Redis port.
-    pub fn redis_address(&self) -> Option<SocketAddr> {
-        self.redis.as_ref().map(|(address, _)| *address)
+    /// Returns the address that `port` is bound to, or `None` if it is off.
+    pub fn address(&self, port: Port) -> Option<SocketAddr> {
+        self.addresses.get(&port).copied()
     }
 
-    /// Returns the address of the HTTP port.
-    pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http.as_ref().map(|port| port.address)
+    /// Waits until a port stops unexpectedly, which takes a panic. Cancel safe.
+    ///
+    /// The server outlives a node that has stopped, and reports it in its health checks. Use `Node::stopped` to wait
+    /// for that.
+    pub async fn failed(&mut self) -> Error {
+        let failures = self.ports.iter_mut().map(|(port, task)| {
+            Box::pin(async move { Error::Stopped { port: *port, reason: task.failed().await.to_string() } })
+        });
+        select_all(failures).await.0
     }
 
-    /// Waits until the gRPC port fails, and returns the reason.
-    pub async fn failed(&mut self) -> String {
-        self.grpc.ended().await
+    /// Closes the ports, and gives gRPC and Redis requests in flight two seconds to finish.
+    ///
+    /// The node keeps running; shut it down afterwards.
+    pub async fn shutdown(mut self) {
+        join_all(self.ports.into_iter().map(|(_, task)| task.stop())).await;
+        self.feed.shutdown().await;
     }
+}
 
-    /// Stops accepting connections and waits for requests in flight.
-    pub async fn shutdown(self) {
-        let redis = async {
-            if let Some((_, redis)) = self.redis {
-                redis.stop().await;
-            }
-        };
-        tokio::join!(self.grpc.stop(), redis);
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder").field("ports", &self.ports).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Listeners {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Listeners").field("addresses", &self.addresses).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").field("addresses", &self.addresses).finish_non_exhaustive()
     }
 }

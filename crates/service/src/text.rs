@@ -114,14 +114,9 @@ pub fn bytes(text: &str) -> Bytes {
 
 /// Returns the byte of the escape at the beginning of `text`, if there is one.
 fn escape(text: &[u8]) -> Option<u8> {
-    from_hex(text.strip_prefix(br"\x")?.get(..2)?)
-}
-
-/// Returns the byte with these two hexadecimal digits.
-pub(crate) fn from_hex(digits: &[u8]) -> Option<u8> {
-    let [high, low] = digits else { return None };
-    let digit = |digit: &u8| char::from(*digit).to_digit(16);
-    u8::try_from(digit(high)? << 4 | digit(low)?).ok()
+    let mut byte = [0];
+    hex::decode_to_slice(text.strip_prefix(br"\x")?.get(..2)?, &mut byte).ok()?;
+    Some(byte[0])
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ fn settings(node: &Node) -> [(&'static str, String); 10] {
         ("maxmemory-policy", "noeviction".to_owned()),
         ("notify-keyspace-events", "AKE".to_owned()),
         ("save", String::new()),
-        ("tcp-keepalive", crate::server::KEEPALIVE.as_secs().to_string()),
+        ("tcp-keepalive", coracle_listener::KEEPALIVE.as_secs().to_string()),
         ("timeout", "0".to_owned()),
     ]
 }
@@ -177,7 +177,7 @@ fn sections(node: &Node) -> [(&'static str, Fields); 6] {
         ("uptime_in_days", (uptime / 86_400).to_string()),
     ];
     let clients = vec![
-        ("connected_clients", node.connections.load(Ordering::Relaxed).to_string()),
+        ("connected_clients", node.slots.connections().to_string()),
         ("maxclients", node.options.connections_max.to_string()),
     ];
     let persistence = vec![("loading", "0".to_owned()), ("aof_enabled", "1".to_owned())];

@@ -3,9 +3,9 @@
 mod flow;
 mod login;
 mod session;
-mod slots;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 use std::{
     future::poll_fn,
@@ -24,8 +24,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-pub(crate) use self::slots::Slots;
-use self::{flow::Flow, session::Session, slots::Slot};
+use self::{flow::Flow, session::Session, usage::Usage};
 use crate::{
     access::Login,
     command::{self, Arguments, SessionCommand},
@@ -78,7 +77,7 @@ pub(crate) struct Connection<S> {
     input_closed: Option<Instant>,
     /// Whether no further command is executed.
     is_closing: bool,
-    slot: Slot,
+    pub(crate) usage: Arc<Usage>,
     /// Size of the buffers, as the node has counted it.
     counted_bytes: usize,
 }
@@ -97,7 +96,7 @@ impl<S> Drop for Connection<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    pub(crate) fn new(stream: S, login: Option<Box<dyn Login>>, node: Arc<Node>, slots: &Arc<Slots>) -> Connection<S> {
+    pub(crate) fn new(stream: S, login: Option<Box<dyn Login>>, node: &Node) -> Connection<S> {
         let id = node.connections_total.fetch_add(1, Ordering::Relaxed) + 1;
         let node = Arc::new(node.for_connection());
         let mut connection = Connection {
@@ -116,7 +115,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             mailbox: None,
             input_closed: None,
             is_closing: false,
-            slot: slots.occupy(id),
+            usage: Arc::new(Usage::new()),
             counted_bytes: 0,
         };
         connection.log_out();
@@ -150,15 +149,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let is_done = self.is_closing || self.input_closed.is_some() && self.waiting.is_none() && !was_full;
             if is_done && self.flow.is_empty() {
                 // The client may have closed the connection already.
-                let _ = within_limit(&self.slot, true, self.stream.shutdown()).await;
+                let _ = within_limit(&self.usage, true, self.stream.shutdown()).await;
                 return Ok(());
             }
             // Other commands may be able to start now, and nothing else would wake the connection for them.
             if has_progress || was_full && self.has_room() {
-                self.slot.record_progress(false);
+                self.usage.record_progress(false);
                 continue;
             }
-            self.slot.record_progress(self.flow.is_idle() && !self.is_subscribed());
+            self.usage.record_progress(self.flow.is_idle() && !self.is_subscribed());
             self.count_buffers()?;
             if self.flow.is_empty() {
                 cpu::settle();
@@ -169,7 +168,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 poll_fn(|cx| self.poll_event(cx)).await?;
             }
             // Some commands do not use the flow.
-            self.slot.record_progress(false);
+            self.usage.record_progress(false);
         }
     }
 
@@ -270,7 +269,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let mut written = 0;
             while written < self.output.len() {
                 let (is_idle, write) = (self.flow.is_idle(), self.stream.write(&self.output[written..]));
-                match within_limit(&self.slot, is_idle, beside(&mut self.flow, write)).await? {
+                match within_limit(&self.usage, is_idle, beside(&mut self.flow, write)).await? {
                     Some(0) => return Err(io::ErrorKind::WriteZero.into()),
                     Some(bytes) => written += bytes,
                     None => {
@@ -281,7 +280,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             // TLS may have kept a part.
             let is_idle = self.flow.is_idle();
-            while within_limit(&self.slot, is_idle, beside(&mut self.flow, self.stream.flush())).await?.is_none() {
+            while within_limit(&self.usage, is_idle, beside(&mut self.flow, self.stream.flush())).await?.is_none() {
                 has_progress = true;
                 self.count_buffers()?;
             }
@@ -307,12 +306,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if bytes == before {
             return Ok(());
         }
-        self.slot.record_bytes(bytes);
+        self.usage.record_bytes(bytes);
         let others = self.node.buffer_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.node.buffer_bytes.fetch_sub(before, Ordering::Relaxed);
         let is_over_limit = bytes > 2 * KEPT_BYTES && others - before + bytes > BUFFERS_MAX;
         // A client that does not read its replies must not take the room of all others.
-        if is_over_limit && !self.slot.free_buffers(2 * KEPT_BYTES) {
+        if is_over_limit && !self.node.slots.evict_largest(2 * KEPT_BYTES) {
             return Err(io::Error::other("the buffers of all connections have reached their limit"));
         }
         Ok(())
@@ -337,7 +336,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 is_ready = true;
             }
         }
-        if !self.is_closing && self.slot.poll_end(cx).is_ready() {
+        if !self.is_closing && self.usage.poll_end(cx).is_ready() {
             self.is_closing = true;
             is_ready = true;
         }
@@ -391,16 +390,16 @@ async fn beside<T>(flow: &mut Flow, write: impl Future<Output = io::Result<T>>) 
 }
 
 /// Waits until the client has accepted data, within a limit. Meanwhile, an idle connection can be closed for others.
-async fn within_limit<T>(slot: &Slot, is_idle: bool, write: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn within_limit<T>(usage: &Usage, is_idle: bool, write: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let mut write = pin!(write);
     // Most writes need no timer, because the socket has room.
     if let Poll::Ready(written) = poll_fn(|cx| Poll::Ready(write.as_mut().poll(cx))).await {
         return written;
     }
-    slot.record_progress(is_idle);
+    usage.record_progress(is_idle);
     tokio::select! {
         written = timeout(WRITE_TIMEOUT, write) => written.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
-        () = poll_fn(|cx| slot.poll_giving_way(cx)) => {
+        () = poll_fn(|cx| usage.poll_evicted(cx)) => {
             Err(io::Error::other("the client does not read its replies, and others need the room"))
         }
     }

@@ -3,26 +3,27 @@
 use std::{sync::atomic::AtomicBool, thread};
 
 use coracle_level::MemoryKv;
+use coracle_listener::Activity;
 use futures_util::FutureExt;
 use tokio::{
     io::{DuplexStream, duplex},
-    time::advance,
+    time::sleep,
 };
 
 use super::*;
 use crate::{Options, pubsub::Topic};
 
 /// Returns a client, and its connection with a new node. Each direction has room for `buffer` bytes.
-fn connect(slots: &Arc<Slots>, buffer: usize) -> (DuplexStream, Connection<DuplexStream>) {
+fn connect(buffer: usize) -> (DuplexStream, Connection<DuplexStream>) {
     let node = Arc::new(Node::new(Arc::new(MemoryKv::new()), Options::default()));
     let (client, stream) = duplex(buffer);
-    (client, Connection::new(stream, None, node, slots))
+    (client, Connection::new(stream, None, &node))
 }
 
 #[tokio::test]
 async fn long_pipeline_lets_other_connections_run() {
     const REQUESTS: usize = 5000;
-    let (mut client, connection) = connect(&Arc::default(), 1 << 20);
+    let (mut client, connection) = connect(1 << 20);
     client.write_all("PING\r\n".repeat(REQUESTS).as_bytes()).await.unwrap();
     let node = connection.node.clone();
     let mut running = pin!(connection.run());
@@ -39,13 +40,14 @@ async fn long_pipeline_lets_other_connections_run() {
 
 #[tokio::test(start_paused = true)]
 async fn client_that_does_not_read_its_replies_gives_way() {
-    let slots = Arc::default();
-    let (mut client, connection) = connect(&slots, 64);
+    let (mut client, connection) = connect(64);
+    let usage = connection.usage.clone();
     let running = tokio::spawn(connection.run());
     client.write_all(format!("ECHO {}\r\n", "x".repeat(1000)).as_bytes()).await.unwrap();
-    while !slots.close_idle() {
-        advance(Duration::from_secs(5)).await;
-    }
+    // The paused clock advances only once the connection is stuck in its write.
+    sleep(Duration::from_secs(5)).await;
+    assert!(usage.idle_since().is_some());
+    usage.evict();
     let error = running.await.unwrap().unwrap_err();
     assert!(error.to_string().contains("does not read its replies"), "{error}");
 }
@@ -56,7 +58,7 @@ async fn is_offloaded(node: &Arc<Node>, requests: &[u8]) -> bool {
     client.write_all(requests).await.unwrap();
     client.shutdown().await.unwrap();
     let (runtime, offloaded) = (thread::current().id(), Arc::new(AtomicBool::new(false)));
-    let mut running = Box::pin(Connection::new(stream, None, node.clone(), &Arc::default()).run());
+    let mut running = Box::pin(Connection::new(stream, None, node).run());
     let seen = offloaded.clone();
     let task = poll_fn(move |cx| {
         seen.fetch_or(thread::current().id() != runtime, Ordering::Relaxed);

@@ -48,23 +48,14 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     }
     watch_log_level(&args, reload)?;
     let manager = ServiceManager::connect();
-    let ports = 1 + usize::from(args.redis.is_some()) + usize::from(args.http.is_some());
-    let connections_max = open_files::clients_max(args.addresses.len(), ports)?;
+    let server = server(&args)?;
     let mut shutdown = ShutdownRequest::watch(args.exit_with_stdin)?;
-    let server = Server::builder(args.api)
-        .redis(args.redis)
-        .http(args.http)
-        .insecure(args.insecure)
-        .connections_max(connections_max)
-        .advertise(args.advertise_api.clone())
-        .data_dir(args.directory().map(Into::into))
-        .on_log_level(log::set_level);
     let builder = Node::builder();
     #[cfg(feature = "tls")]
     let (builder, server) = tls::load(&args, builder, server)?;
-    let control = BootstrapControl::default();
-    let listeners = server.bind(not_ready_reason(&args), control.clone()).map_err(|error| failed(error, &args))?;
-    let api = listeners.grpc_address();
+    let listeners = server.bind().await.map_err(|error| failed(error, &args))?;
+    let (builder, control) = (listeners.configure(builder), listeners.bootstrap_control());
+    let api = listeners.address(Port::Grpc).unwrap_or(args.api);
     let discovery = start_discovery(&args)?;
     let node = tokio::select! {
         node = start(builder, &args, api, log_entries_kept, control, discovery.as_ref()) => node?,
@@ -75,7 +66,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     };
     let mut server = listeners.serve(&node).await.map_err(|error| failed(error, &args))?;
     warn_of_peers(&args, &node);
-    let optional = [("redis", server.redis_address()), ("http", server.http_address())];
+    let optional = [("redis", server.address(Port::Redis)), ("http", server.address(Port::Http))];
     out::result(cluster, ready_json(&node, api, optional), ready(&node, api, optional))?;
     manager.report("READY=1");
     warn_of_durability(&args, &node.status());
@@ -116,14 +107,37 @@ fn watch_log_level(args: &ServeArgs, reload: Reload) -> Outcome {
     Ok(())
 }
 
+/// Configures the client ports.
+fn server(args: &ServeArgs) -> Outcome<coracle_service::Builder> {
+    let ports = 1 + usize::from(args.redis.is_some()) + usize::from(args.http.is_some());
+    let mut server = Server::builder()
+        .grpc(args.api)
+        .insecure(args.insecure)
+        .connections_max(open_files::clients_max(args.addresses.len(), ports)?)
+        .not_ready_message(not_ready_reason(args))
+        .on_log_level(log::set_level);
+    if let Some(address) = args.redis {
+        server = server.redis(address);
+    }
+    if let Some(address) = args.http {
+        server = server.http(address);
+    }
+    if let Some(address) = &args.advertise_api {
+        server = server.advertise(address);
+    }
+    Ok(server)
+}
+
 fn failed(error: coracle_service::Error, args: &ServeArgs) -> Failure {
-    let coracle_service::Error::Bind { port, address, source } = error else {
-        return Failure::new(Code::Io, error.to_string());
+    let (port, address, source) = match error {
+        coracle_service::Error::Bind { port, address, source } => (port, address, source),
+        coracle_service::Error::Io(_) => return Failure::new(Code::Io, error.to_string()),
+        _ => return Failure::new(Code::Internal, error.to_string()),
     };
     let (option, clients) = match port {
-        Port::Grpc => ("api", "clients"),
         Port::Redis => ("redis", "Redis clients"),
         Port::Http => ("http", "HTTP"),
+        _ => ("api", "clients"),
     };
     failure::from_listen_error(&source, args, option, clients, address)
 }
@@ -144,11 +158,10 @@ async fn start(
     args: &ServeArgs,
     api: SocketAddr,
     log_entries_kept: u64,
-    control: BootstrapControl,
+    control: &BootstrapControl,
     discovery: Option<&Discovery>,
 ) -> Outcome<Node> {
     let mut builder = builder
-        .bootstrap_control(control.clone())
         .runtime(tokio::runtime::Handle::current())
         .cluster(args.cluster.clone())
         .store_options(args.store_options())
@@ -194,7 +207,7 @@ async fn start(
     tokio::pin!(building);
     tokio::select! {
         node = &mut building => return node,
-        () = mistyped::warn(args, &control) => {}
+        () = mistyped::warn(args, control) => {}
     }
     building.await
 }
@@ -308,6 +321,6 @@ async fn wait_for_end(node: &Node, args: &ServeArgs, shutdown: &mut ShutdownRequ
             Ok(())
         }
         reason = node.stopped() => failure::from_stopped_node(&reason, args, &node.status()),
-        reason = server.failed() => Err(Failure::new(Code::Internal, format!("the client API ended: {reason}"))),
+        error = server.failed() => Err(failed(error, args)),
     }
 }

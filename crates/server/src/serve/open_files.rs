@@ -1,6 +1,6 @@
 //! Limit of open files of this process, and the number of clients that fits below it.
 
-use coracle_service::internal::REJECTIONS_MAX;
+use coracle_service::internal::open_files::{self, CLIENTS_MAX, CLIENTS_MIN};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::common::exit::{Code, Failure, Outcome};
@@ -8,15 +8,6 @@ use crate::common::exit::{Code, Failure, Outcome};
 /// Soft limit to set if the hard one is unlimited. macOS rejects higher ones.
 const SOFT_LIMIT_MAX: u64 = 10_240;
 
-/// Number of open files that are reserved for the node itself: for its log, data and snapshots, a Redis server, and connections with members.
-const NODE_FILES: usize = 96;
-/// Number of open files that are reserved for each address of the node: for connections of peers before the end of their handshakes. Transports limit these to 64.
-const HANDSHAKES_PER_ADDRESS: usize = 64;
-
-/// Minimum number of client connections. A node with room for fewer does not start.
-const CLIENTS_MIN: usize = 16;
-/// Maximum number of client connections, however high the limit of open files is: each connection takes memory.
-const CLIENTS_MAX: usize = 4096;
 /// A node with room for fewer client connections than this logs a warning.
 const CLIENTS_WARNING: usize = 512;
 
@@ -37,8 +28,7 @@ pub(crate) fn raise_limit() {
 /// # Errors
 /// Returns an error if the limit of open files leaves room for fewer than [`CLIENTS_MIN`] connections.
 pub(crate) fn clients_max(addresses: usize, ports: usize) -> Outcome<usize> {
-    let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
-    let Some(limit) = limit else { return Ok(CLIENTS_MAX) };
+    let Some(limit) = open_files::limit() else { return Ok(CLIENTS_MAX) };
     let clients_max = clients_below(limit, addresses, ports)?;
     if clients_max < CLIENTS_WARNING {
         tracing::warn!(
@@ -51,7 +41,7 @@ pub(crate) fn clients_max(addresses: usize, ports: usize) -> Outcome<usize> {
 }
 
 fn clients_below(limit: usize, addresses: usize, ports: usize) -> Outcome<usize> {
-    let reserved = NODE_FILES + HANDSHAKES_PER_ADDRESS * addresses + REJECTIONS_MAX;
+    let reserved = open_files::reserved(addresses);
     let left = limit.saturating_sub(reserved) / ports;
     if left < CLIENTS_MIN {
         let needed = reserved + CLIENTS_MIN * ports;

@@ -116,7 +116,7 @@ fn idle_connections_do_not_exhaust_the_open_files_of_a_node() {
     let port = node.peers.rsplit_once('/').unwrap().1;
     let peers: Vec<_> = (0..300).map(|_| TcpStream::connect(format!("127.0.0.1:{port}")).unwrap()).collect();
     let clients = idle_clients(&node.api, 300);
-    wait_until("surplus clients are rejected", || node.log().contains("the limit of client connections is reached"));
+    wait_until("surplus clients are rejected", || node.log().contains("rejected a client: too many connections"));
     // These writes create and delete log files, and make the node write a snapshot.
     let value = vec![b'v'; 1 << 20];
     for round in 0..12 {
@@ -158,7 +158,7 @@ fn node_without_free_file_descriptors_accepts_connections_later() {
     let mut peer = TcpStream::connect(format!("127.0.0.1:{port}")).unwrap();
     let mut client = TcpStream::connect(&node.api).unwrap();
     client.write_all(PREFACE).unwrap();
-    for part in ["could not accept a client's connection", "could not accept a connection of another process"] {
+    for part in ["failed to accept a client connection", "could not accept a connection of another process"] {
         wait_until(part, || node.log().contains(part));
     }
     node.limit(files);

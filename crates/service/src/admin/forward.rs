@@ -1,10 +1,10 @@
 //! Requests between the programs of two members: a follower forwards those that only the leader can serve.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle::{
-    MemberRequestError,
+    MemberRequestError, Node,
     client::{ClusterError, Refusal, RefusalKind, pb, status},
     core::NodeId,
     level::Error,
@@ -13,7 +13,7 @@ use coracle::{
 use prost::Message;
 use tonic::{Code, Status};
 
-use super::{LocalNode, NodeControl, OperatorResult, to_status};
+use super::{LocalNode, NodeControl, OperatorResult, ResourceMonitor, SetLogLevel, to_status};
 
 /// Maximum time for a list or for measurements. Without the leader's list of members, a node answers with its own.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,13 +32,19 @@ const DONE: u8 = 0;
 const FAILED: u8 = 1;
 
 impl LocalNode {
-    /// Answers the requests of other members from now on.
-    pub(crate) fn answer_members(&self) {
-        let own = self.clone();
-        self.node.answer_members(move |request| {
-            let node = own.clone();
-            async move { encode_answer(node.process(&request).await) }
+    /// Wraps a node, and answers requests from other members until the result is dropped.
+    pub(crate) fn start(node: Node, set_log_level: Option<SetLogLevel>) -> Arc<LocalNode> {
+        let local = Arc::new(LocalNode { resources: ResourceMonitor::new(node.data_dir()), node, set_log_level });
+        // The node owns the handler, so a strong reference would keep it running after the application dropped it.
+        let weak = Arc::downgrade(&local);
+        local.node.answer_members(move |request| {
+            let local = weak.upgrade();
+            async move {
+                let Some(local) = local else { return encode_answer(Err(Error::Closed.into())) };
+                encode_answer(local.process(&request).await)
+            }
         });
+        local
     }
 
     /// Sends a request to the leader. Returns `None` if that is this node, or if no leader is known that answers such requests.

@@ -4,7 +4,7 @@ mod control;
 mod forward;
 pub mod node_state;
 pub mod rates;
-pub(crate) mod resources;
+mod resources;
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,12 +29,11 @@ const RETRY_AFTER: Duration = Duration::from_millis(20);
 /// Replaces the process's log filter, or returns why it is invalid.
 pub(crate) type SetLogLevel = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
-/// Node of this process, and the resources that it uses. Clones are cheap.
-#[derive(Clone)]
+/// Node of this process, and the resources that it uses.
 pub(crate) struct LocalNode {
     pub(crate) node: Node,
     pub(crate) resources: ResourceMonitor,
-    pub(crate) set_log_level: Option<SetLogLevel>,
+    set_log_level: Option<SetLogLevel>,
 }
 
 /// Only the leader can list, change and transfer. Other nodes forward such requests, because an operator may reach only one node, for example behind a port mapping.

@@ -77,7 +77,7 @@ impl Feed {
     }
 
     /// Makes updates until the node stops. Without viewers, it only samples the rates.
-    pub(super) async fn run(self: Arc<Feed>, node: LocalNode) {
+    pub(super) async fn run(self: Arc<Feed>, node: Arc<LocalNode>) {
         let mut observer = node.node.observe(Detail::Changes);
         let mut ticks = interval(UPDATE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -116,7 +116,7 @@ impl Feed {
     }
 
     /// Requests the measurements of all other members while there are viewers.
-    pub(super) async fn ask_others(self: Arc<Feed>, local: LocalNode) {
+    pub(super) async fn ask_others(self: Arc<Feed>, local: Arc<LocalNode>) {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

@@ -5,6 +5,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use coracle::level::{Error, KeyRange, Kv, ReadAt, Result, Revision, ScanSpec};
 use serde_json::{Value as Json, json};
+use url::form_urlencoded;
 
 use crate::text;
 
@@ -21,8 +22,7 @@ pub(super) struct Query(Vec<(String, String)>);
 impl Query {
     /// Parses the part of an address after the question mark.
     pub(super) fn new(query: &str) -> Query {
-        let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        Query(pairs.map(|(name, value)| (decode(name), decode(value))).collect())
+        Query(form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }
 
     /// Returns the bytes that a parameter stands for.
@@ -40,18 +40,6 @@ impl Query {
         }
         Some(range)
     }
-}
-
-/// Decodes a name or a value in a query: `+` stands for a space, and `%NN` for the byte with this hexadecimal number.
-fn decode(text: &str) -> String {
-    let mut rest = text.as_bytes();
-    let mut bytes = Vec::with_capacity(rest.len());
-    while let Some((first, others)) = rest.split_first() {
-        let escaped = others.get(..2).filter(|_| *first == b'%').and_then(text::from_hex);
-        rest = if escaped.is_some() { &others[2..] } else { others };
-        bytes.push(escaped.unwrap_or(if *first == b'+' { b' ' } else { *first }));
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Returns the first keys of a range with the beginnings of their values, and the revision that they show. Reads the state of this node.

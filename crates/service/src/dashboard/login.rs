@@ -1,6 +1,6 @@
 //! Connections of the HTTP port, and the users on whose behalf they read.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use coracle::level::{Error, Result, UserId};
 use parking_lot::Mutex;
@@ -9,17 +9,15 @@ use tonic::codegen::http::{
     header::{AUTHORIZATION, HOST},
 };
 
-use super::{
-    host,
-    port::{PortState, Served},
-};
+use super::{host, port::Served};
 use crate::{
     auth::{Caller, from_authorization},
     listener::{Activity, Peer},
 };
 
 pub(super) struct Connection {
-    pub(super) state: Arc<PortState>,
+    /// The node, once it has started.
+    pub(super) served: Arc<OnceLock<Served>>,
     pub(super) activity: Activity,
     peer: Peer,
     /// Last login, with its header. The checks of a password are expensive.
@@ -27,8 +25,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(state: Arc<PortState>, peer: Peer, activity: Activity) -> Connection {
-        Connection { state, activity, peer, latest: Mutex::default() }
+    pub(super) fn new(served: Arc<OnceLock<Served>>, peer: Peer, activity: Activity) -> Connection {
+        Connection { served, activity, peer, latest: Mutex::default() }
     }
 
     /// Logs the client in as the other ports do.

@@ -1,13 +1,12 @@
-//! Accepts the connections of the HTTP port.
+//! Connects HTTP/1.1 to the listener.
 
 use std::{
     convert::Infallible,
-    net::SocketAddr,
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
-use coracle::transport::{LogLimit, links::LOG_INTERVAL};
+use coracle_listener::Slots;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{net::TcpListener, task::JoinSet};
@@ -17,93 +16,73 @@ use super::{feed::Feed, host, login::Connection, respond::respond};
 use crate::{
     admin::LocalNode,
     auth::AccessControl,
-    listener::{Acceptor, Activity, ConnectionSlots, PortSecurity, Scheduler},
+    listener::{Activity, PortSecurity, Scheduler, ServingTask},
 };
 
-/// Maximum number of connections. Browsers make up to six.
+/// Connection limit. A browser opens up to six.
 const CONNECTIONS_MAX: usize = 256;
-/// Maximum time until the head of a request has arrived. Idle connections are closed after it, too.
+/// Time allowed for a request's headers to arrive, and so also the idle timeout.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of bytes that wait for a client, before its updates are skipped.
+/// Bytes buffered for a slow client before its updates are skipped.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
-/// Protocol of the connections inside TLS.
-const HTTP1: &[u8] = b"http/1.1";
-
-/// HTTP port of a node. It closes when this is dropped.
+/// The HTTP port before the node has started. Only the liveness check succeeds.
 pub(crate) struct HttpPort {
-    pub(crate) address: SocketAddr,
-    state: Arc<PortState>,
-    /// Address of --advertise-api.
-    client_address: Option<String>,
-    /// Tasks of the port, which this ends.
-    tasks: JoinSet<()>,
+    served: Arc<OnceLock<Served>>,
+    task: ServingTask,
 }
 
-/// State that all connections share.
-pub(super) struct PortState {
-    /// The node, once it belongs to a cluster.
-    pub(super) served: OnceLock<Served>,
-}
-
-/// Node that the port shows.
+/// The node that the port shows.
 pub(super) struct Served {
-    pub(super) local: LocalNode,
+    pub(super) local: Arc<LocalNode>,
     pub(super) access: AccessControl,
     pub(super) feed: Arc<Feed>,
-    /// Names of the node.
+    /// The node's host names.
     pub(super) names: Vec<String>,
 }
 
 impl HttpPort {
-    /// Accepts connections from now on. Until [`HttpPort::start`], only the check `live` succeeds.
-    pub(crate) fn open(
-        (listener, address): (TcpListener, SocketAddr),
-        security: &PortSecurity,
-        connections_max: usize,
-        client_address: Option<String>,
-    ) -> HttpPort {
-        let state = Arc::new(PortState { served: OnceLock::new() });
-        let mut tasks = JoinSet::new();
-        let security = security.with_protocol(HTTP1);
-        tasks.spawn(accept(listener, security, Arc::clone(&state), connections_max.min(CONNECTIONS_MAX)));
-        HttpPort { address, state, client_address, tasks }
+    /// Starts accepting connections.
+    pub(crate) fn open(listener: TcpListener, security: &PortSecurity, connections_max: usize) -> HttpPort {
+        let (served, security) = (Arc::new(OnceLock::new()), security.with_protocol(b"http/1.1"));
+        // No minimum idle time: HTTP clients reconnect silently, whereas a failed probe restarts the node.
+        let slots = Slots::new("HTTP", connections_max.min(CONNECTIONS_MAX), Duration::ZERO);
+        let task = ServingTask::start(|stop| serve(listener, slots, security, Arc::clone(&served), stop));
+        HttpPort { served, task }
     }
 
-    /// Shows a node from now on.
-    pub(crate) fn start(&mut self, local: &LocalNode, access: &AccessControl) {
+    /// Starts showing a node, and spawns the tasks that update the dashboard on `tasks`.
+    pub(crate) fn start(
+        self,
+        local: &Arc<LocalNode>,
+        access: &AccessControl,
+        advertised: Option<&str>,
+        tasks: &mut JoinSet<()>,
+    ) -> ServingTask {
         let feed = Arc::new(Feed::new(local.node.id()));
-        self.tasks.spawn(Arc::clone(&feed).run(local.clone()));
-        self.tasks.spawn(Arc::clone(&feed).ask_others(local.clone()));
-        let names = host::names(local.node.addresses(), self.client_address.as_deref());
-        let served = Served { local: local.clone(), access: access.clone(), feed, names };
-        // The port starts once.
-        let _ = self.state.served.set(served);
+        tasks.spawn(Arc::clone(&feed).run(Arc::clone(local)));
+        tasks.spawn(Arc::clone(&feed).ask_others(Arc::clone(local)));
+        let own = local.node.status().members.into_iter().find(|member| member.is_self);
+        let recorded = own.map(|member| member.client_address).filter(|address| !address.is_empty());
+        let names = host::names(local.node.addresses(), advertised.or(recorded.as_deref()));
+        self.served.get_or_init(|| Served { local: Arc::clone(local), access: access.clone(), feed, names });
+        self.task
     }
 }
 
-async fn accept(listener: TcpListener, security: PortSecurity, state: Arc<PortState>, connections_max: usize) {
-    let (acceptor, log) = (Acceptor::new(listener), LogLimit::new(1, LOG_INTERVAL));
-    let mut protocol = http1::Builder::new();
+async fn serve(
+    listener: TcpListener,
+    slots: Slots,
+    security: PortSecurity,
+    served: Arc<OnceLock<Served>>,
+    stop: impl Future<Output = ()>,
+) {
+    let (mut protocol, scheduler) = (http1::Builder::new(), Scheduler::default());
     protocol.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
-    // The connections end with this task.
-    let (mut slots, scheduler) = (ConnectionSlots::new(connections_max), Scheduler::default());
-    loop {
-        let stream = acceptor.accept().await;
-        // No minimum idle time: HTTP clients reconnect silently, whereas a failed probe restarts the node.
-        if !slots.free_slot(Duration::ZERO) {
-            if let Some(suppressed) = log.permit() {
-                tracing::warn!(
-                    connections_max,
-                    suppressed,
-                    "closed a connection to the HTTP port: its limit is reached"
-                );
-            }
-            continue;
-        }
+    let admit = |stream| {
         let (socket, peer) = security.accept(stream);
         let activity = Activity::new();
-        let connection = Arc::new(Connection::new(Arc::clone(&state), peer, activity.clone()));
+        let connection = Arc::new(Connection::new(Arc::clone(&served), peer, activity.clone()));
         let service = service_fn(move |request: http::Request<Incoming>| {
             let (connection, (head, _)) = (Arc::clone(&connection), request.into_parts());
             async move {
@@ -112,16 +91,19 @@ async fn accept(listener: TcpListener, security: PortSecurity, state: Arc<PortSt
             }
         });
         let serving = protocol.serve_connection(TokioIo::new(socket), service);
-        let evicted = activity.clone();
-        let serving = scheduler.spawn(async move {
+        let tracked = activity.for_listener();
+        let task = Box::pin(async move {
             tokio::select! {
                 biased;
                 served = serving => if let Err(error) = served {
-                    tracing::debug!(%error, "a connection to the HTTP port failed");
+                    tracing::debug!(%error, "HTTP connection failed");
                 },
-                () = evicted.closing() => {}
+                () = activity.closing() => {}
+                // There is nothing to wait for: requests only read, and event streams never end.
+                () = activity.draining() => {}
             }
         });
-        slots.occupy(activity, &serving);
-    }
+        (tracked, scheduler.clone().run(task))
+    };
+    coracle_listener::serve(listener, &slots, admit, |_| async {}, stop).await;
 }

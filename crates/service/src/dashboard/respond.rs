@@ -46,7 +46,7 @@ const HEADERS: [(&str, &str); 5] = [
 
 /// Responds to a request. Health checks need neither a login nor TLS, because probes often support neither.
 pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
-    let served = connection.state.served.get();
+    let served = connection.served.get();
     let mut response = match (head.uri.path().strip_prefix("/health/"), served) {
         _ if ![Method::GET, Method::HEAD].contains(&head.method) => {
             let rejection = text(StatusCode::METHOD_NOT_ALLOWED, "this port only accepts GET requests");

@@ -10,32 +10,38 @@ use coracle::{
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines},
     net::{TcpListener, TcpStream},
+    task::JoinSet,
     time::{Instant, sleep, timeout},
 };
 
 use super::{HttpPort, page};
 use crate::{
-    admin::{LocalNode, resources::ResourceMonitor},
+    admin::LocalNode,
     auth::{AccessControl, secret::hash_token},
-    listener::PortSecurity,
+    listener::{PortSecurity, ServingTask},
 };
 
 const DEADLINE: Duration = Duration::from_secs(30);
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
-async fn open() -> HttpPort {
+/// An open port, which closes when this is dropped.
+struct Port {
+    address: SocketAddr,
+    _tasks: (ServingTask, JoinSet<()>),
+}
+
+async fn open() -> (SocketAddr, HttpPort) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    HttpPort::open((listener, address), &PortSecurity::plaintext(false), 20, None)
+    (listener.local_addr().unwrap(), HttpPort::open(listener, &PortSecurity::plaintext(false), 20))
 }
 
 /// Opens a port that shows a new node and the keys of this store.
-async fn serve(node: &str, kv: &Arc<MemoryKv>) -> (HttpPort, Node, AccessControl) {
+async fn serve(node: &str, kv: &Arc<MemoryKv>) -> (Port, Node, AccessControl) {
     let node = Node::builder().address(node).storage("memory:").build().await.unwrap();
     let access = AccessControl::new(kv.clone(), None).unwrap();
-    let mut port = open().await;
-    port.start(&LocalNode { node: node.clone(), resources: ResourceMonitor::new(None), set_log_level: None }, &access);
-    (port, node, access)
+    let ((address, port), mut feed) = (open().await, JoinSet::new());
+    let task = port.start(&LocalNode::start(node.clone(), None), &access, None, &mut feed);
+    (Port { address, _tasks: (task, feed) }, node, access)
 }
 
 async fn send(address: SocketAddr, request: &str) -> TcpStream {
@@ -76,10 +82,10 @@ async fn wait_for(address: SocketAddr, path: &str, status: u16) {
 
 #[tokio::test]
 async fn health_checks_show_the_state_of_the_node_without_a_login() {
-    let port = open().await;
-    assert_status(&get(port.address, "/health/live", "").await, 200);
+    let (starting, _port) = open().await;
+    assert_status(&get(starting, "/health/live", "").await, 200);
     for path in ["/health/ready", "/health/leader", "/", "/metrics"] {
-        assert_status(&get(port.address, path, "").await, 503);
+        assert_status(&get(starting, path, "").await, 503);
     }
 
     let (port, node, access) = serve("/memory/9701", &Arc::new(MemoryKv::new())).await;

@@ -179,14 +179,14 @@ mod tests {
         },
         *,
     };
-    use crate::listener::{Acceptor, PortSecurity};
+    use crate::listener::PortSecurity;
 
     /// Returns the client's and the server's end of a new connection.
     async fn connect() -> (TcpStream, ClientStream) {
         const LONG: Duration = Duration::from_secs(60);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let (socket, _) = PortSecurity::plaintext(false).accept(Acceptor::new(listener).accept().await);
+        let (socket, _) = PortSecurity::plaintext(false).accept(listener.accept().await.unwrap().0);
         (client, ClientStream::new(socket, LONG, LONG))
     }
 

@@ -3,18 +3,13 @@
 use std::{
     convert::Infallible,
     error::Error,
-    future::{Future, Ready, pending, ready},
-    pin::pin,
-    sync::Arc,
+    future::{Future, pending, ready},
     time::Duration,
 };
 
 use bytes::Bytes;
-use coracle::{
-    client::status,
-    level::Error as LevelError,
-    transport::{LogLimit, links::LOG_INTERVAL},
-};
+use coracle::{client::status, level::Error as LevelError};
+use coracle_listener::Slots;
 use http_body::Body;
 use hyper::{
     body::Incoming,
@@ -22,10 +17,7 @@ use hyper::{
     service::{Service, service_fn},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::{Semaphore, watch},
-};
+use tokio::{net::TcpListener, time::Instant};
 use tonic::codegen::http;
 
 use super::{
@@ -33,9 +25,9 @@ use super::{
     cancelled::CancelledRequests,
     client_stream::ClientStream,
     goaway, grpc,
-    metered::{Activity, ByteBudget, stopped},
+    metered::{Activity, ByteBudget},
 };
-use crate::listener::{Acceptor, CLOSING_MAX, CONFIRMATION_TIMEOUT, ConnectionSlots, Peer, PortSecurity, Scheduler};
+use crate::listener::{ClientSocket, Peer, PortSecurity, Scheduler};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,8 +36,12 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Beyond this, the library closes the whole connection, and with it the calls of other tasks. A client may cancel thousands of calls while a node is busy.
 const CANCELLED_MAX: usize = 4096;
 
-/// Maximum number of connections beyond the limit. They stay open until their clients have the reason for the rejection, or know that they are closed for others. Further ones are closed at once.
-pub const REJECTIONS_MAX: usize = 16;
+/// Time that an evicted client gets to confirm the GOAWAY frame.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Unread responses below this size are not why the byte budget is exceeded.
+const UNREAD_BYTES_MIN: usize = 64 << 10;
+/// Minimum time between searches for unread responses. A search visits every connection.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for a surplus client to send a request, and to read the reason.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -71,26 +67,9 @@ pub(crate) async fn serve<S, B>(
 {
     let security = security.with_protocol(HTTP2);
     let scheduler = Scheduler::default();
-    let mut slots = ConnectionSlots::new(limits.connections_max);
-    let surplus = SurplusConnections::new(&limits);
-    // Each connection has a receiver until it ends.
-    let connections = watch::Sender::new(false);
+    let slots = Slots::new("gRPC", limits.connections_max, limits.idle_time_min);
     let confirmation_time_max = CONFIRMATION_TIMEOUT.min(limits.idle_time_max);
-    let acceptor = Acceptor::new(listener);
-    let mut stop = pin!(stop);
-    loop {
-        let stream = tokio::select! {
-            () = &mut stop => break,
-            () = budget.exceeded() => {
-                slots.free_bytes(limits.idle_time_min);
-                continue;
-            }
-            stream = acceptor.accept() => stream,
-        };
-        if !slots.free_slot(limits.idle_time_min) {
-            surplus.reject(stream, &security);
-            continue;
-        }
+    let admit = |stream| {
         let (stream, peer) = security.accept(stream);
         let stream = ClientStream::new(stream, limits.handshake_time_max, limits.idle_time_max);
         let activity = stream.activity();
@@ -98,19 +77,32 @@ pub(crate) async fn serve<S, B>(
         let service = service_fn(move |request| cancelled.clone().run(grpc::respond(&service, request)));
         let http = http(&limits, scheduler.for_requests(&activity));
         let connection = http.serve_connection(TokioIo::new(stream), service);
-        let (served, mut stopping) = (activity.clone(), connections.subscribe());
-        let serving = scheduler.spawn(async move {
-            let stop = stopped(&mut stopping);
-            if let Err(error) = goaway::serve(connection, &served, stop, confirmation_time_max).await {
-                tracing::debug!(%error, "a client's connection failed");
+        let tracked = activity.for_listener();
+        let task = Box::pin(async move {
+            if let Err(error) = goaway::serve(connection, &activity, activity.draining(), confirmation_time_max).await {
+                tracing::debug!(%error, "gRPC connection failed");
             }
         });
-        slots.occupy(activity, &serving);
+        (tracked, scheduler.clone().run(task))
+    };
+    let reject = |stream| reject(security.accept(stream).0, limits);
+    tokio::select! {
+        () = coracle_listener::serve(listener, &slots, admit, reject, stop) => {}
+        () = evict_slow_readers(&slots, budget) => {}
     }
-    // From here on, the system rejects new connections. Otherwise they would wait in its queue while the open ones end.
-    drop(acceptor);
-    connections.send_replace(true);
-    connections.closed().await;
+}
+
+/// Whenever a request exceeds the budget, evicts the idle connection with the most unread responses.
+async fn evict_slow_readers(slots: &Slots, budget: &ByteBudget) {
+    let mut search_at = Instant::now();
+    loop {
+        budget.exceeded().await;
+        if Instant::now() >= search_at {
+            // An evicted connection takes a while to free its bytes. Searching earlier would evict another for them.
+            let pause = if slots.evict_largest(UNREAD_BYTES_MIN) { 2 * CONFIRMATION_TIMEOUT } else { SEARCH_INTERVAL };
+            search_at = Instant::now() + pause;
+        }
+    }
 }
 
 fn http<E>(limits: &ApiLimits, executor: E) -> http2::Builder<E> {
@@ -125,50 +117,18 @@ fn http<E>(limits: &ApiLimits, executor: E) -> http2::Builder<E> {
     http
 }
 
-/// Rejects connections beyond the limit.
-struct SurplusConnections {
-    http: http2::Builder<TokioExecutor>,
-    connections_max: usize,
-    permits: Arc<Semaphore>,
-    log: LogLimit,
-}
-
-impl SurplusConnections {
-    fn new(limits: &ApiLimits) -> SurplusConnections {
-        SurplusConnections {
-            http: http(limits, TokioExecutor::new()),
-            connections_max: limits.connections_max,
-            permits: Arc::new(Semaphore::new(REJECTIONS_MAX - CLOSING_MAX)),
-            log: LogLimit::new(1, LOG_INTERVAL),
-        }
-    }
-
-    /// Responds to each request with the reason, and closes the connection. The client then tries another node, or this one again.
-    fn reject(&self, stream: TcpStream, security: &PortSecurity) {
-        let connections_max = self.connections_max;
-        if let Some(suppressed) = self.log.permit() {
-            let from = stream.peer_addr().map(|from| from.to_string()).unwrap_or_default();
-            tracing::warn!(
-                from,
-                connections_max,
-                suppressed,
-                "rejected a client's connection: the limit of client connections is reached"
-            );
-        }
-        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { return };
-        let reject = move |_: http::Request<Incoming>| -> Ready<Result<http::Response<tonic::body::Body>, Infallible>> {
-            let reason = format!("this node has {connections_max} client connections, which is its limit");
-            ready(Ok(status::from_error(&LevelError::Unavailable(reason)).into_http()))
-        };
-        let stream = ClientStream::new(security.accept(stream).0, REJECTION_TIMEOUT, REJECTION_TIMEOUT);
-        let activity = stream.activity();
-        let service = service_fn(reject);
-        let service = service_fn(move |request| grpc::respond(&service, request));
-        let connection = self.http.serve_connection(TokioIo::new(stream), service);
-        tokio::spawn(async move {
-            // An error can be ignored, since the connection ends in any case.
-            let _ = goaway::serve(connection, &activity, pending(), REJECTION_TIMEOUT).await;
-            drop(permit);
-        });
-    }
+/// Tells a client that the port is full, and closes its connection. The client then retries here or on another node.
+async fn reject(socket: ClientSocket, limits: ApiLimits) {
+    let service = service_fn(move |_: http::Request<Incoming>| {
+        let reason = format!("too many client connections: this node allows {}", limits.connections_max);
+        ready(Ok::<http::Response<tonic::body::Body>, Infallible>(
+            status::from_error(&LevelError::Unavailable(reason)).into_http(),
+        ))
+    });
+    let stream = ClientStream::new(socket, REJECTION_TIMEOUT, REJECTION_TIMEOUT);
+    let activity = stream.activity();
+    let service = service_fn(move |request| grpc::respond(&service, request));
+    let connection = http(&limits, TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
+    // The connection closes either way.
+    let _ = goaway::serve(connection, &activity, pending(), REJECTION_TIMEOUT).await;
 }

@@ -43,7 +43,6 @@ mod tests;
 mod unary_tests;
 
 pub(crate) use cluster::{ClusterService, MetadataService, MonitoringService};
-pub use connections::REJECTIONS_MAX;
 pub(crate) use kv::KvService;
 pub(crate) use not_ready::reject_requests;
 pub(crate) use service::{ApiLimits, serve};

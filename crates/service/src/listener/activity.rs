@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 /// Activity of a connection. A connection is busy if a request waits for its answer, and idle if it has had no request and has read no part of an answer for some time.
 #[derive(Clone)]
@@ -23,6 +23,27 @@ struct ActivityState {
     last_use: Mutex<Instant>,
     /// Whether the connection has to end.
     closing: tokio::sync::watch::Sender<bool>,
+    draining: Notify,
+}
+
+impl coracle_listener::Activity for ActivityState {
+    fn idle_since(&self) -> Option<Instant> {
+        // Requests update the time before the counts, so it must be read after them.
+        let is_idle = self.in_flight.load(Ordering::Acquire) == self.answered.load(Ordering::Acquire);
+        is_idle.then(|| *self.last_use.lock())
+    }
+
+    fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Acquire)
+    }
+
+    fn evict(&self) {
+        self.closing.send_replace(true);
+    }
+
+    fn drain(&self) {
+        self.draining.notify_one();
+    }
 }
 
 impl Activity {
@@ -35,6 +56,7 @@ impl Activity {
             bytes: AtomicUsize::new(0),
             last_use: Mutex::new(Instant::now()),
             closing: tokio::sync::watch::Sender::new(false),
+            draining: Notify::new(),
         }))
     }
 
@@ -49,11 +71,19 @@ impl Activity {
         let _ = self.0.closing.subscribe().wait_for(|is_closing| *is_closing).await;
     }
 
+    /// Waits until the server shuts down. Only the connection's own task may call this.
+    pub(crate) async fn draining(&self) {
+        self.0.draining.notified().await;
+    }
+
+    /// Returns the listener's view of the connection.
+    pub(crate) fn for_listener(&self) -> Arc<dyn coracle_listener::Activity> {
+        self.0.clone()
+    }
+
     /// Returns the time since which there was no request and the client has read nothing. Returns `None` if a request waits for its answer.
     pub(crate) fn idle_since(&self) -> Option<Instant> {
-        // Requests update the time before the counts, so that it has to be read after them.
-        let is_idle = self.0.in_flight.load(Ordering::Acquire) == self.0.answered.load(Ordering::Acquire);
-        is_idle.then(|| *self.0.last_use.lock())
+        coracle_listener::Activity::idle_since(&*self.0)
     }
 
     /// Returns the number of bytes of all requests in flight and unread answers.
@@ -124,5 +154,21 @@ impl Drop for InFlight {
             self.activity.0.answered.fetch_sub(1, Ordering::AcqRel);
         }
         self.activity.0.in_flight.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_is_idle_while_it_only_waits_for_its_client() {
+        let activity = Activity::new();
+        let (listener, request) = (activity.for_listener(), activity.begin_request());
+        activity.add_bytes(7);
+        assert_eq!((listener.idle_since(), listener.bytes()), (None, 7));
+        request.set_answered(true);
+        assert!(listener.idle_since().is_some());
+        drop(request);
+        assert!(listener.idle_since().is_some());
     }
 }

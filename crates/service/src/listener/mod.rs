@@ -1,15 +1,14 @@
-//! Client connections, whatever their protocol: TLS, limits, eviction and scheduling.
+//! What the client ports add to [`coracle_listener`]: TLS, activity tracking, and fair scheduling.
 
 mod activity;
-mod port;
+pub mod open_files;
 mod scheduling;
-mod slots;
+mod security;
 mod task;
 
 pub(crate) use self::{
     activity::{Activity, InFlight},
-    port::{Acceptor, ClientSocket, Peer, PortSecurity, bind},
     scheduling::Scheduler,
-    slots::{CLOSING_MAX, CONFIRMATION_TIMEOUT, ConnectionSlots},
+    security::{ClientSocket, Peer, PortSecurity},
     task::ServingTask,
 };

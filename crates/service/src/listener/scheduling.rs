@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use hyper::rt::Executor;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
-    task::{JoinHandle, JoinSet, yield_now},
+    task::{JoinSet, yield_now},
     time::Instant,
 };
 
@@ -64,12 +64,8 @@ impl Scheduler {
         Scheduler { slice: Arc::clone(&self.slice), activity: Some(activity.clone()) }
     }
 
-    /// Spawns a task. Aborting it also works after it has moved.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        tokio::spawn(self.clone().run(Box::pin(task)))
-    }
-
-    async fn run(self, mut task: BoxFuture<'static, ()>) {
+    /// Runs a task. Dropping the future cancels it, even after it has moved.
+    pub(crate) async fn run(self, mut task: BoxFuture<'static, ()>) {
         loop {
             match self.run_slice(task.as_mut()).await {
                 Pause::Done => return,
@@ -127,7 +123,7 @@ impl Scheduler {
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for Scheduler {
     fn execute(&self, task: F) {
-        self.spawn(task);
+        tokio::spawn(self.clone().run(Box::pin(task)));
     }
 }
 
@@ -142,7 +138,7 @@ mod tests {
     /// Returns whether a request has left this thread after it has blocked for `time`.
     async fn has_moved(activity: &Activity, time: Duration) -> bool {
         let (sender, receiver) = oneshot::channel();
-        Scheduler::default().for_requests(activity).spawn(async move {
+        Scheduler::default().for_requests(activity).execute(async move {
             thread::sleep(time);
             sleep(Duration::from_millis(1)).await;
             yield_now().await;
@@ -170,7 +166,7 @@ mod tests {
         });
         for _ in 0..TASKS {
             let done = Arc::clone(&done);
-            scheduler.spawn(async move {
+            scheduler.execute(async move {
                 thread::sleep(SLICE / 2);
                 done.fetch_add(1, Ordering::SeqCst);
             });

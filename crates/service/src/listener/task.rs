@@ -1,49 +1,49 @@
-//! A task that serves a port and drains it on shutdown.
+//! The task behind a port.
 
-use std::time::Duration;
+use std::{future::pending, time::Duration};
 
-use futures_util::future::BoxFuture;
-use tokio::{sync::oneshot, task::JoinHandle, time::timeout};
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::{
+    sync::oneshot,
+    task::{JoinError, JoinSet},
+    time::timeout,
+};
 
-/// Time for requests in flight to complete during a shutdown.
-const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that requests in flight get to finish during a shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Task that serves clients until it is stopped.
+/// A task that serves clients until it is stopped. Dropping it aborts the task.
 pub(crate) struct ServingTask {
     stop: oneshot::Sender<()>,
-    task: JoinHandle<()>,
+    task: JoinSet<()>,
 }
 
 impl ServingTask {
-    /// Starts the future that `serve` returns. Its argument is ready when the task has to complete its requests in flight.
+    /// Spawns the future that `serve` returns. Its argument completes when the task should drain its connections.
     pub(crate) fn start<F>(serve: impl FnOnce(BoxFuture<'static, ()>) -> F) -> ServingTask
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (stop, stopped) = oneshot::channel::<()>();
-        let stopped = async move {
-            // A dropped sender means the same as a message.
-            let _ = stopped.await;
-        };
-        ServingTask { stop, task: tokio::spawn(serve(Box::pin(stopped))) }
+        let ((stop, stopped), mut task) = (oneshot::channel(), JoinSet::new());
+        task.spawn(serve(stopped.map(drop).boxed()));
+        ServingTask { stop, task }
     }
 
-    /// Waits until the task ends on its own, and returns the reason.
-    pub(crate) async fn ended(&mut self) -> String {
-        match (&mut self.task).await {
-            Ok(()) => "it returned".to_owned(),
-            Err(error) => error.to_string(),
+    /// Waits until the task panics or its runtime shuts down.
+    pub(crate) async fn failed(&mut self) -> JoinError {
+        match self.task.join_next().await {
+            Some(Err(error)) => error,
+            _ => pending().await,
         }
     }
 
-    /// Stops the task, and waits until its requests in flight are complete. Aborts those that take too long.
+    /// Drains the connections, and aborts those that take too long.
     pub(crate) async fn stop(self) {
         let ServingTask { stop, mut task } = self;
-        // An error means that the task has already ended.
-        let _ = stop.send(());
-        if !task.is_finished() && timeout(COMPLETION_TIMEOUT, &mut task).await.is_err() {
-            tracing::warn!("aborted clients' requests that were not complete in time");
-            task.abort();
+        drop(stop);
+        if timeout(DRAIN_TIMEOUT, task.join_next()).await.is_err() {
+            tracing::warn!("aborted client requests that did not finish within the shutdown timeout");
+            task.shutdown().await;
         }
     }
 }

@@ -8,73 +8,23 @@ use std::{
     pin::Pin,
     sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 #[cfg(feature = "tls")]
 use coracle::transport::tls::{Tls, TlsError};
 use coracle::{
     level::{Error, Result},
-    transport::{
-        LogLimit,
-        links::{Io, LOG_INTERVAL},
-    },
+    transport::links::Io,
 };
 use futures_util::future::BoxFuture;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpSocket, TcpStream},
-    task::yield_now,
-    time::sleep,
+    net::TcpStream,
 };
 
 /// Maximum duration of a TLS handshake, from the accepted connection on.
 #[cfg(feature = "tls")]
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after the system could not accept a connection, for example for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum number of connections that wait to be accepted. The system may have a lower limit: `net.core.somaxconn` on Linux.
-const BACKLOG: u32 = 4096;
-
-/// Listens for clients.
-///
-/// With the usual backlog of 128, further clients of a pool that connects at once would repeat their attempt after a second.
-pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // A restarted node needs its port while the system still has the old connections.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
-}
-
-/// Accepts connections from a listener.
-pub(crate) struct Acceptor {
-    listener: TcpListener,
-    log: LogLimit,
-}
-
-impl Acceptor {
-    pub(crate) fn new(listener: TcpListener) -> Acceptor {
-        Acceptor { listener, log: LogLimit::new(1, LOG_INTERVAL) }
-    }
-
-    /// Waits for the next connection. After an error, the connection waits in the system's queue until there is a file descriptor for it.
-    pub(crate) async fn accept(&self) -> TcpStream {
-        // Requests of open connections come first, also if many clients connect at the same time.
-        yield_now().await;
-        loop {
-            match self.listener.accept().await {
-                Ok((stream, _)) => return stream,
-                Err(error) => {
-                    if let Some(suppressed) = self.log.permit() {
-                        tracing::warn!(%error, suppressed, "could not accept a client's connection");
-                    }
-                    sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        }
-    }
-}
+const HANDSHAKE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Security of the ports for clients.
 #[derive(Clone)]
@@ -109,11 +59,17 @@ impl PortSecurity {
         self.clone()
     }
 
+    /// Returns whether a port may listen on `address`. Plaintext beyond loopback needs a trusted network.
+    pub(crate) fn allows(&self, address: SocketAddr) -> bool {
+        #[cfg(feature = "tls")]
+        if self.tls.is_some() {
+            return true;
+        }
+        self.trusts_network || address.ip().is_loopback()
+    }
+
     /// Takes an accepted connection. The TLS handshake happens when the returned socket is first used.
     pub(crate) fn accept(&self, stream: TcpStream) -> (ClientSocket, Peer) {
-        if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "could not set TCP_NODELAY");
-        }
         let is_local = match (stream.peer_addr(), stream.local_addr()) {
             (Ok(from), Ok(to)) => from.ip().to_canonical().is_loopback() || from.ip() == to.ip(),
             _ => false,
@@ -317,50 +273,5 @@ impl AsyncWrite for ClientSocket {
             // There is nothing to end yet.
             Socket::Opening(_) | Socket::Failed => Poll::Ready(Ok(())),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use super::*;
-
-    #[cfg(target_os = "linux")]
-    #[tokio::test]
-    async fn many_clients_connect_before_the_first_is_accepted() {
-        let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
-        let listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let mut clients = Vec::new();
-        for client in 0..system_max.trim().parse::<u32>().unwrap().min(300) {
-            let connect = TcpStream::connect(listener.local_addr().unwrap());
-            let connected = tokio::time::timeout(Duration::from_secs(30), connect).await;
-            clients.push(connected.unwrap_or_else(|_| panic!("the backlog has no room for client {client}")).unwrap());
-        }
-    }
-
-    #[tokio::test]
-    async fn other_tasks_run_between_two_new_connections() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let mut clients = Vec::new();
-        for _ in 0..10 {
-            clients.push(TcpStream::connect(address).await.unwrap());
-        }
-        let turns = Arc::new(AtomicUsize::new(0));
-        let counted = turns.clone();
-        let other = tokio::spawn(async move {
-            loop {
-                counted.fetch_add(1, Ordering::Relaxed);
-                yield_now().await;
-            }
-        });
-        let acceptor = Acceptor::new(listener);
-        for accepted in 0..clients.len() {
-            let before = turns.load(Ordering::Relaxed);
-            acceptor.accept().await;
-            assert!(turns.load(Ordering::Relaxed) > before, "{accepted}");
-        }
-        other.abort();
     }
 }

@@ -1,0 +1,28 @@
+//! Divides the process's file descriptors between the node and its clients.
+
+use rustix::process::{Resource, getrlimit};
+
+/// Lowest useful connection limit.
+pub const CLIENTS_MIN: usize = 16;
+/// Highest default connection limit, however many descriptors are available: each connection also takes memory.
+pub const CLIENTS_MAX: usize = 4096;
+
+/// Descriptors for the node itself: its log, data and snapshots, a Redis store, and peer connections.
+const NODE_FILES: usize = 96;
+/// Descriptors per peer address for connections that are still in their handshake. Transports allow 64.
+const HANDSHAKES_PER_ADDRESS: usize = 64;
+
+/// Returns the soft limit on open files, if there is one.
+pub fn limit() -> Option<usize> {
+    getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok())
+}
+
+/// Returns the number of descriptors that clients must leave to a node with this many peer addresses.
+pub fn reserved(addresses: usize) -> usize {
+    NODE_FILES + HANDSHAKES_PER_ADDRESS * addresses + coracle_listener::SURPLUS_MAX
+}
+
+/// Returns the default connection limit for each of `ports` ports.
+pub(crate) fn default_connections_max(ports: usize) -> usize {
+    (limit().unwrap_or(usize::MAX).saturating_sub(reserved(1)) / ports).clamp(CLIENTS_MIN, CLIENTS_MAX)
+}
