@@ -158,7 +158,7 @@ fn users_are_recovered_only_in_the_cluster_of_the_directory() {
     let [cluster, other] = [(); 2].map(|()| Cluster::with_nodes(1, &[]));
     let directory = text(&cluster.nodes[0].data);
     let recovered = other.cli(&["user", "recover", "ada", "--dir", &directory]);
-    recovered.expect(77).stderr_has(&["another cluster"]);
+    recovered.expect(77).stderr_has(&["belong to different clusters"]);
     assert!(other.cli(&["user", "list"]).expect(0).stdout.contains("no users: authentication is disabled"));
 }
 

@@ -128,7 +128,7 @@ fn options_in_the_manifest_for_kubernetes_are_valid() {
         command.arg("-c").arg(script).env("HOSTNAME", pod).env("STATUS", status).env("PATH", &path);
         let output = command.output().unwrap();
         let (arguments, error) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        assert!(output.status.code() == Some(2) && error.contains("--log-level \"a=b=c\""), "{pod}: {error}");
+        assert!(output.status.code() == Some(2) && error.contains("invalid filter \"a=b=c\""), "{pod}: {error}");
         let address = format!("serve /dns/{pod}.coracle-nodes/tcp/9490 {way} /dns/coracle-0.coracle-nodes/tcp/9490,");
         assert!(arguments.starts_with(&address), "{arguments}");
     }

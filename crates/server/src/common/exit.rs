@@ -146,8 +146,10 @@ impl From<ClusterError> for Failure {
     fn from(error: ClusterError) -> Failure {
         match error {
             ClusterError::Refused(refusal) => Failure::from(refusal),
-            ClusterError::Call(Error::Unknown(why)) => Failure::new(Code::Unknown, format!("outcome unknown: {why}"))
-                .hint("The operation may have taken effect; check with `coracle members`."),
+            ClusterError::Call(Error::Unknown(why)) => {
+                Failure::new(Code::Unknown, format!("the outcome is unknown: {why}"))
+                    .hint("The operation may have taken effect; check with `coracle members`.")
+            }
             ClusterError::Call(error) => Failure::from(error),
             other => Failure::new(Code::Internal, other.to_string()),
         }

@@ -41,7 +41,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     let log_entries_kept = check::log_entries_kept(&args)?;
     log::start(&args.log_level, args.log_format).map_err(|reason| {
         let default = next_steps::with_option(&args, "log-level", "info");
-        Failure::new(Code::Usage, format!("--log-level {reason}")).steps("Use the default:", [default])
+        Failure::new(Code::Usage, format!("--log-level: {reason}")).steps("Use the default:", [default])
     })?;
     if let Some(warning) = mistyped::repeated_peer(&args.peers) {
         tracing::warn!("{warning}");
