@@ -1,6 +1,6 @@
-//! `cargo xtask proto`: generates the Rust code of the interfaces in `proto/`.
+//! `cargo xtask proto`: generates Rust code from the files in `proto/`.
 //!
-//! The code is committed. A build of Coracle therefore needs neither `protoc` nor the 32 crates that replace it here.
+//! The output is committed, so building Coracle needs neither `protoc` nor the 32 crates that replace it here.
 #![allow(clippy::print_stdout, reason = "a command line tool answers on standard output")]
 
 use std::{fs, path::Path};
@@ -15,11 +15,14 @@ struct Interface {
     /// File of the encoded descriptors, for interfaces with reflection.
     descriptors: Option<&'static str>,
     protos: &'static [&'static str],
-    /// Files whose oneofs may get further variants: programs need a wildcard arm for them. Those of the other files are exhaustive in old programs.
+    /// Files whose oneofs are `#[non_exhaustive]`, apart from [`EXHAUSTIVE`].
     open: &'static [&'static str],
     /// Whether to generate a constructor `connect` for clients. `Peer` has a call of that name.
     connects: bool,
 }
+
+/// Messages whose oneofs were exhaustive in version 0.1.0, and so can never gain a variant.
+const EXHAUSTIVE: [&str; 4] = ["Op", "Call", "Answer", "Error"];
 
 const INTERFACES: [Interface; 2] = [
     Interface {
@@ -37,7 +40,7 @@ const INTERFACES: [Interface; 2] = [
             "coracle/v1/space.proto",
             "coracle/v1/verification.proto",
         ],
-        open: &["coracle/v1/store.proto"],
+        open: &["coracle/v1/kv.proto", "coracle/v1/store.proto"],
         connects: true,
     },
     Interface {
@@ -70,7 +73,7 @@ impl Interface {
         let mut descriptors = protox::compile(self.protos, [root().join("proto")])?;
         let mut builder = tonic_prost_build::configure().bytes(".").codec_path("crate::codec::Bounded");
         let open = descriptors.file.iter().filter(|file| self.open.contains(&file.name()));
-        for message in open.flat_map(|file| &file.message_type) {
+        for message in open.flat_map(|file| &file.message_type).filter(|message| !EXHAUSTIVE.contains(&message.name())) {
             builder = builder.enum_attribute(format!(".coracle.v1.{}", message.name()), "#[non_exhaustive]");
         }
         builder.build_transport(self.connects).out_dir(&folder).compile_fds(descriptors.clone())?;
