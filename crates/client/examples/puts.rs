@@ -2,7 +2,7 @@
 //!
 //! `cargo run --release -p coracle-client --example puts -- 127.0.0.1:9590 CLIENTS IN_FLIGHT PUTS`
 //!
-//! Each of the clients has a connection of its own, and keeps IN_FLIGHT puts of 100 bytes in flight. PUTS is their total number.
+//! Each client opens its own connection and keeps IN_FLIGHT 100-byte puts in flight, until PUTS have completed in total.
 #![allow(clippy::print_stdout, reason = "the example prints its result")]
 
 use std::{
@@ -15,13 +15,16 @@ use std::{
 
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions};
-use coracle_level::{Kv, Op, Txn};
+use coracle_level::{
+    Expiry, Step,
+    store::{Call, Kv},
+};
 use tokio::task::JoinSet;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [endpoint, numbers @ ..] = &args[..] else { return Err("the argument HOST:PORT is missing".into()) };
+    let [endpoint, numbers @ ..] = &args[..] else { return Err("missing argument HOST:PORT".into()) };
     let number = |at: usize, default: u64| numbers.get(at).map_or(Ok(default), |text| text.parse());
     let (clients, in_flight, puts) = (number(0, 1)?, number(1, 64)?, number(2, 100_000)?);
 
@@ -40,8 +43,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
                         return Ok::<_, coracle_level::Error>(());
                     }
                     let key = Bytes::from(format!("key-{:08}", at % 10_000));
-                    let txn = Txn { ops: vec![Op::Put { key, value: value.clone() }] };
-                    client.commit(txn, None).await?;
+                    let put = Step::Put { key, value: value.clone(), expiry: Expiry::Never };
+                    client.call(Call::write(vec![put], None)).await?;
                 }
             });
         }

@@ -5,22 +5,29 @@ use std::{
     time::Duration,
 };
 
+use coracle_level::{
+    Error,
+    store::{Answer, Call},
+};
 use tonic::{service::interceptor::InterceptedService, transport::Channel};
 
 use crate::{
     ClientOptions, ConnectError,
     cluster_pin::ClusterPin,
-    exchange::{ANSWERS_BYTES_MAX, Exchange, explain_unsupported},
+    compat::{self, explain_unsupported},
+    failure::Failure,
     pb::{
-        self, bootstrap_client::BootstrapClient, cluster_client::ClusterClient, kv_client::KvClient,
-        maintenance_client::MaintenanceClient, metadata_client::MetadataClient, monitoring_client::MonitoringClient,
-        space_client::SpaceClient, store_client::StoreClient, users_client::UsersClient,
-        verification_client::VerificationClient,
+        self, bootstrap_client::BootstrapClient, cluster_client::ClusterClient,
+        key_value_store_client::KeyValueStoreClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
+        metadata_client::MetadataClient, monitoring_client::MonitoringClient, space_client::SpaceClient,
+        store_client::StoreClient, users_client::UsersClient, verification_client::VerificationClient,
     },
+    pipeline::{ANSWERS_BYTES_MAX, Pipeline},
     routing::AttemptResult,
     watch::Messages,
     watch_connections::WatchConnections,
     watch_many::SharedWatches,
+    wire,
 };
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,21 +42,29 @@ pub(crate) struct Endpoint {
     pub(crate) address: String,
     /// ID of the node that last reported its status at this address, or 0.
     pub(crate) node_id: AtomicU64,
-    kv: KvClient<ClusterChannel>,
-    pub(crate) exchange: Arc<Exchange<KvClient<ClusterChannel>>>,
-    pub(crate) store: StoreClient<ClusterChannel>,
-    pub(crate) store_exchange: Arc<Exchange<StoreClient<ClusterChannel>>>,
+    channel: ClusterChannel,
+    pipeline: Arc<Pipeline>,
     shared_watches: SharedWatches,
     watches: WatchConnections,
-    cluster: ClusterClient<ClusterChannel>,
-    bootstrap: BootstrapClient<ClusterChannel>,
-    metadata: MetadataClient<ClusterChannel>,
-    monitoring: MonitoringClient<ClusterChannel>,
-    users: UsersClient<ClusterChannel>,
-    pub(crate) space: SpaceClient<ClusterChannel>,
-    verification: VerificationClient<ClusterChannel>,
-    maintenance: MaintenanceClient<ClusterChannel>,
-    pub(crate) message_bytes_max: usize,
+    message_bytes_max: usize,
+}
+
+/// A key-value call, converted once for all its attempts.
+pub(crate) enum Request {
+    /// Shares the pipeline with other calls, if it is small enough and the node supports that.
+    Pipelined(pb::pipeline_call::Request),
+    /// Gets its own request, which the node cancels if the caller goes away.
+    Unary(Call),
+}
+
+/// Defines a method for each service that returns a stub on the endpoint's connection.
+macro_rules! stubs {
+    ($($name:ident: $stub:ident,)*) => {$(
+        pub(crate) fn $name(&self) -> $stub<ClusterChannel> {
+            let max = self.message_bytes_max;
+            $stub::new(self.channel.clone()).max_decoding_message_size(max).max_encoding_message_size(max)
+        }
+    )*};
 }
 
 impl Endpoint {
@@ -65,71 +80,61 @@ impl Endpoint {
         let max = options.message_bytes_max;
         let answers_max = max.max(ANSWERS_BYTES_MAX);
         let channel = InterceptedService::new(endpoint.connect_lazy(), cluster.clone());
-        let kv = KvClient::new(channel.clone()).max_encoding_message_size(max);
-        let store = StoreClient::new(channel.clone()).max_encoding_message_size(max);
+        let streams = |channel| KeyValueStoreClient::new(channel).max_decoding_message_size(answers_max);
         Ok(Endpoint {
             address,
             node_id: AtomicU64::new(0),
-            exchange: Arc::new(Exchange::new(kv.clone().max_decoding_message_size(answers_max), max)),
-            kv: kv.max_decoding_message_size(max),
-            store_exchange: Arc::new(Exchange::new(store.clone().max_decoding_message_size(answers_max), max)),
-            store: store.max_decoding_message_size(max),
-            // A connection of their own, so that many changes do not delay other calls.
-            shared_watches: SharedWatches::new(
-                StoreClient::new(InterceptedService::new(endpoint.connect_lazy(), cluster.clone()))
-                    .max_decoding_message_size(answers_max),
-            ),
+            pipeline: Arc::new(Pipeline::new(streams(channel.clone()).max_encoding_message_size(max), max)),
+            channel,
+            // Watches get their own connection, so that a burst of changes does not delay other calls.
+            shared_watches: SharedWatches::new(streams(InterceptedService::new(
+                endpoint.connect_lazy(),
+                cluster.clone(),
+            ))),
             watches: WatchConnections::new(endpoint, cluster.clone(), answers_max),
-            cluster: ClusterClient::new(channel.clone()).max_decoding_message_size(max),
-            bootstrap: BootstrapClient::new(channel.clone()).max_decoding_message_size(max),
-            metadata: MetadataClient::new(channel.clone()).max_decoding_message_size(max),
-            monitoring: MonitoringClient::new(channel.clone()).max_decoding_message_size(max),
-            space: SpaceClient::new(channel.clone()).max_decoding_message_size(max),
-            verification: VerificationClient::new(channel.clone()).max_decoding_message_size(max),
-            users: UsersClient::new(channel.clone()).max_decoding_message_size(max),
-            maintenance: MaintenanceClient::new(channel).max_decoding_message_size(max),
             message_bytes_max: max,
         })
     }
 
-    /// Returns the client of the key-value service, for one request.
-    pub(crate) fn kv(&self) -> KvClient<ClusterChannel> {
-        self.kv.clone()
+    stubs! {
+        bootstrap: BootstrapClient,
+        cluster: ClusterClient,
+        kv: KvClient,
+        maintenance: MaintenanceClient,
+        metadata: MetadataClient,
+        monitoring: MonitoringClient,
+        space: SpaceClient,
+        store: StoreClient,
+        users: UsersClient,
+        verification: VerificationClient,
     }
 
-    /// Returns the client of the cluster service, for one request.
-    pub(crate) fn cluster(&self) -> ClusterClient<ClusterChannel> {
-        self.cluster.clone()
+    /// Makes one attempt at a key-value call.
+    pub(crate) async fn call(&self, request: &Request) -> AttemptResult<Answer> {
+        let call = match request {
+            Request::Unary(call) => call.clone(),
+            Request::Pipelined(request) => match self.pipeline.call(request).await? {
+                Some(response) => {
+                    self.check_size(request, response.encoded_len())?;
+                    return Ok(wire::response_from_wire(request, response)?);
+                }
+                None => wire::request_from_wire(request.clone())?,
+            },
+        };
+        // Boxed, so that the state of a unary request does not enlarge the future of every call.
+        Box::pin(compat::unary_call(self, call)).await
     }
 
-    /// Returns the client for a node that does not belong to a cluster yet, for one request.
-    pub(crate) fn bootstrap(&self) -> BootstrapClient<ClusterChannel> {
-        self.bootstrap.clone()
-    }
-
-    /// Returns the client of the service for the members' metadata, for one request.
-    pub(crate) fn metadata(&self) -> MetadataClient<ClusterChannel> {
-        self.metadata.clone()
-    }
-
-    /// Returns the client of the service for measurements, for one request.
-    pub(crate) fn monitoring(&self) -> MonitoringClient<ClusterChannel> {
-        self.monitoring.clone()
-    }
-
-    /// Returns the client of the service for comparing replicas, for one request.
-    pub(crate) fn verification(&self) -> VerificationClient<ClusterChannel> {
-        self.verification.clone()
-    }
-
-    /// Returns the client of the service for users, for one request.
-    pub(crate) fn users(&self) -> UsersClient<ClusterChannel> {
-        self.users.clone()
-    }
-
-    /// Returns the client of the service for maintenance, for one request.
-    pub(crate) fn maintenance(&self) -> MaintenanceClient<ClusterChannel> {
-        self.maintenance.clone()
+    /// Applies the client's size limit to a pipelined response, as tonic does to a unary one.
+    fn check_size(&self, request: &pb::pipeline_call::Request, len: usize) -> AttemptResult<()> {
+        let max = self.message_bytes_max;
+        if len <= max {
+            return Ok(());
+        }
+        let reason = format!("response too large: {len} bytes, maximum {max}");
+        // A write has been applied even though its result is lost.
+        let is_read = wire::request_from_wire(request.clone())?.read_at().is_some();
+        Err(if is_read { Failure::Error(Error::Protocol(reason)) } else { Failure::NoResponse(reason) })
     }
 
     /// Opens a watch, on the shared stream if possible.
@@ -164,18 +169,18 @@ pub(crate) fn normalize(address: &str) -> Result<String, ConnectError> {
     let rest = match trimmed.split_once("://") {
         None => trimmed,
         Some(("http" | "grpc", rest)) => rest.trim_end_matches('/'),
-        Some((scheme, _)) => return invalid(&format!("the scheme \"{scheme}\" is not supported")),
+        Some((scheme, _)) => return invalid(&format!("unsupported scheme \"{scheme}\"")),
     };
-    let Some((host, port)) = rest.rsplit_once(':') else { return invalid("the port is missing") };
+    let Some((host, port)) = rest.rsplit_once(':') else { return invalid("missing port") };
     if host.is_empty() || host.contains(['/', '@', ' ']) {
-        return invalid(&format!("\"{host}\" is not a host"));
+        return invalid(&format!("invalid host \"{host}\""));
     }
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
         return invalid("an IPv6 address must be in brackets");
     }
     match port.parse::<u16>() {
         Ok(port) if port > 0 => Ok(format!("{host}:{port}")),
-        _ => invalid(&format!("\"{port}\" is not a port from 1 to 65535")),
+        _ => invalid(&format!("port \"{port}\" is not between 1 and 65535")),
     }
 }
 
@@ -194,9 +199,9 @@ mod tests {
     #[test]
     fn error_names_the_invalid_part_of_an_address() {
         for (text, part) in [
-            ("localhost", "port is missing"),
-            (":9590", "not a host"),
-            ("h:0", "\"0\" is not a port"),
+            ("localhost", "missing port"),
+            (":9590", "invalid host"),
+            ("h:0", "port \"0\""),
             ("h:99999", "\"99999\""),
             ("https://h:9590", "\"https\""),
             ("::1:9590", "brackets"),

@@ -24,6 +24,12 @@ impl From<Status> for Failure {
     }
 }
 
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Error(error)
+    }
+}
+
 impl Failure {
     pub(crate) fn from_status(status: &Status) -> Failure {
         if let Some(error) = status::to_error(status) {

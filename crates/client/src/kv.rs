@@ -1,23 +1,16 @@
-//! Implementation of [`Kv`] for the client.
+//! The client's key-value calls: where each one goes, and whether it may be retried.
 
-use std::{
-    future::Future,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use coracle_level::{
-    ChangeStream, Committed, Error, IdempotencyKey, Kv, Op, ReadAt, ReadRequest, ReadResponse, Result, Revision,
-    ScanPage, ScanSpec, SessionId, Txn, Value, Versioned, WatchSpec, WriteRequest, WriteResponse,
+    ChangeStream, Error, ReadAt, ReadRequest, Result, Revision, ScanPage, ScanSpec, Versioned, WatchSpec, WriteRequest,
+    store::{self, Answer, Call},
 };
-use prost::Message;
 use tokio::time;
 
 use crate::{
     Client,
-    endpoint::Endpoint,
+    endpoint::{Endpoint, Request},
     failure::Failure,
     pb,
     routing::{AttemptResult, RequestKind, Target, backoff},
@@ -25,152 +18,28 @@ use crate::{
     wire,
 };
 
-/// Number of attempts to read from the node that pins a snapshot.
+/// Number of attempts to read from the node that holds a snapshot.
 const SNAPSHOT_ATTEMPTS: usize = 10;
 
-/// Number of keys above which a read may take long. Nodes answer smaller reads at once.
+/// Reads of more keys than this may be slow. Nodes answer smaller ones immediately.
 const SMALL_READ_KEYS: usize = 256;
 
-/// Maximum length of an encoded integer in a response.
-const INTEGER_BYTES_MAX: usize = 10;
+/// Maximum encoded size of an increment's result.
+const INTEGER_BYTES_MAX: usize = 13;
 
-#[async_trait]
-impl Kv for Client {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        let expected = keys.len();
-        let request = pb::GetManyRequest { at: Some(wire::read_at_to_wire(at)?), keys };
-        self.check_size(request.encoded_len())?;
-        let response = self.read(at, expected > SMALL_READ_KEYS, |node| {
-            let request = &request;
-            async move { node.get_many(request).await }
-        });
-        let read = wire::values_from_wire(response.await?);
-        check_count(expected, read.value.len())?;
-        Ok(read)
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        let expected = keys.len();
-        let request = pb::ContainsManyRequest { at: Some(wire::read_at_to_wire(at)?), keys };
-        self.check_size(request.encoded_len())?;
-        let response = self.read(at, expected > SMALL_READ_KEYS, |node| {
-            let request = &request;
-            async move { node.contains_many(request).await }
-        });
-        let response = response.await?;
-        check_count(expected, response.present.len())?;
-        Ok(Versioned { value: response.present, revision: Revision(response.revision) })
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
-        // In a request, 0 stands for the limit of the node. A page without entries only says whether there are any, which a single entry shows as well.
-        let is_empty = scan.limit == 0;
-        let request = wire::scan_to_wire(at, ScanSpec { limit: scan.limit.max(1), ..scan })?;
-        let response = self.read(at, true, |node| {
-            let request = request.clone();
-            async move { Ok(node.kv().page(request).await?.into_inner()) }
-        });
-        let mut page = wire::page_from_wire(response.await?);
-        if is_empty {
-            page.value = ScanPage { more: !page.value.entries.is_empty(), entries: Vec::new() };
-        }
-        Ok(page)
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
-        // If the sums did not fit into the response, the client could not read that the transaction took effect.
-        let sums = txn.ops.iter().filter(|op| matches!(op, Op::Increment { .. })).count();
-        let request = wire::commit_to_wire(txn, once);
-        self.check_size(request.encoded_len().max(sums * INTEGER_BYTES_MAX))?;
-        // With an idempotency key, a repeated commit is safe (C22).
-        let kind = if once.is_some() { RequestKind::Idempotent } else { RequestKind::NonIdempotent };
-        let response = self.inner.call(kind, Target::Leader, |node| {
-            let request = &request;
-            async move { node.commit(request).await }
-        });
-        Ok(wire::committed_from_wire(response.await?))
-    }
-
-    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
-        self.inner.leases().check_room(Instant::now())?;
-        let hold_ms = wire::whole_ms(hold);
-        // A snapshot counts as a read, because a pin whose response is lost expires.
-        let response = self.inner.call(RequestKind::Read, Target::Leader, |node| async move {
-            let response = node.kv().snapshot(pb::SnapshotRequest { hold_ms }).await?;
-            Ok((node, Revision(response.into_inner().revision)))
-        });
-        let (endpoint, revision) = response.await?;
-        self.inner.leases().add(revision, endpoint, hold, Instant::now());
-        Ok(revision)
-    }
-
-    async fn release(&self, revision: Revision) -> Result<()> {
-        let Some(endpoint) = self.inner.leases().remove(revision) else { return Ok(()) };
-        let mut kv = endpoint.kv();
-        let release = kv.release(pb::ReleaseRequest { revision: revision.0 });
-        // There is no retry, because nodes count releases. If this one is lost, the pin expires.
-        match time::timeout(self.inner.options.attempt, release).await {
-            Ok(Err(status)) => match Failure::from_status(&status) {
-                Failure::Error(error) => Err(error),
-                Failure::NotSent(_) | Failure::NoResponse(_) => Ok(()),
-            },
-            Ok(Ok(_)) | Err(_) => Ok(()),
-        }
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        // A session whose response is lost stays unused, and replicas close it some time.
-        let response = self.inner.call(RequestKind::Idempotent, Target::Leader, |node| async move {
-            Ok(node.kv().open_session(pb::OpenSessionRequest {}).await?.into_inner())
-        });
-        Ok(SessionId(response.await?.session))
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        let request = pb::CloseSessionRequest { session: session.0 };
-        let response = self.inner.call(RequestKind::Idempotent, Target::Leader, |node| async move {
-            Ok(node.kv().close_session(request).await?.into_inner())
-        });
-        response.await.map(drop)
-    }
-
-    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
-        // Without an idempotency key, only these have the same effect twice as once.
-        let is_idempotent = once.is_some() || matches!(update, WriteRequest::KeepAlive(_) | WriteRequest::Unpin(_));
-        let kind = if is_idempotent { RequestKind::Idempotent } else { RequestKind::NonIdempotent };
-        let request = wire::update_to_wire(update, once);
-        self.check_size(request.encoded_len())?;
-        let response = self.inner.call(kind, Target::Leader, |node| {
-            let request = &request;
-            async move { node.update(request).await }
-        });
-        wire::updated_from_wire(response.await?)
-    }
-
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
-        let hold = if let ReadRequest::Open { hold, .. } = &lookup { Some(*hold) } else { None };
-        if hold.is_some() {
-            self.inner.leases().check_room(Instant::now())?;
-        }
-        let is_large = match &lookup {
-            ReadRequest::TimesToLive(keys) | ReadRequest::Deadlines(keys) => keys.len() > SMALL_READ_KEYS,
-            _ => true,
-        };
-        let request = wire::lookup_to_wire(at, lookup)?;
-        self.check_size(request.encoded_len())?;
-        let response = self.read(at, is_large, |node| {
-            let request = &request;
-            async move {
-                let response = node.lookup(request).await?;
-                Ok((node, response))
+impl store::Backend for Client {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        match call {
+            Call::Release(revision) => self.release_snapshot(revision).await,
+            // On the wire, 0 means a full page. An empty page only reports whether keys exist, and so does one key.
+            Call::Page { at, scan } if scan.limit == 0 => {
+                let page: Versioned<ScanPage> =
+                    self.send(Call::Page { at, scan: ScanSpec { limit: 1, ..scan } }).await?.try_into()?;
+                let value = ScanPage { entries: Vec::new(), more: !page.value.entries.is_empty() };
+                Ok(Answer::Page(Versioned { value, revision: page.revision }))
             }
-        });
-        let (node, response) = response.await?;
-        let read = wire::found_from_wire(response)?;
-        if let (Some(hold), ReadResponse::Opened(ScanPage { more: true, .. })) = (hold, &read.value) {
-            self.inner.leases().add(read.revision, node, hold, Instant::now());
+            call => self.send(call).await,
         }
-        Ok(read)
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
@@ -179,50 +48,78 @@ impl Kv for Client {
 }
 
 impl Client {
-    /// Sends a read to a node that can serve its consistency. A large read is not retried while its node is responsive.
-    async fn read<T, A, F>(&self, at: ReadAt, is_large: bool, attempt: A) -> Result<T>
-    where
-        A: Fn(Arc<Endpoint>) -> F + Send + Sync,
-        F: Future<Output = AttemptResult<T>> + Send,
-    {
-        let kind = if is_large { RequestKind::SlowRead } else { RequestKind::Read };
-        let attempt = |node: Arc<Endpoint>| {
-            let attempt = &attempt;
-            async move {
-                if is_large {
-                    self.inner.while_responsive(&node, at, attempt(Arc::clone(&node))).await
-                } else {
-                    attempt(node).await
-                }
-            }
+    /// Sends a call to a node that can serve it, with retries.
+    async fn send(&self, call: Call) -> Result<Answer> {
+        let (kind, at, hold) = (request_kind(&call), call.read_at(), call.hold());
+        if hold.is_some() {
+            self.inner.leases().check_room(Instant::now())?;
+        }
+        let keys = match &call {
+            Call::GetMany { keys, .. } | Call::ContainsMany { keys, .. } => Some(keys.len()),
+            _ => None,
         };
-        let target = match at {
+        let request = &self.prepare(call)?;
+        let attempt = |node: Arc<Endpoint>| async move {
+            let answer = match at.filter(|_| kind == RequestKind::SlowRead) {
+                Some(at) => self.inner.while_responsive(&node, at, node.call(request)).await?,
+                None => node.call(request).await?,
+            };
+            if let (Some(hold), Some(revision)) = (hold, answer.held_revision()) {
+                self.inner.leases().add(revision, node, hold, Instant::now());
+            }
+            Ok(answer)
+        };
+        let answer = match at {
             // A node that cannot guarantee the bound returns an error, and the next one gets the read.
-            ReadAt::Stale | ReadAt::Bounded(_) => Target::Any,
-            ReadAt::Revision(revision) => {
-                let node = self.inner.leases().renew(revision, Instant::now());
-                match node {
-                    Some(node) => return self.read_snapshot(kind, revision, &node, attempt).await,
-                    None => Target::Leader,
-                }
-            }
-            _ => Target::Leader,
+            Some(ReadAt::Stale | ReadAt::Bounded(_)) => self.inner.call(kind, Target::Any, attempt).await?,
+            Some(ReadAt::Revision(revision)) => self.read_snapshot(kind, revision, attempt).await?,
+            _ => self.inner.call(kind, Target::Leader, attempt).await?,
         };
-        self.inner.call(kind, target, attempt).await
+        let results = match &answer {
+            Answer::Values(values) => Some(values.value.len()),
+            Answer::Contained(present) => Some(present.value.len()),
+            _ => None,
+        };
+        match keys.zip(results) {
+            Some((keys, results)) if keys != results => {
+                Err(Error::Protocol(format!("a read of {keys} keys returned {results} results")))
+            }
+            _ => Ok(answer),
+        }
     }
 
-    /// Reads at a revision from the node that pins it. Without a response for some time, the snapshot is gone, because no other node has it.
-    async fn read_snapshot<T, A, F>(
-        &self,
-        kind: RequestKind,
-        revision: Revision,
-        node: &Arc<Endpoint>,
-        attempt: A,
-    ) -> Result<T>
+    /// Decides how a call travels, and checks its size.
+    fn prepare(&self, call: Call) -> Result<Request> {
+        let request = match call {
+            // Pipelined calls cannot be cancelled, and a scan or count must not outlive its caller.
+            Call::Page { .. } | Call::Lookup { lookup: ReadRequest::Count(_), .. } => return Ok(Request::Unary(call)),
+            Call::Snapshot { .. } | Call::OpenSession | Call::CloseSession(_) => return Ok(Request::Unary(call)),
+            call => wire::request_to_wire(call)?,
+        };
+        self.check_size(request.encoded_len())?;
+        if let pb::pipeline_call::Request::Transact(pb::TransactRequest {
+            transaction: Some(transaction),
+            blind: true,
+            ..
+        }) = &request
+        {
+            // If the results did not fit in the response, the client could not tell that the write was applied.
+            let increments =
+                transaction.then.iter().filter(|step| matches!(step.step, Some(pb::step::Step::Increment(_))));
+            self.check_size(increments.count() * INTEGER_BYTES_MAX)?;
+        }
+        Ok(Request::Pipelined(request))
+    }
+
+    /// Reads at a revision from the node that holds its snapshot. If that node stops responding, the snapshot is lost.
+    async fn read_snapshot<A, F>(&self, kind: RequestKind, revision: Revision, attempt: A) -> Result<Answer>
     where
         A: Fn(Arc<Endpoint>) -> F + Send + Sync,
-        F: Future<Output = AttemptResult<T>> + Send,
+        F: Future<Output = AttemptResult<Answer>> + Send,
     {
+        let node = self.inner.leases().renew(revision, Instant::now());
+        // Not one of this client's snapshots, so it can only be a pin, which every node has.
+        let Some(node) = node else { return self.inner.call(kind, Target::Leader, attempt).await };
         let (begun, mut backoff) = (Instant::now(), backoff());
         for _ in 0..SNAPSHOT_ATTEMPTS {
             let left = self.inner.options.deadline.saturating_sub(begun.elapsed());
@@ -230,7 +127,7 @@ impl Client {
                 break;
             }
             let timeout = if kind == RequestKind::SlowRead { left } else { self.inner.options.attempt.min(left) };
-            match time::timeout(timeout, attempt(Arc::clone(node))).await {
+            match time::timeout(timeout, attempt(Arc::clone(&node))).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(Failure::Error(Error::Closed))) => break,
                 Ok(Err(Failure::Error(error))) => return Err(error),
@@ -239,6 +136,16 @@ impl Client {
             time::sleep(backoff.next_pause().min(left)).await;
         }
         Err(Error::SnapshotGone(revision))
+    }
+
+    async fn release_snapshot(&self, revision: Revision) -> Result<Answer> {
+        let Some(node) = self.inner.leases().remove(revision) else { return Ok(Answer::Done) };
+        let request = Request::Unary(Call::Release(revision));
+        // Never retried, because nodes count releases. If this one is lost, the snapshot expires.
+        match time::timeout(self.inner.options.attempt, node.call(&request)).await {
+            Ok(Err(Failure::Error(error))) => Err(error),
+            _ => Ok(Answer::Done),
+        }
     }
 
     /// Checks the size of a request or response against the client's limit.
@@ -251,9 +158,25 @@ impl Client {
     }
 }
 
-fn check_count(expected: usize, got: usize) -> Result<()> {
-    if expected == got {
-        return Ok(());
+/// Classifies a call by what a retry would do.
+fn request_kind(call: &Call) -> RequestKind {
+    match call {
+        Call::GetMany { keys, .. }
+        | Call::ContainsMany { keys, .. }
+        | Call::Lookup { lookup: ReadRequest::TimesToLive(keys), .. }
+            if keys.len() <= SMALL_READ_KEYS =>
+        {
+            RequestKind::Read
+        }
+        call if call.read_at().is_some() => RequestKind::SlowRead,
+        // A snapshot whose response is lost simply expires.
+        Call::Snapshot { .. } => RequestKind::Read,
+        // An idempotency key makes any write safe to retry (C22), and an unused session is closed eventually.
+        Call::Commit { once: Some(_), .. }
+        | Call::Update { once: Some(_), .. }
+        | Call::Update { update: WriteRequest::KeepAlive(_) | WriteRequest::Unpin(_), .. }
+        | Call::OpenSession
+        | Call::CloseSession(_) => RequestKind::Idempotent,
+        _ => RequestKind::NonIdempotent,
     }
-    Err(Error::Protocol(format!("a read of {expected} keys returned {got} results")))
 }

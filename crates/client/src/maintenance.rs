@@ -10,9 +10,9 @@ use crate::{
     Client, ClusterError,
     client::read_error,
     endpoint::Endpoint,
-    exchange::is_unsupported,
     failure::Failure,
     pb,
+    pipeline::is_unsupported,
     routing::{RequestKind, RpcResult, Target},
 };
 

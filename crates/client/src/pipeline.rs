@@ -1,7 +1,7 @@
-//! Calls to a node, most of them on one gRPC stream. All calls that wait when a message is built leave with it.
+//! Batches small calls to a node onto one `Pipeline` stream.
 //!
-//! There are no timers: the first call leaves at once, and calls that arrive while it is being sent leave together.
-//! A call is a single request if it is large, or if the node has no such stream.
+//! There are no timers: the first call is sent at once, and calls that arrive in the meantime share the next message.
+//! Large calls, and calls to nodes older than version 0.1.2, become unary requests instead.
 
 #[cfg(test)]
 mod tests;
@@ -19,18 +19,16 @@ use std::{
     time::Duration,
 };
 
-use coracle_level::Error;
 use parking_lot::{Mutex, MutexGuard};
-use prost::Message;
 use tokio::{sync::oneshot, task, time::Instant};
 use tokio_stream::Stream;
-use tonic::{Code, Response, Status, Streaming};
+use tonic::{Code, Status};
 
 use crate::{
-    endpoint::{ClusterChannel, Endpoint},
+    endpoint::ClusterChannel,
     failure::Failure,
-    pb::{self, answer::Answer, call::Call, kv_client::KvClient, store_client::StoreClient},
-    routing::{AttemptResult, RpcResult},
+    pb::{self, key_value_store_client::KeyValueStoreClient, pipeline_call::Request, pipeline_reply::Response},
+    routing::AttemptResult,
     status,
 };
 
@@ -52,142 +50,43 @@ pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
 /// Time without new attempts after a node has rejected a stream as unsupported.
 pub(crate) const UNSUPPORTED_FOR: Duration = Duration::from_secs(60);
 
-impl Endpoint {
-    /// Commits a transaction.
-    pub(crate) async fn commit(&self, request: &pb::CommitRequest) -> AttemptResult<pb::CommitResponse> {
-        match self.exchange.call(request, Call::Commit).await? {
-            Some(Answer::Commit(response)) => self.check_written(response),
-            Some(_) => Err(mismatched_answer()),
-            None => Ok(self.kv().commit(request.clone()).await?.into_inner()),
-        }
-    }
-
-    /// Reads values.
-    pub(crate) async fn get_many(&self, request: &pb::GetManyRequest) -> AttemptResult<pb::GetManyResponse> {
-        match self.exchange.call(request, Call::GetMany).await? {
-            Some(Answer::GetMany(response)) => self.check_read(response),
-            Some(_) => Err(mismatched_answer()),
-            None => Ok(self.kv().get_many(request.clone()).await?.into_inner()),
-        }
-    }
-
-    /// Checks whether keys exist.
-    pub(crate) async fn contains_many(
-        &self,
-        request: &pb::ContainsManyRequest,
-    ) -> AttemptResult<pb::ContainsManyResponse> {
-        match self.exchange.call(request, Call::ContainsMany).await? {
-            Some(Answer::ContainsMany(response)) => self.check_read(response),
-            Some(_) => Err(mismatched_answer()),
-            None => Ok(self.kv().contains_many(request.clone()).await?.into_inner()),
-        }
-    }
-
-    /// Executes an update.
-    pub(crate) async fn update(&self, request: &pb::UpdateRequest) -> AttemptResult<pb::UpdateResponse> {
-        match self.store_exchange.call(request, pb::store_call::Call::Update).await? {
-            Some(pb::store_answer::Answer::Update(response)) => self.check_written(response),
-            Some(_) => Err(mismatched_answer()),
-            None => Ok(self.store.clone().update(request.clone()).await.map_err(explain_unsupported)?.into_inner()),
-        }
-    }
-
-    /// Looks up facts.
-    pub(crate) async fn lookup(&self, request: &pb::LookupRequest) -> AttemptResult<pb::LookupResponse> {
-        // A call on the stream cannot be cancelled, and a count must not keep running after its caller is gone.
-        let answer = match request.lookup {
-            Some(pb::lookup_request::Lookup::Count(_)) => None,
-            _ => self.store_exchange.call(request, pb::store_call::Call::Lookup).await?,
-        };
-        match answer {
-            Some(pb::store_answer::Answer::Lookup(response)) => self.check_read(response),
-            Some(_) => Err(mismatched_answer()),
-            None => Ok(self.store.clone().lookup(request.clone()).await.map_err(explain_unsupported)?.into_inner()),
-        }
-    }
-
-    /// Checks the size of the response to a write, which took effect in any case.
-    fn check_written<R: Message>(&self, response: R) -> AttemptResult<R> {
-        self.check_size(&response).map_err(Failure::NoResponse)?;
-        Ok(response)
-    }
-
-    /// Checks the size of the response to a read.
-    fn check_read<R: Message>(&self, response: R) -> AttemptResult<R> {
-        self.check_size(&response).map_err(|reason| Failure::Error(Error::Protocol(reason)))?;
-        Ok(response)
-    }
-
-    /// Applies the client's limit to a response from the stream, as for a response to a single request.
-    fn check_size(&self, response: &impl Message) -> Result<(), String> {
-        let (len, limit) = (response.encoded_len(), self.message_bytes_max);
-        if len > limit {
-            return Err(format!("the response is too large: it has {len} bytes, the limit is {limit} bytes"));
-        }
-        Ok(())
-    }
-}
-
-/// Returns the failure for an answer of the wrong type, which leaves the outcome of the call unknown.
-fn mismatched_answer() -> Failure {
-    Failure::NoResponse("the node sent the answer to another kind of call".to_owned())
-}
-
-/// Names the reason if the node runs a version without the service `Store`.
-pub(crate) fn explain_unsupported(status: Status) -> Failure {
-    if !is_unsupported(&status) {
-        return status.into();
-    }
-    let why = "the node runs a version without conditional updates, expiry, leases, pins, lookups and watches";
-    Failure::Error(Error::Unsupported(why.to_owned()))
-}
-
 /// Sends small calls to one node on a shared stream. The stream opens with the first call, and again after it broke.
-pub(crate) struct Exchange<S: ExchangeClient> {
-    service: S,
+pub(crate) struct Pipeline {
+    service: KeyValueStoreClient<ClusterChannel>,
     /// Maximum size of a message, from the client's options.
     message_bytes_max: usize,
-    state: Mutex<State<S>>,
+    state: Mutex<State>,
 }
 
-struct State<S: ExchangeClient> {
-    stream: Option<Arc<CallStream<S>>>,
+struct State {
+    stream: Option<Arc<CallStream>>,
     /// Time at which the node rejected a stream as unsupported.
     unsupported_at: Option<Instant>,
 }
 
-impl<S: ExchangeClient> Exchange<S> {
+impl Pipeline {
     /// Returns a closed stream. `service` must accept answers of at least [`ANSWERS_BYTES_MAX`].
-    pub(crate) fn new(service: S, message_bytes_max: usize) -> Exchange<S> {
-        Exchange { service, message_bytes_max, state: Mutex::new(State { stream: None, unsupported_at: None }) }
+    pub(crate) fn new(service: KeyValueStoreClient<ClusterChannel>, message_bytes_max: usize) -> Pipeline {
+        Pipeline { service, message_bytes_max, state: Mutex::new(State { stream: None, unsupported_at: None }) }
     }
 
     /// Sends a call on the stream, and returns its answer. Returns `None` if the call has to be a single request instead, and had no effect yet.
-    pub(crate) async fn call<R: Message + Clone>(
-        self: &Arc<Self>,
-        request: &R,
-        call: fn(R) -> S::Call,
-    ) -> AttemptResult<Option<S::Answer>> {
+    pub(crate) async fn call(self: &Arc<Self>, request: &Request) -> CallResult {
         let len = request.encoded_len().saturating_add(CALL_OVERHEAD);
         if len > CALL_BYTES_MAX.min(self.message_bytes_max) {
             return Ok(None);
         }
         let Some(stream) = self.stream() else { return Ok(None) };
-        let Some(pending) = stream.push(call(request.clone()), len) else { return Ok(None) };
-        let answer = pending.result().await?;
-        match answer.as_ref().and_then(S::error) {
-            Some(error) => Err(Failure::Error(status::from_wire(error))),
-            None => Ok(answer),
+        let Some(pending) = stream.push(request.clone(), len) else { return Ok(None) };
+        match pending.result().await? {
+            Some(Response::Error(error)) => Err(Failure::Error(status::from_wire(&error))),
+            response => Ok(response),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<S>> {
-        self.state.lock()
-    }
-
     /// Returns the open stream, or opens one. Returns `None` if the node does not support streams.
-    fn stream(self: &Arc<Self>) -> Option<Arc<CallStream<S>>> {
-        let mut state = self.lock();
+    fn stream(self: &Arc<Self>) -> Option<Arc<CallStream>> {
+        let mut state = self.state.lock();
         if let Some(stream) = state.stream.as_ref().filter(|stream| !stream.is_closed.load(Ordering::Acquire)) {
             return Some(Arc::clone(stream));
         }
@@ -197,7 +96,7 @@ impl<S: ExchangeClient> Exchange<S> {
         let stream = Arc::new(CallStream::new());
         state.stream = Some(Arc::clone(&stream));
         drop(state);
-        let exchange = Arc::downgrade(self);
+        let pipeline = Arc::downgrade(self);
         let (service, reader) = (self.service.clone(), Arc::clone(&stream));
         let requests = Requests {
             stream: Arc::clone(&stream),
@@ -206,26 +105,26 @@ impl<S: ExchangeClient> Exchange<S> {
             has_paused: false,
         };
         let mut reader =
-            Reader { stream: reader, reason: CloseReason::Status(Status::unknown("the runtime has ended")) };
+            Reader { stream: reader, reason: CloseReason::Status(Status::unknown("the runtime has shut down")) };
         task::spawn(async move {
             reader.reason = read_answers(service, requests, &reader.stream).await;
-            if let (CloseReason::Unsupported, Some(exchange)) = (&reader.reason, exchange.upgrade()) {
-                exchange.lock().unsupported_at = Some(Instant::now());
+            if let (CloseReason::Unsupported, Some(pipeline)) = (&reader.reason, pipeline.upgrade()) {
+                pipeline.state.lock().unsupported_at = Some(Instant::now());
             }
         });
         Some(stream)
     }
 }
 
-impl<S: ExchangeClient> fmt::Debug for Exchange<S> {
+impl fmt::Debug for Pipeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Exchange").finish_non_exhaustive()
+        f.debug_struct("Pipeline").finish_non_exhaustive()
     }
 }
 
-impl<S: ExchangeClient> Drop for Exchange<S> {
+impl Drop for Pipeline {
     fn drop(&mut self) {
-        if let Some(stream) = self.lock().stream.take() {
+        if let Some(stream) = self.state.get_mut().stream.take() {
             stream.close();
         }
     }
@@ -240,20 +139,24 @@ enum CloseReason {
 }
 
 /// Task that delivers the answers of a stream. Ends all pending calls when it is dropped, also with its runtime.
-struct Reader<S: ExchangeClient> {
-    stream: Arc<CallStream<S>>,
+struct Reader {
+    stream: Arc<CallStream>,
     reason: CloseReason,
 }
 
-impl<S: ExchangeClient> Drop for Reader<S> {
+impl Drop for Reader {
     fn drop(&mut self) {
         self.stream.finish(&self.reason);
     }
 }
 
 /// Opens the stream, and delivers answers until it ends.
-async fn read_answers<S: ExchangeClient>(mut service: S, requests: Requests<S>, stream: &CallStream<S>) -> CloseReason {
-    let mut answers = match service.open(requests).await {
+async fn read_answers(
+    mut service: KeyValueStoreClient<ClusterChannel>,
+    requests: Requests,
+    stream: &CallStream,
+) -> CloseReason {
+    let mut answers = match service.pipeline(requests).await {
         Ok(response) => response.into_inner(),
         Err(status) if is_unsupported(&status) => return CloseReason::Unsupported,
         Err(status) => return CloseReason::Status(status),
@@ -261,7 +164,7 @@ async fn read_answers<S: ExchangeClient>(mut service: S, requests: Requests<S>, 
     loop {
         match answers.message().await {
             Ok(Some(message)) => stream.deliver(message),
-            Ok(None) => return CloseReason::Status(Status::unknown("the stream of calls ended")),
+            Ok(None) => return CloseReason::Status(Status::unknown("the node closed the stream")),
             Err(status) => return CloseReason::Status(status),
         }
     }
@@ -275,48 +178,48 @@ pub(crate) fn is_unsupported(status: &Status) -> bool {
 }
 
 /// Answer to a call on a stream. `None` means that the node did not receive the call, or ignored it.
-type CallResult<A> = AttemptResult<Option<A>>;
+type CallResult = AttemptResult<Option<Response>>;
 
 /// Calls on one stream, from its opening to its end.
-struct CallStream<S: ExchangeClient> {
+struct CallStream {
     /// Whether the stream accepts no further calls.
     is_closed: AtomicBool,
-    calls: Mutex<Calls<S>>,
+    calls: Mutex<Calls>,
 }
 
-struct Calls<S: ExchangeClient> {
+struct Calls {
     /// Calls not sent yet, in the order of their numbers.
-    queue: VecDeque<QueuedCall<S::Call>>,
+    queue: VecDeque<QueuedCall>,
     /// Total size of the queue.
     queue_bytes: usize,
     /// Callers that wait for an answer, by call number, including those of queued calls.
-    pending: HashMap<u64, oneshot::Sender<CallResult<S::Answer>>>,
+    pending: HashMap<u64, oneshot::Sender<CallResult>>,
     last_number: u64,
     /// Task that sends the messages, while the queue is empty.
     sender: Option<Waker>,
 }
 
 /// Call that is not sent yet.
-struct QueuedCall<C> {
+struct QueuedCall {
     number: u64,
-    call: C,
+    call: Request,
     /// Maximum size of the call in a message.
     len: usize,
 }
 
-impl<S: ExchangeClient> CallStream<S> {
-    fn new() -> CallStream<S> {
+impl CallStream {
+    fn new() -> CallStream {
         let (queue, pending) = (VecDeque::new(), HashMap::new());
         let calls = Calls { queue, queue_bytes: 0, pending, last_number: 0, sender: None };
         CallStream { is_closed: AtomicBool::new(false), calls: Mutex::new(calls) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Calls<S>> {
+    fn lock(&self) -> MutexGuard<'_, Calls> {
         self.calls.lock()
     }
 
     /// Adds a call to the queue. Returns `None` if the stream is closed or the queue is full.
-    fn push(self: &Arc<Self>, call: S::Call, len: usize) -> Option<PendingCall<S>> {
+    fn push(self: &Arc<Self>, call: Request, len: usize) -> Option<PendingCall> {
         let (sender, result) = oneshot::channel();
         let (number, waker) = {
             let mut calls = self.lock();
@@ -338,12 +241,12 @@ impl<S: ExchangeClient> CallStream<S> {
     }
 
     /// Passes answers to their callers. Answers to cancelled calls are dropped.
-    fn deliver(&self, message: S::Response) {
+    fn deliver(&self, message: pb::PipelineResponse) {
         let mut calls = self.lock();
-        for (number, answer) in S::answers(message) {
-            let Some(sender) = calls.pending.remove(&number) else { continue };
-            let empty = || Failure::NoResponse("the answer is empty".to_owned());
-            let _ = sender.send(answer.ok_or_else(empty).map(Some));
+        for pb::PipelineReply { id, response } in message.replies {
+            let Some(sender) = calls.pending.remove(&id) else { continue };
+            let empty = || Failure::NoResponse("empty reply from the node".to_owned());
+            let _ = sender.send(response.ok_or_else(empty).map(Some));
         }
     }
 
@@ -392,24 +295,24 @@ fn unknown_outcome(status: &Status) -> Failure {
 }
 
 /// Call that waits for its answer. Dropping it cancels the call, and removes it from the queue.
-struct PendingCall<S: ExchangeClient> {
-    stream: Arc<CallStream<S>>,
+struct PendingCall {
+    stream: Arc<CallStream>,
     number: u64,
     /// `None` once the call has ended.
-    result: Option<oneshot::Receiver<CallResult<S::Answer>>>,
+    result: Option<oneshot::Receiver<CallResult>>,
 }
 
-impl<S: ExchangeClient> PendingCall<S> {
-    async fn result(mut self) -> CallResult<S::Answer> {
+impl PendingCall {
+    async fn result(mut self) -> CallResult {
         let Some(result) = &mut self.result else { return Ok(None) };
         let result = result.await;
         self.result = None;
         // The sender is dropped without a result only when the runtime shuts down.
-        result.unwrap_or_else(|_| Err(Failure::NoResponse("the stream of calls was dropped".to_owned())))
+        result.unwrap_or_else(|_| Err(Failure::NoResponse("the stream was dropped".to_owned())))
     }
 }
 
-impl<S: ExchangeClient> Drop for PendingCall<S> {
+impl Drop for PendingCall {
     fn drop(&mut self) {
         if self.result.is_some() {
             let mut calls = self.stream.lock();
@@ -423,8 +326,8 @@ impl<S: ExchangeClient> Drop for PendingCall<S> {
 }
 
 /// Stream of request messages, built from the queue.
-pub(crate) struct Requests<S: ExchangeClient> {
-    stream: Arc<CallStream<S>>,
+struct Requests {
+    stream: Arc<CallStream>,
     /// Maximum size of a message.
     bytes_max: usize,
     /// Pause before the next message, see [`Requests::poll_pause`].
@@ -432,7 +335,7 @@ pub(crate) struct Requests<S: ExchangeClient> {
     has_paused: bool,
 }
 
-impl<S: ExchangeClient> Requests<S> {
+impl Requests {
     /// Lets other tasks run once before a message is built, if several calls are pending.
     /// Callers that just got an answer can then add their next call to the same message.
     fn poll_pause(&mut self, pending: usize, cx: &mut Context<'_>) -> Poll<()> {
@@ -449,10 +352,10 @@ impl<S: ExchangeClient> Requests<S> {
     }
 }
 
-impl<S: ExchangeClient> Stream for Requests<S> {
-    type Item = S::Request;
+impl Stream for Requests {
+    type Item = pb::PipelineRequest;
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Request>> {
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::PipelineRequest>> {
         let this = self.get_mut();
         let stream = Arc::clone(&this.stream);
         loop {
@@ -479,7 +382,7 @@ impl<S: ExchangeClient> Stream for Requests<S> {
 }
 
 /// Removes the calls of the next message from the queue. Returns `None` if the queue is empty.
-fn take_message<S: ExchangeClient>(calls: &mut Calls<S>, bytes_max: usize) -> Option<S::Request> {
+fn take_message(calls: &mut Calls, bytes_max: usize) -> Option<pb::PipelineRequest> {
     let (mut bytes, mut count) = (0, 0);
     for next in calls.queue.iter().take(CALLS_MAX) {
         if bytes + next.len > bytes_max {
@@ -489,85 +392,7 @@ fn take_message<S: ExchangeClient>(calls: &mut Calls<S>, bytes_max: usize) -> Op
         count += 1;
     }
     calls.queue_bytes -= bytes;
-    (count > 0).then(|| S::request(calls.queue.drain(..count).map(|queued| (queued.number, queued.call))))
-}
-
-/// Client of a service with the call `Exchange`.
-pub(crate) trait ExchangeClient: Clone + Send + Sync + Sized + 'static {
-    /// Call without its number.
-    type Call: Send + 'static;
-    /// Answer without its number.
-    type Answer: Send + 'static;
-    /// Message of calls.
-    type Request: Send + 'static;
-    /// Message of answers.
-    type Response: Send + 'static;
-
-    /// Creates the message for numbered calls.
-    fn request(calls: impl Iterator<Item = (u64, Self::Call)>) -> Self::Request;
-
-    /// Returns the numbered answers in a message. `None` stands for an unknown kind of answer.
-    fn answers(response: Self::Response) -> impl Iterator<Item = (u64, Option<Self::Answer>)>;
-
-    /// Returns the error in an answer.
-    fn error(answer: &Self::Answer) -> Option<&pb::Error>;
-
-    /// Opens the stream.
-    fn open(
-        &mut self,
-        requests: Requests<Self>,
-    ) -> impl Future<Output = RpcResult<Response<Streaming<Self::Response>>>> + Send;
-}
-
-impl ExchangeClient for KvClient<ClusterChannel> {
-    type Call = pb::call::Call;
-    type Answer = pb::answer::Answer;
-    type Request = pb::ExchangeRequest;
-    type Response = pb::ExchangeResponse;
-
-    fn request(calls: impl Iterator<Item = (u64, pb::call::Call)>) -> pb::ExchangeRequest {
-        pb::ExchangeRequest { calls: calls.map(|(number, call)| pb::Call { number, call: Some(call) }).collect() }
-    }
-
-    fn answers(response: pb::ExchangeResponse) -> impl Iterator<Item = (u64, Option<pb::answer::Answer>)> {
-        response.answers.into_iter().map(|answer| (answer.number, answer.answer))
-    }
-
-    fn error(answer: &pb::answer::Answer) -> Option<&pb::Error> {
-        if let pb::answer::Answer::Error(error) = answer { Some(error) } else { None }
-    }
-
-    fn open(
-        &mut self,
-        requests: Requests<Self>,
-    ) -> impl Future<Output = RpcResult<Response<Streaming<pb::ExchangeResponse>>>> + Send {
-        self.exchange(requests)
-    }
-}
-
-impl ExchangeClient for StoreClient<ClusterChannel> {
-    type Call = pb::store_call::Call;
-    type Answer = pb::store_answer::Answer;
-    type Request = pb::StoreExchangeRequest;
-    type Response = pb::StoreExchangeResponse;
-
-    fn request(calls: impl Iterator<Item = (u64, pb::store_call::Call)>) -> pb::StoreExchangeRequest {
-        let calls = calls.map(|(number, call)| pb::StoreCall { number, call: Some(call) }).collect();
-        pb::StoreExchangeRequest { calls }
-    }
-
-    fn answers(response: pb::StoreExchangeResponse) -> impl Iterator<Item = (u64, Option<pb::store_answer::Answer>)> {
-        response.answers.into_iter().map(|answer| (answer.number, answer.answer))
-    }
-
-    fn error(answer: &pb::store_answer::Answer) -> Option<&pb::Error> {
-        if let pb::store_answer::Answer::Error(error) = answer { Some(error) } else { None }
-    }
-
-    fn open(
-        &mut self,
-        requests: Requests<Self>,
-    ) -> impl Future<Output = RpcResult<Response<Streaming<pb::StoreExchangeResponse>>>> + Send {
-        self.exchange(requests)
-    }
+    let calls =
+        calls.queue.drain(..count).map(|queued| pb::PipelineCall { id: queued.number, request: Some(queued.call) });
+    (count > 0).then(|| pb::PipelineRequest { calls: calls.collect() })
 }

@@ -8,14 +8,19 @@ use std::{
     time::Duration,
 };
 
-use coracle_level::{Backoff, Error, ReadAt, Result};
+use coracle_level::{Backoff, Error, ReadAt, Result, store::Call};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{self, Instant};
 use tonic::Status;
 
 use crate::{
-    ClientOptions, cluster_pin::ClusterPin, endpoint::Endpoint, failure::Failure, leases::SnapshotLeases,
-    members::Members, pb, wire,
+    ClientOptions,
+    cluster_pin::ClusterPin,
+    endpoint::{Endpoint, Request},
+    failure::Failure,
+    leases::SnapshotLeases,
+    members::Members,
+    wire,
 };
 
 /// Minimum time between two searches for the leader while another node forwards the requests.
@@ -308,13 +313,13 @@ impl Inner {
         at: ReadAt,
         request: impl Future<Output = AttemptResult<T>>,
     ) -> AttemptResult<T> {
-        let probe = pb::GetManyRequest { at: wire::read_at_to_wire(at).ok(), keys: Vec::new() };
+        let probe = Request::Pipelined(wire::request_to_wire(Call::GetMany { at, keys: Vec::new() })?);
         let may_move = !matches!(at, ReadAt::Revision(_));
         let watchdog = async {
             loop {
                 time::sleep(SILENCE.min(self.options.attempt)).await;
                 let deadline = Instant::now() + DURATION_MAX;
-                let probed = self.attempt(RequestKind::Read, may_move, deadline, endpoint, endpoint.get_many(&probe));
+                let probed = self.attempt(RequestKind::Read, may_move, deadline, endpoint, endpoint.call(&probe));
                 // An error from the node also shows that it is alive. The read gets its own error if it has one.
                 if let Err(Failure::NotSent(reason) | Failure::NoResponse(reason)) = probed.await {
                     return Failure::NoResponse(reason);

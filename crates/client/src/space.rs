@@ -6,9 +6,9 @@ use tonic::Status;
 use crate::{
     Client, ClusterError,
     client::read_error,
-    exchange::is_unsupported,
     failure::Failure,
     pb,
+    pipeline::is_unsupported,
     routing::{RequestKind, Target},
     status,
 };
@@ -20,7 +20,7 @@ impl Client {
     /// [`Error::Unsupported`] before cluster format 5. Otherwise as for a read.
     pub async fn data_size(&self) -> Result<pb::DataUsage, ClusterError> {
         let usage = self.operate(RequestKind::Read, Target::Leader, |node| async move {
-            node.space.clone().usage(pb::UsageRequest { linearizable: true }).await.map_err(explain)
+            node.space().usage(pb::UsageRequest { linearizable: true }).await.map_err(explain)
         });
         let why = "the data size needs cluster format 5, which starts once all members support it";
         usage.await?.data.ok_or_else(|| Error::Unsupported(why.to_owned()).into())
@@ -31,7 +31,7 @@ impl Client {
     /// # Errors
     /// [`ClusterError::Call`] if the node does not answer, or runs an older version.
     pub async fn space_usage(&self, endpoint: &str) -> Result<pb::UsageResponse, ClusterError> {
-        let mut space = self.endpoint(endpoint).map_err(read_error)?.space.clone();
+        let mut space = self.endpoint(endpoint).map_err(read_error)?.space();
         let usage = async { space.usage(pb::UsageRequest { linearizable: false }).await.map_err(explain) };
         self.ask_within(self.inner.options.status, usage).await
     }
@@ -42,7 +42,7 @@ impl Client {
     /// [`Error::Unsupported`] before cluster format 5. Otherwise as for a write.
     pub async fn set_quota(&self, quota_bytes: Option<u64>) -> Result<(), ClusterError> {
         let set = self.operate(RequestKind::Idempotent, Target::Leader, |node| async move {
-            node.space.clone().set_quota(pb::SetQuotaRequest { quota_bytes }).await.map_err(explain)
+            node.space().set_quota(pb::SetQuotaRequest { quota_bytes }).await.map_err(explain)
         });
         set.await.map(drop)
     }
@@ -54,7 +54,7 @@ impl Client {
     /// # Errors
     /// [`ClusterError::Call`] if the node is unreachable, is already defragmenting, or fails to.
     pub async fn defragment(&self, endpoint: &str) -> Result<pb::DefragmentResponse, ClusterError> {
-        let mut space = self.endpoint(endpoint).map_err(read_error)?.space.clone();
+        let mut space = self.endpoint(endpoint).map_err(read_error)?.space();
         match space.defragment(pb::DefragmentRequest {}).await {
             Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(read_error(Failure::from(explain(status))).into()),

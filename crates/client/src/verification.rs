@@ -8,9 +8,9 @@ use tokio::time;
 use crate::{
     Client, ClusterError,
     client::read_error,
-    exchange::is_unsupported,
     failure::Failure,
     pb,
+    pipeline::is_unsupported,
     routing::{RequestKind, Target},
 };
 

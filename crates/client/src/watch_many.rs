@@ -24,8 +24,8 @@ use tonic::Status;
 
 use crate::{
     endpoint::ClusterChannel,
-    exchange::{UNSUPPORTED_FOR, is_unsupported},
-    pb::{self, change::Change, store_client::StoreClient, watch_event::Event},
+    pb::{self, change::Change, key_value_store_client::KeyValueStoreClient, watch_event::Event},
+    pipeline::{UNSUPPORTED_FOR, is_unsupported},
     routing::RpcResult,
     status,
 };
@@ -45,7 +45,7 @@ const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// Opens watches of one node. Their stream opens with the first one, and again after it broke.
 pub(crate) struct SharedWatches {
-    store: StoreClient<ClusterChannel>,
+    store: KeyValueStoreClient<ClusterChannel>,
     state: Mutex<State>,
 }
 
@@ -58,7 +58,7 @@ struct State {
 
 impl SharedWatches {
     /// Returns a closed stream.
-    pub(crate) fn new(store: StoreClient<ClusterChannel>) -> SharedWatches {
+    pub(crate) fn new(store: KeyValueStoreClient<ClusterChannel>) -> SharedWatches {
         SharedWatches { store, state: Mutex::default() }
     }
 
@@ -128,7 +128,7 @@ struct Reader(Arc<WatchSet>);
 
 impl Reader {
     /// Opens the stream, and distributes its events until it ends.
-    async fn run(&self, mut store: StoreClient<ClusterChannel>) -> End {
+    async fn run(&self, mut store: KeyValueStoreClient<ClusterChannel>) -> End {
         let mut responses = match store.watch_many(Requests(Arc::clone(&self.0))).await {
             Ok(response) => response.into_inner(),
             Err(status) if is_unsupported(&status) => return End::Unsupported,
@@ -137,7 +137,7 @@ impl Reader {
         loop {
             match responses.message().await {
                 Ok(Some(message)) => self.0.deliver(message),
-                Ok(None) => return End::Failed(Status::unavailable("the node ended the stream of watches")),
+                Ok(None) => return End::Failed(Status::unavailable("the node closed the watch stream")),
                 Err(status) => return End::Failed(status),
             }
             // The watches take their changes meanwhile, so that only those of slow programs fill their queues.
@@ -148,7 +148,7 @@ impl Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.0.finish(&End::Failed(Status::unavailable("the runtime of the watches has ended")));
+        self.0.finish(&End::Failed(Status::unavailable("the runtime has shut down")));
     }
 }
 
@@ -220,7 +220,7 @@ impl WatchSet {
                     other => {
                         watch.end = Some(match other {
                             Some(Event::Changes(_)) => End::Paused,
-                            _ => End::Failed(Status::unknown("the node sent an unknown kind of event")),
+                            _ => End::Failed(Status::unknown("unknown watch event type")),
                         });
                         // The node still has the watch.
                         to_close.push(number);
@@ -344,7 +344,9 @@ impl SharedWatch {
             }
             Some(End::Paused) => Poll::Ready(Ok(None)),
             Some(End::Failed(status)) => Poll::Ready(Err(status.clone())),
-            Some(End::Unsupported) => Poll::Ready(Err(Status::unimplemented("the node has no streams of watches"))),
+            Some(End::Unsupported) => {
+                Poll::Ready(Err(Status::unimplemented("the node does not support multiplexed watches")))
+            }
         }
     }
 }

@@ -1,27 +1,33 @@
-//! Conversions between gRPC messages and the types of [`coracle_level`].
+//! Conversions between gRPC messages and [`coracle_level`] types, for writing your own client or server.
+//!
+//! Either side may be newer than the other, so an unknown or empty oneof is an error, never a default.
 
-mod store;
+mod call;
+#[cfg(test)]
+mod tests;
+pub(crate) mod transaction;
 
 use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Answer, Call, Committed, Error, IdempotencyKey, Op, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId, Txn,
-    Value, Versioned,
+    Change, Changes, Error, KeyRange, LeaseStatus, ReadAt, Result, Revision, Value, Versioned, WatchSpec,
 };
 
-use prost::Message;
-
-pub use self::store::{
-    change_to_wire, changes_from_wire, found_from_wire, found_to_wire, lookup_from_wire, lookup_to_wire,
-    store_answer_to_wire, store_call_from_wire, update_from_wire, update_to_wire, updated_from_wire, updated_to_wire,
-    watch_from_wire, watch_to_wire,
-};
+pub use self::call::{request_from_wire, request_to_wire, response_from_wire, response_to_wire};
 pub use crate::codec::decode;
-use crate::{
-    pb::{self, Consistency},
-    status,
+#[doc(hidden)]
+#[deprecated(
+    since = "0.1.2",
+    note = "use the `request_*` and `response_*` functions with the `KeyValueStore` service"
+)]
+pub use crate::compat::wire::{
+    answer_len, answer_to_wire, call_from_wire, commit_from_wire, commit_to_wire, committed_from_wire,
+    committed_to_wire, found_from_wire, found_to_wire, lookup_from_wire, lookup_to_wire, page_from_wire, page_to_wire,
+    scan_from_wire, scan_to_wire, store_answer_to_wire, store_call_from_wire, update_from_wire, update_to_wire,
+    updated_from_wire, updated_to_wire,
 };
+use crate::pb::{self, Consistency, change::Change as PbChange};
 
 /// Converts the consistency of a read to its message.
 ///
@@ -36,7 +42,7 @@ pub fn read_at_to_wire(at: ReadAt) -> Result<pb::ReadAt> {
         ReadAt::Bounded(max_age) => (Consistency::Bounded, pb::ReadAt { max_age_ms: whole_ms(max_age), ..wire }),
         ReadAt::Stale => (Consistency::Stale, wire),
         ReadAt::Revision(revision) => (Consistency::Revision, pb::ReadAt { revision: revision.0, ..wire }),
-        _ => return Err(Error::Protocol("the gRPC interface does not support this consistency".to_owned())),
+        _ => return Err(Error::Protocol("this consistency level is not supported over gRPC".to_owned())),
     };
     Ok(pb::ReadAt { consistency: consistency.into(), ..wire })
 }
@@ -61,42 +67,16 @@ pub fn read_at_from_wire(at: Option<pb::ReadAt>) -> Result<ReadAt> {
     };
     // The read would otherwise show another state than its client expects.
     let contradiction = if revision != 0 && !matches!(at, ReadAt::Revision(_)) {
-        "`revision` needs CONSISTENCY_REVISION"
+        "`revision` requires CONSISTENCY_REVISION"
     } else if max_age_ms != 0 && !matches!(at, ReadAt::Bounded(_)) {
-        "`max_age_ms` needs CONSISTENCY_BOUNDED"
+        "`max_age_ms` requires CONSISTENCY_BOUNDED"
     } else {
         return Ok(at);
     };
     Err(Error::Protocol(contradiction.to_owned()))
 }
 
-/// Converts a scan to the request for one page.
-///
-/// # Errors
-/// [`Error::Protocol`] if the gRPC interface does not support the consistency `at`.
-pub fn scan_to_wire(at: ReadAt, scan: ScanSpec) -> Result<pb::PageRequest> {
-    Ok(pb::PageRequest {
-        at: Some(read_at_to_wire(at)?),
-        from: bound_to_wire(scan.from),
-        to: bound_to_wire(scan.to),
-        reverse: scan.reverse,
-        limit: scan.limit,
-        keys_only: !scan.values,
-    })
-}
-
-/// Converts the request for a page to its scan.
-pub fn scan_from_wire(page: pb::PageRequest) -> ScanSpec {
-    ScanSpec {
-        from: bound_from_wire(page.from),
-        to: bound_from_wire(page.to),
-        reverse: page.reverse,
-        limit: page.limit,
-        values: !page.keys_only,
-    }
-}
-
-fn bound_to_wire(bound: Bound<Bytes>) -> Option<pb::Bound> {
+pub(crate) fn bound_to_wire(bound: Bound<Bytes>) -> Option<pb::Bound> {
     match bound {
         Bound::Included(key) => Some(pb::Bound { key, exclusive: false }),
         Bound::Excluded(key) => Some(pb::Bound { key, exclusive: true }),
@@ -104,24 +84,12 @@ fn bound_to_wire(bound: Bound<Bytes>) -> Option<pb::Bound> {
     }
 }
 
-fn bound_from_wire(bound: Option<pb::Bound>) -> Bound<Bytes> {
+pub(crate) fn bound_from_wire(bound: Option<pb::Bound>) -> Bound<Bytes> {
     match bound {
         Some(pb::Bound { key, exclusive: false }) => Bound::Included(key),
         Some(pb::Bound { key, exclusive: true }) => Bound::Excluded(key),
         None => Bound::Unbounded,
     }
-}
-
-/// Converts a page to its response.
-pub fn page_to_wire(page: Versioned<ScanPage>) -> pb::PageResponse {
-    let entries = page.value.entries.into_iter().map(|(key, value)| pb::KeyValue { key, value }).collect();
-    pb::PageResponse { entries, more: page.value.more, revision: page.revision.0 }
-}
-
-/// Converts a page from its response.
-pub fn page_from_wire(page: pb::PageResponse) -> Versioned<ScanPage> {
-    let entries = page.entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
-    Versioned { value: ScanPage { entries, more: page.more }, revision: Revision(page.revision) }
 }
 
 /// Converts values to their response.
@@ -146,168 +114,93 @@ fn value_from_wire(value: pb::Value) -> Value {
     Value { value, created: Revision(created), modified: Revision(modified), version }
 }
 
-/// Converts a transaction and its idempotency key to a request.
-pub fn commit_to_wire(txn: Txn, once: Option<IdempotencyKey>) -> pb::CommitRequest {
-    let ops = txn.ops.into_iter().map(|op| pb::Op { op: Some(op_to_wire(op)) }).collect();
-    pb::CommitRequest { ops, once: once.map(once_to_wire) }
-}
-
-fn once_to_wire(once: IdempotencyKey) -> pb::Once {
-    pb::Once { session: once.session.0, sequence: once.sequence, floor: once.floor }
-}
-
-fn once_from_wire(once: pb::Once) -> IdempotencyKey {
-    IdempotencyKey { session: SessionId(once.session), sequence: once.sequence, floor: once.floor }
-}
-
-/// Converts a transaction and its idempotency key from a request.
-///
-/// # Errors
-/// [`Error::Protocol`] if the kind of an operation is unknown.
-pub fn commit_from_wire(commit: pb::CommitRequest) -> Result<(Txn, Option<IdempotencyKey>)> {
-    let ops = commit.ops.into_iter().enumerate().map(|(at, op)| op_from_wire(at, op)).collect::<Result<_>>()?;
-    Ok((Txn { ops }, commit.once.map(once_from_wire)))
-}
-
-fn op_to_wire(op: Op) -> pb::op::Op {
-    match op {
-        Op::Put { key, value } => pb::op::Op::Put(pb::Put { key, value }),
-        Op::Delete { key } => pb::op::Op::Delete(pb::Delete { key }),
-        Op::Increment { key, by } => pb::op::Op::Increment(pb::Increment { key, by }),
-    }
-}
-
-fn op_from_wire(at: usize, op: pb::Op) -> Result<Op> {
-    match op.op {
-        Some(pb::op::Op::Put(pb::Put { key, value })) => Ok(Op::Put { key, value }),
-        Some(pb::op::Op::Delete(pb::Delete { key })) => Ok(Op::Delete { key }),
-        Some(pb::op::Op::Increment(pb::Increment { key, by })) => Ok(Op::Increment { key, by }),
-        None => Err(Error::Protocol(format!("unknown operation at position {at}, expected put, delete or increment"))),
-    }
-}
-
-/// Converts the result of a transaction to its response.
-pub fn committed_to_wire(committed: Committed) -> pb::CommitResponse {
-    pb::CommitResponse { revision: committed.revision.0, integers: committed.integers }
-}
-
-/// Converts the result of a transaction from its response.
-pub fn committed_from_wire(response: pb::CommitResponse) -> Committed {
-    Committed { revision: Revision(response.revision), integers: response.integers }
-}
-
-/// Converts a call on a stream.
-///
-/// # Errors
-/// [`Error::Protocol`] if the kind of the call, its consistency or one of its operations is unknown.
-pub fn call_from_wire(call: Option<pb::call::Call>) -> Result<Call> {
-    match call {
-        Some(pb::call::Call::Commit(commit)) => {
-            let (txn, once) = commit_from_wire(commit)?;
-            Ok(Call::Commit { txn, once })
-        }
-        Some(pb::call::Call::GetMany(get)) => Ok(Call::GetMany { at: read_at_from_wire(get.at)?, keys: get.keys }),
-        Some(pb::call::Call::ContainsMany(contains)) => {
-            Ok(Call::ContainsMany { at: read_at_from_wire(contains.at)?, keys: contains.keys })
-        }
-        Some(pb::call::Call::Page(page)) => {
-            Ok(Call::Page { at: read_at_from_wire(page.at)?, scan: scan_from_wire(page) })
-        }
-        None => Err(Error::Protocol("unknown call, expected get_many, contains_many, page or commit".to_owned())),
-    }
-}
-
-/// Converts the result of a call to an answer on a stream.
-pub fn answer_to_wire(answer: Result<Answer>) -> pb::answer::Answer {
-    match answer {
-        Ok(Answer::Committed(committed)) => pb::answer::Answer::Commit(committed_to_wire(committed)),
-        Ok(Answer::Values(read)) => pb::answer::Answer::GetMany(values_to_wire(read)),
-        Ok(Answer::Contained(read)) => pb::answer::Answer::ContainsMany(contained_to_wire(read)),
-        Ok(Answer::Page(page)) => pb::answer::Answer::Page(page_to_wire(page)),
-        Ok(_) => {
-            let error = Error::Protocol("the gRPC interface does not support this kind of answer".to_owned());
-            pb::answer::Answer::Error(status::to_wire(&error))
-        }
-        Err(error) => pb::answer::Answer::Error(status::to_wire(&error)),
-    }
-}
-
-/// Returns the encoded length of an answer, without its tag and length in the message.
-pub fn answer_len(answer: &pb::Answer) -> usize {
-    answer.encoded_len()
-}
-
 /// Converts the result of `contains_many` to its response.
 pub fn contained_to_wire(read: Versioned<Vec<bool>>) -> pb::ContainsManyResponse {
     pb::ContainsManyResponse { present: read.value, revision: read.revision.0 }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Converts a watch to a request.
+pub fn watch_to_wire(watch: WatchSpec) -> pb::WatchRequest {
+    let WatchSpec { range, after, values } = watch;
+    pb::WatchRequest { range: Some(range_to_wire(range)), after: after.map(|after| after.0), keys_only: !values }
+}
 
-    fn key() -> Bytes {
-        Bytes::from_static(b"k\xff")
-    }
+/// Converts a watch from a request.
+pub fn watch_from_wire(request: pb::WatchRequest) -> WatchSpec {
+    let after = request.after.map(Revision);
+    WatchSpec { range: range_from_wire(request.range), after, values: !request.keys_only }
+}
 
-    #[test]
-    fn consistencies_survive_conversion() {
-        let bounded = ReadAt::Bounded(Duration::from_millis(500));
-        for at in [ReadAt::Linearizable, ReadAt::Lease, bounded, ReadAt::Stale, ReadAt::Revision(Revision(9))] {
-            assert_eq!(read_at_from_wire(Some(read_at_to_wire(at).unwrap())).unwrap(), at);
-        }
-        assert_eq!(read_at_from_wire(None).unwrap(), ReadAt::Linearizable);
-        let unknown = pb::ReadAt { consistency: 77, ..Default::default() };
-        assert!(matches!(read_at_from_wire(Some(unknown)), Err(Error::Protocol(text)) if text.contains("77")));
-        for contradictory in [
-            pb::ReadAt { revision: 9, ..Default::default() },
-            pb::ReadAt { revision: 9, consistency: Consistency::Stale.into(), ..Default::default() },
-            pb::ReadAt { max_age_ms: 9, ..Default::default() },
-        ] {
-            let error = read_at_from_wire(Some(contradictory)).unwrap_err();
-            assert!(matches!(&error, Error::Protocol(text) if text.contains("needs CONSISTENCY_")), "{error}");
-        }
-        let long = read_at_to_wire(ReadAt::Bounded(Duration::MAX)).unwrap();
-        let fine = read_at_to_wire(ReadAt::Bounded(Duration::from_micros(1999))).unwrap();
-        assert_eq!((long.max_age_ms, fine.max_age_ms), (u64::MAX, 1), "the bound is rounded down");
-    }
+/// Converts a change to its message.
+pub fn change_to_wire(change: Change) -> pb::Change {
+    let key = change.key().clone();
+    let change = match change {
+        Change::Put { value, .. } => Some(PbChange::Put(value_to_wire(value))),
+        Change::Deleted { .. } => Some(PbChange::Deleted(pb::Empty {})),
+        Change::Expired { .. } => Some(PbChange::Expired(pb::Empty {})),
+        _ => None,
+    };
+    pb::Change { key, change }
+}
 
-    #[test]
-    fn scans_survive_conversion() {
-        for (from, to) in [
-            (Bound::Included(key()), Bound::Excluded(key())),
-            (Bound::Excluded(Bytes::new()), Bound::Included(Bytes::new())),
-            (Bound::Unbounded, Bound::Unbounded),
-        ] {
-            let scan = ScanSpec { from, to, reverse: true, limit: 7, values: false };
-            let wire = scan_to_wire(ReadAt::Stale, scan.clone()).unwrap();
-            assert_eq!(scan_from_wire(wire), scan);
-        }
-    }
+/// Converts the changes of a log entry from their message.
+///
+/// # Errors
+/// [`Error::Protocol`] if the kind of a change is unknown.
+pub fn changes_from_wire(changes: pb::Changes) -> Result<Changes> {
+    let change = |pb::Change { key, change }| match change {
+        Some(PbChange::Put(value)) => Ok(Change::Put { key, value: value_from_wire(value) }),
+        Some(PbChange::Deleted(pb::Empty {})) => Ok(Change::Deleted { key }),
+        Some(PbChange::Expired(pb::Empty {})) => Ok(Change::Expired { key }),
+        _ => Err(Error::Protocol("unknown change type in a watch event".to_owned())),
+    };
+    let revision = Revision(changes.revision);
+    Ok(Changes { revision, changes: changes.changes.into_iter().map(change).collect::<Result<_>>()? })
+}
 
-    #[test]
-    fn results_survive_conversion() {
-        let value = Value { value: key(), created: Revision(1), modified: Revision(2), version: 3 };
-        let values = Versioned { value: vec![None, Some(value)], revision: Revision(4) };
-        assert_eq!(values_from_wire(values_to_wire(values.clone())), values);
-        let page = ScanPage { entries: vec![(key(), Bytes::new())], more: true };
-        let page = Versioned { value: page, revision: Revision(5) };
-        assert_eq!(page_from_wire(page_to_wire(page.clone())), page);
-        let committed = Committed { revision: Revision(6), integers: vec![i64::MIN, 0, i64::MAX] };
-        assert_eq!(committed_from_wire(committed_to_wire(committed.clone())), committed);
-    }
+pub(crate) fn range_to_wire(range: KeyRange) -> pb::KeyRange {
+    pb::KeyRange { from: bound_to_wire(range.from), to: bound_to_wire(range.to) }
+}
 
-    #[test]
-    fn transactions_survive_conversion() {
-        let ops = vec![
-            Op::Put { key: key(), value: Bytes::new() },
-            Op::Delete { key: key() },
-            Op::Increment { key: key(), by: -3 },
-        ];
-        let once = IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 };
-        let sent = (Txn { ops }, Some(once));
-        assert_eq!(commit_from_wire(commit_to_wire(sent.0.clone(), sent.1)).unwrap(), sent);
-        let unknown = pb::CommitRequest { ops: vec![pb::Op { op: None }], once: None };
-        assert!(matches!(commit_from_wire(unknown), Err(Error::Protocol(_))));
-    }
+pub(crate) fn range_from_wire(range: Option<pb::KeyRange>) -> KeyRange {
+    let pb::KeyRange { from, to } = range.unwrap_or_default();
+    KeyRange { from: bound_from_wire(from), to: bound_from_wire(to) }
+}
+
+/// Rounds a time to live up to milliseconds, so that nothing ends early. A time below 1 ms becomes 0, which is as invalid.
+pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
+    let whole = whole_ms(ttl);
+    if whole > 0 && ttl > Duration::from_millis(whole) { whole.saturating_add(1) } else { whole }
+}
+
+pub(crate) fn unknown(kind: &str) -> Error {
+    Error::Unsupported(format!("missing or unknown {kind} type; it may require a newer version"))
+}
+
+pub(crate) fn unknown_result() -> Error {
+    Error::Unknown("the write was applied, but its result has an unknown type".to_owned())
+}
+
+pub(crate) fn ttls_to_wire(ttls: Vec<Option<Option<Duration>>>) -> Vec<pb::TimeToLive> {
+    let convert = |ttl: Option<Option<Duration>>| pb::TimeToLive {
+        exists: ttl.is_some(),
+        remaining_ms: ttl.flatten().map(whole_ms),
+    };
+    ttls.into_iter().map(convert).collect()
+}
+
+pub(crate) fn ttls_from_wire(ttls: Vec<pb::TimeToLive>) -> Vec<Option<Option<Duration>>> {
+    ttls.into_iter().map(|ttl| ttl.exists.then(|| ttl.remaining_ms.map(Duration::from_millis))).collect()
+}
+
+pub(crate) fn lease_to_wire(LeaseStatus { ttl, remaining, keys }: LeaseStatus) -> pb::LeaseStatus {
+    pb::LeaseStatus { ttl_ms: whole_ms(ttl), remaining_ms: whole_ms(remaining), keys }
+}
+
+pub(crate) fn lease_from_wire(pb::LeaseStatus { ttl_ms, remaining_ms, keys }: pb::LeaseStatus) -> LeaseStatus {
+    LeaseStatus { ttl: Duration::from_millis(ttl_ms), remaining: Duration::from_millis(remaining_ms), keys }
+}
+
+pub(crate) fn unsupported_call() -> Error {
+    Error::Unsupported("this call is not available over gRPC".to_owned())
 }

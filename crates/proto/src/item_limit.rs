@@ -41,6 +41,13 @@ const STORE_CALLS: Repeated = Repeated {
     paths: &[&[1], &[1, 2, 2, 1], &[1, 2, 2, 2], &[1, 2, 2, 3], &[1, 3, 3, 1]],
     limit: "calls, conditions, steps and keys per message of calls",
 };
+/// The conditions and steps of a `TransactRequest`.
+const TRANSACTION: Repeated = Repeated { paths: &[&[1, 1], &[1, 2], &[1, 3]], limit: STEPS.limit };
+/// The calls of a message, the keys in their reads, and the conditions and steps in their transactions.
+const PIPELINE: Repeated = Repeated {
+    paths: &[&[1], &[1, 2, 2], &[1, 3, 2], &[1, 6, 2], &[1, 7, 1, 1], &[1, 7, 1, 2], &[1, 7, 1, 3]],
+    limit: "calls, conditions, steps and keys per message",
+};
 /// The watches to open. Numbers of watches to close take no more memory than they have bytes.
 const WATCHES: Repeated = Repeated { paths: &[&[1]], limit: "watches per request" };
 const ROLES: Repeated = Repeated { paths: &[&[2, 1]], limit: "roles per request" };
@@ -48,6 +55,9 @@ const ROLES: Repeated = Repeated { paths: &[&[2, 1]], limit: "roles per request"
 /// Returns the repeated fields of a request type; `None` for a message without any, and for responses.
 fn repeated(message: TypeId) -> Option<Repeated> {
     let table = [
+        (TypeId::of::<client::TransactRequest>(), TRANSACTION),
+        (TypeId::of::<client::GetTtlRequest>(), KEYS),
+        (TypeId::of::<client::PipelineRequest>(), PIPELINE),
         (TypeId::of::<client::CommitRequest>(), OPERATIONS),
         (TypeId::of::<client::GetManyRequest>(), KEYS),
         (TypeId::of::<client::ContainsManyRequest>(), KEYS),
@@ -203,6 +213,29 @@ mod tests {
         assert_eq!(refused::<client::StoreExchangeRequest>(items(1, ITEMS_MAX + 1)), too_many);
     }
 
+    #[test]
+    fn pipelined_calls_count_together_with_their_steps_and_keys() {
+        use client::pipeline_call::Request;
+        let transaction = Some(client::Transaction {
+            conditions: vec![client::Condition::default(); 3],
+            then: vec![client::Step::default(); 4],
+            otherwise: vec![client::Step::default(); 5],
+        });
+        let transact = client::TransactRequest { transaction, ..Default::default() };
+        assert_eq!(count(&transact.encode_to_vec(), TRANSACTION.paths), Ok(3 + 4 + 5));
+        let keys = |count| vec![Bytes::new(); count];
+        let calls = [
+            Request::Transact(transact),
+            Request::GetMany(client::GetManyRequest { at: None, keys: keys(6) }),
+            Request::ContainsMany(client::ContainsManyRequest { at: None, keys: keys(7) }),
+            Request::GetTtl(client::GetTtlRequest { at: None, keys: keys(8) }),
+        ];
+        let calls = calls.map(|request| client::PipelineCall { id: 1, request: Some(request) }).into();
+        assert_eq!(count(&client::PipelineRequest { calls }.encode_to_vec(), PIPELINE.paths), Ok(4 + 12 + 6 + 7 + 8));
+        let too_many = Some((PIPELINE.limit.to_owned(), ITEMS_MAX + 1));
+        assert_eq!(refused::<client::PipelineRequest>(items(1, ITEMS_MAX + 1)), too_many);
+    }
+
     /// Returns whether a message, or another one in it, has a repeated field.
     fn has_items(code: &str, message: &str) -> bool {
         let Some((_, fields)) = code.split_once(&format!("\npub struct {message} {{")) else { return false };
@@ -228,9 +261,14 @@ mod tests {
             "ContainsManyRequest",
             "ExchangeRequest",
             "GetManyRequest",
+            "GetTtlRequest",
             "LookupRequest",
+            "PipelineRequest",
+            // Needs no limit: lease IDs take no more memory than they have bytes.
+            "RenewLeasesRequest",
             "SetUserRequest",
             "StoreExchangeRequest",
+            "TransactRequest",
             "UpdateRequest",
             "WatchManyRequest",
         ];

@@ -1,14 +1,14 @@
-//! Coracle's gRPC interfaces: messages, clients and servers, generated from `proto/coracle/v1`.
+//! Coracle's gRPC messages, clients and servers, generated from `proto/coracle/v1`.
 //!
-//! Each interface is a module with a feature of the same name, so that a program compiles only what it uses:
+//! Each module has a cargo feature of the same name, so you compile only what you use:
 //!
-//! | Module and feature | Interface |
+//! | Module and feature | Services |
 //! |---|---|
-//! | `client` | `Kv`, `Store` and `Cluster`: the key-value store and the cluster, for clients and operators |
-//! | `peer` | `Peer`: frames between the nodes of a cluster |
+//! | `client` | `KeyValueStore`, `Cluster` and the other services for applications and operators |
+//! | `peer` | `Peer`, which carries Raft messages between nodes |
 //!
-//! `cargo xtask proto` generates the code, which is committed, so that a build needs no generator.
-//! The generated clients and servers check each message before they decode it: see [`codec`].
+//! The generated code is committed, so building needs no `protoc`. `cargo xtask proto` regenerates it.
+//! Clients and servers check each message's size in memory before decoding it; see [`codec`].
 
 #[cfg(any(feature = "client", feature = "peer"))]
 pub mod codec;
@@ -18,6 +18,8 @@ mod fields;
 mod item_limit;
 #[cfg(feature = "peer")]
 mod memory_limit;
+#[cfg(feature = "client")]
+mod roles;
 
 /// The interface for clients and operators, generated from all files of `proto/` but `raft.proto`.
 #[cfg(feature = "client")]
@@ -25,6 +27,8 @@ pub mod client {
     #![allow(missing_docs, unreachable_pub, reason = "generated")]
     #![allow(clippy::all, clippy::unwrap_used, clippy::allow_attributes_without_reason, reason = "generated")]
     include!("pb/client.rs");
+
+    pub use crate::roles::{MemberRole, MemberState, Right};
 
     /// Descriptors of the interface for reflection: an encoded `google.protobuf.FileDescriptorSet` without comments.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("pb/client.binpb");

@@ -2,14 +2,12 @@
 
 use super::*;
 
-type Service = KvClient<ClusterChannel>;
-
-fn push(stream: &Arc<CallStream<Service>>, len: usize) -> Option<PendingCall<Service>> {
-    stream.push(pb::call::Call::Commit(pb::CommitRequest::default()), len)
+fn push(stream: &Arc<CallStream>, len: usize) -> Option<PendingCall> {
+    stream.push(Request::Transact(pb::TransactRequest::default()), len)
 }
 
 /// Returns the numbers of the queued calls, and their total size.
-fn queued(stream: &CallStream<Service>) -> (Vec<u64>, usize) {
+fn queued(stream: &CallStream) -> (Vec<u64>, usize) {
     let calls = stream.lock();
     (calls.queue.iter().map(|queued| queued.number).collect(), calls.queue_bytes)
 }
@@ -22,7 +20,7 @@ fn cancelled_calls_leave_the_queue() {
     pending.remove(4);
     assert_eq!(queued(&stream), (vec![1, 2, 3, 4, 6], 500));
     let sent = take_message(&mut stream.lock(), 250).expect("the queue has calls");
-    let sent: Vec<u64> = sent.calls.iter().map(|call| call.number).collect();
+    let sent: Vec<u64> = sent.calls.iter().map(|call| call.id).collect();
     assert_eq!((sent, queued(&stream)), (vec![1, 2], (vec![3, 4, 6], 300)));
     drop(pending);
     assert_eq!(queued(&stream), (Vec::new(), 0));

@@ -1,9 +1,23 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coracle_level::{ScanPage, ScanSpec, SessionId, Value};
+use coracle_level::{
+    Committed, Condition, Expiry, IdempotencyKey, LeaseId, Op, Outcome, ReadRequest, ReadResponse, ScanPage, ScanSpec,
+    SessionId, Step, StepResult, Transaction, Txn, WriteRequest, WriteResponse,
+    store::{Answer, Call},
+};
 
 use super::*;
+use crate::pb::{lookup_request::Lookup as PbLookup, pipeline_call::Request, update_request::Update as PbUpdate};
+
+fn assert_call_survives(call: Call) {
+    assert_eq!(request_from_wire(request_to_wire(call.clone()).unwrap()), Ok(call));
+}
+
+fn assert_answer_survives(call: Call, answer: Answer) {
+    let request = request_to_wire(call).unwrap();
+    assert_eq!(response_from_wire(&request, response_to_wire(answer.clone()).unwrap()), Ok(answer));
+}
 
 fn key(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
@@ -51,6 +65,7 @@ fn updates_survive_conversion() {
         (WriteRequest::Pin { hold, revision: Some(Revision(7)) }, None),
         (WriteRequest::Unpin(Revision(7)), None),
     ] {
+        assert_call_survives(Call::Update { update: update.clone(), once });
         assert_eq!(update_from_wire(update_to_wire(update.clone(), once)), Ok((update, once)));
     }
 }
@@ -72,6 +87,8 @@ fn results_of_updates_survive_conversion() {
         WriteResponse::Pinned(Revision(3)),
         WriteResponse::Unpinned,
     ] {
+        let update = WriteRequest::Transaction(transaction());
+        assert_answer_survives(Call::Update { update, once: None }, Answer::Updated(updated.clone()));
         assert_eq!(updated_from_wire(updated_to_wire(updated.clone())), Ok(updated));
     }
 }
@@ -80,13 +97,15 @@ fn results_of_updates_survive_conversion() {
 fn lookups_and_their_results_survive_conversion() {
     let scan =
         ScanSpec { from: Bound::Unbounded, to: Bound::Excluded(key("z")), reverse: true, limit: 7, values: true };
+    let open = ReadRequest::Open { scan, hold: Duration::from_secs(1) };
     for lookup in [
         ReadRequest::Count(KeyRange::prefix("a")),
         ReadRequest::TimesToLive(vec![key("a"), key("")]),
         ReadRequest::Lease(LeaseId(1)),
-        ReadRequest::Open { scan, hold: Duration::from_secs(1) },
+        open.clone(),
     ] {
         let at = ReadAt::Revision(Revision(2));
+        assert_call_survives(Call::Lookup { at, lookup: lookup.clone() });
         assert_eq!(lookup_from_wire(lookup_to_wire(at, lookup.clone()).unwrap()), Ok((at, lookup)));
     }
     let status = LeaseStatus { ttl: Duration::from_secs(2), remaining: Duration::from_millis(3), keys: vec![key("a")] };
@@ -98,6 +117,7 @@ fn lookups_and_their_results_survive_conversion() {
         ReadResponse::Opened(ScanPage { entries: vec![(key("a"), key("b"))], more: true }),
     ] {
         let read = Versioned { value, revision: Revision(6) };
+        assert_answer_survives(Call::Lookup { at: ReadAt::Stale, lookup: open.clone() }, Answer::Found(read.clone()));
         assert_eq!(found_from_wire(found_to_wire(read.clone())), Ok(read));
     }
 }
@@ -151,5 +171,84 @@ fn times_to_live_are_rounded_up_and_never_become_valid() {
         (Duration::MAX, u64::MAX),
     ] {
         assert_eq!(ttl_ms(ttl), expected, "{ttl:?}");
+    }
+}
+
+#[test]
+fn consistencies_survive_conversion() {
+    let bounded = ReadAt::Bounded(Duration::from_millis(500));
+    for at in [ReadAt::Linearizable, ReadAt::Lease, bounded, ReadAt::Stale, ReadAt::Revision(Revision(9))] {
+        assert_eq!(read_at_from_wire(Some(read_at_to_wire(at).unwrap())).unwrap(), at);
+    }
+    assert_eq!(read_at_from_wire(None).unwrap(), ReadAt::Linearizable);
+    let unknown = pb::ReadAt { consistency: 77, ..Default::default() };
+    assert!(matches!(read_at_from_wire(Some(unknown)), Err(Error::Protocol(text)) if text.contains("77")));
+    for contradictory in [
+        pb::ReadAt { revision: 9, ..Default::default() },
+        pb::ReadAt { revision: 9, consistency: Consistency::Stale.into(), ..Default::default() },
+        pb::ReadAt { max_age_ms: 9, ..Default::default() },
+    ] {
+        let error = read_at_from_wire(Some(contradictory)).unwrap_err();
+        assert!(matches!(&error, Error::Protocol(text) if text.contains("requires CONSISTENCY_")), "{error}");
+    }
+    let long = read_at_to_wire(ReadAt::Bounded(Duration::MAX)).unwrap();
+    let fine = read_at_to_wire(ReadAt::Bounded(Duration::from_micros(1999))).unwrap();
+    assert_eq!((long.max_age_ms, fine.max_age_ms), (u64::MAX, 1), "the bound is rounded down");
+}
+
+#[test]
+fn scans_survive_conversion() {
+    for (from, to) in [
+        (Bound::Included(key("k")), Bound::Excluded(key("k"))),
+        (Bound::Excluded(Bytes::new()), Bound::Included(Bytes::new())),
+        (Bound::Unbounded, Bound::Unbounded),
+    ] {
+        let scan = ScanSpec { from, to, reverse: true, limit: 7, values: false };
+        assert_call_survives(Call::Page { at: ReadAt::Stale, scan: scan.clone() });
+        let wire = scan_to_wire(ReadAt::Stale, scan.clone()).unwrap();
+        assert_eq!(scan_from_wire(wire), scan);
+    }
+}
+
+#[test]
+fn results_survive_conversion() {
+    let value = Value { value: key("k"), created: Revision(1), modified: Revision(2), version: 3 };
+    let values = Versioned { value: vec![None, Some(value)], revision: Revision(4) };
+    assert_answer_survives(Call::GetMany { at: ReadAt::Stale, keys: Vec::new() }, Answer::Values(values.clone()));
+    assert_eq!(values_from_wire(values_to_wire(values.clone())), values);
+    let page = ScanPage { entries: vec![(key("k"), Bytes::new())], more: true };
+    let page = Versioned { value: page, revision: Revision(5) };
+    assert_eq!(page_from_wire(page_to_wire(page.clone())), page);
+    let committed = Committed { revision: Revision(6), integers: vec![i64::MIN, 0, i64::MAX] };
+    assert_answer_survives(Call::write(Vec::new(), None), Answer::Committed(committed.clone()));
+    assert_eq!(committed_from_wire(committed_to_wire(committed.clone())), committed);
+}
+
+#[test]
+fn transactions_survive_conversion() {
+    let ops = vec![
+        Op::Put { key: key("k"), value: Bytes::new() },
+        Op::Delete { key: key("k") },
+        Op::Increment { key: key("k"), by: -3 },
+    ];
+    let once = IdempotencyKey { session: SessionId(1), sequence: 2, floor: 1 };
+    let sent = (Txn { ops }, Some(once));
+    assert_call_survives(Call::Commit { txn: sent.0.clone(), once: sent.1 });
+    assert_eq!(commit_from_wire(commit_to_wire(sent.0.clone(), sent.1)).unwrap(), sent);
+    let unknown = pb::CommitRequest { ops: vec![pb::Op { op: None }], once: None };
+    assert!(matches!(commit_from_wire(unknown), Err(Error::Protocol(_))));
+}
+
+#[test]
+fn blind_write_accepts_only_plain_steps() {
+    let plain = Transaction { then: vec![Step::put("k", "v")], ..Transaction::default() };
+    for invalid in [
+        Transaction { conditions: vec![Condition::exists("k")], ..plain.clone() },
+        Transaction { otherwise: vec![Step::put("k", "w")], ..plain },
+        Transaction { then: vec![Step::get("k")], ..Transaction::default() },
+    ] {
+        let transaction = Some(transaction::transaction_to_wire(invalid));
+        let request = Request::Transact(pb::TransactRequest { transaction, idempotency_key: None, blind: true });
+        assert!(matches!(request_from_wire(request), Err(Error::Protocol(why)) if why.contains("blind")));
     }
 }

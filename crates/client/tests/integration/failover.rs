@@ -414,7 +414,7 @@ async fn request_over_the_limit_is_not_sent() {
     // The request for these increments is short enough, but the response with their sums may not be.
     let ops = vec![Op::Increment { key: Bytes::new(), by: 1 }; 11];
     let error = client.commit(Txn { ops }, None).await.unwrap_err();
-    assert!(matches!(error, Error::LimitExceeded { max: 100, got: 110, .. }), "{error:?}");
+    assert!(matches!(error, Error::LimitExceeded { max: 100, got: 143, .. }), "{error:?}");
     assert_eq!(node.commits(), 0);
 }
 
@@ -423,5 +423,5 @@ async fn invalid_endpoints_are_rejected() {
     let none: [&str; 0] = [];
     assert_eq!(Client::connect_lazy(none, options()).unwrap_err(), ConnectError::NoEndpoints);
     let error = Client::connect_lazy(["localhost"], options()).unwrap_err();
-    assert!(error.to_string().contains("port is missing"), "{error}");
+    assert!(error.to_string().contains("missing port"), "{error}");
 }

@@ -15,7 +15,7 @@ fn is_unsupported<T: std::fmt::Debug>(result: &Result<T, Error>) {
 
 #[tokio::test]
 async fn older_version_is_the_reason_of_unsupported_operations() {
-    let node = Node::start();
+    let node = Node::start().without_streams();
     let client = Client::connect([node.address()], ClientOptions::default()).await.unwrap();
     // The first call opens a stream, and later ones become single requests.
     for _ in 0..2 {

@@ -15,14 +15,18 @@ use std::{
 use bytes::Bytes;
 use coracle_client::{
     Refusal, RefusalKind,
-    pb::{self, answer::Answer, call::Call, cluster_server, kv_server, kv_server::Kv as _, store_server},
+    pb::{self, cluster_server, kv_server, kv_server::Kv as _, store_server},
     status, wire,
 };
-use coracle_level::{Error, Op, ReadResponse, Revision, Versioned};
+use coracle_level::{
+    Error, Op, ReadResponse, Revision, Versioned,
+    store::{Answer, Call},
+};
 use prost::Message;
 use tokio::runtime::{Builder, Runtime};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, transport::Server};
+use tonic_prost::ProstCodec;
 
 /// Behaviour of a node for commits and reads.
 #[derive(Clone, Default)]
@@ -59,7 +63,7 @@ pub(crate) struct State {
     pub(crate) closed_streams: AtomicUsize,
     /// Number of calls in each message of all streams.
     pub(crate) messages: Mutex<Vec<usize>>,
-    /// Whether the node has the service `Store`, of a version without streams of many watches.
+    /// Whether the node has the `Store` service, which version 0.1.0 lacks.
     pub(crate) has_store: AtomicBool,
     /// Number of watches with a stream of their own, and of attempts to open a stream of many.
     pub(crate) watches: AtomicUsize,
@@ -229,7 +233,13 @@ impl tonic::codegen::Service<tonic::codegen::http::Request<tonic::body::Body>> f
     }
 
     fn call(&mut self, request: tonic::codegen::http::Request<tonic::body::Body>) -> Self::Future {
-        if request.uri().path().starts_with("/coracle.v1.Kv/") {
+        if request.uri().path() == "/coracle.v1.KeyValueStore/WatchMany" {
+            self.state.shared_streams.fetch_add(1, Ordering::SeqCst);
+        }
+        if request.uri().path() == "/coracle.v1.KeyValueStore/Pipeline" {
+            let (mut grpc, fake) = (tonic::server::Grpc::new(ProstCodec::default()), Fake(Arc::clone(&self.state)));
+            Box::pin(async move { Ok(grpc.streaming(fake, request).await) })
+        } else if request.uri().path().starts_with("/coracle.v1.Kv/") {
             self.kv.call(request)
         } else if request.uri().path().starts_with("/coracle.v1.Store/") && self.state.has_store.load(Ordering::SeqCst)
         {
@@ -253,17 +263,25 @@ impl Fake {
         }
     }
 
-    async fn answer(&self, pb::Call { number, call }: pb::Call) -> pb::Answer {
-        let answer = match call {
-            Some(Call::Commit(request)) => self.commit(Request::new(request)).await.map(into(Answer::Commit)),
-            Some(Call::GetMany(request)) => self.get_many(Request::new(request)).await.map(into(Answer::GetMany)),
-            Some(Call::ContainsMany(request)) => {
-                self.contains_many(Request::new(request)).await.map(into(Answer::ContainsMany))
+    async fn reply(&self, pb::PipelineCall { id, request }: pb::PipelineCall) -> pb::PipelineReply {
+        let answer = match wire::request_from_wire(request.unwrap()).unwrap() {
+            Call::Commit { txn, once } => {
+                let response = self.commit(Request::new(wire::commit_to_wire(txn, once))).await;
+                response.map(|response| Answer::Committed(wire::committed_from_wire(response.into_inner())))
             }
-            _ => Err(Status::unimplemented("the fake node does not support this")),
+            Call::GetMany { at, keys } => {
+                let request = pb::GetManyRequest { at: wire::read_at_to_wire(at).ok(), keys };
+                let response = self.get_many(Request::new(request)).await;
+                response.map(|response| Answer::Values(wire::values_from_wire(response.into_inner())))
+            }
+            Call::ContainsMany { .. } => Ok(Answer::Contained(Versioned { value: Vec::new(), revision: Revision(1) })),
+            other => panic!("the fake node does not support {other:?}"),
         };
-        let failed = |status: Status| Answer::Error(pb::Error::decode(status.details()).unwrap());
-        pb::Answer { number, answer: Some(answer.unwrap_or_else(failed)) }
+        let response = match answer {
+            Ok(answer) => wire::response_to_wire(answer).unwrap(),
+            Err(status) => pb::pipeline_reply::Response::Error(pb::Error::decode(status.details()).unwrap()),
+        };
+        pb::PipelineReply { id, response: Some(response) }
     }
 
     async fn mode(&self) -> Result<(), Status> {
@@ -329,18 +347,24 @@ impl cluster_server::Cluster for Fake {
     }
 }
 
-fn into<T>(answer: fn(T) -> Answer) -> impl Fn(Response<T>) -> Answer {
-    move |response| answer(response.into_inner())
+type Replies = ReceiverStream<Result<pb::PipelineResponse, Status>>;
+
+/// Serves `Pipeline` alone, which spares the fake node the other calls of `KeyValueStore`.
+impl tonic::server::StreamingService<pb::PipelineRequest> for Fake {
+    type Response = pb::PipelineResponse;
+    type ResponseStream = Replies;
+    type Future = tonic::codegen::BoxFuture<Response<Replies>, Status>;
+
+    fn call(&mut self, request: Request<tonic::Streaming<pb::PipelineRequest>>) -> Self::Future {
+        Box::pin(self.clone().pipeline(request))
+    }
 }
 
-#[tonic::async_trait]
-impl kv_server::Kv for Fake {
-    type ExchangeStream = ReceiverStream<Result<pb::ExchangeResponse, Status>>;
-
-    async fn exchange(
-        &self,
-        request: Request<tonic::Streaming<pb::ExchangeRequest>>,
-    ) -> Result<Response<Self::ExchangeStream>, Status> {
+impl Fake {
+    async fn pipeline(
+        self,
+        request: Request<tonic::Streaming<pb::PipelineRequest>>,
+    ) -> Result<Response<Replies>, Status> {
         self.0.exchanges.fetch_add(1, Ordering::SeqCst);
         let streams = self.0.streams.lock().unwrap().clone();
         let is_compressed = matches!(streams, Streams::Compressed);
@@ -354,7 +378,7 @@ impl kv_server::Kv for Fake {
         let first = if is_compressed { calls.message().await? } else { None };
         if let Some(message) = first {
             for call in message.calls {
-                fake.answer(call).await;
+                fake.reply(call).await;
             }
         }
         tokio::spawn(async move {
@@ -367,8 +391,8 @@ impl kv_server::Kv for Fake {
                 for call in message.calls {
                     let (fake, sender) = (fake.clone(), sender.clone());
                     tokio::spawn(async move {
-                        let answers = vec![fake.answer(call).await];
-                        let _ = sender.send(Ok(pb::ExchangeResponse { answers })).await;
+                        let replies = vec![fake.reply(call).await];
+                        let _ = sender.send(Ok(pb::PipelineResponse { replies })).await;
                     });
                 }
             }
@@ -379,6 +403,18 @@ impl kv_server::Kv for Fake {
             response.metadata_mut().insert("grpc-encoding", "gzip".parse().unwrap());
         }
         Ok(response)
+    }
+}
+
+#[tonic::async_trait]
+impl kv_server::Kv for Fake {
+    type ExchangeStream = ReceiverStream<Result<pb::ExchangeResponse, Status>>;
+
+    async fn exchange(
+        &self,
+        _: Request<tonic::Streaming<pb::ExchangeRequest>>,
+    ) -> Result<Response<Self::ExchangeStream>, Status> {
+        Err(Status::unimplemented("the fake node does not support this"))
     }
 
     async fn get_many(&self, request: Request<pb::GetManyRequest>) -> Result<Response<pb::GetManyResponse>, Status> {
@@ -475,7 +511,6 @@ impl store_server::Store for Fake {
         &self,
         _: Request<tonic::Streaming<pb::WatchManyRequest>>,
     ) -> Result<Response<Self::WatchManyStream>, Status> {
-        self.0.shared_streams.fetch_add(1, Ordering::SeqCst);
         Err(Status::unimplemented(""))
     }
 
