@@ -1,4 +1,4 @@
-//! Stream of bytes of a gRPC client. It lets other tasks run between its reads and writes, and ends when it is idle for too long.
+//! A gRPC client's socket, with write coalescing and the handshake and idle timeouts.
 
 use std::{
     io, mem,
@@ -9,19 +9,14 @@ use std::{
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    task::coop,
     time::{self, Instant, Sleep},
 };
 
-use super::{metered::Activity, pieces::Pieces};
+use super::quota::Activity;
 use crate::listener::ClientSocket;
 
 /// Maximum size of a write that is delayed so that others can join it. Larger ones are worth a system call of their own.
 const COALESCED_BYTES_MAX: usize = 16 << 10;
-
-/// Number of bytes for which a read takes one of the 128 units that tokio allows a task before others run. A connection therefore reads about 16 KiB at a time.
-/// These can be hundreds of requests. A client that sends thousands at once must not delay the others until all of them have begun.
-const BYTES_PER_UNIT: usize = 128;
 
 /// Length of the preface that an HTTP/2 client sends first (RFC 9113 §3.4). The HTTP/2 layer checks its content.
 const PREFACE_LEN: usize = 24;
@@ -29,7 +24,6 @@ const PREFACE_LEN: usize = 24;
 /// Client connection that fails if it does not begin in time, and asks for its end if it is idle for too long.
 pub(crate) struct ClientStream {
     stream: ClientSocket,
-    pieces: Pieces,
     /// Number of bytes of the preface that have not arrived.
     preface_missing: usize,
     activity: Activity,
@@ -45,7 +39,6 @@ impl ClientStream {
     pub(crate) fn new(stream: ClientSocket, handshake_time_max: Duration, idle_time_max: Duration) -> ClientStream {
         ClientStream {
             stream,
-            pieces: Pieces::default(),
             preface_missing: PREFACE_LEN,
             activity: Activity::new(),
             idle_time_max,
@@ -91,13 +84,13 @@ impl ClientStream {
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.preface_missing > 0 {
-                tracing::debug!("closed a client's connection: it did not begin an HTTP/2 connection in time");
+                tracing::debug!("closed a client connection: HTTP/2 handshake timed out");
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             let now = Instant::now();
             let mut next = self.activity.idle_since().unwrap_or(now) + self.idle_time_max;
             if next <= now {
-                tracing::debug!("closing a client's connection: it was idle for too long");
+                tracing::debug!("closing an idle client connection");
                 self.activity.close();
                 next = now + self.idle_time_max;
             }
@@ -107,24 +100,13 @@ impl ClientStream {
     }
 }
 
-/// Uses up the budget of the task for the bytes that it has read. Without any left, the next read lets other tasks run first.
-fn use_budget(bytes: usize, cx: &mut Context<'_>) {
-    for _ in 0..bytes / BYTES_PER_UNIT {
-        let Poll::Ready(unit) = coop::poll_proceed(cx) else { return };
-        unit.made_progress();
-    }
-}
-
 impl AsyncRead for ClientStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        let ClientStream { stream, pieces, .. } = &mut *self;
-        match pieces.poll_read(stream, cx, buf) {
+        match Pin::new(&mut self.stream).poll_read(cx, buf) {
             Poll::Pending => self.poll_timeout(cx),
             ready => {
-                let bytes = buf.filled().len() - before;
-                self.record_read(bytes);
-                use_budget(bytes, cx);
+                self.record_read(buf.filled().len() - before);
                 ready
             }
         }
@@ -166,17 +148,10 @@ impl AsyncWrite for ClientStream {
 mod tests {
     use std::{future::poll_fn, sync::Arc};
 
-    use tokio::{
-        io::{AsyncReadExt, AsyncWriteExt},
-        net::{TcpListener, TcpStream},
-        task::yield_now,
-    };
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::{
-        super::{
-            metered::{ByteBudget, Reservation},
-            pieces::tests::alternating,
-        },
+        super::quota::{ByteBudget, Reservation},
         *,
     };
     use crate::listener::PortSecurity;
@@ -199,46 +174,6 @@ mod tests {
     async fn is_written_with_header(stream: &mut ClientStream) -> bool {
         let slices = [io::IoSlice::new(b"header"), io::IoSlice::new(b"x")];
         poll_fn(|cx| Poll::Ready(Pin::new(&mut *stream).poll_write_vectored(cx, &slices).is_ready())).await
-    }
-
-    /// Reads until other tasks have to run, or no data is left. Returns the number of bytes.
-    fn read_turn(stream: &mut ClientStream, cx: &mut Context<'_>) -> usize {
-        let (mut bytes, mut turn) = ([0; 4096], 0);
-        loop {
-            let mut buf = ReadBuf::new(&mut bytes);
-            match Pin::new(&mut *stream).poll_read(cx, &mut buf) {
-                Poll::Ready(Ok(())) if !buf.filled().is_empty() => turn += buf.filled().len(),
-                _ => return turn,
-            }
-        }
-    }
-
-    #[tokio::test]
-    async fn other_tasks_run_before_a_connection_has_read_thousands_of_requests() {
-        const SENT: usize = 64 << 10;
-        let (mut client, mut stream) = connect().await;
-        let sending = tokio::spawn(async move { client.write_all(&[0; SENT]).await.map(|()| client) });
-        let mut read = 0;
-        while read < SENT {
-            yield_now().await;
-            let turn = poll_fn(|cx| Poll::Ready(read_turn(&mut stream, cx))).await;
-            assert!(turn <= 20 << 10, "{turn} bytes were read at a time");
-            read += turn;
-        }
-        sending.await.unwrap().unwrap();
-    }
-
-    #[tokio::test]
-    async fn alternating_requests_and_cancellations_are_read_in_pieces() {
-        let (mut client, mut stream) = connect().await;
-        let (sent, mut read, mut piece) = (alternating(100), Vec::new(), [0; 16 << 10]);
-        client.write_all(&sent).await.unwrap();
-        while read.len() < sent.len() {
-            let bytes = stream.read(&mut piece).await.unwrap();
-            assert!((1..2 << 10).contains(&bytes), "{bytes} bytes were read at a time");
-            read.extend_from_slice(&piece[..bytes]);
-        }
-        assert_eq!(read, sent);
     }
 
     #[tokio::test]

@@ -22,19 +22,14 @@ use tonic::codegen::http;
 
 use super::{
     ApiLimits,
-    cancelled::CancelledRequests,
     client_stream::ClientStream,
-    goaway, grpc,
-    metered::{Activity, ByteBudget},
+    goaway, protocol,
+    quota::{Activity, ByteBudget},
 };
 use crate::listener::{ClientSocket, Peer, PortSecurity, Scheduler};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum number of calls that a client can cancel before the server accepts them, and of calls with protocol errors on a connection.
-/// Beyond this, the library closes the whole connection, and with it the calls of other tasks. A client may cancel thousands of calls while a node is busy.
-const CANCELLED_MAX: usize = 4096;
 
 /// Time that an evicted client gets to confirm the GOAWAY frame.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -73,8 +68,8 @@ pub(crate) async fn serve<S, B>(
         let (stream, peer) = security.accept(stream);
         let stream = ClientStream::new(stream, limits.handshake_time_max, limits.idle_time_max);
         let activity = stream.activity();
-        let (service, cancelled) = (new_service(activity.clone(), peer), CancelledRequests::default());
-        let service = service_fn(move |request| cancelled.clone().run(grpc::respond(&service, request)));
+        let service = new_service(activity.clone(), peer);
+        let service = service_fn(move |request| protocol::respond(&service, request));
         let http = http(&limits, scheduler.for_requests(&activity));
         let connection = http.serve_connection(TokioIo::new(stream), service);
         let tracked = activity.for_listener();
@@ -111,8 +106,8 @@ fn http<E>(limits: &ApiLimits, executor: E) -> http2::Builder<E> {
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .max_concurrent_streams(u32::try_from(limits.requests_max).unwrap_or(u32::MAX))
-        .max_pending_accept_reset_streams(CANCELLED_MAX)
-        .max_local_error_reset_streams(CANCELLED_MAX)
+        .max_pending_accept_reset_streams(limits.resets_max)
+        .max_local_error_reset_streams(limits.resets_max)
         .auto_date_header(false);
     http
 }
@@ -127,7 +122,7 @@ async fn reject(socket: ClientSocket, limits: ApiLimits) {
     });
     let stream = ClientStream::new(socket, REJECTION_TIMEOUT, REJECTION_TIMEOUT);
     let activity = stream.activity();
-    let service = service_fn(move |request| grpc::respond(&service, request));
+    let service = service_fn(move |request| protocol::respond(&service, request));
     let connection = http(&limits, TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
     // The connection closes either way.
     let _ = goaway::serve(connection, &activity, pending(), REJECTION_TIMEOUT).await;

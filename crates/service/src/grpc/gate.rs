@@ -5,46 +5,22 @@
 
 use std::sync::Arc;
 
-use coracle::{
-    client::pb::{
-        cluster_server::ClusterServer, maintenance_server::MaintenanceServer, space_server::SpaceServer,
-        users_server::UsersServer,
-    },
-    level::Result,
-};
+use coracle::level::Result;
 use parking_lot::Mutex;
 use tonic::codegen::http::{HeaderValue, Request, header::AUTHORIZATION};
 
-use super::{
-    ClusterService,
-    kv::after_login,
-    maintenance::MaintenanceService,
-    service::{Api, STATUS, is_of},
-    space::SpaceService,
-    users::UsersService,
-};
+use super::{kv::after_login, routes::Route, service::Api};
 use crate::{
-    auth::{AccessControl, Caller, from_authorization},
+    auth::{Caller, from_authorization},
     listener::Peer,
 };
 
 /// Beginning of the paths of all calls that need a login.
 const OWN_SERVICES: &str = "/coracle.";
-const MEMBERS: &str = "/coracle.v1.Cluster/Members";
-const USAGE: &str = "/coracle.v1.Space/Usage";
-const START_COMPARISON: &str = "/coracle.v1.Verification/Start";
-/// Calls that control one node, and need no leader.
-const NODE_CALLS: [&str; 5] = [
-    "/coracle.v1.Cluster/Weaken",
-    "/coracle.v1.Cluster/Snapshot",
-    "/coracle.v1.Maintenance/LogEnd",
-    "/coracle.v1.Maintenance/SetLogLevel",
-    "/coracle.v1.Space/Defragment",
-];
 
 /// Right that a call needs. The store checks the roles for keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Right {
+pub(super) enum Right {
     /// Every client may make the call, also without a login.
     Anyone,
     /// Every client that has logged in may make the call.
@@ -59,16 +35,10 @@ enum Right {
 
 impl Right {
     fn of(path: &str) -> Right {
-        match path {
-            path if !path.starts_with(OWN_SERVICES) => Right::Anyone,
-            STATUS | MEMBERS | USAGE => Right::User,
-            START_COMPARISON => Right::Cluster,
-            path if NODE_CALLS.contains(&path) => Right::Node,
-            path if is_of::<ClusterServer<ClusterService>>(path) => Right::Cluster,
-            path if is_of::<MaintenanceServer<MaintenanceService>>(path) => Right::Cluster,
-            path if is_of::<SpaceServer<SpaceService>>(path) => Right::Cluster,
-            path if is_of::<UsersServer<UsersService>>(path) => Right::Users,
-            _ => Right::User,
+        match Route::find(path) {
+            Some((route, method)) => route.right(method),
+            None if path.starts_with(OWN_SERVICES) => Right::User,
+            None => Right::Anyone,
         }
     }
 }
@@ -92,7 +62,6 @@ impl Claim {
 pub(super) struct Gate {
     /// API for requests that need no login.
     pub(super) open: Arc<Api>,
-    access: AccessControl,
     peer: Peer,
     latest: Mutex<Option<Arc<LoggedIn>>>,
     /// Held during a login. A client may begin a connection with many requests.
@@ -109,8 +78,8 @@ struct LoggedIn {
 }
 
 impl Gate {
-    pub(super) fn new(open: Arc<Api>, access: AccessControl, peer: Peer) -> Gate {
-        Gate { open, access, peer, latest: Mutex::default(), login: tokio::sync::Mutex::default() }
+    pub(super) fn new(open: Arc<Api>, peer: Peer) -> Gate {
+        Gate { open, peer, latest: Mutex::default(), login: tokio::sync::Mutex::default() }
     }
 
     /// Returns the API for a request, unless [`Gate::admit`] has to check the client first.
@@ -147,7 +116,7 @@ impl Gate {
             return Ok(client);
         }
         let credentials = authorization.as_ref().map(|header| from_authorization(header.as_bytes())).transpose()?;
-        let caller = self.access.log_in(&self.peer, credentials.as_ref()).await?;
+        let caller = self.open.access.log_in(&self.peer, credentials.as_ref()).await?;
         let api = Arc::new(self.open.with_kv(caller.kv()));
         let client = Arc::new(LoggedIn { authorization, caller, api });
         *self.latest.lock() = Some(Arc::clone(&client));
@@ -214,7 +183,7 @@ mod tests {
         put(&anyone, "a/1").await.unwrap();
         for (invalid, part) in [
             (ada("short"), "32"),
-            (request("ada", "all", ""), "\"all\" is not a role"),
+            (request("ada", "all", ""), "unknown role \"all\""),
             (pb::SetUserRequest { password: Some("short".to_owned()), ..ada(TOKEN) }, "8 characters"),
             (pb::SetUserRequest { name: String::new(), ..ada(TOKEN) }, "name"),
         ] {
@@ -249,7 +218,9 @@ mod tests {
     fn changes_of_the_cluster_and_of_users_need_an_admin() {
         for (path, expected) in [
             ("/grpc.health.v1.Health/Check", Right::Anyone),
+            ("/coracle.v1.KeyValueStore/Put", Right::User),
             ("/coracle.v1.Kv/Commit", Right::User),
+            ("/coracle.v1.New/Call", Right::User),
             ("/coracle.v1.Metadata/List", Right::User),
             ("/coracle.v1.Monitoring/Measure", Right::User),
             ("/coracle.v1.Cluster/Status", Right::User),

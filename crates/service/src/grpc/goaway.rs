@@ -5,7 +5,7 @@ use std::{pin::pin, time::Duration};
 use hyper_util::server::graceful::GracefulConnection;
 use tokio::time;
 
-use super::metered::Activity;
+use super::quota::Activity;
 
 /// Serves a connection until it ends. Closes it after [`Activity::close`], and when `stop` is ready. Requests in flight complete first.
 ///

@@ -1,13 +1,9 @@
-//! Standard gRPC services, for tools that do not know Coracle: health checks and reflection.
+//! The standard gRPC services: health checks and reflection.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use coracle::client::pb::{
-    self, Role, cluster_server, kv_server, maintenance_server, metadata_server, monitoring_server, space_server,
-    store_server, users_server, verification_server,
-};
-use futures_util::{future::BoxFuture, stream};
-use hyper::body::Incoming;
+use coracle::client::pb::{self, Role};
+use futures_util::stream;
 use tokio::time::sleep;
 use tonic::{
     Request, Response, Status,
@@ -24,8 +20,9 @@ use tonic_reflection::server::Builder;
 use super::{
     NodeControl,
     kv::to_status,
-    metered::{MeteredBody, StreamSlot, closing},
-    service::{is_of, unknown_path},
+    quota::{StreamSlot, closing},
+    routes::{HttpFuture, HttpRequest, ROUTES, method_of},
+    service::unknown_path,
 };
 use crate::admin::node_state::is_ready;
 
@@ -43,11 +40,8 @@ pub(super) fn is_stream(path: &str) -> bool {
     [WATCH, REFLECTION_V1, REFLECTION_V1ALPHA].contains(&path)
 }
 
-type HttpRequest = http::Request<MeteredBody<Incoming>>;
-
 /// Server for one of the versions of the reflection service. The types of the servers have no names.
-type Reflection =
-    Box<dyn Fn(HttpRequest) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>> + Send + Sync>;
+type Reflection = Box<dyn Fn(HttpRequest) -> HttpFuture + Send + Sync>;
 
 /// Standard services of a node that belongs to a cluster.
 pub(super) struct StandardServices {
@@ -73,7 +67,7 @@ impl StandardServices {
     /// Serves a request whose path belongs to none of Coracle's own services.
     pub(super) async fn call(&self, request: HttpRequest) -> Result<http::Response<Body>, Infallible> {
         match request.uri().path() {
-            path if is_of::<HealthServer<HealthService>>(path) => self.health.clone().call(request).await,
+            path if method_of(health_server::SERVICE_NAME, path).is_some() => self.health.clone().call(request).await,
             REFLECTION_V1 => (self.reflection_v1)(request).await,
             REFLECTION_V1ALPHA => (self.reflection_v1alpha)(request).await,
             path => Ok(unknown_path(path).into_http()),
@@ -86,19 +80,8 @@ fn descriptors() -> Builder<'static> {
     let builder = Builder::configure()
         .register_encoded_file_descriptor_set(pb::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
-    let services = [
-        kv_server::SERVICE_NAME,
-        store_server::SERVICE_NAME,
-        cluster_server::SERVICE_NAME,
-        metadata_server::SERVICE_NAME,
-        monitoring_server::SERVICE_NAME,
-        users_server::SERVICE_NAME,
-        space_server::SERVICE_NAME,
-        verification_server::SERVICE_NAME,
-        maintenance_server::SERVICE_NAME,
-        health_server::SERVICE_NAME,
-    ];
-    services.into_iter().fold(builder, Builder::with_service_name)
+    let services = ROUTES.iter().map(|route| route.name).chain([health_server::SERVICE_NAME]);
+    services.fold(builder, Builder::with_service_name)
 }
 
 fn reflection<S>(server: S) -> Reflection
@@ -125,21 +108,14 @@ impl HealthService {
     fn serving_status(&self, service: &str) -> ServingStatus {
         let node = self.node.as_ref().map(|node| node.status());
         let is_running = node.as_ref().is_none_or(|node| node.stopped.is_empty());
-        let is_serving = match service {
-            "live" => is_running,
-            "leader" => is_running && node.is_some_and(|node| node.role() == Role::Leader),
-            cluster_server::SERVICE_NAME
-            | metadata_server::SERVICE_NAME
-            | space_server::SERVICE_NAME
-            | verification_server::SERVICE_NAME
-            | maintenance_server::SERVICE_NAME
-            | monitoring_server::SERVICE_NAME => is_running && node.is_some(),
-            "" | "ready" | kv_server::SERVICE_NAME | store_server::SERVICE_NAME | users_server::SERVICE_NAME => {
-                is_running && node.is_some_and(|node| is_ready(&node))
-            }
-            _ => return ServingStatus::ServiceUnknown,
+        let is_serving = match (service, ROUTES.iter().find(|route| route.name == service)) {
+            ("live", _) => true,
+            ("leader", _) => node.is_some_and(|node| node.role() == Role::Leader),
+            ("" | "ready", _) => node.is_some_and(|node| is_ready(&node)),
+            (_, Some(route)) => node.is_some_and(|node| !route.needs_leader || is_ready(&node)),
+            (_, None) => return ServingStatus::ServiceUnknown,
         };
-        if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }
+        if is_running && is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }
     }
 }
 

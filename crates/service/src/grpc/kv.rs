@@ -1,133 +1,370 @@
-//! gRPC service for any [`Kv`].
+//! The `KeyValueStore` service. Every request becomes a [`Call`] to the store.
 
 use std::{sync::Arc, time::Duration};
 
-use coracle::client::{
-    pb::{self, kv_server},
-    status, wire,
+use coracle::{
+    client::{
+        pb::{self, key_value_store_server::KeyValueStore, pipeline_call, pipeline_reply},
+        status, wire,
+    },
+    level::{
+        Error, ReadRequest, Result, Revision, SessionId,
+        store::{Answer, Call, Kv},
+    },
 };
-use coracle::level::{Error, Kv, Revision, ScanSpec, SessionId};
+use futures_util::TryStreamExt;
+use prost::Message;
 use tokio::sync::watch;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{
+    Code, Request, Response, Status, Streaming,
+    codegen::{BoxStream, http::HeaderMap},
+};
 
 use super::{
     ApiLimits,
-    exchange::{Exchange, KvCalls},
-    grpc::is_old_client,
-    watch::Watches,
+    pipeline::PipelineStream,
+    protocol::{answer_bytes_max, is_old_client},
+    quota::ByteBudget,
+    watch::{WatchStream, Watches},
+    watch_many::WatchManyStream,
 };
 
-/// Maximum time for which a snapshot is kept without a read. Longer requests are shortened to this.
-const SNAPSHOT_LEASE_MAX: Duration = Duration::from_secs(600);
+/// Default and maximum idle timeout of a snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Returns the time for which a snapshot is kept without a read. Without a requested time, a client can pause for as long as possible.
-pub(super) fn snapshot_lease(requested: Duration) -> Duration {
-    if requested.is_zero() { SNAPSHOT_LEASE_MAX } else { requested.min(SNAPSHOT_LEASE_MAX) }
+pub(super) type RpcResult<T> = std::result::Result<Response<T>, Status>;
+
+/// Serves the key-value calls of one user.
+#[derive(Clone)]
+pub(super) struct KvService {
+    pub(super) kv: Arc<dyn Kv>,
+    pub(super) limits: ApiLimits,
+    pub(super) budget: Arc<ByteBudget>,
+    /// Becomes true when the server shuts down, which ends all streams.
+    pub(super) stopping: watch::Receiver<bool>,
+    pub(super) watches: Watches,
 }
 
-/// Sets the limit of a page if the request has none. For an old client, a limit of 0 means a page without entries.
-pub(super) fn complete_scan(scan: &mut ScanSpec, is_old_client: bool) {
-    if scan.limit == 0 && !is_old_client {
-        scan.limit = u32::MAX;
+/// The request of a unary key-value RPC.
+pub(super) trait Rpc: Message + Default + 'static {
+    type Response: Message + 'static;
+
+    fn into_call(self) -> Result<Call>;
+
+    fn response(answer: Answer) -> Result<Self::Response>;
+}
+
+impl KvService {
+    /// Executes a unary call, and checks that its response can be sent.
+    pub(super) async fn execute<R: Rpc>(
+        &self,
+        request: R,
+        headers: &HeaderMap,
+    ) -> std::result::Result<R::Response, Status> {
+        let call = with_defaults(request.into_call().map_err(to_status)?, is_old_client(headers));
+        let is_write = call.read_at().is_none();
+        let response = self.kv.call(call).await.and_then(R::response).map_err(to_status)?;
+        let (len, max) = (response.encoded_len(), answer_bytes_max(headers, self.limits.message_bytes_max));
+        if len > max {
+            let code = if is_write { Code::Unknown } else { Code::ResourceExhausted };
+            return Err(status::with_code(code, &too_large(len, max, is_write)));
+        }
+        // A write has already been applied, so its response may exceed the budget. Later requests are rejected instead.
+        if !is_write {
+            self.budget.check_room(len)?;
+        }
+        Ok(response)
+    }
+
+    pub(super) async fn unary<R: Rpc>(&self, request: Request<R>) -> RpcResult<R::Response> {
+        let (metadata, _, request) = request.into_parts();
+        self.execute(request, metadata.as_ref()).await.map(Response::new)
     }
 }
 
-/// gRPC service for a [`Kv`].
-#[derive(Clone)]
-pub(crate) struct KvService {
-    pub(crate) kv: Arc<dyn Kv>,
-    pub(crate) limits: ApiLimits,
-    /// Becomes true when the server stops. Streams end then.
-    pub(crate) stopping: watch::Receiver<bool>,
-    pub(crate) watches: Watches,
+/// Fills in the page size and the snapshot timeout. For a version 0.1.0 client, a limit of 0 means an empty page.
+pub(super) fn with_defaults(mut call: Call, is_old_client: bool) -> Call {
+    let (scan, hold) = match &mut call {
+        Call::Page { scan, .. } if !is_old_client => (Some(scan), None),
+        Call::Lookup { lookup: ReadRequest::Open { scan, hold }, .. } => (Some(scan), Some(hold)),
+        Call::Snapshot { hold } => (None, Some(hold)),
+        _ => (None, None),
+    };
+    if let Some(scan) = scan.filter(|scan| scan.limit == 0) {
+        scan.limit = u32::MAX;
+    }
+    if let Some(hold) = hold.filter(|hold| hold.is_zero() || **hold > SNAPSHOT_TIMEOUT) {
+        *hold = SNAPSHOT_TIMEOUT;
+    }
+    call
 }
 
-pub(super) type Answer<T> = Result<Response<T>, Status>;
+/// Returns the error for a response of `len` bytes that exceeds the client's limit.
+pub(super) fn too_large(len: usize, max: usize, is_write: bool) -> Error {
+    if is_write {
+        return Error::Unknown(format!(
+            "the write was applied, but its result is too large: {len} bytes, maximum {max}"
+        ));
+    }
+    Error::LimitExceeded { limit: "the gRPC message".to_owned(), max: max as u64, got: len as u64 }
+}
 
-/// Converts the error of the store to a status.
+/// Converts a store error to a status.
 pub(super) fn to_status(error: Error) -> Status {
     status::from_error(&after_login(error))
 }
 
-/// Returns the error for a client that has logged in.
+/// Adapts an error for an authenticated client.
 ///
-/// If the store does not accept the login any more, the users have changed since then. The client repeats its call, and logs in again with it.
+/// If the store no longer accepts the login, the users have changed since. The client's retry authenticates it again.
 pub(super) fn after_login(error: Error) -> Error {
     match error {
-        Error::Unauthenticated(_) => Error::Unavailable("the users have changed since the client's login".to_owned()),
+        Error::Unauthenticated(_) => {
+            Error::Unavailable("the users have changed since the client authenticated".to_owned())
+        }
         error => error,
     }
 }
 
-/// The most frequent calls. The methods of the trait would allocate another future for each call.
-impl KvService {
-    /// Reads values.
-    pub(super) async fn read(&self, request: Request<pb::GetManyRequest>) -> Answer<pb::GetManyResponse> {
-        let request = request.into_inner();
-        let at = wire::read_at_from_wire(request.at).map_err(to_status)?;
-        let read = self.kv.get_many(at, request.keys).await.map_err(to_status)?;
-        Ok(Response::new(wire::values_to_wire(read)))
+#[tonic::async_trait]
+impl KeyValueStore for KvService {
+    async fn get(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::GetResponse> {
+        self.unary(request).await
     }
 
-    /// Commits a transaction.
-    pub(super) async fn execute(&self, request: Request<pb::CommitRequest>) -> Answer<pb::CommitResponse> {
-        let (txn, once) = wire::commit_from_wire(request.into_inner()).map_err(to_status)?;
-        let committed = self.kv.commit(txn, once).await.map_err(to_status)?;
-        Ok(Response::new(wire::committed_to_wire(committed)))
+    async fn get_many(&self, request: Request<pb::GetManyRequest>) -> RpcResult<pb::GetManyResponse> {
+        self.unary(request).await
+    }
+
+    async fn contains_many(&self, request: Request<pb::ContainsManyRequest>) -> RpcResult<pb::ContainsManyResponse> {
+        self.unary(request).await
+    }
+
+    async fn scan(&self, request: Request<pb::ScanRequest>) -> RpcResult<pb::ScanResponse> {
+        self.unary(request).await
+    }
+
+    async fn count(&self, request: Request<pb::CountRequest>) -> RpcResult<pb::CountResponse> {
+        self.unary(request).await
+    }
+
+    async fn get_ttl(&self, request: Request<pb::GetTtlRequest>) -> RpcResult<pb::GetTtlResponse> {
+        self.unary(request).await
+    }
+
+    async fn put(&self, request: Request<pb::PutRequest>) -> RpcResult<pb::PutResponse> {
+        self.unary(request).await
+    }
+
+    async fn delete(&self, request: Request<pb::DeleteRequest>) -> RpcResult<pb::DeleteResponse> {
+        self.unary(request).await
+    }
+
+    async fn transact(&self, request: Request<pb::TransactRequest>) -> RpcResult<pb::TransactResponse> {
+        self.unary(request).await
+    }
+
+    async fn grant_lease(&self, request: Request<pb::GrantLeaseRequest>) -> RpcResult<pb::GrantLeaseResponse> {
+        self.unary(request).await
+    }
+
+    async fn renew_leases(&self, request: Request<pb::RenewLeasesRequest>) -> RpcResult<pb::RenewLeasesResponse> {
+        self.unary(request).await
+    }
+
+    async fn revoke_lease(&self, request: Request<pb::RevokeLeaseRequest>) -> RpcResult<pb::RevokeLeaseResponse> {
+        self.unary(request).await
+    }
+
+    async fn get_lease(&self, request: Request<pb::GetLeaseRequest>) -> RpcResult<pb::GetLeaseResponse> {
+        self.unary(request).await
+    }
+
+    async fn open_session(&self, request: Request<pb::OpenSessionRequest>) -> RpcResult<pb::OpenSessionResponse> {
+        self.unary(request).await
+    }
+
+    async fn close_session(&self, request: Request<pb::CloseSessionRequest>) -> RpcResult<pb::CloseSessionResponse> {
+        self.unary(request).await
+    }
+
+    async fn open_snapshot(&self, request: Request<pb::SnapshotRequest>) -> RpcResult<pb::SnapshotResponse> {
+        self.unary(request).await
+    }
+
+    async fn release_snapshot(&self, request: Request<pb::ReleaseRequest>) -> RpcResult<pb::ReleaseResponse> {
+        self.unary(request).await
+    }
+
+    async fn pin_revision(&self, request: Request<pb::PinRevisionRequest>) -> RpcResult<pb::PinRevisionResponse> {
+        self.unary(request).await
+    }
+
+    async fn unpin_revision(&self, request: Request<pb::UnpinRevisionRequest>) -> RpcResult<pb::UnpinRevisionResponse> {
+        self.unary(request).await
+    }
+
+    type WatchStream = WatchStream;
+
+    async fn watch(&self, request: Request<pb::WatchRequest>) -> RpcResult<WatchStream> {
+        let stream = WatchStream::open(&self.watches, &*self.kv, request, self.stopping.clone());
+        stream.map(Response::new).map_err(to_status)
+    }
+
+    type WatchManyStream = WatchManyStream;
+
+    async fn watch_many(&self, request: Request<Streaming<pb::WatchManyRequest>>) -> RpcResult<WatchManyStream> {
+        let streams_max = self.limits.streams_max;
+        let stream = WatchManyStream::open(request, &self.kv, &self.watches, streams_max, self.stopping.clone());
+        stream.map(Response::new).map_err(to_status)
+    }
+
+    type PipelineStream = BoxStream<pb::PipelineResponse>;
+
+    async fn pipeline(&self, request: Request<Streaming<pb::PipelineRequest>>) -> RpcResult<Self::PipelineStream> {
+        let decode = |pb::PipelineCall { id, request }| {
+            let unknown =
+                || Error::Unsupported("missing or unknown call type; it may require a newer version".to_owned());
+            (id, request.ok_or_else(unknown).and_then(wire::request_from_wire))
+        };
+        let encode = |id, answer: Result<Answer>| {
+            let failed = |error| pipeline_reply::Response::Error(status::to_wire(&error));
+            pb::PipelineReply { id, response: Some(answer.and_then(wire::response_to_wire).unwrap_or_else(failed)) }
+        };
+        let calls = request.map(|messages| messages.map_ok(|message| message.calls));
+        let replies = PipelineStream::open(self, calls, decode, encode)?;
+        Ok(Response::new(Box::pin(replies.map_ok(|replies| pb::PipelineResponse { replies }))))
     }
 }
 
-#[tonic::async_trait]
-impl kv_server::Kv for KvService {
-    async fn get_many(&self, request: Request<pb::GetManyRequest>) -> Answer<pb::GetManyResponse> {
-        self.read(request).await
+/// Implements [`Rpc`] for the requests that can also be pipelined, using the pipeline's conversions.
+macro_rules! pipelined {
+    ($($variant:ident($request:ident) -> $response:ident,)*) => {$(
+        impl Rpc for pb::$request {
+            type Response = pb::$response;
+
+            fn into_call(self) -> Result<Call> {
+                wire::request_from_wire(pipeline_call::Request::$variant(self))
+            }
+
+            fn response(answer: Answer) -> Result<pb::$response> {
+                match wire::response_to_wire(answer)? {
+                    pipeline_reply::Response::$variant(response) => Ok(response),
+                    _ => Err(Error::Unknown("unexpected response type".to_owned())),
+                }
+            }
+        }
+    )*};
+}
+
+pipelined! {
+    GetMany(GetManyRequest) -> GetManyResponse,
+    ContainsMany(ContainsManyRequest) -> ContainsManyResponse,
+    Scan(ScanRequest) -> ScanResponse,
+    Count(CountRequest) -> CountResponse,
+    GetTtl(GetTtlRequest) -> GetTtlResponse,
+    Transact(TransactRequest) -> TransactResponse,
+    GrantLease(GrantLeaseRequest) -> GrantLeaseResponse,
+    RenewLeases(RenewLeasesRequest) -> RenewLeasesResponse,
+    RevokeLease(RevokeLeaseRequest) -> RevokeLeaseResponse,
+    GetLease(GetLeaseRequest) -> GetLeaseResponse,
+    PinRevision(PinRevisionRequest) -> PinRevisionResponse,
+    UnpinRevision(UnpinRevisionRequest) -> UnpinRevisionResponse,
+}
+
+impl Rpc for pb::GetRequest {
+    type Response = pb::GetResponse;
+
+    fn into_call(self) -> Result<Call> {
+        pb::GetManyRequest { at: self.at, keys: vec![self.key] }.into_call()
     }
 
-    async fn contains_many(&self, request: Request<pb::ContainsManyRequest>) -> Answer<pb::ContainsManyResponse> {
-        let request = request.into_inner();
-        let at = wire::read_at_from_wire(request.at).map_err(to_status)?;
-        let read = self.kv.contains_many(at, request.keys).await.map_err(to_status)?;
-        Ok(Response::new(wire::contained_to_wire(read)))
+    fn response(answer: Answer) -> Result<pb::GetResponse> {
+        let pb::GetManyResponse { mut values, revision } = pb::GetManyRequest::response(answer)?;
+        Ok(pb::GetResponse { value: values.pop().and_then(|found| found.value), revision })
+    }
+}
+
+impl Rpc for pb::PutRequest {
+    type Response = pb::PutResponse;
+
+    fn into_call(self) -> Result<Call> {
+        let expiry = match self.expiry {
+            None => None,
+            Some(pb::put_request::Expiry::TtlMs(ttl)) => Some(pb::put_step::Expiry::TtlMs(ttl)),
+            Some(pb::put_request::Expiry::Lease(lease)) => Some(pb::put_step::Expiry::Lease(lease)),
+            Some(_) => return Err(Error::Unsupported("unknown expiry type".to_owned())),
+        };
+        let put = pb::step::Step::Put(pb::PutStep { key: self.key, value: self.value, expiry });
+        single_step(put, self.idempotency_key, expiry.is_none())
     }
 
-    async fn page(&self, request: Request<pb::PageRequest>) -> Answer<pb::PageResponse> {
-        let is_old_client = is_old_client(request.metadata().as_ref());
-        let request = request.into_inner();
-        let at = wire::read_at_from_wire(request.at).map_err(to_status)?;
-        let mut scan = wire::scan_from_wire(request);
-        complete_scan(&mut scan, is_old_client);
-        let page = self.kv.page(at, scan).await.map_err(to_status)?;
-        Ok(Response::new(wire::page_to_wire(page)))
+    fn response(answer: Answer) -> Result<pb::PutResponse> {
+        Ok(pb::PutResponse { revision: pb::TransactRequest::response(answer)?.revision })
+    }
+}
+
+impl Rpc for pb::DeleteRequest {
+    type Response = pb::DeleteResponse;
+
+    fn into_call(self) -> Result<Call> {
+        single_step(pb::step::Step::Delete(self.key), self.idempotency_key, true)
     }
 
-    async fn commit(&self, request: Request<pb::CommitRequest>) -> Answer<pb::CommitResponse> {
-        self.execute(request).await
+    fn response(answer: Answer) -> Result<pb::DeleteResponse> {
+        Ok(pb::DeleteResponse { revision: pb::TransactRequest::response(answer)?.revision })
+    }
+}
+
+fn single_step(step: pb::step::Step, idempotency_key: Option<pb::IdempotencyKey>, blind: bool) -> Result<Call> {
+    let transaction = pb::Transaction { then: vec![pb::Step { step: Some(step) }], ..pb::Transaction::default() };
+    pb::TransactRequest { transaction: Some(transaction), idempotency_key, blind }.into_call()
+}
+
+impl Rpc for pb::OpenSessionRequest {
+    type Response = pb::OpenSessionResponse;
+
+    fn into_call(self) -> Result<Call> {
+        Ok(Call::OpenSession)
     }
 
-    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Answer<pb::SnapshotResponse> {
-        let lease = snapshot_lease(Duration::from_millis(request.into_inner().hold_ms));
-        let revision = self.kv.snapshot(lease).await.map_err(to_status)?;
-        Ok(Response::new(pb::SnapshotResponse { revision: revision.0 }))
+    fn response(answer: Answer) -> Result<pb::OpenSessionResponse> {
+        Ok(pb::OpenSessionResponse { session: SessionId::try_from(answer)?.0 })
+    }
+}
+
+impl Rpc for pb::CloseSessionRequest {
+    type Response = pb::CloseSessionResponse;
+
+    fn into_call(self) -> Result<Call> {
+        Ok(Call::CloseSession(SessionId(self.session)))
     }
 
-    async fn release(&self, request: Request<pb::ReleaseRequest>) -> Answer<pb::ReleaseResponse> {
-        self.kv.release(Revision(request.into_inner().revision)).await.map_err(to_status)?;
-        Ok(Response::new(pb::ReleaseResponse {}))
+    fn response(_: Answer) -> Result<pb::CloseSessionResponse> {
+        Ok(pb::CloseSessionResponse {})
+    }
+}
+
+impl Rpc for pb::SnapshotRequest {
+    type Response = pb::SnapshotResponse;
+
+    fn into_call(self) -> Result<Call> {
+        Ok(Call::Snapshot { hold: Duration::from_millis(self.hold_ms) })
     }
 
-    async fn open_session(&self, _: Request<pb::OpenSessionRequest>) -> Answer<pb::OpenSessionResponse> {
-        let session = self.kv.open_session().await.map_err(to_status)?;
-        Ok(Response::new(pb::OpenSessionResponse { session: session.0 }))
+    fn response(answer: Answer) -> Result<pb::SnapshotResponse> {
+        Ok(pb::SnapshotResponse { revision: Revision::try_from(answer)?.0 })
+    }
+}
+
+impl Rpc for pb::ReleaseRequest {
+    type Response = pb::ReleaseResponse;
+
+    fn into_call(self) -> Result<Call> {
+        Ok(Call::Release(Revision(self.revision)))
     }
 
-    async fn close_session(&self, request: Request<pb::CloseSessionRequest>) -> Answer<pb::CloseSessionResponse> {
-        self.kv.close_session(SessionId(request.into_inner().session)).await.map_err(to_status)?;
-        Ok(Response::new(pb::CloseSessionResponse {}))
-    }
-
-    type ExchangeStream = Exchange<KvCalls>;
-
-    async fn exchange(&self, request: Request<Streaming<pb::ExchangeRequest>>) -> Answer<Exchange<KvCalls>> {
-        Exchange::new(request, &self.kv, self.limits, self.stopping.clone()).map(Response::new)
+    fn response(_: Answer) -> Result<pb::ReleaseResponse> {
+        Ok(pb::ReleaseResponse {})
     }
 }

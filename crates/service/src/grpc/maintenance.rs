@@ -17,8 +17,8 @@ use tonic::{Request, Response, Status, codegen::BoxStream};
 
 use super::{
     NodeControl,
-    kv::{Answer, to_status},
-    metered::{WatchQuota, stopped},
+    kv::{RpcResult, to_status},
+    quota::{WatchQuota, stopped},
 };
 use crate::{admin::to_status as operator_status, auth::AccessControl};
 
@@ -55,7 +55,7 @@ type Piece = Result<Option<Bytes>, Status>;
 impl Maintenance for MaintenanceService {
     type BackupStream = BoxStream<pb::BackupResponse>;
 
-    async fn backup(&self, request: Request<pb::BackupRequest>) -> Answer<Self::BackupStream> {
+    async fn backup(&self, request: Request<pb::BackupRequest>) -> RpcResult<Self::BackupStream> {
         let busy = |_| to_status(Error::Busy { retry_after: RETRY_AFTER });
         let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(busy)?;
         let source = self.access.backup().await.map_err(to_status)?;
@@ -69,13 +69,13 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(stream))
     }
 
-    async fn log_end(&self, _: Request<pb::LogEndRequest>) -> Answer<pb::LogEndResponse> {
+    async fn log_end(&self, _: Request<pb::LogEndRequest>) -> RpcResult<pb::LogEndResponse> {
         let (term, index) = self.node.log_end();
         let node_id = self.node.status().node_id;
         Ok(Response::new(pb::LogEndResponse { node_id, term: term.0, index: index.0 }))
     }
 
-    async fn set_log_level(&self, request: Request<pb::SetLogLevelRequest>) -> Answer<pb::SetLogLevelResponse> {
+    async fn set_log_level(&self, request: Request<pb::SetLogLevelRequest>) -> RpcResult<pb::SetLogLevelResponse> {
         self.node.set_log_level(&request.into_inner().filter).map_err(operator_status)?;
         Ok(Response::new(pb::SetLogLevelResponse {}))
     }
@@ -97,7 +97,7 @@ impl Backup {
             piece = pieces.recv() => piece,
             () = stopped(stopping) => Some(Err(to_status(Error::Closed))),
         };
-        let silent = || to_status(Error::Unavailable("the client has read nothing for too long".to_owned()));
+        let silent = || to_status(Error::Unavailable("backup timed out: the client stopped reading".to_owned()));
         match piece.unwrap_or_else(|| Err(silent())) {
             Ok(Some(data)) => Some((Ok(pb::BackupResponse { data }), Some(backup))),
             Ok(None) => None,
@@ -126,7 +126,7 @@ fn read(mut source: Box<dyn SnapshotSource>, pieces: &mpsc::Sender<Piece>, _perm
                 return;
             }
             Err(error) => {
-                send(Err(to_status(Error::Unavailable(format!("the state cannot be read: {error}")))));
+                send(Err(to_status(Error::Unavailable(format!("cannot read the state: {error}")))));
                 return;
             }
         }

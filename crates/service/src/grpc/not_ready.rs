@@ -8,7 +8,7 @@ use coracle::{
         Refusal, RefusalKind,
         pb::{
             self,
-            bootstrap_server::{Bootstrap, BootstrapServer},
+            bootstrap_server::{self, Bootstrap, BootstrapServer},
         },
         status,
     },
@@ -22,15 +22,16 @@ use tonic::{
     body::Body,
     codegen::{Service, http},
 };
-use tonic_health::pb::health_server::HealthServer;
+use tonic_health::pb::health_server::{self, HealthServer};
 
 use super::{
     ApiLimits,
     cluster::parse_address,
     connections,
-    metered::{Activity, ByteBudget},
-    service::{is_known, is_of, unknown_path},
-    standard::HealthService,
+    health::HealthService,
+    quota::{Activity, ByteBudget},
+    routes::{Route, method_of},
+    service::unknown_path,
 };
 use crate::listener::{Peer, PortSecurity};
 
@@ -58,16 +59,16 @@ pub(crate) async fn reject_requests(
         let (reason, bootstrap, health) = (Arc::clone(&reason), bootstrap.clone(), health.clone());
         service_fn(move |mut request: http::Request<Incoming>| -> BoxFuture<'static, HttpResult> {
             let rejection = match request.uri().path() {
-                path if is_of::<BootstrapServer<BootstrapService>>(path) => match peer.check_trusted() {
+                path if method_of(bootstrap_server::SERVICE_NAME, path).is_some() => match peer.check_trusted() {
                     Ok(()) => return Box::pin(in_time(bootstrap.clone().call(request))),
                     Err(error) => status::from_error(&error),
                 },
-                path if is_of::<HealthServer<HealthService>>(path) => {
+                path if method_of(health_server::SERVICE_NAME, path).is_some() => {
                     request.extensions_mut().insert(activity.clone());
                     return Box::pin(in_time(health.clone().call(request)));
                 }
                 // `Unavailable` means that the request had no effect, so that the client tries another node, or this one again.
-                path if is_known(path) => status::from_error(&Error::Unavailable(reason.to_string())),
+                path if Route::find(path).is_some() => status::from_error(&Error::Unavailable(reason.to_string())),
                 path => unknown_path(path),
             };
             Box::pin(async move { Ok(rejection.into_http()) })
@@ -80,7 +81,7 @@ pub(crate) async fn reject_requests(
 /// Returns the response, or an error if the request does not arrive in time.
 async fn in_time(response: impl Future<Output = HttpResult>) -> HttpResult {
     let late = |_| {
-        let reason = "the request did not arrive in time".to_owned();
+        let reason = "timed out waiting for the request".to_owned();
         Ok(status::from_error(&Error::Unavailable(reason)).into_http())
     };
     time::timeout(REQUEST_TIMEOUT, response).await.unwrap_or_else(late)

@@ -1,7 +1,7 @@
-//! Streams with many calls. The calls of a message go to the store together, and answers that are ready at the same time return together.
+//! Pipelined calls. The calls in a message reach the store as one batch, and replies that are ready together share a message.
 //!
-//! A stream has no task of its own. The connection's task polls it for answers, and that also reads the calls.
-//! A client that does not read its answers therefore cannot send further calls.
+//! A stream has no task of its own: polling it for replies is what reads further calls.
+//! A client that does not read its replies therefore cannot send more calls.
 
 #[cfg(test)]
 pub(in crate::grpc) mod tests;
@@ -16,20 +16,21 @@ use std::{
 };
 
 use coracle::{
-    client::{pb, status, wire},
-    level::{Answer, Call, Error, Kv, KvPipeline, Pipeline, Result},
+    client::status,
+    level::{
+        Error, KvPipeline, Result,
+        store::{Answer, Call, Pipeline},
+    },
 };
 use futures_util::{Stream, StreamExt, future::BoxFuture};
 use prost::Message;
-use tokio::sync::watch;
-use tonic::{Request, Status, Streaming};
+use tonic::{Request, Status, codegen::BoxStream};
 
 use super::{
     ApiLimits,
-    grpc::{answer_bytes_max, connection_closes, explain, is_old_client},
-    kv::{after_login, complete_scan},
-    metered::{StreamQuota, closing, stopped},
-    store::complete_lookup,
+    kv::{KvService, after_login, too_large, with_defaults},
+    protocol::{answer_bytes_max, connection_closes, explain, is_old_client},
+    quota::{StreamQuota, closing, stopped},
 };
 
 /// Approximate maximum size of a message with answers. A single answer may be larger.
@@ -39,9 +40,11 @@ const QUEUED_BYTES_MAX: usize = 1 << 20;
 /// Upper limit for the bytes that an answer takes in its message besides its content: tag, length and number.
 const ANSWER_OVERHEAD: usize = 32;
 
-/// Stream of calls and their answers.
-pub(crate) struct Exchange<S: CallService> {
-    calls: Streaming<S::Request>,
+/// Turns batches of calls (`Q`) into batches of replies (`A`).
+pub(super) struct PipelineStream<Q, A> {
+    calls: BoxStream<Vec<Q>>,
+    decode: fn(Q) -> (u64, Result<Call>),
+    encode: fn(u64, Result<Answer>) -> A,
     pipeline: Box<dyn Pipeline>,
     limits: ApiLimits,
     /// Maximum number of bytes of an answer to this client.
@@ -49,13 +52,13 @@ pub(crate) struct Exchange<S: CallService> {
     is_old_client: bool,
     quota: StreamQuota,
     /// Calls of the latest message that have not gone to the pipeline for lack of room.
-    waiting: vec::IntoIter<S::Call>,
+    waiting: vec::IntoIter<Q>,
     /// Number of calls that the pipeline has not answered.
     in_flight: usize,
     /// Buffer for answers from the pipeline, which is empty between polls.
     answered: Vec<(u64, Result<Answer>)>,
     /// Answers that have not been sent.
-    queued: VecDeque<QueuedAnswer<S::Answer>>,
+    queued: VecDeque<QueuedAnswer<A>>,
     /// Total size of these answers.
     queued_bytes: usize,
     /// Reason for which no further message is read.
@@ -81,17 +84,18 @@ enum End {
     Reported,
 }
 
-impl<S: CallService> Exchange<S> {
-    /// Opens a stream.
+impl<Q: 'static, A: Message> PipelineStream<Q, A> {
+    /// Opens a stream. `decode` returns a call with its ID, and `encode` builds the reply for an ID.
     ///
     /// # Errors
-    /// Returns an error if the connection has too many streams.
-    pub(crate) fn new(
-        request: Request<Streaming<S::Request>>,
-        kv: &Arc<dyn Kv>,
-        limits: ApiLimits,
-        mut stopping: watch::Receiver<bool>,
-    ) -> std::result::Result<Exchange<S>, Status> {
+    /// Fails if the connection has too many streams.
+    pub(super) fn open(
+        service: &KvService,
+        request: Request<impl Stream<Item = std::result::Result<Vec<Q>, Status>> + Send + 'static>,
+        decode: fn(Q) -> (u64, Result<Call>),
+        encode: fn(u64, Result<Answer>) -> A,
+    ) -> std::result::Result<PipelineStream<Q, A>, Status> {
+        let (kv, limits, mut stopping) = (&service.kv, service.limits, service.stopping.clone());
         let headers = request.metadata().as_ref();
         let is_old_client = is_old_client(headers);
         let answer_bytes_max = answer_bytes_max(headers, limits.message_bytes_max);
@@ -99,8 +103,10 @@ impl<S: CallService> Exchange<S> {
         let quota =
             StreamQuota::open(request.extensions(), limits.streams_max).map_err(|error| status::from_error(&error))?;
         let pipeline = kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone())));
-        Ok(Exchange {
-            calls: request.into_inner(),
+        Ok(PipelineStream {
+            calls: Box::pin(request.into_inner()),
+            decode,
+            encode,
             pipeline,
             limits,
             answer_bytes_max,
@@ -133,7 +139,7 @@ impl<S: CallService> Exchange<S> {
                 break;
             }
             match self.calls.poll_next_unpin(cx) {
-                Poll::Ready(Some(Ok(message))) => self.accept(S::calls(message)),
+                Poll::Ready(Some(Ok(calls))) => self.accept(calls),
                 // The details tell the client that all accepted calls are answered.
                 Poll::Ready(Some(Err(status))) => self.end = Some(End::Rejected(explain(status))),
                 Poll::Ready(None) => self.end = Some(End::ClientDone),
@@ -162,7 +168,7 @@ impl<S: CallService> Exchange<S> {
         self.in_flight + self.waiting.len()
     }
 
-    fn accept(&mut self, calls: Vec<S::Call>) {
+    fn accept(&mut self, calls: Vec<Q>) {
         let (max, got) = (self.limits.calls_max, calls.len());
         if got > max {
             let limit = "the number of calls in a message".to_owned();
@@ -180,13 +186,10 @@ impl<S: CallService> Exchange<S> {
     fn push_waiting(&mut self) {
         while self.has_room() {
             let Some(call) = self.waiting.next() else { break };
-            let (number, call) = S::decode(call);
+            let (number, call) = (self.decode)(call);
             match call {
-                Ok(mut call) => {
-                    if let Call::Page { scan, .. } = &mut call {
-                        complete_scan(scan, self.is_old_client);
-                    }
-                    self.pipeline.push(number, call);
+                Ok(call) => {
+                    self.pipeline.push(number, with_defaults(call, self.is_old_client));
                     self.in_flight += 1;
                 }
                 Err(error) => {
@@ -227,11 +230,11 @@ impl<S: CallService> Exchange<S> {
     /// Queues an answer, and returns its size.
     fn queue_answer(&mut self, number: u64, result: Result<Answer>) -> usize {
         let is_write = matches!(result, Ok(Answer::Committed(_) | Answer::Updated(_)));
-        let mut answer = S::encode(number, result);
+        let mut answer = (self.encode)(number, result);
         let mut len = answer.encoded_len() + ANSWER_OVERHEAD;
         let max = self.answer_bytes_max;
         if len > max {
-            answer = S::encode(number, Err(too_large(len, max, is_write)));
+            answer = (self.encode)(number, Err(too_large(len, max, is_write)));
             len = answer.encoded_len() + ANSWER_OVERHEAD;
         }
         self.queued.push_back(QueuedAnswer { answer, len });
@@ -240,7 +243,7 @@ impl<S: CallService> Exchange<S> {
     }
 
     /// Returns a message with as many answers as fit.
-    fn next_message(&mut self) -> Option<S::Response> {
+    fn next_message(&mut self) -> Option<Vec<A>> {
         let max = self.answer_bytes_max.min(MESSAGE_BYTES_TARGET);
         let (mut bytes, mut count) = (0, 0);
         for QueuedAnswer { len, .. } in &self.queued {
@@ -255,7 +258,7 @@ impl<S: CallService> Exchange<S> {
         }
         self.queued_bytes -= bytes;
         self.quota.answers_sent(bytes);
-        Some(S::response(self.queued.drain(..count).map(|queued| queued.answer)))
+        Some(self.queued.drain(..count).map(|queued| queued.answer).collect())
     }
 
     /// Waits until all calls are answered and no further ones can follow. Returns the status that ends the stream.
@@ -270,8 +273,8 @@ impl<S: CallService> Exchange<S> {
     }
 }
 
-impl<S: CallService> Stream for Exchange<S> {
-    type Item = std::result::Result<S::Response, Status>;
+impl<Q: Unpin + 'static, A: Message + Unpin> Stream for PipelineStream<Q, A> {
+    type Item = std::result::Result<Vec<A>, Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
@@ -284,92 +287,5 @@ impl<S: CallService> Stream for Exchange<S> {
             Some(message) => Poll::Ready(Some(Ok(message))),
             None => this.poll_end().map(|status| status.map(Err)),
         }
-    }
-}
-
-/// Returns the error for an answer of `len` bytes that exceeds the limit of a message.
-pub(super) fn too_large(len: usize, max: usize, is_write: bool) -> Error {
-    if is_write {
-        return Error::Unknown(format!(
-            "the write took effect, but its results have {len} bytes, and {max} are allowed"
-        ));
-    }
-    Error::LimitExceeded { limit: "the gRPC message".to_owned(), max: max as u64, got: len as u64 }
-}
-
-/// Service with a stream of calls.
-pub(crate) trait CallService: Send + 'static {
-    /// Message of calls.
-    type Request: Send + 'static;
-    /// Call with its number.
-    type Call: Send + Unpin + 'static;
-    /// Answer with the number of its call.
-    type Answer: Message + Unpin;
-    /// Message of answers.
-    type Response: Send + 'static;
-
-    fn calls(request: Self::Request) -> Vec<Self::Call>;
-
-    /// Returns the number of a call, and the call or the reason why it is invalid.
-    fn decode(call: Self::Call) -> (u64, Result<Call>);
-
-    fn encode(number: u64, result: Result<Answer>) -> Self::Answer;
-
-    fn response(answers: impl Iterator<Item = Self::Answer>) -> Self::Response;
-}
-
-/// The service `coracle.v1.Kv`.
-pub(crate) struct KvCalls;
-
-impl CallService for KvCalls {
-    type Request = pb::ExchangeRequest;
-    type Call = pb::Call;
-    type Answer = pb::Answer;
-    type Response = pb::ExchangeResponse;
-
-    fn calls(request: pb::ExchangeRequest) -> Vec<pb::Call> {
-        request.calls
-    }
-
-    fn decode(call: pb::Call) -> (u64, Result<Call>) {
-        (call.number, wire::call_from_wire(call.call))
-    }
-
-    fn encode(number: u64, result: Result<Answer>) -> pb::Answer {
-        pb::Answer { number, answer: Some(wire::answer_to_wire(result)) }
-    }
-
-    fn response(answers: impl Iterator<Item = pb::Answer>) -> pb::ExchangeResponse {
-        pb::ExchangeResponse { answers: answers.collect() }
-    }
-}
-
-/// The service `coracle.v1.Store`.
-pub(crate) struct StoreCalls;
-
-impl CallService for StoreCalls {
-    type Request = pb::StoreExchangeRequest;
-    type Call = pb::StoreCall;
-    type Answer = pb::StoreAnswer;
-    type Response = pb::StoreExchangeResponse;
-
-    fn calls(request: pb::StoreExchangeRequest) -> Vec<pb::StoreCall> {
-        request.calls
-    }
-
-    fn decode(call: pb::StoreCall) -> (u64, Result<Call>) {
-        let limited = |call| match call {
-            Call::Lookup { at, lookup } => Call::Lookup { at, lookup: complete_lookup(lookup) },
-            other => other,
-        };
-        (call.number, wire::store_call_from_wire(call.call).map(limited))
-    }
-
-    fn encode(number: u64, result: Result<Answer>) -> pb::StoreAnswer {
-        pb::StoreAnswer { number, answer: Some(wire::store_answer_to_wire(result)) }
-    }
-
-    fn response(answers: impl Iterator<Item = pb::StoreAnswer>) -> pb::StoreExchangeResponse {
-        pb::StoreExchangeResponse { answers: answers.collect() }
     }
 }

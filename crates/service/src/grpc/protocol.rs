@@ -7,7 +7,11 @@ use std::{
 };
 
 use coracle::{
-    client::{ANSWER_BYTES_HEADER, pb, status},
+    client::{
+        ANSWER_BYTES_HEADER,
+        pb::{self, key_value_store_server},
+        status,
+    },
     level::Error,
 };
 use http_body::{Body, Frame, SizeHint};
@@ -21,7 +25,9 @@ use tonic::{
     },
 };
 
-// Names that are parsed in advance. Otherwise, each request would parse them again.
+use super::routes::method_of;
+
+// Parsed once rather than for each request.
 static ANSWER_BYTES: HeaderName = HeaderName::from_static(ANSWER_BYTES_HEADER);
 pub(super) static STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
@@ -52,7 +58,8 @@ pub(super) fn explain(status: Status) -> Status {
 
 /// Returns the end of a stream whose connection the server closes. It has the code of [`Error::Closed`], and a text for people who have not closed anything.
 pub(super) fn connection_closes() -> Status {
-    const TEXT: &str = "the node closes this connection, because it was idle for too long or the node stops; open the stream again to continue";
+    const TEXT: &str =
+        "connection closed: it was idle for too long, or the node is shutting down; reopen the stream to continue";
     let error = pb::Error { message: TEXT.to_owned(), ..status::to_wire(&Error::Closed) };
     Status::with_details(Code::Unavailable, format!("{}: {TEXT}", error.code), error.encode_to_vec().into())
 }
@@ -60,13 +67,17 @@ pub(super) fn connection_closes() -> Status {
 /// Rejects requests that are not gRPC, and converts the errors in the responses to the form that each client reads.
 pub(super) fn respond<S, B>(
     service: &S,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> impl Future<Output = Result<Response<ResponseBody<B>>, Infallible>> + Send + use<S, B>
 where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
     S::Future: Send,
     B: Default,
 {
+    // No version 0.1.0 client calls this service, so tonic's user agent must not be mistaken for one here or later.
+    if method_of(key_value_store_server::SERVICE_NAME, request.uri().path()).is_some() {
+        request.headers_mut().remove(USER_AGENT);
+    }
     let is_old = is_old_client(request.headers());
     let response = is_grpc(request.headers()).then(|| service.call(request));
     async move {

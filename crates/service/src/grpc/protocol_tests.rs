@@ -19,7 +19,7 @@ use tonic_reflection::pb::v1 as reflection;
 
 use super::{
     ApiLimits,
-    exchange::tests::Gated,
+    pipeline::tests::Gated,
     plain_client::{
         DATA, END, END_HEADERS, FrameStream, GOAWAY, HEADERS, PlainClient, PlainStream, RESET, call_headers, frame,
     },
@@ -87,7 +87,7 @@ struct Any {
 }
 
 /// Returns the error in a status, after the checks of the libraries for Go and Python.
-fn error_in(status: &Status) -> pb::Error {
+pub(super) fn error_in(status: &Status) -> pb::Error {
     let rpc_status = RpcStatus::decode(status.details()).unwrap();
     assert_eq!((rpc_status.code, &rpc_status.message[..]), (status.code() as i32, status.message()));
     let [detail] = &rpc_status.details[..] else { panic!("{rpc_status:?}") };
@@ -146,23 +146,21 @@ async fn cancelled_calls_do_not_affect_others_on_the_connection() {
 }
 
 #[tokio::test]
-async fn calls_that_are_cancelled_together_do_not_reach_the_store() {
-    const CANCELLED: u32 = 100;
-    let gated = Gated::new();
-    let served = start_with(gated.clone(), ApiLimits::default()).await;
+async fn reset_flood_closes_its_connection() {
+    const ENHANCE_YOUR_CALM: u32 = 11;
+    let (served, client) = start(ApiLimits { resets_max: 20, ..ApiLimits::default() }).await;
     let mut connection = FrameStream::connect(&served.address).await;
-    let (headers, message) = (call_headers(COMMIT), put("k", 1).encode_to_vec());
-    let message = [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), &message].concat();
-    let call = |stream| [frame(HEADERS, END_HEADERS, stream, &headers), frame(DATA, END, stream, &message)].concat();
-    let cancelled = (0..CANCELLED).map(|call| 2 * call + 1);
-    let cancelled = cancelled.map(|stream| [call(stream), frame(RESET, 0, stream, &8_u32.to_be_bytes())].concat());
-    let last = 2 * CANCELLED + 1;
-    connection.send(&[cancelled.collect::<Vec<_>>().concat(), call(last)].concat()).await;
-    gated.wait_for_in_flight(1).await;
-    gated.allow(CANCELLED as usize);
-    while connection.next().await.expect("the last call has an answer").stream != last {}
-    // The first one shows that the client cancels its calls. Another one may arrive before its cancellation.
-    assert!(gated.commits() < 10, "{} of {CANCELLED} cancelled calls reached the store", gated.commits());
+    let headers = call_headers(GET_MANY);
+    let cancelled = |stream| {
+        [frame(HEADERS, END_HEADERS, stream, &headers), frame(RESET, 0, stream, &8_u32.to_be_bytes())].concat()
+    };
+    connection.send(&(0..100).flat_map(|call| cancelled(2 * call + 1)).collect::<Vec<_>>()).await;
+    let mut reasons = Vec::new();
+    while let Some(received) = connection.next().await {
+        reasons.extend((received.kind == GOAWAY).then(|| received.payload[4..8].to_vec()));
+    }
+    assert_eq!(reasons, [ENHANCE_YOUR_CALM.to_be_bytes()]);
+    client.call::<pb::CommitResponse>(COMMIT, &[], &put("k", 1)).await.unwrap();
 }
 
 async fn health(client: &PlainClient, service: &str) -> Result<ServingStatus, Status> {
@@ -173,7 +171,7 @@ async fn health(client: &PlainClient, service: &str) -> Result<ServingStatus, St
 #[tokio::test]
 async fn node_reports_its_health_to_standard_tools() {
     let (_served, client) = start(ApiLimits::default()).await;
-    for service in ["", "live", "ready", "leader", "coracle.v1.Kv", "coracle.v1.Cluster"] {
+    for service in ["", "live", "ready", "leader", "coracle.v1.KeyValueStore", "coracle.v1.Kv", "coracle.v1.Cluster"] {
         assert_eq!(health(&client, service).await.unwrap(), ServingStatus::Serving, "{service}");
     }
     assert_eq!(health(&client, "other").await.unwrap_err().code(), Code::NotFound);
@@ -202,6 +200,8 @@ async fn node_without_a_cluster_is_live_and_not_ready() {
     let client = PlainClient::connect(&address).await;
     assert_eq!(health(&client, "live").await.unwrap(), ServingStatus::Serving);
     assert_eq!(health(&client, "ready").await.unwrap(), ServingStatus::NotServing);
+    let status = client.call::<pb::GetResponse>("/coracle.v1.KeyValueStore/Get", &[], &pb::GetRequest::default()).await;
+    assert_eq!(error_in(&status.unwrap_err()).code, "LEVEL_UNAVAILABLE");
     // Load balancers without gRPC must not take the answer to any request as a sign of health.
     let request = Request::get(format!("http://{address}/healthz")).body(()).unwrap();
     assert_eq!(client.request(request).await.status(), 415);
@@ -227,7 +227,12 @@ async fn services_are_listed_and_described_by_reflection() {
             panic!("expected the services")
         };
         let names: Vec<_> = list.service.iter().map(|service| &service.name[..]).collect();
-        assert!(names.contains(&"coracle.v1.Kv") && names.contains(&"grpc.health.v1.Health"), "{names:?}");
+        assert!(
+            ["coracle.v1.KeyValueStore", "coracle.v1.Kv", "grpc.health.v1.Health"]
+                .iter()
+                .all(|name| names.contains(name)),
+            "{names:?}"
+        );
         let symbol = MessageRequest::FileContainingSymbol("coracle.v1.Store.Watch".to_owned());
         let MessageResponse::FileDescriptorResponse(files) = ask(symbol).await else { panic!("expected a file") };
         let file = String::from_utf8_lossy(&files.file_descriptor_proto[0]).into_owned();

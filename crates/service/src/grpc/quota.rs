@@ -1,4 +1,4 @@
-//! Counts the bytes of requests and answers in flight, and the activity of connections.
+//! Limits the memory used by requests and responses in flight, and the streams per connection.
 
 mod watch;
 
@@ -49,6 +49,20 @@ impl ByteBudget {
     /// Waits until a request is rejected because it exceeds the budget.
     pub(crate) async fn exceeded(&self) {
         self.exceeded.notified().await;
+    }
+
+    /// Fails with `Busy` if `bytes` more would exceed the budget.
+    pub(super) fn check_room(&self, bytes: usize) -> Result<(), Status> {
+        if self.bytes.load(Ordering::Acquire).saturating_add(bytes) <= self.bytes_max {
+            Ok(())
+        } else {
+            Err(self.reject())
+        }
+    }
+
+    fn reject(&self) -> Status {
+        self.exceeded.notify_one();
+        status::from_error(&Error::Busy { retry_after: RETRY_AFTER })
     }
 
     #[cfg(test)]
@@ -106,18 +120,15 @@ impl Reservation {
         }
     }
 
-    /// Reserves bytes of a request, or of an answer to a read. Fails if they exceed the budget.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<(), Status> {
+    /// Reserves bytes for a request. Fails if they exceed the budget.
+    fn reserve(&self, bytes: usize) -> Result<(), Status> {
         let fits = |sum: usize| sum.checked_add(bytes).filter(|sum| *sum <= self.budget.bytes_max);
         match self.budget.bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, fits) {
             Ok(_) => {
                 self.add(bytes);
                 Ok(())
             }
-            Err(_) => {
-                self.budget.exceeded.notify_one();
-                Err(status::from_error(&Error::Busy { retry_after: RETRY_AFTER }))
-            }
+            Err(_) => Err(self.budget.reject()),
         }
     }
 
@@ -135,7 +146,7 @@ impl Reservation {
         }
     }
 
-    /// Reserves bytes even if they exceed the budget. This is for answers to completed writes, which cannot be rejected any more; further requests are rejected instead.
+    /// Reserves bytes for a response, even if they exceed the budget. Later requests are rejected instead.
     pub(crate) fn charge(&self, bytes: usize) {
         self.budget.bytes.fetch_add(bytes, Ordering::AcqRel);
         self.add(bytes);
@@ -318,7 +329,7 @@ impl<B> MeteredBody<B> {
     fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         let Some(time_max) = self.arrival_time_max else { return Poll::Pending };
         ready!(self.arrival.get_or_insert_with(|| Box::pin(sleep(time_max))).as_mut().poll(cx));
-        let reason = format!("the request did not arrive within {} ms", time_max.as_millis());
+        let reason = format!("timed out after {} ms waiting for the request", time_max.as_millis());
         Poll::Ready(status::from_error(&Error::Unavailable(reason)))
     }
 

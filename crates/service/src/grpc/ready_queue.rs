@@ -1,4 +1,7 @@
-//! Queue of the parts of a task that have woken, so that the task polls only these.
+//! Queues the parts of a task that have been woken, so that the task polls only those.
+//!
+//! `FuturesUnordered` and `SelectAll` do not fit a stream with thousands of watches: `SelectAll` allocates for every item
+//! it yields, and neither can find or remove one stream in constant time, which closing or merging a watch requires.
 
 use std::{
     collections::VecDeque,
@@ -9,11 +12,11 @@ use std::{
     task::{Context, Poll, Wake, Waker},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Numbers of the parts that have woken, in this order. Each part is in the queue at most once.
 #[derive(Default)]
-pub(super) struct WokenParts {
+pub(super) struct ReadyQueue {
     state: Mutex<State>,
 }
 
@@ -24,15 +27,10 @@ struct State {
     task: Option<Waker>,
 }
 
-impl WokenParts {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Each change is a single call, so a panic leaves no partial change.
-        self.state.lock()
-    }
-
+impl ReadyQueue {
     /// Returns the next part to poll. If there is none, the next one wakes the task of `cx`.
     pub(super) fn poll_next(&self, cx: &Context<'_>) -> Poll<u64> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(number) = state.numbers.pop_front() else {
             state.task = Some(cx.waker().clone());
             return Poll::Pending;
@@ -45,13 +43,13 @@ impl WokenParts {
 pub(super) struct PartWaker {
     number: u64,
     is_queued: AtomicBool,
-    woken: Arc<WokenParts>,
+    queue: Arc<ReadyQueue>,
 }
 
 impl PartWaker {
     /// Returns the waker of a new part, which is queued at once.
-    pub(super) fn new(number: u64, woken: &Arc<WokenParts>) -> Arc<PartWaker> {
-        let part = Arc::new(PartWaker { number, is_queued: AtomicBool::new(false), woken: Arc::clone(woken) });
+    pub(super) fn new(number: u64, queue: &Arc<ReadyQueue>) -> Arc<PartWaker> {
+        let part = Arc::new(PartWaker { number, is_queued: AtomicBool::new(false), queue: Arc::clone(queue) });
         part.wake_by_ref();
         part
     }
@@ -72,7 +70,7 @@ impl Wake for PartWaker {
         if self.is_queued.swap(true, Ordering::AcqRel) {
             return;
         }
-        let mut state = self.woken.lock();
+        let mut state = self.queue.state.lock();
         state.numbers.push_back(self.number);
         let task = state.task.take();
         drop(state);
@@ -99,7 +97,7 @@ mod tests {
 
     #[test]
     fn task_wakes_once_and_gets_each_woken_part_once() {
-        let (woken, task) = (Arc::new(WokenParts::default()), Arc::new(Task::default()));
+        let (woken, task) = (Arc::new(ReadyQueue::default()), Arc::new(Task::default()));
         let waker = Waker::from(Arc::clone(&task));
         let cx = Context::from_waker(&waker);
         let parts = [7, 8, 9].map(|number| PartWaker::new(number, &woken));

@@ -7,23 +7,23 @@ use tonic::{Request, Response};
 
 use super::{
     NodeControl,
-    kv::{Answer, to_status},
+    kv::{RpcResult, to_status},
 };
 
 pub(super) struct SpaceService(pub(super) Arc<dyn NodeControl>);
 
 #[tonic::async_trait]
 impl Space for SpaceService {
-    async fn usage(&self, request: Request<pb::UsageRequest>) -> Answer<pb::UsageResponse> {
+    async fn usage(&self, request: Request<pb::UsageRequest>) -> RpcResult<pb::UsageResponse> {
         self.0.space_usage(request.into_inner().linearizable).await.map(Response::new).map_err(to_status)
     }
 
-    async fn set_quota(&self, request: Request<pb::SetQuotaRequest>) -> Answer<pb::SetQuotaResponse> {
+    async fn set_quota(&self, request: Request<pb::SetQuotaRequest>) -> RpcResult<pb::SetQuotaResponse> {
         self.0.set_quota(request.into_inner().quota_bytes).await.map_err(to_status)?;
         Ok(Response::new(pb::SetQuotaResponse {}))
     }
 
-    async fn defragment(&self, _: Request<pb::DefragmentRequest>) -> Answer<pb::DefragmentResponse> {
+    async fn defragment(&self, _: Request<pb::DefragmentRequest>) -> RpcResult<pb::DefragmentResponse> {
         self.0.defragment().await.map(Response::new).map_err(to_status)
     }
 }

@@ -1,4 +1,6 @@
-//! Reads a request with one message, and writes a response with one message. Most requests are of this kind and small, so that this omits the layers for streams, compression and middleware.
+//! A fast path for unary key-value calls, which bypasses tonic's layers for streaming, compression and middleware.
+//!
+//! It is only an optimization: without [`fast_path`], the generated servers pass the same calls to the same handler.
 
 use std::{
     future::poll_fn,
@@ -10,21 +12,23 @@ use std::{
 
 use bytes::{BufMut, Bytes, BytesMut};
 use coracle::{
-    client::{status, wire},
+    client::{pb, status, wire},
     level::Error,
 };
 use http_body::{Body, Frame};
+use hyper::body::Incoming;
 use prost::Message;
 use tonic::{
     Code, Status,
-    codegen::http::{HeaderMap, HeaderValue, Response, header::CONTENT_TYPE},
+    codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header::CONTENT_TYPE, request::Parts},
     metadata::MetadataValue,
 };
 
 use super::{
-    exchange::too_large,
-    grpc::STATUS,
-    metered::{CHUNK_BYTES_MAX, Reservation},
+    kv::{KvService, Rpc},
+    protocol::STATUS,
+    quota::{Activity, BodyKind, CHUNK_BYTES_MAX, MeteredBody, Reservation},
+    service::{self, ResponseFuture, client_timeout, within},
 };
 
 /// Length of the header before a message: a flag for compression, and the message's length.
@@ -33,11 +37,54 @@ const HEADER_LEN: usize = 5;
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const OK: HeaderValue = HeaderValue::from_static("0");
 
+static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+
+type Handler = fn(&Arc<KvService>, Request<Incoming>, &Activity) -> ResponseFuture;
+
+/// Returns the handler for a request path, if it is one of the frequent calls.
+pub(super) fn fast_path(path: &str) -> Option<Handler> {
+    Some(match path.strip_prefix("/coracle.v1.")? {
+        "KeyValueStore/Get" => serve::<pb::GetRequest>,
+        "KeyValueStore/GetMany" => serve::<pb::GetManyRequest>,
+        "KeyValueStore/ContainsMany" => serve::<pb::ContainsManyRequest>,
+        "KeyValueStore/Scan" => serve::<pb::ScanRequest>,
+        "KeyValueStore/Put" => serve::<pb::PutRequest>,
+        "KeyValueStore/Delete" => serve::<pb::DeleteRequest>,
+        "KeyValueStore/Transact" => serve::<pb::TransactRequest>,
+        "KeyValueStore/GrantLease" => serve::<pb::GrantLeaseRequest>,
+        "KeyValueStore/RenewLeases" => serve::<pb::RenewLeasesRequest>,
+        "Kv/GetMany" => serve::<pb::GetManyRequest>,
+        "Kv/ContainsMany" => serve::<pb::ContainsManyRequest>,
+        "Kv/Page" => serve::<pb::PageRequest>,
+        "Kv/Commit" => serve::<pb::CommitRequest>,
+        "Store/Update" => serve::<pb::UpdateRequest>,
+        "Store/Lookup" => serve::<pb::LookupRequest>,
+        _ => return None,
+    })
+}
+
+fn serve<R: Rpc>(kv: &Arc<KvService>, request: Request<Incoming>, activity: &Activity) -> ResponseFuture {
+    let (Parts { headers, .. }, body) = request.into_parts();
+    let timeout = client_timeout(&headers);
+    let is_encoded = headers.get(&ENCODING).is_some_and(|encoding| encoding != "identity");
+    let reservation = Reservation::new(&kv.budget, Some(activity));
+    let body = MeteredBody::new(body, BodyKind::Request, Arc::clone(&reservation))
+        .arriving_within(Some(kv.limits.request_time_max));
+    let kv = Arc::clone(kv);
+    Box::pin(async move {
+        Ok(within(timeout, async move {
+            let request: R = read_message(body, is_encoded, kv.limits.message_bytes_max).await?;
+            Ok(response(&kv.execute(request, &headers).await?, reservation)?.map(service::ResponseBody::Unary))
+        })
+        .await)
+    })
+}
+
 /// Reads the message of a request. `is_encoded` says whether the request's headers allow compressed messages.
 ///
 /// # Errors
 /// Returns the body's error, or an error if the body is not exactly one message of at most `bytes_max`.
-pub(crate) async fn read_message<M, B>(mut body: B, is_encoded: bool, bytes_max: usize) -> Result<M, Status>
+async fn read_message<M, B>(mut body: B, is_encoded: bool, bytes_max: usize) -> Result<M, Status>
 where
     M: Message + Default + 'static,
     B: Body<Data = Bytes, Error = Status> + Unpin,
@@ -107,7 +154,7 @@ impl BodyBuffer {
             other => return Err(Status::internal(format!("invalid compression flag {other}; expected 0"))),
         }
         if len > bytes_max {
-            let text = format!("the request is too large: it has {len} bytes; at most {bytes_max} are allowed");
+            let text = format!("request too large: {len} bytes, maximum {bytes_max}");
             return Err(status::with_code(Code::ResourceExhausted, &Error::Protocol(text)));
         }
         if self.bytes().len() > HEADER_LEN + len {
@@ -122,7 +169,7 @@ impl BodyBuffer {
         let len = self.message_len().ok_or_else(missing)?;
         if got < HEADER_LEN + len {
             let got = got - HEADER_LEN;
-            return Err(Status::internal(format!("the message ends after {got} of {len} bytes")));
+            return Err(Status::internal(format!("truncated message: got {got} of {len} bytes")));
         }
         let bytes = if self.all.is_empty() { self.first } else { self.all.into() };
         Ok(bytes.slice(HEADER_LEN..))
@@ -136,29 +183,10 @@ fn compression_not_supported() -> Status {
     status
 }
 
-/// Effect of a call, which decides whether its answer can be rejected.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Effect {
-    Read,
-    /// The answer to a completed write is sent even if the clients use too many bytes. Further requests are rejected instead.
-    Write,
-}
-
-/// Returns the response with this answer, whose bytes count until the response is written.
-///
-/// # Errors
-/// Returns an error if the answer has more than `bytes_max`, or if there is no room for the answer to a read.
-pub(crate) fn response(
-    answer: &impl Message,
-    reservation: Arc<Reservation>,
-    bytes_max: usize,
-    effect: Effect,
-) -> Result<Response<ResponseBody>, Status> {
-    let message = encode(answer, bytes_max, effect)?;
-    match effect {
-        Effect::Read => reservation.reserve(message.len())?,
-        Effect::Write => reservation.charge(message.len()),
-    }
+/// Builds the HTTP response. Its bytes count against the budget until it has been written.
+fn response(message: &impl Message, reservation: Arc<Reservation>) -> Result<Response<ResponseBody>, Status> {
+    let message = encode(message)?;
+    reservation.charge(message.len());
     reservation.mark_answered();
     let mut response = Response::new(ResponseBody { message, is_over: false, reservation });
     // By default, the first header allocates room for six.
@@ -167,21 +195,17 @@ pub(crate) fn response(
     Ok(response)
 }
 
-fn encode(answer: &impl Message, bytes_max: usize, effect: Effect) -> Result<Bytes, Status> {
-    let len = answer.encoded_len();
-    let header_len = u32::try_from(len).ok().filter(|_| len <= bytes_max).ok_or_else(|| {
-        let code = if effect == Effect::Write { Code::Unknown } else { Code::ResourceExhausted };
-        status::with_code(code, &too_large(len, bytes_max, effect == Effect::Write))
-    })?;
+fn encode(message: &impl Message) -> Result<Bytes, Status> {
+    let len = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(HEADER_LEN + len);
     bytes.put_u8(0);
-    bytes.put_u32(header_len);
-    answer.encode(&mut bytes).map_err(|error| Status::internal(error.to_string()))?;
+    bytes.put_u32(u32::try_from(len).map_err(|_| Status::internal("response too large"))?);
+    message.encode(&mut bytes).map_err(|error| Status::internal(error.to_string()))?;
     Ok(bytes.freeze())
 }
 
 /// Body of a successful response: one message, and trailers.
-pub(crate) struct ResponseBody {
+pub(super) struct ResponseBody {
     /// Part of the message that has not been sent. It is sent in chunks when the client has room, so that bytes that wait for room still count.
     message: Bytes,
     is_over: bool,
@@ -220,7 +244,7 @@ mod tests {
     use coracle::client::pb::{CommitRequest, KeyValue, Op, PageResponse, SnapshotResponse};
     use futures_util::FutureExt;
 
-    use super::{super::metered::ByteBudget, *};
+    use super::{super::quota::ByteBudget, *};
 
     const MAX: usize = 100;
 
@@ -247,7 +271,7 @@ mod tests {
 
     #[test]
     fn request_in_pieces_is_reassembled() {
-        let bytes = encode(&request(), MAX, Effect::Read).unwrap();
+        let bytes = encode(&request()).unwrap();
         assert_eq!(read(&[&bytes]).unwrap(), request());
         let single: Vec<&[u8]> = bytes.chunks(1).collect();
         assert_eq!(read(&single).unwrap(), request());
@@ -260,14 +284,14 @@ mod tests {
 
     #[test]
     fn body_must_be_exactly_one_message() {
-        let whole = encode(&request(), MAX, Effect::Read).unwrap();
+        let whole = encode(&request()).unwrap();
         for (pieces, code, why) in [
             (vec![], Code::Unimplemented, "no message"),
             (vec![&whole[..4]], Code::Unimplemented, "no message"),
-            (vec![&whole[..whole.len() - 1]], Code::Internal, "ends after 5 of 6 bytes"),
+            (vec![&whole[..whole.len() - 1]], Code::Internal, "got 5 of 6 bytes"),
             (vec![&whole[..], &whole[..]], Code::Unimplemented, "more than one"),
             (vec![&[1, 0, 0, 0, 0]], Code::Internal, "flag 1"),
-            (vec![&[0, 0, 0, 0, 101]], Code::ResourceExhausted, "101 bytes; at most 100 are allowed"),
+            (vec![&[0, 0, 0, 0, 101]], Code::ResourceExhausted, "101 bytes, maximum 100"),
             (vec![&[0, 255, 255, 255, 255]], Code::ResourceExhausted, "4294967295 bytes"),
             (vec![&[0, 0, 0, 0, 1, 0xff]], Code::Internal, ""),
         ] {
@@ -286,7 +310,7 @@ mod tests {
 
     #[test]
     fn message_before_an_empty_piece_is_not_copied() {
-        let whole = encode(&request(), MAX, Effect::Read).unwrap();
+        let whole = encode(&request()).unwrap();
         let mut buffer = BodyBuffer::default();
         buffer.add(whole.clone());
         buffer.add(Bytes::new());
@@ -315,8 +339,8 @@ mod tests {
         let reservation = Reservation::new(&Arc::new(ByteBudget::new(usize::MAX)), None);
         let entries = vec![KeyValue { value: vec![1; 3 * CHUNK_BYTES_MAX].into(), ..KeyValue::default() }];
         let long = PageResponse { entries, ..PageResponse::default() };
-        let whole = encode(&long, usize::MAX, Effect::Read).unwrap();
-        let mut body = response(&long, reservation, usize::MAX, Effect::Read).unwrap().into_body();
+        let whole = encode(&long).unwrap();
+        let mut body = response(&long, reservation).unwrap().into_body();
         let mut sent = Vec::new();
         loop {
             let frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).now_or_never().unwrap().unwrap().unwrap();
@@ -331,8 +355,7 @@ mod tests {
     fn response_holds_its_bytes_until_it_is_dropped() {
         let budget = Arc::new(ByteBudget::new(MAX));
         let reservation = Reservation::new(&budget, None);
-        let response =
-            self::response(&SnapshotResponse { revision: 7 }, Arc::clone(&reservation), MAX, Effect::Read).unwrap();
+        let response = self::response(&SnapshotResponse { revision: 7 }, Arc::clone(&reservation)).unwrap();
         assert_eq!(response.headers()[CONTENT_TYPE], "application/grpc");
         let mut body = response.into_body();
         let mut frame = || poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).now_or_never().unwrap();
@@ -344,10 +367,5 @@ mod tests {
         assert_eq!(budget.bytes(), data.len());
         drop((body, reservation));
         assert_eq!(budget.bytes(), 0);
-        for (effect, code) in [(Effect::Read, Code::ResourceExhausted), (Effect::Write, Code::Unknown)] {
-            let rejected =
-                self::response(&SnapshotResponse { revision: 7 }, Reservation::new(&budget, None), 1, effect);
-            assert_eq!((rejected.err().unwrap().code(), budget.bytes()), (code, 0));
-        }
     }
 }

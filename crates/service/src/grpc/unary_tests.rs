@@ -18,7 +18,7 @@ use tonic::{
 
 use super::{
     ApiLimits,
-    exchange::tests::Gated,
+    pipeline::tests::Gated,
     tests::{Served, start_with},
 };
 

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use coracle::{
     client::{
         Refusal, RefusalKind,
-        pb::{self, users_server::Users},
+        pb::{self, Right, users_server::Users},
         status,
     },
     level::{Error, UserChange, UserCommand, UserRole},
 };
 use tonic::{Request, Response, Status};
 
-use super::kv::{Answer, to_status};
+use super::kv::{RpcResult, to_status};
 use crate::auth::{
     AccessControl,
     secret::{self, TOKEN_LEN_MIN},
@@ -21,15 +21,11 @@ use crate::auth::{
 pub(super) const REQUEST_BYTES_MAX: usize = 1 << 20;
 const PASSWORD_LEN_MIN: usize = 8;
 
-const READ: &str = "read";
-const WRITE: &str = "write";
-const ADMIN: &str = "admin";
-
 pub(super) struct UsersService(pub(super) AccessControl);
 
 #[tonic::async_trait]
 impl Users for UsersService {
-    async fn list(&self, _: Request<pb::ListUsersRequest>) -> Answer<pb::ListUsersResponse> {
+    async fn list(&self, _: Request<pb::ListUsersRequest>) -> RpcResult<pb::ListUsersResponse> {
         let table = self.0.users().map_err(to_status)?.table();
         let users = table.iter().map(|(name, user)| pb::User {
             name: name.clone(),
@@ -41,16 +37,16 @@ impl Users for UsersService {
         Ok(Response::new(pb::ListUsersResponse { users: users.collect() }))
     }
 
-    async fn set(&self, request: Request<pb::SetUserRequest>) -> Answer<pb::SetUserResponse> {
+    async fn set(&self, request: Request<pb::SetUserRequest>) -> RpcResult<pb::SetUserResponse> {
         let pb::SetUserRequest { name, roles, password, token, has_certificate } = request.into_inner();
         let roles =
             roles.map(|roles| roles.roles.into_iter().map(role_from_wire).collect::<Result<_, _>>()).transpose()?;
         if token.as_ref().is_some_and(|token| token.len() < TOKEN_LEN_MIN) {
-            return Err(refused(format!("a token has at least {TOKEN_LEN_MIN} random characters")));
+            return Err(refused(format!("token too short: use at least {TOKEN_LEN_MIN} random characters")));
         }
         let password = match password {
             Some(password) if password.chars().count() < PASSWORD_LEN_MIN => {
-                return Err(refused(format!("a password has at least {PASSWORD_LEN_MIN} characters")));
+                return Err(refused(format!("password too short: use at least {PASSWORD_LEN_MIN} characters")));
             }
             Some(password) => Some(hash(password).await?),
             None => None,
@@ -60,7 +56,7 @@ impl Users for UsersService {
         Ok(Response::new(pb::SetUserResponse {}))
     }
 
-    async fn remove(&self, request: Request<pb::RemoveUserRequest>) -> Answer<pb::RemoveUserResponse> {
+    async fn remove(&self, request: Request<pb::RemoveUserRequest>) -> RpcResult<pb::RemoveUserResponse> {
         self.administer(UserCommand::Remove { name: request.into_inner().name }).await?;
         Ok(Response::new(pb::RemoveUserResponse {}))
     }
@@ -89,20 +85,20 @@ async fn hash(password: String) -> Result<String, Status> {
 
 fn role_to_wire(role: &UserRole) -> pb::UserRole {
     let (right, prefix) = match role {
-        UserRole::Read(prefix) => (READ, prefix.clone()),
-        UserRole::Write(prefix) => (WRITE, prefix.clone()),
-        UserRole::Admin => (ADMIN, Bytes::new()),
+        UserRole::Read(prefix) => (Right::Read.as_str(), prefix.clone()),
+        UserRole::Write(prefix) => (Right::Write.as_str(), prefix.clone()),
+        UserRole::Admin => (Right::Admin.as_str(), Bytes::new()),
         _ => ("unknown", Bytes::new()),
     };
     pb::UserRole { right: right.to_owned(), prefix }
 }
 
 fn role_from_wire(role: pb::UserRole) -> Result<UserRole, Status> {
-    match role.right.as_str() {
-        READ => Ok(UserRole::Read(role.prefix)),
-        WRITE => Ok(UserRole::Write(role.prefix)),
-        ADMIN if role.prefix.is_empty() => Ok(UserRole::Admin),
-        ADMIN => Err(refused("the role `admin` has no prefix".to_owned())),
-        other => Err(refused(format!("{other:?} is not a role: expected `read`, `write` or `admin`"))),
+    match role.right() {
+        Some(Right::Read) => Ok(UserRole::Read(role.prefix)),
+        Some(Right::Write) => Ok(UserRole::Write(role.prefix)),
+        Some(Right::Admin) if role.prefix.is_empty() => Ok(UserRole::Admin),
+        Some(Right::Admin) => Err(refused("the `admin` role does not take a key prefix".to_owned())),
+        _ => Err(refused(format!("unknown role {:?}: expected `read`, `write` or `admin`", role.right))),
     }
 }

@@ -10,24 +10,24 @@ use tonic::{Request, Response};
 
 use super::{
     NodeControl,
-    kv::{Answer, to_status},
+    kv::{RpcResult, to_status},
 };
 
 pub(super) struct VerificationService(pub(super) Arc<dyn NodeControl>);
 
 #[tonic::async_trait]
 impl Verification for VerificationService {
-    async fn start(&self, request: Request<pb::StartComparisonRequest>) -> Answer<pb::StartComparisonResponse> {
+    async fn start(&self, request: Request<pb::StartComparisonRequest>) -> RpcResult<pb::StartComparisonResponse> {
         let revision = self.0.start_comparison(request.into_inner().trust_majority).await.map_err(to_status)?;
         Ok(Response::new(pb::StartComparisonResponse { revision: revision.0 }))
     }
 
-    async fn latest(&self, request: Request<pb::LatestComparisonRequest>) -> Answer<pb::LatestComparisonResponse> {
+    async fn latest(&self, request: Request<pb::LatestComparisonRequest>) -> RpcResult<pb::LatestComparisonResponse> {
         let comparison = self.0.last_comparison().map(to_wire);
         let is_pending = comparison.as_ref().map_or(0, |latest| latest.revision) < request.into_inner().revision;
         let status = self.0.status();
         if is_pending && (status.leader_id.is_none() || status.is_state_behind) {
-            let why = "the comparison is not finished, and this node has no leader or no current state";
+            let why = "the comparison has not finished, and this node has no leader or is behind";
             return Err(to_status(Error::Unavailable(why.to_owned())));
         }
         Ok(Response::new(pb::LatestComparisonResponse { comparison }))

@@ -26,9 +26,9 @@ use tokio::{
 use tonic::{Request, Status, codegen::http};
 
 use super::{
-    grpc::connection_closes,
     kv::after_login,
-    metered::{WatchQuota, stopped},
+    protocol::connection_closes,
+    quota::{WatchQuota, stopped},
 };
 
 /// Approximate maximum size of a message. A single change may be larger.
@@ -65,10 +65,11 @@ impl Watches {
     /// # Errors
     /// [`Error::Unavailable`] if there are too many, so that the client tries another node.
     pub(super) fn take_place(&self, range: &KeyRange) -> Result<Place> {
-        let full = |_| Error::Unavailable(format!("this node has {} watches, which is its limit", self.watches_max));
+        let full = |_| Error::Unavailable(format!("too many watches: this node allows {}", self.watches_max));
         let watch = Arc::clone(&self.places).try_acquire_owned().map_err(full)?;
         let bytes = u32::try_from(bound_len(&range.from) + bound_len(&range.to)).unwrap_or(u32::MAX);
-        let full = |_| Error::Unavailable("this node has no room for the keys of another watched range".to_owned());
+        let full =
+            |_| Error::Unavailable("too many watches: their key ranges exceed this node's memory limit".to_owned());
         let range = Arc::clone(&self.range_bytes).try_acquire_many_owned(bytes).map_err(full)?;
         Ok(Place { _watch: watch, _range: range })
     }

@@ -26,11 +26,11 @@ use tokio::sync::watch;
 use tonic::{Request, Status, Streaming};
 
 use super::{
-    grpc::connection_closes,
     kv::after_login,
-    metered::StreamSlot,
+    protocol::connection_closes,
+    quota::StreamSlot,
+    ready_queue::{PartWaker, ReadyQueue},
     watch::{Entry, Intake, MESSAGE_BYTES_TARGET, OVERHEAD, Place, Watches},
-    woken::{PartWaker, WokenParts},
 };
 
 /// Maximum number of sources that are polled in vain before other tasks run.
@@ -52,7 +52,7 @@ pub(crate) struct WatchManyStream {
     main_sources: HashMap<Keys, u64>,
     last_source: u64,
     /// Numbers of the sources to poll.
-    woken: Arc<WokenParts>,
+    ready: Arc<ReadyQueue>,
     /// Errors, with the numbers of the watches that they have ended.
     failures: VecDeque<(Vec<u64>, Error)>,
     /// Entry that is being sent, with the numbers of its watches.
@@ -109,7 +109,7 @@ impl WatchManyStream {
             sources: HashMap::new(),
             main_sources: HashMap::new(),
             last_source: 0,
-            woken: Arc::default(),
+            ready: Arc::default(),
             failures: VecDeque::new(),
             entry: None,
             end: None,
@@ -136,7 +136,7 @@ impl WatchManyStream {
         }
         for pb::NumberedWatch { number, watch } in request.open {
             if self.watches.contains_key(&number) {
-                let error = Error::Protocol(format!("the stream already has a watch with the number {number}"));
+                let error = Error::Protocol(format!("duplicate watch number {number} on this stream"));
                 self.end = Some(status::from_error(&error));
                 return;
             }
@@ -158,7 +158,7 @@ impl WatchManyStream {
         spec.range = KeyRange::new((spec.range.from, spec.range.to));
         let keys = (spec.range.clone(), spec.values);
         self.last_source += 1;
-        let part = PartWaker::new(self.last_source, &self.woken);
+        let part = PartWaker::new(self.last_source, &self.ready);
         let waker = Waker::from(Arc::clone(&part));
         let watches = BTreeMap::from([(number, OpenWatch { joined_after: None, _place: place })]);
         let changes = self.kv.watch(spec);
@@ -218,7 +218,7 @@ impl WatchManyStream {
     fn poll_sources(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(self.intake.poll_room(cx));
         for _ in 0..POLLS_MAX {
-            let number = ready!(self.woken.poll_next(cx));
+            let number = ready!(self.ready.poll_next(cx));
             // The watches may have been closed since their source woke.
             let Some(source) = self.sources.get_mut(&number) else { continue };
             match source.poll_changes() {

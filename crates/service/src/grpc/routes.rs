@@ -1,0 +1,240 @@
+//! The table of Coracle's gRPC services. Routing, authorization, health checks and reflection all read it.
+
+use std::{convert::Infallible, sync::Arc};
+
+use coracle::client::pb::{
+    cluster_server::{self, ClusterServer},
+    key_value_store_server::{self, KeyValueStoreServer},
+    kv_server::{self, KvServer},
+    maintenance_server::{self, MaintenanceServer},
+    metadata_server::{self, MetadataServer},
+    monitoring_server::{self, MonitoringServer},
+    space_server::{self, SpaceServer},
+    store_server::{self, StoreServer},
+    users_server::{self, UsersServer},
+    verification_server::{self, VerificationServer},
+};
+use hyper::body::Incoming;
+use tonic::{
+    body::Body,
+    codegen::{BoxFuture, Service as _, http},
+};
+
+use super::{
+    cluster::{MetadataService, MonitoringService},
+    gate::Right,
+    quota::{BodyKind, MeteredBody},
+    service::Api,
+    space::SpaceService,
+    users::{self, UsersService},
+    verification::VerificationService,
+};
+
+pub(super) type HttpRequest = http::Request<MeteredBody<Incoming>>;
+pub(super) type HttpFuture = BoxFuture<http::Response<Body>, Infallible>;
+
+/// A service that a cluster member offers.
+pub(super) struct Route {
+    pub(super) name: &'static str,
+    /// The right needed for every method that is not in `exceptions`.
+    right: Right,
+    exceptions: &'static [(&'static str, Right)],
+    /// The methods that stream their response.
+    streams: &'static [(&'static str, BodyKind)],
+    /// Whether health checks require the node to be ready, rather than just running.
+    pub(super) needs_leader: bool,
+    pub(super) serve: fn(&Api, HttpRequest) -> HttpFuture,
+}
+
+/// Passes a request to a generated server. These only wrap an `Arc`, so each request gets its own.
+macro_rules! serve {
+    (key_value: $server:ident) => {
+        |api, request| {
+            let max = api.kv.limits.message_bytes_max;
+            let server = $server::from_arc(Arc::clone(&api.kv));
+            server.max_decoding_message_size(max).max_encoding_message_size(max).call(request)
+        }
+    };
+    ($server:ident, |$api:ident| $handler:expr) => {
+        |$api, request| {
+            $server::from_arc($handler).max_decoding_message_size($api.kv.limits.message_bytes_max).call(request)
+        }
+    };
+}
+
+/// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
+pub(super) static ROUTES: [Route; 10] = [
+    Route {
+        name: key_value_store_server::SERVICE_NAME,
+        right: Right::User,
+        exceptions: &[],
+        streams: &[("Pipeline", BodyKind::ResponseStream), ("Watch", BodyKind::Watch), ("WatchMany", BodyKind::Watch)],
+        needs_leader: true,
+        serve: serve!(key_value: KeyValueStoreServer),
+    },
+    Route {
+        name: kv_server::SERVICE_NAME,
+        right: Right::User,
+        exceptions: &[],
+        streams: &[("Exchange", BodyKind::ResponseStream)],
+        needs_leader: true,
+        serve: serve!(key_value: KvServer),
+    },
+    Route {
+        name: store_server::SERVICE_NAME,
+        right: Right::User,
+        exceptions: &[],
+        streams: &[("Exchange", BodyKind::ResponseStream), ("Watch", BodyKind::Watch), ("WatchMany", BodyKind::Watch)],
+        needs_leader: true,
+        serve: serve!(key_value: StoreServer),
+    },
+    Route {
+        name: cluster_server::SERVICE_NAME,
+        right: Right::Cluster,
+        exceptions: &[
+            ("Status", Right::User),
+            ("Members", Right::User),
+            ("Weaken", Right::Node),
+            ("Snapshot", Right::Node),
+        ],
+        streams: &[],
+        needs_leader: false,
+        serve: serve!(ClusterServer, |api| Arc::clone(&api.cluster)),
+    },
+    Route {
+        name: metadata_server::SERVICE_NAME,
+        right: Right::User,
+        exceptions: &[],
+        streams: &[],
+        needs_leader: false,
+        serve: serve!(MetadataServer, |api| Arc::new(MetadataService(Arc::clone(&api.node)))),
+    },
+    Route {
+        name: monitoring_server::SERVICE_NAME,
+        right: Right::User,
+        exceptions: &[],
+        streams: &[],
+        needs_leader: false,
+        serve: serve!(MonitoringServer, |api| Arc::new(MonitoringService(Arc::clone(&api.node)))),
+    },
+    Route {
+        name: users_server::SERVICE_NAME,
+        right: Right::Users,
+        exceptions: &[],
+        streams: &[],
+        needs_leader: true,
+        serve: |api, request| {
+            UsersServer::new(UsersService(api.access.clone()))
+                .max_decoding_message_size(users::REQUEST_BYTES_MAX)
+                .call(request)
+        },
+    },
+    Route {
+        name: space_server::SERVICE_NAME,
+        right: Right::Cluster,
+        exceptions: &[("Usage", Right::User), ("Defragment", Right::Node)],
+        streams: &[],
+        needs_leader: false,
+        serve: serve!(SpaceServer, |api| Arc::new(SpaceService(Arc::clone(&api.node)))),
+    },
+    Route {
+        name: verification_server::SERVICE_NAME,
+        right: Right::User,
+        exceptions: &[("Start", Right::Cluster)],
+        streams: &[],
+        needs_leader: false,
+        serve: serve!(VerificationServer, |api| Arc::new(VerificationService(Arc::clone(&api.node)))),
+    },
+    Route {
+        name: maintenance_server::SERVICE_NAME,
+        right: Right::Cluster,
+        exceptions: &[("LogEnd", Right::Node), ("SetLogLevel", Right::Node)],
+        streams: &[("Backup", BodyKind::ResponseStream)],
+        needs_leader: false,
+        serve: serve!(MaintenanceServer, |api| Arc::clone(&api.maintenance)),
+    },
+];
+
+impl Route {
+    /// Returns the service and the method that a request path names.
+    pub(super) fn find(path: &str) -> Option<(&'static Route, &str)> {
+        ROUTES.iter().find_map(|route| Some((route, method_of(route.name, path)?)))
+    }
+
+    pub(super) fn right(&self, method: &str) -> Right {
+        self.exceptions.iter().find(|(name, _)| *name == method).map_or(self.right, |(_, right)| *right)
+    }
+
+    pub(super) fn response_kind(&self, method: &str) -> BodyKind {
+        self.streams.iter().find(|(name, _)| *name == method).map_or(BodyKind::Response, |(_, kind)| *kind)
+    }
+}
+
+/// Returns the method name if the request path belongs to `service`.
+pub(super) fn method_of<'a>(service: &str, path: &'a str) -> Option<&'a str> {
+    path.strip_prefix('/')?.strip_prefix(service)?.strip_prefix('/')
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle::client::pb;
+    use prost::Message;
+
+    use super::*;
+
+    /// The parts of `google.protobuf.FileDescriptorSet` that describe services.
+    #[derive(Message)]
+    struct Files {
+        #[prost(message, repeated, tag = "1")]
+        files: Vec<File>,
+    }
+
+    #[derive(Message)]
+    struct File {
+        #[prost(message, repeated, tag = "6")]
+        services: Vec<Service>,
+    }
+
+    #[derive(Message)]
+    struct Service {
+        #[prost(string, tag = "1")]
+        name: String,
+        #[prost(message, repeated, tag = "2")]
+        methods: Vec<Method>,
+    }
+
+    #[derive(Message)]
+    struct Method {
+        #[prost(string, tag = "1")]
+        name: String,
+        #[prost(bool, tag = "6")]
+        streams_response: bool,
+    }
+
+    #[test]
+    fn table_matches_the_proto_files() {
+        let files = Files::decode(pb::FILE_DESCRIPTOR_SET).unwrap().files;
+        // Only a node without a cluster serves `Bootstrap`.
+        let services: Vec<_> =
+            files.iter().flat_map(|file| &file.services).filter(|it| it.name != "Bootstrap").collect();
+        assert_eq!(services.len(), ROUTES.len());
+        for Service { name, methods } in services {
+            let (route, _) = Route::find(&format!("/coracle.v1.{name}/")).expect(name);
+            for method in methods {
+                let is_stream = route.response_kind(&method.name) != BodyKind::Response;
+                assert_eq!(is_stream, method.streams_response, "{name}/{}", method.name);
+            }
+            for (exception, _) in route.exceptions {
+                assert!(methods.iter().any(|method| method.name == *exception), "{name}/{exception}");
+            }
+        }
+    }
+
+    #[test]
+    fn path_belongs_to_the_service_with_its_prefix() {
+        assert_eq!(method_of("coracle.v1.Kv", "/coracle.v1.Kv/Exchange"), Some("Exchange"));
+        for other in ["/coracle.v1.Kv", "/coracle.v1.Kvs/Commit", "coracle.v1.Kv/Commit", "/coracle.v1.Cluster/Join"] {
+            assert_eq!(method_of("coracle.v1.Kv", other), None, "{other}");
+        }
+    }
+}
