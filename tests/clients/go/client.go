@@ -25,6 +25,8 @@ var safeToRetry = map[string]bool{
 	"LEVEL_UNAVAILABLE": true,
 	"LEVEL_BUSY":        true,
 	"LEVEL_NO_SPACE":    true,
+	// A new cluster supports transactions once all its nodes have started.
+	"LEVEL_UNSUPPORTED": true,
 }
 
 // errorIn returns the error in the details of a failed call, or nil if there is none.
@@ -48,22 +50,19 @@ func call(request func() error) error {
 	}
 }
 
-// commit makes a change. With a session, it takes effect once.
-func commit(ctx context.Context, node coracle.KvClient, op *coracle.Op, once *coracle.Once) ([]int64, error) {
-	var response *coracle.CommitResponse
+// increment adds 1 to a counter. With an idempotency key, it takes effect once.
+func increment(ctx context.Context, node coracle.KeyValueStoreClient, key string, once *coracle.IdempotencyKey) (int64, error) {
+	step := &coracle.Step{Step: &coracle.Step_Increment{Increment: &coracle.Increment{Key: []byte(key), By: 1}}}
+	request := &coracle.TransactRequest{Transaction: &coracle.Transaction{Then: []*coracle.Step{step}}, IdempotencyKey: once}
+	var response *coracle.TransactResponse
 	failure := call(func() (failure error) {
-		response, failure = node.Commit(ctx, &coracle.CommitRequest{Ops: []*coracle.Op{op}, Once: once})
+		response, failure = node.Transact(ctx, request)
 		return failure
 	})
-	return response.GetIntegers(), failure
-}
-
-func put(key, value string) *coracle.Op {
-	return &coracle.Op{Op: &coracle.Op_Put{Put: &coracle.Put{Key: []byte(key), Value: []byte(value)}}}
-}
-
-func increment(key string) *coracle.Op {
-	return &coracle.Op{Op: &coracle.Op_Increment{Increment: &coracle.Increment{Key: []byte(key), By: 1}}}
+	if failure != nil {
+		return 0, failure
+	}
+	return response.Results[0].GetInteger(), nil
 }
 
 // check ends the program unless a condition holds.
@@ -73,8 +72,11 @@ func check(holds bool, found ...interface{}) {
 	}
 }
 
-func useKeyValueStore(ctx context.Context, nodes []coracle.KvClient) {
-	_, failure := commit(ctx, nodes[0], put("a", "text"), nil)
+func useKeyValueStore(ctx context.Context, nodes []coracle.KeyValueStoreClient) {
+	failure := call(func() error {
+		_, failure := nodes[0].Put(ctx, &coracle.PutRequest{Key: []byte("a"), Value: []byte("text")})
+		return failure
+	})
 	check(failure == nil, failure)
 	var session *coracle.OpenSessionResponse
 	failure = call(func() (failure error) {
@@ -91,15 +93,15 @@ func useKeyValueStore(ctx context.Context, nodes []coracle.KvClient) {
 		})
 		check(failure == nil, failure)
 		check(string(found.Values[0].Value.Value) == "text" && found.Values[1].Value == nil, found)
-		// A repeated commit returns its first result.
-		once := &coracle.Once{Session: session.Session, Sequence: 1}
-		sums, failure := commit(ctx, node, increment("n"), once)
-		check(failure == nil && sums[0] == 1, sums, failure)
+		// A retried write returns its original result.
+		once := &coracle.IdempotencyKey{Session: session.Session, Sequence: 1}
+		sum, failure := increment(ctx, node, "n", once)
+		check(failure == nil && sum == 1, sum, failure)
 	}
 }
 
-func readErrors(ctx context.Context, node coracle.KvClient) {
-	_, failure := commit(ctx, node, increment("a"), nil)
+func readErrors(ctx context.Context, node coracle.KeyValueStoreClient) {
+	_, failure := increment(ctx, node, "a", nil)
 	check(status.Code(failure) == codes.FailedPrecondition, failure)
 	found := errorIn(failure)
 	check(found.GetCode() == "LEVEL_NOT_AN_INTEGER" && found.GetKey() == "a", failure, found)
@@ -108,11 +110,11 @@ func readErrors(ctx context.Context, node coracle.KvClient) {
 func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), deadline)
 	defer cancel()
-	var nodes []coracle.KvClient
+	var nodes []coracle.KeyValueStoreClient
 	for _, address := range strings.Split(os.Args[1], ",") {
 		connection, failure := grpc.Dial(address, grpc.WithInsecure())
 		check(failure == nil, failure)
-		nodes = append(nodes, coracle.NewKvClient(connection))
+		nodes = append(nodes, coracle.NewKeyValueStoreClient(connection))
 	}
 	useKeyValueStore(ctx, nodes)
 	readErrors(ctx, nodes[len(nodes)-1])

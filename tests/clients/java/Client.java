@@ -6,17 +6,18 @@ import com.google.protobuf.Any;
 import com.google.protobuf.ByteString;
 import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.protobuf.UnknownFieldSet;
-import io.github.coracle_rs.v1.CommitRequest;
 import io.github.coracle_rs.v1.Error;
 import io.github.coracle_rs.v1.GetManyRequest;
 import io.github.coracle_rs.v1.GetManyResponse;
+import io.github.coracle_rs.v1.IdempotencyKey;
 import io.github.coracle_rs.v1.Increment;
-import io.github.coracle_rs.v1.KvGrpc;
-import io.github.coracle_rs.v1.KvGrpc.KvBlockingStub;
-import io.github.coracle_rs.v1.Once;
-import io.github.coracle_rs.v1.Op;
+import io.github.coracle_rs.v1.KeyValueStoreGrpc;
+import io.github.coracle_rs.v1.KeyValueStoreGrpc.KeyValueStoreBlockingStub;
 import io.github.coracle_rs.v1.OpenSessionRequest;
-import io.github.coracle_rs.v1.Put;
+import io.github.coracle_rs.v1.PutRequest;
+import io.github.coracle_rs.v1.Step;
+import io.github.coracle_rs.v1.TransactRequest;
+import io.github.coracle_rs.v1.Transaction;
 import io.grpc.ManagedChannelBuilder;
 import io.grpc.Metadata;
 import io.grpc.Status;
@@ -31,7 +32,7 @@ class Client {
     static final long DEADLINE_SECONDS = 20;
     /** Errors after which a request had no effect, and may succeed later (see kv.proto). */
     static final Set<String> SAFE_TO_RETRY =
-            Set.of("LEVEL_NOT_LEADER", "LEVEL_UNAVAILABLE", "LEVEL_BUSY", "LEVEL_NO_SPACE");
+            Set.of("LEVEL_NOT_LEADER", "LEVEL_UNAVAILABLE", "LEVEL_BUSY", "LEVEL_NO_SPACE", "LEVEL_UNSUPPORTED");
 
     static final Metadata.Key<byte[]> DETAILS =
             Metadata.Key.of("grpc-status-details-bin", Metadata.BINARY_BYTE_MARSHALLER);
@@ -60,14 +61,13 @@ class Client {
         }
     }
 
-    static CommitRequest.Builder put(String key, String value) {
-        Put put = Put.newBuilder().setKey(bytes(key)).setValue(bytes(value)).build();
-        return CommitRequest.newBuilder().addOps(Op.newBuilder().setPut(put));
+    static PutRequest put(String key, String value) {
+        return PutRequest.newBuilder().setKey(bytes(key)).setValue(bytes(value)).build();
     }
 
-    static CommitRequest.Builder increment(String key) {
-        Increment increment = Increment.newBuilder().setKey(bytes(key)).setBy(1).build();
-        return CommitRequest.newBuilder().addOps(Op.newBuilder().setIncrement(increment));
+    static TransactRequest.Builder increment(String key) {
+        Step.Builder step = Step.newBuilder().setIncrement(Increment.newBuilder().setKey(bytes(key)).setBy(1));
+        return TransactRequest.newBuilder().setTransaction(Transaction.newBuilder().addThen(step));
     }
 
     static ByteString bytes(String text) {
@@ -80,24 +80,25 @@ class Client {
         }
     }
 
-    static void useKeyValueStore(List<KvBlockingStub> nodes) throws Exception {
-        call(() -> nodes.get(0).commit(put("a", "text").build()));
+    static void useKeyValueStore(List<KeyValueStoreBlockingStub> nodes) throws Exception {
+        call(() -> nodes.get(0).put(put("a", "text")));
         long session = call(() -> nodes.get(0).openSession(OpenSessionRequest.getDefaultInstance())).getSession();
-        Once once = Once.newBuilder().setSession(session).setSequence(1).build();
-        for (KvBlockingStub node : nodes) {
+        IdempotencyKey once = IdempotencyKey.newBuilder().setSession(session).setSequence(1).build();
+        for (KeyValueStoreBlockingStub node : nodes) {
             GetManyRequest keys = GetManyRequest.newBuilder().addKeys(bytes("a")).addKeys(bytes("missing")).build();
             GetManyResponse found = call(() -> node.getMany(keys));
             check(found.getValues(0).getValue().getValue().equals(bytes("text")), found);
             check(!found.getValues(1).hasValue(), found);
-            // A repeated commit returns its first result.
-            long sum = call(() -> node.commit(increment("n").setOnce(once).build())).getIntegers(0);
+            // A retried write returns its original result.
+            TransactRequest request = increment("n").setIdempotencyKey(once).build();
+            long sum = call(() -> node.transact(request)).getResults(0).getInteger();
             check(sum == 1, sum);
         }
     }
 
-    static void readErrors(KvBlockingStub node) throws Exception {
+    static void readErrors(KeyValueStoreBlockingStub node) throws Exception {
         try {
-            call(() -> node.commit(increment("a").build()));
+            call(() -> node.transact(increment("a").build()));
         } catch (StatusRuntimeException failure) {
             check(failure.getStatus().getCode() == Status.Code.FAILED_PRECONDITION, failure);
             Error error = errorIn(failure);
@@ -108,9 +109,9 @@ class Client {
     }
 
     public static void main(String[] arguments) throws Exception {
-        List<KvBlockingStub> nodes = new ArrayList<>();
+        List<KeyValueStoreBlockingStub> nodes = new ArrayList<>();
         for (String address : arguments[0].split(",")) {
-            nodes.add(KvGrpc.newBlockingStub(ManagedChannelBuilder.forTarget(address).usePlaintext().build())
+            nodes.add(KeyValueStoreGrpc.newBlockingStub(ManagedChannelBuilder.forTarget(address).usePlaintext().build())
                     .withDeadlineAfter(DEADLINE_SECONDS, TimeUnit.SECONDS));
         }
         useKeyValueStore(nodes);

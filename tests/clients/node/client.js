@@ -10,15 +10,15 @@ const protobuf = require("protobufjs");
 
 const DEADLINE_MS = 20000;
 // Errors after which a request had no effect, and may succeed later (see kv.proto).
-// A new cluster supports the service `Store` as soon as all its nodes do.
+// A new cluster supports transactions once all its nodes have started.
 const SAFE_TO_RETRY = ["LEVEL_NOT_LEADER", "LEVEL_UNAVAILABLE", "LEVEL_BUSY", "LEVEL_NO_SPACE", "LEVEL_UNSUPPORTED"];
 
 const [protos, addresses] = process.argv.slice(2);
-const files = ["kv.proto", "store.proto"].map((name) => path.join("coracle/v1", name));
-const options = { includeDirs: [protos], keepCase: true, longs: String, defaults: true, oneofs: true };
-const { Kv, Store } = grpc.loadPackageDefinition(loader.loadSync(files, options)).coracle.v1;
+const file = path.join(protos, "coracle/v1/kv.proto");
+const options = { keepCase: true, longs: String, defaults: true, oneofs: true };
+const { KeyValueStore } = grpc.loadPackageDefinition(loader.loadSync(file, options)).coracle.v1;
 
-const CoracleError = protobuf.loadSync(path.join(protos, files[0])).lookupType("coracle.v1.Error");
+const CoracleError = protobuf.loadSync(file).lookupType("coracle.v1.Error");
 const RpcStatus = protobuf.parse(`
   syntax = "proto3";
   message Any { string type_url = 1; bytes value = 2; }
@@ -51,40 +51,39 @@ async function call(client, method, request) {
 
 const bytes = (text) => Buffer.from(text);
 const put = (key, value) => ({ put: { key: bytes(key), value: bytes(value) } });
-const increment = (key) => ({ increment: { key: bytes(key), by: 1 } });
+const increment = (key) => ({ transaction: { then: [{ increment: { key: bytes(key), by: 1 } }] } });
 
 async function useKeyValueStore(nodes) {
-  await call(nodes[0], "Commit", { ops: [put("a", "1"), put("b", "text")] });
+  await call(nodes[0], "Transact", { transaction: { then: [put("a", "1"), put("b", "text")] } });
   for (const node of nodes) {
     const { values } = await call(node, "GetMany", { keys: [bytes("a"), bytes("missing")] });
     assert.deepStrictEqual([values[0].value.value.toString(), values[1].value], ["1", null]);
-    const page = await call(node, "Page", {});
+    const page = await call(node, "Scan", {});
     assert.deepStrictEqual([page.entries.map((entry) => entry.key.toString()), page.more], [["a", "b"], false]);
   }
   const { session } = await call(nodes[0], "OpenSession", {});
   for (const node of nodes) {
-    // A repeated commit returns its first result.
-    const { integers } = await call(node, "Commit", { ops: [increment("n")], once: { session, sequence: 1 } });
-    assert.deepStrictEqual(integers, ["1"]);
+    // A retried write returns its original result.
+    const { results } = await call(node, "Transact", { ...increment("n"), idempotency_key: { session, sequence: 1 } });
+    assert.strictEqual(results[0].integer, "1");
   }
 }
 
 async function readErrors(node) {
-  const failure = await call(node, "Commit", { ops: [increment("b")] }).catch((failure) => failure);
+  const failure = await call(node, "Transact", increment("b")).catch((failure) => failure);
   assert.strictEqual(failure.code, grpc.status.FAILED_PRECONDITION);
   assert.strictEqual(errorIn(failure).code, "LEVEL_NOT_AN_INTEGER");
 }
 
-async function watchChanges(store) {
-  await call(store, "Lookup", { count: {} });
+async function watchChanges(node) {
+  await call(node, "Count", {});
   const key = { key: bytes("w") };
-  const watch = store.Watch({ range: { from: key, to: key } }, { deadline: Date.now() + DEADLINE_MS });
+  const watch = node.Watch({ range: { from: key, to: key } }, { deadline: Date.now() + DEADLINE_MS });
   const messages = watch[Symbol.asyncIterator]();
   const begin = await messages.next();
   assert.deepStrictEqual(begin.value.entries[0].changes, []);
-  const then = [{ put: { key: bytes("w"), value: bytes("1") } }];
-  const { transaction } = await call(store, "Update", { transaction: { conditions: [{ absent: bytes("w") }], then } });
-  assert(transaction.held);
+  const transaction = { conditions: [{ absent: bytes("w") }], then: [put("w", "1")] };
+  assert((await call(node, "Transact", { transaction })).succeeded);
   let changes = [];
   while (changes.length === 0) {
     const message = await messages.next();
@@ -95,10 +94,10 @@ async function watchChanges(store) {
 
 async function main() {
   const credentials = grpc.credentials.createInsecure();
-  const nodes = addresses.split(",").map((address) => new Kv(address, credentials));
+  const nodes = addresses.split(",").map((address) => new KeyValueStore(address, credentials));
   await useKeyValueStore(nodes);
   await readErrors(nodes[nodes.length - 1]);
-  await watchChanges(new Store(addresses.split(",")[0], credentials));
+  await watchChanges(nodes[0]);
   console.log("ok");
 }
 

@@ -40,27 +40,25 @@ def call(method, request):
         try:
             return method(request, timeout=DEADLINE)
         except grpc.RpcError as failure:
-            # A new cluster supports the service `Store` as soon as all its nodes do.
+            # A new cluster supports transactions once all its nodes have started.
             codes = SAFE_TO_RETRY | {"LEVEL_UNSUPPORTED"}
             if time.monotonic() > until or error_in(failure).code not in codes:
                 raise
             time.sleep(0.05)
 
 
-def put(key, value):
-    return kv.Op(put=kv.Put(key=key, value=value))
-
-
-def increment(key):
-    return kv.Op(increment=kv.Increment(key=key, by=1))
+def increment(key, **fields):
+    step = kv.Step(increment=kv.Increment(key=key, by=1))
+    return kv.TransactRequest(transaction=kv.Transaction(then=[step]), **fields)
 
 
 def use_key_value_store(nodes):
-    call(nodes[0].Commit, kv.CommitRequest(ops=[put(b"a", b"1"), put(b"b", b"text"), put(b"c", b"3")]))
+    for key, value in [(b"a", b"1"), (b"b", b"text"), (b"c", b"3")]:
+        call(nodes[0].Put, kv.PutRequest(key=key, value=value))
     for node in nodes:
-        read = call(node.GetMany, kv.GetManyRequest(keys=[b"a", b"missing"]))
-        assert read.values[0].value.value == b"1" and not read.values[1].HasField("value"), read
-        page = call(node.Page, kv.PageRequest())
+        assert call(node.Get, kv.GetRequest(key=b"a")).value.value == b"1"
+        assert not call(node.Get, kv.GetRequest(key=b"missing")).HasField("value")
+        page = call(node.Scan, kv.ScanRequest())
         assert [entry.key for entry in page.entries] == [b"a", b"b", b"c"] and not page.more, page
 
 
@@ -73,23 +71,23 @@ def count_on_streams(nodes):
         sums = {}
         while len(sums) < len(numbers):
             assert time.monotonic() < until, sums
-            calls = [commit_once(session, number) for number in numbers if number not in sums]
-            for message in node.Exchange(iter([kv.ExchangeRequest(calls=calls)]), timeout=DEADLINE):
-                # After an error, the commit is repeated with the same number.
-                committed = [answer for answer in message.answers if answer.HasField("commit")]
-                sums.update({answer.number: answer.commit.integers[0] for answer in committed})
+            calls = [increment_once(session, number) for number in numbers if number not in sums]
+            for message in node.Pipeline(iter([kv.PipelineRequest(calls=calls)]), timeout=DEADLINE):
+                # A failed call is retried with the same number.
+                applied = [reply for reply in message.replies if reply.HasField("transact")]
+                sums.update({reply.id: reply.transact.results[0].integer for reply in applied})
         assert set(sums.values()) == set(numbers), sums
     call(nodes[0].CloseSession, kv.CloseSessionRequest(session=session))
 
 
-def commit_once(session, number):
-    once = kv.Once(session=session, sequence=number)
-    return kv.Call(number=number, commit=kv.CommitRequest(ops=[increment(b"n")], once=once))
+def increment_once(session, number):
+    key = kv.IdempotencyKey(session=session, sequence=number)
+    return kv.PipelineCall(id=number, transact=increment(b"n", idempotency_key=key))
 
 
 def read_errors(nodes):
     try:
-        call(nodes[-1].Commit, kv.CommitRequest(ops=[increment(b"b")]))
+        call(nodes[-1].Transact, increment(b"b"))
     except grpc.RpcError as failure:
         error = error_in(failure)
         assert failure.code() == grpc.StatusCode.FAILED_PRECONDITION, failure
@@ -98,16 +96,16 @@ def read_errors(nodes):
         raise AssertionError("a text was incremented")
 
 
-def watch_changes(stores):
-    call(stores[0].Lookup, store.LookupRequest(count=store.KeyRange()))
+def watch_changes(nodes):
+    call(nodes[0].Count, kv.CountRequest())
     key = kv.Bound(key=b"w")
-    watch = stores[0].Watch(store.WatchRequest(range=store.KeyRange(**{"from": key, "to": key})), timeout=DEADLINE)
+    watch = nodes[0].Watch(kv.WatchRequest(range=kv.KeyRange(**{"from": key, "to": key})), timeout=DEADLINE)
     assert not next(watch).entries[0].changes, "the first entry says where the watch begins"
-    put_once = store.Transaction(
-        conditions=[store.Condition(absent=b"w")], then=[store.Step(put=store.PutStep(key=b"w", value=b"1"))]
+    put_once = kv.Transaction(
+        conditions=[kv.Condition(absent=b"w")], then=[kv.Step(put=kv.PutStep(key=b"w", value=b"1"))]
     )
-    held = [call(node.Update, store.UpdateRequest(transaction=put_once)).transaction.held for node in stores]
-    assert held == [True] + [False] * (len(stores) - 1), held
+    succeeded = [call(node.Transact, kv.TransactRequest(transaction=put_once)).succeeded for node in nodes]
+    assert succeeded == [True] + [False] * (len(nodes) - 1), succeeded
     changes = []
     while not changes:
         changes = [change for entry in next(watch).entries for change in entry.changes]
@@ -119,12 +117,12 @@ if __name__ == "__main__":
     protos, addresses = sys.argv[1:]
     with tempfile.TemporaryDirectory() as folder:
         generate(protos, folder)
-        from coracle.v1 import kv_pb2 as kv, kv_pb2_grpc, store_pb2 as store, store_pb2_grpc
+        from coracle.v1 import kv_pb2 as kv, kv_pb2_grpc
 
         channels = [grpc.insecure_channel(address) for address in addresses.split(",")]
-        nodes = [kv_pb2_grpc.KvStub(channel) for channel in channels]
+        nodes = [kv_pb2_grpc.KeyValueStoreStub(channel) for channel in channels]
         use_key_value_store(nodes)
         count_on_streams(nodes)
         read_errors(nodes)
-        watch_changes([store_pb2_grpc.StoreStub(channel) for channel in channels])
+        watch_changes(nodes)
     print("ok")

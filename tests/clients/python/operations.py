@@ -25,14 +25,14 @@ def execute(node, operation, key, argument=None):
     """Executes an operation without a session, and returns its result."""
     key = key.encode()
     if operation == "get":
-        found = node.GetMany(kv.GetManyRequest(keys=[key]), timeout=DEADLINE).values[0]
+        found = node.Get(kv.GetRequest(key=key), timeout=DEADLINE)
         return f"value {found.value.value.decode()}" if found.HasField("value") else "absent"
     if operation == "put":
-        change = kv.Op(put=kv.Put(key=key, value=argument.encode()))
-    else:
-        change = kv.Op(increment=kv.Increment(key=key, by=int(argument)))
-    sums = node.Commit(kv.CommitRequest(ops=[change]), timeout=DEADLINE).integers
-    return f"sum {sums[0]}" if sums else "done"
+        node.Put(kv.PutRequest(key=key, value=argument.encode()), timeout=DEADLINE)
+        return "done"
+    transaction = kv.Transaction(then=[kv.Step(increment=kv.Increment(key=key, by=int(argument)))])
+    results = node.Transact(kv.TransactRequest(transaction=transaction), timeout=DEADLINE).results
+    return f"sum {results[0].integer}"
 
 
 def outcome(failure):
@@ -48,7 +48,8 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
         generate(protos, folder)
         from coracle.v1 import kv_pb2 as kv, kv_pb2_grpc
-    nodes = itertools.cycle([kv_pb2_grpc.KvStub(grpc.insecure_channel(address)) for address in addresses.split(",")])
+    channels = [grpc.insecure_channel(address) for address in addresses.split(",")]
+    nodes = itertools.cycle([kv_pb2_grpc.KeyValueStoreStub(channel) for channel in channels])
     node = next(nodes)
     for line in sys.stdin:
         try:
