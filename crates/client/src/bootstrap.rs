@@ -8,22 +8,22 @@ use tonic::{Response, Status};
 use crate::{Client, ClusterError, Refusal, client::read_error, failure::Failure, pb, routing::RpcResult};
 
 impl Client {
-    /// Returns the nodes for which the node at `endpoint` waits before it bootstraps a cluster with them.
+    /// Lists the peers that the node at `endpoint` is waiting for before it bootstraps the cluster.
     ///
     /// # Errors
-    /// [`ClusterError::Call`] if the node does not answer, or already belongs to a cluster.
+    /// [`ClusterError::Call`] if the node does not respond or already belongs to a cluster.
     pub async fn missing_nodes(&self, endpoint: &str) -> Result<Vec<pb::MissingNode>, ClusterError> {
         let mut bootstrap = self.endpoint(endpoint).map_err(read_error)?.bootstrap();
         Ok(self.ask_once(bootstrap.missing(pb::MissingRequest {})).await?.nodes)
     }
 
-    /// Makes the node at `endpoint` bootstrap its cluster without an absent node. `address` is the one that [`Client::missing_nodes`] returns.
-    /// All other nodes that wait need the same call.
+    /// Tells the node at `endpoint` to bootstrap without the missing peer at `address`, as listed by [`Client::missing_nodes`].
+    /// Make the same call for every other waiting node.
     ///
-    /// If the absent node already has a cluster, which another node has lost with its data, a second history begins.
+    /// This can cause a split brain if the missing peer already belongs to a cluster that another node has lost along with its data.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] if the node at `address` answers, or nothing waits for it. Otherwise as for [`Client::missing_nodes`].
+    /// [`ClusterError::Refused`] if the peer is reachable or is not being waited for. Otherwise as for [`Client::missing_nodes`].
     pub async fn leave_out(&self, endpoint: &str, address: &str) -> Result<(), ClusterError> {
         let mut bootstrap = self.endpoint(endpoint).map_err(read_error)?.bootstrap();
         let request = pb::LeaveOutRequest { address: address.to_owned() };

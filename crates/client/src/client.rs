@@ -15,88 +15,89 @@ use crate::{
     routing::{Inner, backoff},
 };
 
-/// Client of a cluster. Clones are cheap and share their connections.
+/// A cluster client. Clones are cheap and share connections.
 ///
-/// Commits and linearizable reads go to the leader. While the leader is unknown, they go to any node, which forwards them.
+/// Writes and linearizable reads go to the leader. While the leader is unknown, they go to any node, which forwards them.
 ///
-/// After a failed attempt, a request is sent to another node until the deadline, if the attempt had no effect or a second one is harmless.
-/// A commit without a [`Once`](coracle_level::IdempotencyKey) key is not repeated after an attempt with an unknown outcome.
-/// With [`ClientOptions::rejects_wrong_endpoints`], a call ends at once if no endpoint can be a node of the cluster.
-/// A client that has already reached its cluster continues until the deadline even then.
+/// A failed request is retried on other nodes until the deadline, provided that it had no effect or is idempotent.
+/// A write without an [`IdempotencyKey`](coracle_level::IdempotencyKey) is never retried once its outcome is unknown.
+/// With [`ClientOptions::rejects_wrong_endpoints`], a call fails immediately if every endpoint is misconfigured,
+/// unless the client has reached its cluster before.
 ///
-/// Once connected, a client [refreshes its member list](ClientOptions::member_refresh) in the background, also while it is idle.
+/// Once connected, the client [refreshes its member list](ClientOptions::member_refresh) in the background, even when idle.
 /// It uses a member's advertised address only after a node of the same cluster has answered there.
 ///
-/// A client belongs to one cluster: the one with most of the given nodes, or with most of the nodes that answer.
-/// Nodes of other clusters get no requests, not even if a node changes its cluster later.
+/// A client is pinned to one cluster: the one that most of its endpoints, or most of those that respond, belong to.
+/// It never sends requests to another cluster, even if a node moves there later.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
 }
 
-/// Status of a node, or the reason why there is none.
+/// A node's status, or the error that prevented fetching it.
 #[derive(Clone, Debug)]
 pub struct NodeView {
-    /// Client address of the node.
+    /// The node's client address.
     pub endpoint: String,
-    /// Whether the node is running, but not part of a cluster yet. Then it has no status.
+    /// Whether the node is running but has not joined a cluster yet, in which case it has no status.
     pub is_waiting: bool,
-    /// Status that the node reports.
+    /// The status that the node reported.
     pub status: Result<pb::StatusResponse>,
 }
 
-/// Error of a connection to a cluster.
+/// An error connecting to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// There is no endpoint. Give the client address of at least one node.
-    #[error("no endpoint was given; expected at least one HOST:PORT")]
+    /// The endpoint list is empty. Pass at least one node's client address.
+    #[error("no endpoints given: expected at least one HOST:PORT")]
     NoEndpoints,
-    /// An endpoint is not a valid address. Correct it.
-    #[error("\"{address}\" is not an endpoint: {reason}; expected HOST:PORT")]
+    /// An endpoint is not a valid address.
+    #[error("invalid endpoint \"{address}\": {reason}; expected HOST:PORT")]
     Address {
         /// The endpoint as given.
         address: String,
-        /// The invalid part.
+        /// What is wrong with it.
         reason: String,
     },
-    /// The nodes belong to different clusters, and none of these has the most nodes. Give endpoints of one cluster only.
-    #[error("the endpoints belong to different clusters: {found}; expected nodes of one")]
+    /// The endpoints are split evenly between clusters. Pass endpoints from one cluster only.
+    #[error("the endpoints belong to different clusters: {found}; list nodes from one cluster only")]
     Mixed {
-        /// Each endpoint with the ID of its cluster.
+        /// Each endpoint and its cluster ID.
         found: String,
     },
-    /// No endpoint is the client address of a node whose certificate the client accepts, and the options reject this. Correct the endpoints, or the CA.
+    /// Every endpoint is the wrong kind of server or has an untrusted certificate, and
+    /// [`ClientOptions::rejects_wrong_endpoints`] is set. Check the endpoints and the CA.
     #[error("cannot connect to {endpoint}: {reason}")]
     Misconfigured {
         /// One of the endpoints.
         endpoint: String,
-        /// Its fault.
+        /// What is wrong with it.
         reason: String,
     },
-    /// No node answered in time. Check that the nodes are running and the endpoints are their client addresses, then retry.
-    #[error("none of {endpoints} answered within {} ms", .waited.as_millis())]
+    /// No node responded before the deadline. Check that the nodes are running and that the endpoints are their client addresses.
+    #[error("no response from {endpoints} within {} ms", .waited.as_millis())]
     Unreachable {
         /// The endpoints, separated by commas.
         endpoints: String,
-        /// Time until the client gave up.
+        /// How long the client waited.
         waited: Duration,
     },
-    /// A node rejects the client's credentials. Correct them.
-    #[error("the node at {endpoint} rejects the client: {reason}")]
+    /// A node rejected the client's credentials.
+    #[error("{endpoint} denied access: {reason}")]
     Denied {
-        /// Client address of the node.
+        /// The node's client address.
         endpoint: String,
-        /// The reason of the node.
+        /// The reason the node gave.
         reason: String,
     },
-    /// The token has characters that no token has, such as line breaks. Correct it.
-    #[error("the token has characters that no token has; expected visible ASCII characters")]
+    /// The token contains invalid characters, such as line breaks.
+    #[error("invalid token: only printable ASCII characters are allowed")]
     Token,
-    /// The certificates for TLS cannot be used. Replace them.
-    #[error("the certificates for TLS cannot be used: {reason}")]
+    /// The TLS certificates or key are invalid.
+    #[error("invalid TLS certificates: {reason}")]
     Certificates {
-        /// The fault.
+        /// What is wrong with them.
         reason: String,
     },
 }
@@ -108,9 +109,9 @@ impl ConnectError {
 }
 
 impl Client {
-    /// Connects to the cluster of the given nodes. Returns when the cluster is known.
+    /// Connects to the cluster that the endpoints belong to, and returns once it has been identified.
     ///
-    /// An endpoint is the client address of a node, as `HOST:PORT`. One reachable node is enough: the client finds the leader.
+    /// An endpoint is a node's client address, as `HOST:PORT`. One reachable node is enough to find the leader.
     ///
     /// # Errors
     /// See [`ConnectError`].
@@ -140,10 +141,10 @@ impl Client {
         Ok(client)
     }
 
-    /// Returns a client that connects with its first request. Must be called within a tokio runtime.
+    /// Creates a client that connects on its first request. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// An error for invalid options. Other problems are errors of the first request.
+    /// Fails if an endpoint or option is invalid. Connection problems surface on the first request.
     pub fn connect_lazy<I>(endpoints: I, options: ClientOptions) -> std::result::Result<Client, ConnectError>
     where
         I: IntoIterator,
@@ -164,15 +165,15 @@ impl Client {
         Ok(Client { inner: Arc::new(Inner::new(options, cluster, all)) })
     }
 
-    /// Returns the endpoints that were given when the client was created.
+    /// Returns the endpoints the client was created with.
     pub fn endpoints(&self) -> Vec<String> {
         self.inner.given.iter().map(|endpoint| endpoint.address.clone()).collect()
     }
 
-    /// Requests the status of the node at `endpoint`, without retries.
+    /// Fetches the status of the node at `endpoint`, without retrying.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the node does not answer. [`Error::Protocol`] if the address is invalid, or belongs to something else than a node.
+    /// [`Error::Unavailable`] if the node does not respond. [`Error::Protocol`] if the address is invalid or is not a Coracle node.
     pub async fn status(&self, endpoint: &str) -> Result<pb::StatusResponse> {
         self.request_status(endpoint).await.map_err(read_error)
     }
@@ -192,7 +193,7 @@ impl Client {
         }
     }
 
-    /// Requests the status of all given nodes at once. Returns them in the order of [`Client::endpoints`].
+    /// Fetches every endpoint's status concurrently, and returns them in the order of [`Client::endpoints`].
     pub async fn statuses(&self) -> Vec<NodeView> {
         let requests: Vec<_> = self
             .endpoints()

@@ -25,14 +25,14 @@ use crate::{
 /// Pause before a retry while another membership change is in progress.
 const CHANGE_PAUSE: Duration = Duration::from_millis(100);
 
-/// Error of an operation on the cluster.
+/// An error from a cluster management call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClusterError {
-    /// The cluster rejected the operation, and changed nothing. [`Refusal::kind`] says what to do.
+    /// The cluster rejected the operation, and nothing changed. [`Refusal::kind`] tells you what to do.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The request failed. [`Error`] says whether it may have taken effect, and what to do.
+    /// The request failed. The [`Error`] tells you whether it may have taken effect.
     #[error(transparent)]
     Call(#[from] Error),
 }
@@ -41,10 +41,10 @@ pub enum ClusterError {
 type Result<T> = std::result::Result<T, ClusterError>;
 
 impl Client {
-    /// Returns all members of the cluster, as the leader sees them. Without a leader, another node answers, and `leader_id` differs from `node_id`.
+    /// Lists the members as the leader sees them. Without a leader, another node responds, and `leader_id` differs from `node_id`.
     ///
     /// # Errors
-    /// [`ClusterError::Call`] if no node answers.
+    /// [`ClusterError::Call`] if no node responds.
     pub async fn members(&self) -> Result<pb::MembersResponse> {
         // An error is ignored here, because the request reports the same one.
         let _ = self.inner.discover().await;
@@ -54,10 +54,10 @@ impl Client {
         members.await
     }
 
-    /// Returns the metadata of the members that have some, by ID. Each node sets its own, such as its rack or the address of another service.
+    /// Lists member metadata, sorted by node ID. Each node sets its own, such as a rack name or another service's address.
     ///
     /// # Errors
-    /// [`ClusterError::Call`] if no node answers, or the node has a version without metadata.
+    /// [`ClusterError::Call`] if no node responds, or the node's version is too old for metadata.
     pub async fn metadata(&self) -> Result<Vec<pb::MemberMetadata>> {
         let listed = self.operate(RequestKind::Read, Target::Leader, |node| async move {
             node.metadata().list(pb::MetadataRequest {}).await
@@ -65,14 +65,14 @@ impl Client {
         Ok(listed.await?.members)
     }
 
-    /// Adds the node at `address` to the cluster, as a voter or a learner, and returns its ID. `address` is the one for its peers.
-    /// A member that is a learner becomes a voter.
+    /// Adds the node with the peer address `address` as a voter or learner, and returns its ID.
+    /// Adding an existing learner as a voter promotes it.
     ///
-    /// A new voter begins as a learner, and is promoted when it has caught up, as [`Client::members`] shows.
+    /// A new voter starts as a learner and is promoted once it has caught up; poll [`Client::members`] to see when.
     /// If the promotion is aborted, the node stays a learner.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] if the cluster or the node rejects the change, or the node does not answer. Otherwise as for a write.
+    /// [`ClusterError::Refused`] if the cluster or the node rejects the change, or the node is unreachable. Otherwise as for a write.
     pub async fn join(&self, address: &str, learner: bool) -> Result<u64> {
         let request = pb::JoinRequest { address: address.to_owned(), learner };
         let joined = self.operate(RequestKind::Idempotent, Target::Leader, |node| {
@@ -85,7 +85,7 @@ impl Client {
     /// Removes a member. [`Client::members`] lists the member until the change is complete.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] if the node is not a member, or the cluster cannot do without it. Otherwise as for a write.
+    /// [`ClusterError::Refused`] if the node is not a member or cannot be removed safely. Otherwise as for a write.
     pub async fn leave(&self, node_id: u64) -> Result<()> {
         // Whether an earlier attempt may have removed the member. Then a missing member is a success.
         let may_be_removed = AtomicBool::new(false);
@@ -93,7 +93,7 @@ impl Client {
         left.await.map(drop)
     }
 
-    /// Transfers leadership to the given voter, or to the one with the most complete log that takes over. Returns the ID of the new leader.
+    /// Transfers leadership to the given voter, or by default to the most up-to-date one. Returns the new leader's ID.
     ///
     /// # Errors
     /// [`ClusterError::Refused`] if no voter takes over. Otherwise as for a write.
@@ -106,10 +106,11 @@ impl Client {
         Ok(transferred.await?.leader_id)
     }
 
-    /// Makes a node avoid leadership for `duration`: a leader transfers it, and a follower lets others campaign first. Zero ends this.
+    /// Makes a node avoid leadership for `duration`: a leader hands over, and a follower lets others campaign first.
+    /// A zero duration cancels an earlier call.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] if the node is not a member, or does not answer. Otherwise as for a read.
+    /// [`ClusterError::Refused`] if the node is not a member or is unreachable. Otherwise as for a read.
     pub async fn weaken(&self, node_id: u64, duration: Duration) -> Result<()> {
         let target = Target::Node(self.member_endpoint(node_id).await?);
         let duration_ms = wire::whole_ms(duration);
@@ -119,11 +120,11 @@ impl Client {
         weakened.await.map(drop)
     }
 
-    /// Makes a node take a snapshot of its state, so that it can compact its log. The default is the leader.
+    /// Makes a node, by default the leader, snapshot its state so that it can compact its log.
     /// Returns the last log index in the snapshot.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] if the node is not a member, or does not answer. Otherwise as for a read.
+    /// [`ClusterError::Refused`] if the node is not a member or is unreachable. Otherwise as for a read.
     pub async fn take_snapshot(&self, node_id: Option<u64>) -> Result<u64> {
         let target = match node_id {
             Some(node_id) => Target::Node(self.member_endpoint(node_id).await?),
@@ -189,7 +190,7 @@ impl Client {
         if self.has_id(&endpoint, node_id).await {
             return Ok(endpoint);
         }
-        Err(unreachable(format!("{name} does not answer at its client address {}", endpoint.address)))
+        Err(unreachable(format!("{name} is unreachable at its client address {}", endpoint.address)))
     }
 
     async fn has_id(&self, endpoint: &Endpoint, node_id: u64) -> bool {

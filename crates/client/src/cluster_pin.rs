@@ -11,14 +11,15 @@ use tonic::{
     service::Interceptor,
 };
 
-/// Key of the gRPC metadata with the ID of the cluster that a client expects, in hexadecimal digits.
+/// The gRPC metadata key for the cluster ID that a client expects, in hexadecimal.
 ///
-/// A node of another cluster rejects such a request, which then had no effect.
+/// Nodes of other clusters reject the request without executing it.
 pub const CLUSTER_ID_HEADER: &str = "coracle-cluster-id";
 
-/// Key of the gRPC metadata with the maximum size of an answer that a client accepts, in bytes.
+/// The gRPC metadata key for the largest response that a client accepts, in bytes.
 ///
-/// It also asks for errors in the [standard form](crate::status::to_standard). Without it, a node takes a client on the Rust library tonic for one of version 0.1.0.
+/// It also requests [standard error details](crate::status::to_standard). Except on `KeyValueStore`, nodes treat a tonic
+/// client that omits it as version 0.1.0.
 pub const ANSWER_BYTES_HEADER: &str = "coracle-answer-bytes-max";
 
 /// Key of the gRPC metadata with the client's credentials.

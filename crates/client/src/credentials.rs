@@ -7,20 +7,20 @@ use tonic::metadata::{Ascii, MetadataValue};
 
 use crate::ConnectError;
 
-/// Credentials of a user. A client can log in with a certificate instead, which needs none.
+/// A user's credentials. Not needed when authenticating with a client certificate.
 ///
-/// Without TLS, everybody on the network between the client and the nodes can read them.
+/// Without TLS, anyone on the network path to the nodes can read them.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Credentials {
-    /// Name and password of a user.
+    /// A user name and password.
     Password {
-        /// The name.
+        /// The user name.
         user: String,
         /// The password.
         password: String,
     },
-    /// Token of a user.
+    /// A bearer token.
     Token(String),
 }
 

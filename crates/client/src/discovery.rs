@@ -169,7 +169,7 @@ fn no_cluster(endpoints: &[Arc<Endpoint>], failures: Vec<StatusFailure>, rejects
     // The rejection of the credentials explains more than a node that is down. Otherwise this is the last failure.
     let explains_most = |failed: &StatusFailure| matches!(&failed.failure, Failure::Error(error) if is_denied(error));
     let Some(StatusFailure { endpoint, failure, .. }) = failures.into_iter().max_by_key(explains_most) else {
-        let failure = Failure::NotSent("no response in time".to_owned());
+        let failure = Failure::NotSent("request timed out".to_owned());
         return DiscoveryError { endpoint: Arc::clone(&endpoints[0]), failure, permanent: None };
     };
     let failure = match failure {

@@ -40,7 +40,7 @@ impl Failure {
         }
         match status.code() {
             Code::Unimplemented => Failure::Error(Error::Protocol(format!(
-                "the server does not support the call; check that this is the client address of a coracle node ({})",
+                "the server does not support this call; check that this is a Coracle node's client address ({})",
                 status.message()
             ))),
             // A request or response exceeds a limit, and would do so again.
@@ -90,7 +90,7 @@ fn never_connected(status: &Status) -> bool {
 
 /// Error of HTTP/2 for a server with another protocol, such as a node at its address for peers.
 const OTHER_PROTOCOL: &str = "connection error detected: frame with invalid size";
-const NOT_GRPC: &str = "the other side does not speak gRPC; check that this is the client address of a coracle node";
+const NOT_GRPC: &str = "the server does not speak gRPC; check that this is a Coracle node's client address";
 
 /// Returns the reason if the endpoint is no client address of a node, or the client does not accept the node's certificate. Every other request to this endpoint would fail, too.
 pub(crate) fn misconfiguration(status: &Status) -> Option<String> {
@@ -123,12 +123,12 @@ fn tls_misconfiguration(error: &(dyn std::error::Error + 'static)) -> Option<Str
         AlertReceived(NoApplicationProtocol) => NOT_GRPC,
         // The signature is wrong if another CA has the same name.
         InvalidCertificate(UnknownIssuer | BadSignature) => {
-            "the node's certificate is not of the CA that this client trusts"
+            "the node's certificate was not issued by a trusted CA"
         }
         InvalidCertificate(
             UnsupportedSignatureAlgorithmContext { .. } | UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
         ) => {
-            "the CA of the node's certificate signs in a way that is not supported, such as with a key on the curve P-521, or with ECDSA and SHA-512"
+            "the node's certificate uses an unsupported signature algorithm, such as a P-521 key or ECDSA with SHA-512"
         }
         // The error lists the hosts in the certificate.
         InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => return Some(error.to_string()),
@@ -173,8 +173,8 @@ mod tests {
             Status::from_error(Box::new(tonic::ConnectError(Box::new(error))))
         };
         for (error, part) in [
-            (Error::InvalidCertificate(CertificateError::UnknownIssuer), "not of the CA"),
-            (Error::InvalidCertificate(CertificateError::BadSignature), "not of the CA"),
+            (Error::InvalidCertificate(CertificateError::UnknownIssuer), "not issued by a trusted CA"),
+            (Error::InvalidCertificate(CertificateError::BadSignature), "not issued by a trusted CA"),
             (Error::InvalidCertificate(CertificateError::NotValidForName), "NotValidForName"),
             (Error::InvalidMessage(InvalidMessage::InvalidContentType), "does not use TLS"),
             (Error::AlertReceived(AlertDescription::NoApplicationProtocol), "client address"),

@@ -1,7 +1,7 @@
-//! A client of a Coracle cluster over gRPC.
+//! The gRPC client for Coracle clusters.
 //!
-//! [`Client`] connects to some nodes of the cluster, finds the leader, and switches to another node after a failure.
-//! Most programs wrap the client in a [`coracle_level::Level`], whose retried writes take effect once:
+//! [`Client`] connects to any of the cluster's nodes, finds the leader, and fails over when a node goes down.
+//! Most applications wrap it in a [`coracle_level::Level`], which applies retried writes exactly once:
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -19,14 +19,14 @@
 //! ```
 //!
 //! The client also manages the cluster: [`Client::members`], [`Client::join`], [`Client::leave`], [`Client::transfer`], [`Client::weaken`], [`Client::take_snapshot`].
-//! [`Client::set_user`] and [`Client::remove_user`] administer its users, and [`ClientOptions::credentials`] logs the client in.
-//! [`Client::backup`] returns all data of the cluster.
-//! [`Client::set_quota`] limits its size, and [`Client::defragment`] returns unused disk space.
-//! [`Client::verify`] compares the replicas.
-//! [`Client::missing_nodes`] and [`Client::leave_out`] are for a cluster that waits for some of its first nodes.
+//! [`Client::set_user`] and [`Client::remove_user`] manage users, and [`ClientOptions::credentials`] authenticates the client.
+//! [`Client::backup`] streams a backup.
+//! [`Client::set_quota`] limits the data size, and [`Client::defragment`] reclaims unused disk space.
+//! [`Client::verify`] checks that the replicas agree.
+//! [`Client::missing_nodes`] and [`Client::leave_out`] unblock a bootstrap that is waiting for missing nodes.
 //!
-//! [`pb`] has the messages and services of the gRPC interface, for servers and other clients.
-//! [`wire`] and [`status`] convert between them and the types of [`coracle_level`].
+//! To write your own client or server, use the generated messages and stubs in [`pb`].
+//! [`wire`] and [`status`] convert them to and from [`coracle_level`] types.
 
 mod bootstrap;
 mod client;
@@ -59,7 +59,7 @@ mod watch_connections;
 mod watch_many;
 pub mod wire;
 
-/// The interface, generated from `proto/coracle/v1` by `cargo xtask proto`.
+/// Messages and stubs generated from `proto/coracle/v1`.
 pub use coracle_proto::client as pb;
 use coracle_proto::codec;
 

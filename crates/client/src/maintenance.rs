@@ -19,24 +19,24 @@ use crate::{
 /// Time that a node needs without a leader to find out whether the client is an admin, with some reserve.
 const ADMIN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// All data of a cluster as of one revision, in pieces. [`read_backup`](coracle_level::read_backup) reads its format.
+/// A streaming backup of the cluster at one revision. [`read_backup`](coracle_level::read_backup) parses its contents.
 pub struct Backup {
     node: Arc<Endpoint>,
     pieces: Streaming<pb::BackupResponse>,
 }
 
 impl Backup {
-    /// Returns the next piece. Returns `None` after the last one.
+    /// Returns the next chunk, or `None` at the end.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the connection breaks. The pieces so far are then useless.
+    /// [`Error::Unavailable`] if the connection breaks. Discard the chunks received so far.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         match self.pieces.message().await {
             Ok(piece) => Ok(piece.map(|piece| piece.data)),
             Err(status) => Err(match Failure::from_status(&status) {
                 Failure::Error(error) => error,
                 Failure::NotSent(why) | Failure::NoResponse(why) => {
-                    Error::Unavailable(format!("the backup from {} broke: {why}", self.node.address))
+                    Error::Unavailable(format!("the backup from {} was interrupted: {why}", self.node.address))
                 }
             }),
         }
@@ -50,7 +50,8 @@ impl fmt::Debug for Backup {
 }
 
 impl Client {
-    /// Begins a backup of all data, with leases and users. It has every write that was acknowledged before the call. Only an admin may call this and the other methods for maintenance.
+    /// Starts a backup of all keys, leases and users, including every write acknowledged before the call.
+    /// Like the other maintenance calls, it requires the admin role.
     ///
     /// # Errors
     /// [`ClusterError::Call`], as for a read.
@@ -60,7 +61,7 @@ impl Client {
                 Ok(pieces) => Ok(Backup { node, pieces: pieces.into_inner() }),
                 // During an upgrade, another node may have a later version.
                 Err(status) if is_unsupported(&status) => {
-                    Err(Failure::NoResponse("the version of the node has no backups".to_owned()))
+                    Err(Failure::NoResponse("the node's version is too old for backups".to_owned()))
                 }
                 Err(status) => Err(status.into()),
             }
@@ -68,18 +69,18 @@ impl Client {
         Ok(begun.await?)
     }
 
-    /// Returns the end of the log of the node at `endpoint`. This needs no leader.
+    /// Returns the position of the last log entry on the node at `endpoint`. Works without a leader.
     ///
-    /// After the loss of a majority, the node with the highest term, and then the highest index, has all committed entries that the others have.
+    /// After quorum loss, the node with the highest term, then the highest index, has every committed entry that the other survivors have.
     ///
     /// # Errors
-    /// [`ClusterError::Call`] if the node does not answer, or has a version without this call.
+    /// [`ClusterError::Call`] if the node does not respond, or its version is too old for this call.
     pub async fn log_end(&self, endpoint: &str) -> std::result::Result<pb::LogEndResponse, ClusterError> {
         let mut maintenance = self.endpoint(endpoint).map_err(read_error)?.maintenance();
         self.ask_as_admin(maintenance.log_end(pb::LogEndRequest {})).await
     }
 
-    /// Replaces the filter of the log that the node at `endpoint` writes, until it restarts.
+    /// Changes the log filter of the node at `endpoint` until it restarts.
     ///
     /// # Errors
     /// [`ClusterError::Refused`] if the filter is invalid. Otherwise as for [`Client::log_end`].

@@ -6,11 +6,11 @@ use tokio::time;
 use crate::{Client, client::read_error, failure::Failure, pb};
 
 impl Client {
-    /// Requests the status of the node at `endpoint` together with its measurements, without retries.
-    /// The node measures latencies from the first such request on.
+    /// Fetches the status and metrics of the node at `endpoint`, without retrying.
+    /// The node starts recording latencies on the first such call.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the node does not answer. Nodes without this service return another error, and have a [status](Client::status) only.
+    /// [`Error::Unavailable`] if the node does not respond. Older nodes return another error, and only offer their [status](Client::status).
     pub async fn measure(&self, endpoint: &str) -> Result<pb::Measurements> {
         let mut node = self.endpoint(endpoint).map_err(read_error)?.monitoring();
         let time_max = self.inner.options.status;

@@ -70,7 +70,7 @@ impl Pipeline {
         Pipeline { service, message_bytes_max, state: Mutex::new(State { stream: None, unsupported_at: None }) }
     }
 
-    /// Sends a call on the stream, and returns its answer. Returns `None` if the call has to be a single request instead, and had no effect yet.
+    /// Sends a call on the stream and returns its response. `None` means that it had no effect and must be sent as a unary request.
     pub(crate) async fn call(self: &Arc<Self>, request: &Request) -> CallResult {
         let len = request.encoded_len().saturating_add(CALL_OVERHEAD);
         if len > CALL_BYTES_MAX.min(self.message_bytes_max) {

@@ -8,17 +8,17 @@ use crate::{
     status::{clip_text, from_wire_with_code},
 };
 
-/// Kind of a [`Refusal`].
+/// The reason for a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RefusalKind {
     /// The node is not a member. Check its ID with [`Client::members`](crate::Client::members).
     NotMember,
-    /// The change is invalid, or the node concerned rejects it. The reason says what to change.
+    /// The change is invalid, or the affected node rejected it. The reason explains what to fix.
     Refused,
     /// Another change is in progress, or the leader is new. Retry later.
     ChangeInProgress,
-    /// The node concerned does not answer. Check that it is running and the address is right, then retry.
+    /// The affected node is unreachable. Check that it is running and that the address is correct, then retry.
     Unreachable,
     /// No other voter took over leadership in time. Check that the voters are running and have caught up, then retry.
     NotTakenOver,
@@ -32,18 +32,18 @@ const KINDS: [(RefusalKind, &str, Code); 5] = [
     (RefusalKind::NotTakenOver, "CLUSTER_NOT_TAKEN_OVER", Code::Aborted),
 ];
 
-/// Rejection of an operation on the cluster. The operation changed nothing.
+/// A cluster management call that was rejected. Nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct Refusal {
-    /// Kind of the rejection, which says what the caller can do.
+    /// The category, which tells the caller what to do.
     pub kind: RefusalKind,
-    /// Reason as text.
+    /// A human-readable explanation.
     pub reason: String,
 }
 
 impl Refusal {
-    /// Returns a refusal with its reason.
+    /// Creates a refusal.
     pub fn new(kind: RefusalKind, reason: impl Into<String>) -> Refusal {
         Refusal { kind, reason: reason.into() }
     }

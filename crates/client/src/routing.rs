@@ -294,9 +294,9 @@ impl Inner {
             let pause = (Instant::now() + SILENCE).min(until);
             match time::timeout_at(pause, &mut request).await {
                 Ok(response) => return response,
-                Err(_) if pause == until => return Err(Failure::NoResponse("no response in time".to_owned())),
+                Err(_) if pause == until => return Err(Failure::NoResponse("request timed out".to_owned())),
                 Err(_) if may_give_up && may_move && self.has_other_leader(endpoint) => {
-                    return Err(Failure::NoResponse("no response, and another node is the leader".to_owned()));
+                    return Err(Failure::NoResponse("no response, and another node has become leader".to_owned()));
                 }
                 // A hung leader keeps its connections open. Only the status of the other nodes shows its successor.
                 Err(_) => self.search_leader(),
@@ -347,7 +347,7 @@ impl Inner {
         let no_space = no_space.filter(|_| timed_out && !matches!(failure, Failure::Error(Error::NoSpace(_))));
         let text = match &failure {
             _ if timed_out => {
-                let earlier = no_space.as_ref().map(|no_space| format!("; an earlier error {no_space}"));
+                let earlier = no_space.as_ref().map(|no_space| format!("; earlier error {no_space}"));
                 let (waited, address, reason) =
                     (self.options.deadline.as_millis(), &endpoint.address, failure.reason());
                 format!("gave up after {waited} ms; last error from {address}: {reason}{}", earlier.unwrap_or_default())

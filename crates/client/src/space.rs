@@ -22,21 +22,21 @@ impl Client {
         let usage = self.operate(RequestKind::Read, Target::Leader, |node| async move {
             node.space().usage(pb::UsageRequest { linearizable: true }).await.map_err(explain)
         });
-        let why = "the data size needs cluster format 5, which starts once all members support it";
+        let why = "the data size requires cluster format 5; upgrade all members";
         usage.await?.data.ok_or_else(|| Error::Unsupported(why.to_owned()).into())
     }
 
-    /// Returns the data size that the node at `endpoint` has applied, and the space on its disk. This needs no leader.
+    /// Returns the data size and disk space as the node at `endpoint` sees them. Works without a leader.
     ///
     /// # Errors
-    /// [`ClusterError::Call`] if the node does not answer, or runs an older version.
+    /// [`ClusterError::Call`] if the node does not respond, or its version is too old for this call.
     pub async fn space_usage(&self, endpoint: &str) -> Result<pb::UsageResponse, ClusterError> {
         let mut space = self.endpoint(endpoint).map_err(read_error)?.space();
         let usage = async { space.usage(pb::UsageRequest { linearizable: false }).await.map_err(explain) };
         self.ask_within(self.inner.options.status, usage).await
     }
 
-    /// Sets the quota on the total length of all keys and values, or removes it. Only an admin may call this.
+    /// Sets or removes the quota on the total length of all keys and values. Requires the admin role.
     ///
     /// # Errors
     /// [`Error::Unsupported`] before cluster format 5. Otherwise as for a write.
@@ -47,12 +47,12 @@ impl Client {
         set.await.map(drop)
     }
 
-    /// Makes the node at `endpoint` return its unused space to the file system. Only an admin may call this.
+    /// Makes the node at `endpoint` release its unused space to the file system. Requires the admin role.
     ///
     /// The call can take minutes, so it has no deadline, and is never retried.
     ///
     /// # Errors
-    /// [`ClusterError::Call`] if the node is unreachable, is already defragmenting, or fails to.
+    /// [`ClusterError::Call`] if the node is unreachable or already defragmenting, or if defragmentation fails.
     pub async fn defragment(&self, endpoint: &str) -> Result<pb::DefragmentResponse, ClusterError> {
         let mut space = self.endpoint(endpoint).map_err(read_error)?.space();
         match space.defragment(pb::DefragmentRequest {}).await {
@@ -67,5 +67,5 @@ fn explain(status: Status) -> Status {
     if !is_unsupported(&status) {
         return status;
     }
-    status::from_error(&Error::Unsupported("the node runs a version without quotas and defragmentation".to_owned()))
+    status::from_error(&Error::Unsupported("the node's version is too old for quotas and defragmentation".to_owned()))
 }

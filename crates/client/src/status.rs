@@ -1,4 +1,4 @@
-//! Conversions between errors and gRPC statuses. The details of a status have the whole error, as a [`pb::Error`].
+//! Conversions between errors and gRPC statuses. A status carries the full error in its details, as a [`pb::Error`].
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const TEXT_BYTES_MAX: usize = 1024;
 /// Maximum length of the status's own message, which becomes longer by its escapes.
 const MESSAGE_BYTES_MAX: usize = 256;
 
-/// Returns the code of an error, such as `LEVEL_NOT_LEADER`. Clients in all languages use the same codes.
+/// Returns an error's stable code, such as `LEVEL_NOT_LEADER`. The codes are the same in every language.
 pub fn code(error: &Error) -> &'static str {
     match error {
         Error::LimitExceeded { .. } => "LEVEL_LIMIT_EXCEEDED",
@@ -41,12 +41,12 @@ pub fn code(error: &Error) -> &'static str {
     }
 }
 
-/// Converts an error to a status. Its details have the form of version 0.1.0: the encoded [`pb::Error`]. [`to_standard`] returns the other form.
+/// Converts an error to a status whose details are a bare [`pb::Error`], as in version 0.1.0. See also [`to_standard`].
 pub fn from_error(error: &Error) -> Status {
     with_code(grpc_code(error), error)
 }
 
-/// Converts an error to a status as [`from_error`] does, with another gRPC code.
+/// Like [`from_error`], but with the given gRPC code.
 pub fn with_code(code: Code, error: &Error) -> Status {
     from_wire_with_code(code, &to_wire(error))
 }
@@ -57,22 +57,23 @@ pub(crate) fn from_wire_with_code(code: Code, error: &pb::Error) -> Status {
     Status::with_details(code, message, error.encode_to_vec().into())
 }
 
-/// Converts the details of a status to the standard form, a `google.rpc.Status` with the [`pb::Error`] as a detail. Returns `None` if the status has no error of this kind.
+/// Converts a status to standard error details: a `google.rpc.Status` that wraps the [`pb::Error`].
+/// Returns `None` if the status does not carry a Coracle error.
 ///
-/// Clients for most languages need this form. The Rust client of version 0.1.0 only reads the other one.
+/// Most gRPC libraries require this form, but `coracle-client` 0.1.0 can only read the bare one.
 pub fn to_standard(status: &Status) -> Option<Status> {
     let error = rpc_status::decode(status.details()).filter(|error| !error.code.is_empty())?;
     let details = rpc_status::encode(status, error.encode_to_vec().into());
     Some(Status::with_details(status.code(), status.message(), details))
 }
 
-/// Converts an error to its message, for an answer on a stream or the details of a status.
+/// Converts an error to its protobuf message, for a stream reply or status details.
 pub fn to_wire(error: &Error) -> pb::Error {
     let message = clip(error.to_string(), TEXT_BYTES_MAX);
     pb::Error { code: code(error).to_owned(), message, detail: detail(error) }
 }
 
-/// Extracts the error from a status, whose details can have either form. Returns `None` if there is none, for example in a status from a proxy.
+/// Extracts the error from bare or standard status details. Returns `None` if there is none, as in a status from a proxy.
 pub fn to_error(status: &Status) -> Option<Error> {
     if status.details().is_empty() {
         return None;
@@ -85,7 +86,7 @@ pub(crate) fn from_details(details: &pb::Error) -> Status {
     Status::with_details(Code::Unknown, details.code.clone(), details.encode_to_vec().into())
 }
 
-/// Converts an error from its message. An unknown code becomes [`Error::Protocol`] with the code and the text.
+/// Converts a protobuf message to an error. An unknown code becomes [`Error::Protocol`], which keeps the code and message.
 pub fn from_wire(details: &pb::Error) -> Error {
     match (details.code.as_str(), &details.detail) {
         ("LEVEL_LIMIT_EXCEEDED", Some(Detail::LimitExceeded(limit))) => {
@@ -115,7 +116,7 @@ pub fn from_wire(details: &pb::Error) -> Error {
         ("LEVEL_PERMISSION_DENIED", Some(Detail::Reason(reason))) => Error::PermissionDenied(reason.clone()),
         (code, _) if code.starts_with("CLUSTER_") => Error::Protocol(format!("{code}: {}", details.message)),
         (code, None) if !needs_detail(code) => Error::Protocol(format!("{code}: {}", details.message)),
-        (code, _) => Error::Protocol(format!("the error {code} has invalid details: {}", details.message)),
+        (code, _) => Error::Protocol(format!("malformed {code} error: {}", details.message)),
     }
 }
 

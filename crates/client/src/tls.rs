@@ -6,7 +6,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::ConnectError;
 
-/// Certificates for connections over TLS, in PEM. The client uses TLS for all nodes, and each needs a certificate for the host in its endpoint.
+/// TLS configuration, from PEM data. The client then uses TLS for every node, and verifies its certificate against the endpoint's host.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientTls {
     ca: Vec<u8>,
@@ -15,13 +15,13 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// Trusts the nodes with a certificate of this CA. The text may have the certificates of several.
+    /// Trusts node certificates issued by this CA. `ca` may contain several CA certificates.
     pub fn new(ca: impl Into<Vec<u8>>) -> ClientTls {
         ClientTls { ca: ca.into(), identity: None }
     }
 
-    /// Adds a certificate of the client, followed by the intermediate ones if there are any, and its key.
-    /// Its common name is the name of the user.
+    /// Authenticates with a client certificate, followed by any intermediates, and its private key.
+    /// The certificate's common name is the user name.
     #[must_use]
     pub fn with_certificate(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> ClientTls {
         self.identity = Some((certificate.into(), key.into()));
@@ -33,7 +33,7 @@ impl ClientTls {
         const BEGIN: &[u8] = b"-----BEGIN CERTIFICATE-----";
         let invalid = |reason: String| ConnectError::Certificates { reason };
         if !self.ca.windows(BEGIN.len()).any(|window| window == BEGIN) {
-            return Err(invalid("there is no certificate of a CA".to_owned()));
+            return Err(invalid("no CA certificate found".to_owned()));
         }
         let mut config = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(&self.ca));
         if let Some((certificate, key)) = &self.identity {
@@ -60,7 +60,7 @@ mod tests {
     fn invalid_certificates_are_rejected_with_the_reason() {
         let endpoint = Endpoint::from_static("https://127.0.0.1:1");
         let error = ClientTls::new("nonsense").secure(endpoint.clone()).unwrap_err();
-        assert!(error.to_string().contains("no certificate of a CA"), "{error}");
+        assert!(error.to_string().contains("no CA certificate"), "{error}");
         let ca = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         let error = ClientTls::new(ca).with_certificate(ca, "no key").secure(endpoint).unwrap_err();
         assert!(matches!(&error, ConnectError::Certificates { reason } if reason.contains("key")), "{error}");

@@ -8,10 +8,10 @@ use crate::{
 };
 
 impl Client {
-    /// Returns the users of the cluster, by name.
+    /// Lists the users, sorted by name.
     ///
     /// # Errors
-    /// [`ClusterError::Call`], as for a read. Only an admin may call this and the other methods for users.
+    /// [`ClusterError::Call`], as for a read. All user management calls require the admin role.
     pub async fn users(&self) -> Result<Vec<pb::User>, ClusterError> {
         let listed = self.operate(RequestKind::Read, Target::Leader, |node| async move {
             node.users().list(pb::ListUsersRequest {}).await
@@ -19,8 +19,8 @@ impl Client {
         Ok(listed.await?.users)
     }
 
-    /// Changes a user, and adds it if there is none of this name. Absent fields of the request keep their values.
-    /// The first user must be an admin. From then on, all clients have to log in.
+    /// Creates or updates a user. Fields that the request leaves unset keep their values.
+    /// The first user must be an admin. From then on, every client must authenticate.
     ///
     /// # Errors
     /// [`ClusterError::Refused`] if the change is invalid. Otherwise as for a write.
@@ -28,7 +28,7 @@ impl Client {
         self.set_user_at(Target::Leader, request).await
     }
 
-    /// Changes a user as [`Client::set_user`] does, through the node at `endpoint`. Credentials that only this node accepts are enough.
+    /// Like [`Client::set_user`], but through the node at `endpoint`, so it works with credentials that only that node accepts.
     ///
     /// # Errors
     /// As for [`Client::set_user`].
@@ -45,7 +45,7 @@ impl Client {
         changed.await.map(drop)
     }
 
-    /// Removes a user. Its connections lose their rights at once. An unknown user is not an error.
+    /// Removes a user, and immediately revokes access for its connections. Removing an unknown user is not an error.
     ///
     /// # Errors
     /// [`ClusterError::Refused`] for the last admin. Otherwise as for a write.

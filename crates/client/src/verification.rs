@@ -18,7 +18,7 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Client {
-    /// Has every replica hash its state at the same revision, and returns the verdict. Only an admin may call this.
+    /// Makes every replica hash its state at the same revision, and returns the verdict. Requires the admin role.
     ///
     /// The call takes as long as the hashing: the client's deadline only limits the time without a leader. With
     /// `trust_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would otherwise be
@@ -49,10 +49,10 @@ impl Client {
         }
     }
 
-    /// Returns the newest comparison that the node at `endpoint` has applied, without retries.
+    /// Returns the latest comparison that the node at `endpoint` has applied, without retrying.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the node does not answer. Nodes without this service return another error.
+    /// [`Error::Unavailable`] if the node does not respond. Older nodes return another error.
     pub async fn last_comparison(&self, endpoint: &str) -> Result<Option<pb::Comparison>> {
         let mut node = self.endpoint(endpoint).map_err(read_error)?.verification();
         let time_max = self.inner.options.status;

@@ -102,7 +102,7 @@ impl Messages {
             Messages::Shared(watch) => watch.poll_next(cx),
             Messages::Single(stream) => {
                 let message = ready!(stream.poll_next(cx));
-                let ended = || Err(Status::unavailable("the node ended the watch"));
+                let ended = || Err(Status::unavailable("the node closed the watch"));
                 Poll::Ready(message.unwrap_or_else(ended).map(|message| Some(message.entries)))
             }
         }
@@ -158,7 +158,7 @@ impl OpenWatch {
             Failure::Error(Error::Compacted { .. }) => Error::Unavailable(status.message().to_owned()),
             Failure::Error(error) => error,
             Failure::NotSent(why) | Failure::NoResponse(why) => {
-                Error::Unavailable(format!("the watch at {} broke: {why}", self.node.address))
+                Error::Unavailable(format!("the watch on {} was interrupted: {why}", self.node.address))
             }
         }
     }
@@ -184,10 +184,10 @@ async fn open(client: Arc<Inner>, request: pb::WatchRequest) -> Result<OpenWatch
     let opened = opened.map_err(|error| compacted.map_or(error, |(_, compacted)| compacted));
     match &opened {
         Ok(watch) if client.are_watches_cut_off.swap(false, Ordering::Relaxed) => {
-            tracing::info!(endpoint = %watch.node.address, "watches have reconnected");
+            tracing::info!(endpoint = %watch.node.address, "watches reconnected");
         }
         Err(error @ Error::Unavailable(_)) if !client.are_watches_cut_off.swap(true, Ordering::Relaxed) => {
-            tracing::warn!(%error, "a watch cannot reach any node");
+            tracing::warn!(%error, "watch disconnected: no node is reachable");
         }
         _ => {}
     }

@@ -1,4 +1,4 @@
-//! Connections for watches with a stream of their own: those with large requests, and those at nodes that do not support many watches on a stream.
+//! Connections for watches that need their own stream: large requests, and nodes older than version 0.1.2.
 //!
 //! Each watch keeps a stream of HTTP/2 open, and a node permits a limited number on a connection. Other calls would wait for a free one.
 

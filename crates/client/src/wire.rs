@@ -29,10 +29,10 @@ pub use crate::compat::wire::{
 };
 use crate::pb::{self, Consistency, change::Change as PbChange};
 
-/// Converts the consistency of a read to its message.
+/// Converts a consistency level to its message.
 ///
 /// # Errors
-/// [`Error::Protocol`] if the gRPC interface does not support this consistency.
+/// [`Error::Protocol`] if the level is not supported over gRPC.
 pub fn read_at_to_wire(at: ReadAt) -> Result<pb::ReadAt> {
     let wire = pb::ReadAt::default();
     let (consistency, wire) = match at {
@@ -51,10 +51,10 @@ pub(crate) fn whole_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Converts the consistency of a read from its message. A missing one is linearizable.
+/// Converts a message to its consistency level, which defaults to linearizable.
 ///
 /// # Errors
-/// [`Error::Protocol`] if the consistency is unknown, or if the message has a revision or an age that belongs to another one.
+/// [`Error::Protocol`] if the level is unknown, or the message sets a revision or maximum age that the level does not use.
 pub fn read_at_from_wire(at: Option<pb::ReadAt>) -> Result<ReadAt> {
     let Some(pb::ReadAt { consistency, revision, max_age_ms }) = at else { return Ok(ReadAt::Linearizable) };
     let at = match Consistency::try_from(consistency) {
@@ -92,13 +92,13 @@ pub(crate) fn bound_from_wire(bound: Option<pb::Bound>) -> Bound<Bytes> {
     }
 }
 
-/// Converts values to their response.
+/// Converts values to a `GetMany` response.
 pub fn values_to_wire(read: Versioned<Vec<Option<Value>>>) -> pb::GetManyResponse {
     let values = read.value.into_iter().map(|value| pb::MaybeValue { value: value.map(value_to_wire) }).collect();
     pb::GetManyResponse { values, revision: read.revision.0 }
 }
 
-/// Converts values from their response.
+/// Extracts the values from a `GetMany` response.
 pub fn values_from_wire(response: pb::GetManyResponse) -> Versioned<Vec<Option<Value>>> {
     let value = response.values.into_iter().map(|value| value.value.map(value_from_wire)).collect();
     Versioned { value, revision: Revision(response.revision) }
@@ -114,7 +114,7 @@ fn value_from_wire(value: pb::Value) -> Value {
     Value { value, created: Revision(created), modified: Revision(modified), version }
 }
 
-/// Converts the result of `contains_many` to its response.
+/// Converts existence flags to a `ContainsMany` response.
 pub fn contained_to_wire(read: Versioned<Vec<bool>>) -> pb::ContainsManyResponse {
     pb::ContainsManyResponse { present: read.value, revision: read.revision.0 }
 }
@@ -125,7 +125,7 @@ pub fn watch_to_wire(watch: WatchSpec) -> pb::WatchRequest {
     pb::WatchRequest { range: Some(range_to_wire(range)), after: after.map(|after| after.0), keys_only: !values }
 }
 
-/// Converts a watch from a request.
+/// Converts a request to its watch.
 pub fn watch_from_wire(request: pb::WatchRequest) -> WatchSpec {
     let after = request.after.map(Revision);
     WatchSpec { range: range_from_wire(request.range), after, values: !request.keys_only }
@@ -143,10 +143,10 @@ pub fn change_to_wire(change: Change) -> pb::Change {
     pb::Change { key, change }
 }
 
-/// Converts the changes of a log entry from their message.
+/// Converts a message to one log entry's changes.
 ///
 /// # Errors
-/// [`Error::Protocol`] if the kind of a change is unknown.
+/// [`Error::Protocol`] if a change has an unknown type.
 pub fn changes_from_wire(changes: pb::Changes) -> Result<Changes> {
     let change = |pb::Change { key, change }| match change {
         Some(PbChange::Put(value)) => Ok(Change::Put { key, value: value_from_wire(value) }),

@@ -1,7 +1,7 @@
-//! The codec of the generated clients and servers, which checks a message before it decodes it.
+//! The codec used by the generated clients and servers, which checks each message before decoding it.
 //!
-//! An encoded item of two bytes can take dozens of bytes of memory once it is decoded.
-//! Without a limit, one message of the largest size would take many times its size before any code could reject it.
+//! A two-byte item on the wire can take dozens of bytes once decoded.
+//! Without this check, one maximum-size message could allocate many times its size before any handler could reject it.
 
 use std::{any::TypeId, marker::PhantomData};
 
@@ -50,9 +50,9 @@ impl<T, U: Message + Default + 'static> Decoder for Bounded<T, U> {
 /// Decodes a message, as the generated clients and servers do.
 ///
 /// # Errors
-/// - `INTERNAL` if the bytes are not a message of this type.
-/// - `INVALID_ARGUMENT`, with an encoded `Error`, if a request for the store has more items than any node accepts.
-/// - `OUT_OF_RANGE` if a message between nodes would take far more memory than it has bytes.
+/// - `INTERNAL` if the bytes are not a valid message of this type.
+/// - `INVALID_ARGUMENT`, with an encoded `Error`, if a key-value request has more items than any node accepts.
+/// - `OUT_OF_RANGE` if a peer message would take far more memory than its encoded size.
 pub fn decode<U: Message + Default + 'static>(bytes: Bytes) -> Result<U, Status> {
     let message = TypeId::of::<U>();
     #[cfg(feature = "client")]

@@ -8,7 +8,7 @@ pub(crate) struct Malformed;
 
 impl From<Malformed> for Status {
     fn from(Malformed: Malformed) -> Status {
-        Status::internal("the message is truncated or is not protobuf")
+        Status::internal("truncated or invalid protobuf message")
     }
 }
 

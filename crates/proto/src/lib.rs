@@ -21,7 +21,7 @@ mod memory_limit;
 #[cfg(feature = "client")]
 mod roles;
 
-/// The interface for clients and operators, generated from all files of `proto/` but `raft.proto`.
+/// The services for applications and operators, generated from every proto file except `raft.proto`.
 #[cfg(feature = "client")]
 pub mod client {
     #![allow(missing_docs, unreachable_pub, reason = "generated")]
@@ -30,11 +30,11 @@ pub mod client {
 
     pub use crate::roles::{MemberRole, MemberState, Right};
 
-    /// Descriptors of the interface for reflection: an encoded `google.protobuf.FileDescriptorSet` without comments.
+    /// An encoded `google.protobuf.FileDescriptorSet` without comments, for gRPC reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("pb/client.binpb");
 }
 
-/// The interface between nodes, generated from `raft.proto`.
+/// The service between nodes, generated from `raft.proto`.
 #[cfg(feature = "peer")]
 pub mod peer {
     #![allow(missing_docs, unreachable_pub, reason = "generated")]

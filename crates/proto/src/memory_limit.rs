@@ -49,7 +49,7 @@ pub(crate) fn check(message: TypeId, bytes: &[u8]) -> Result<(), Status> {
     match subtract(max, bytes, ENVELOPE)? {
         Some(_) => Ok(()),
         None => Err(Status::out_of_range(format!(
-            "a message of {len} bytes has too many items: they would take more than {max} bytes of memory"
+            "too many items in a {len}-byte message: decoding it would take more than {max} bytes"
         ))),
     }
 }
