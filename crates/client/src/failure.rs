@@ -122,9 +122,7 @@ fn tls_misconfiguration(error: &(dyn std::error::Error + 'static)) -> Option<Str
         InvalidMessage(_) => "the node does not use TLS for clients",
         AlertReceived(NoApplicationProtocol) => NOT_GRPC,
         // The signature is wrong if another CA has the same name.
-        InvalidCertificate(UnknownIssuer | BadSignature) => {
-            "the node's certificate was not issued by a trusted CA"
-        }
+        InvalidCertificate(UnknownIssuer | BadSignature) => "the node's certificate was not issued by a trusted CA",
         InvalidCertificate(
             UnsupportedSignatureAlgorithmContext { .. } | UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
         ) => {

@@ -154,7 +154,7 @@ impl Client {
         if bytes <= max {
             return Ok(());
         }
-        Err(Error::LimitExceeded { limit: "the gRPC message".to_owned(), max: max as u64, got: bytes as u64 })
+        Err(Error::LimitExceeded { limit: "gRPC message size".to_owned(), max: max as u64, got: bytes as u64 })
     }
 }
 

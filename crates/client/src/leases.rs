@@ -37,7 +37,7 @@ impl SnapshotLeases {
         if self.len < LEASES_MAX {
             return Ok(());
         }
-        let limit = "the number of snapshots that a client holds".to_owned();
+        let limit = "open snapshots per client".to_owned();
         Err(Error::LimitExceeded { limit, max: LEASES_MAX as u64, got: self.len as u64 + 1 })
     }
 

@@ -73,7 +73,8 @@ impl Interface {
         let mut descriptors = protox::compile(self.protos, [root().join("proto")])?;
         let mut builder = tonic_prost_build::configure().bytes(".").codec_path("crate::codec::Bounded");
         let open = descriptors.file.iter().filter(|file| self.open.contains(&file.name()));
-        for message in open.flat_map(|file| &file.message_type).filter(|message| !EXHAUSTIVE.contains(&message.name())) {
+        for message in open.flat_map(|file| &file.message_type).filter(|message| !EXHAUSTIVE.contains(&message.name()))
+        {
             builder = builder.enum_attribute(format!(".coracle.v1.{}", message.name()), "#[non_exhaustive]");
         }
         builder.build_transport(self.connects).out_dir(&folder).compile_fds(descriptors.clone())?;

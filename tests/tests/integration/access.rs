@@ -176,9 +176,9 @@ fn command_with_a_wrong_ca_host_or_port_ends_at_once() {
     let ca = |folder: &str| cluster.folder().join(folder).join("ca.pem").display().to_string();
     let (clients, peers) = (cluster.nodes[0].api_port, cluster.nodes[0].peer_port);
     for (endpoint, ca, reason) in [
-        (format!("127.0.0.1:{clients}"), ca("other"), "the node's certificate is not of the CA"),
+        (format!("127.0.0.1:{clients}"), ca("other"), "the node's certificate was not issued by a trusted CA"),
         (format!("localhost:{clients}"), ca("certs"), "not valid for name \"localhost\""),
-        (format!("127.0.0.1:{peers}"), ca("certs"), "check that this is the client address"),
+        (format!("127.0.0.1:{peers}"), ca("certs"), "check that this is a Coracle node's client address"),
     ] {
         // The test does not wait for this timeout.
         let args = ["--endpoints", &endpoint, "--tls-ca", &ca, "--timeout", "1h", "put", "k", "v"];

@@ -90,7 +90,7 @@ fn command_at_the_port_for_peers_ends_at_once() {
     // The test does not wait for this timeout.
     coracle(["--endpoints", &endpoint, "--timeout", "1h", "put", "key", "value"])
         .expect(70)
-        .stderr_has(&["check that this is the client address of a coracle node"]);
+        .stderr_has(&["check that this is a Coracle node's client address"]);
 }
 
 #[test]

@@ -123,7 +123,7 @@ async fn call_ends_at_once_if_no_endpoint_belongs_to_a_node() {
     let ports = [Port::open(Behaviour::OtherProtocol), Port::open(Behaviour::OtherProtocol)];
     let endpoints = ports.each_ref().map(|port| port.address.clone());
     let client = Client::connect_lazy(&endpoints, options()).unwrap();
-    let reason = "check that this is the client address of a coracle node";
+    let reason = "check that this is a Coracle node's client address";
     // The commit has no session, and its outcome is nevertheless known.
     let error = early(client.commit(txn(), None)).await.unwrap_err();
     assert!(matches!(&error, Error::Protocol(text) if text.contains(reason)), "{error:?}");

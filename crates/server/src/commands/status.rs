@@ -4,7 +4,7 @@ use bytesize::ByteSize;
 use coracle::{
     client::{
         Client, NodeView,
-        pb::{DiskUsage, Role, StatusResponse, UsageResponse},
+        pb::{DiskUsage, MemberRole, Role, StatusResponse, UsageResponse},
     },
     level::Error,
 };
@@ -127,7 +127,7 @@ fn missing_leader(views: &[NodeView]) -> Vec<&'static str> {
     }
     let is_any_full = members.iter().any(|member| !member.no_space.is_empty());
     let reaches_majority = |status: &&StatusResponse| {
-        let voters = || status.members.iter().filter(|member| member.role == "voter");
+        let voters = || status.members.iter().filter(|member| member.role() == Some(MemberRole::Voter));
         2 * voters().filter(|voter| voter.connected).count() > voters().count()
     };
     let full = is_any_full.then_some(

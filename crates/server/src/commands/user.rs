@@ -106,9 +106,10 @@ pub(crate) struct NewCredentials {
 /// Parses a role, such as `admin` or `read:PREFIX`.
 fn parse_role(text: &str) -> Result<pb::UserRole, String> {
     let (right, prefix) = text.split_once(':').unwrap_or((text, ""));
-    match right {
-        "read" | "write" => Ok(pb::UserRole { right: right.to_owned(), prefix: text::bytes(prefix) }),
-        "admin" if right == text => Ok(pb::UserRole { right: right.to_owned(), prefix: Bytes::new() }),
+    let role = pb::UserRole { right: right.to_owned(), prefix: text::bytes(prefix) };
+    match role.right() {
+        Some(pb::Right::Read | pb::Right::Write) => Ok(role),
+        Some(pb::Right::Admin) if right == text => Ok(role),
         _ => Err("expected read, write, admin, read:PREFIX or write:PREFIX".to_owned()),
     }
 }
@@ -138,7 +139,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, command: User) -> Outcome {
             })?;
             let identity = identity::read(&dir).map_err(RecoveryError::from)?;
             let own = identity.and_then(|identity| identity.clusters.get(&GroupId(1)).copied());
-            let admin = pb::UserRole { right: "admin".to_owned(), prefix: Bytes::new() };
+            let admin = pb::UserRole { right: pb::Right::Admin.to_string(), prefix: Bytes::new() };
             let change = Change::new(name, vec![admin], &credentials, true)?;
             let changed = recover(cluster, own, &recovery, &change.request).await;
             change.finish(cluster, changed, "is now an admin")

@@ -75,7 +75,7 @@ impl Cluster for ClusterService {
     async fn weaken(&self, request: Request<pb::WeakenRequest>) -> Result<Response<pb::WeakenResponse>, Status> {
         let duration = Duration::from_millis(request.into_inner().duration_ms);
         if duration > WEAKEN_MAX {
-            return Err(limit_exceeded("the duration of `weaken` in ms", WEAKEN_MAX.as_millis(), duration.as_millis()));
+            return Err(limit_exceeded("`weaken` duration in ms", WEAKEN_MAX.as_millis(), duration.as_millis()));
         }
         self.node.weaken(duration);
         Ok(Response::new(pb::WeakenResponse {}))
@@ -114,11 +114,7 @@ impl Monitoring for MonitoringService {
 /// Parses the address of a node in a request.
 pub(super) fn parse_address(address: &str) -> Result<Address, Status> {
     if address.len() > ADDRESS_BYTES_MAX {
-        return Err(limit_exceeded(
-            "the length of an address in bytes",
-            ADDRESS_BYTES_MAX as u128,
-            address.len() as u128,
-        ));
+        return Err(limit_exceeded("address length", ADDRESS_BYTES_MAX as u128, address.len() as u128));
     }
     address.parse().map_err(|error: coracle::transport::AddressError| {
         Refusal::new(RefusalKind::Refused, error.to_string()).to_status()

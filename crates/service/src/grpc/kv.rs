@@ -106,7 +106,7 @@ pub(super) fn too_large(len: usize, max: usize, is_write: bool) -> Error {
             "the write was applied, but its result is too large: {len} bytes, maximum {max}"
         ));
     }
-    Error::LimitExceeded { limit: "the gRPC message".to_owned(), max: max as u64, got: len as u64 }
+    Error::LimitExceeded { limit: "gRPC message size".to_owned(), max: max as u64, got: len as u64 }
 }
 
 /// Converts a store error to a status.

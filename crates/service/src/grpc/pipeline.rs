@@ -10,7 +10,6 @@ use std::{
     collections::VecDeque,
     mem,
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll},
     vec,
 };
@@ -171,7 +170,7 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
     fn accept(&mut self, calls: Vec<Q>) {
         let (max, got) = (self.limits.calls_max, calls.len());
         if got > max {
-            let limit = "the number of calls in a message".to_owned();
+            let limit = "calls per message".to_owned();
             let error = Error::LimitExceeded { limit, max: max as u64, got: got as u64 };
             self.end = Some(End::Rejected(status::from_error(&error)));
             return;

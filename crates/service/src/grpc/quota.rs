@@ -211,7 +211,7 @@ impl StreamSlot {
         if let Some(StreamSlot(activity)) = &slot {
             let got = activity.open_stream();
             if got > streams_max {
-                let limit = "the number of streams on a connection".to_owned();
+                let limit = "streams per connection".to_owned();
                 return Err(Error::LimitExceeded { limit, max: streams_max as u64, got: got as u64 });
             }
         }

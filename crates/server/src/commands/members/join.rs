@@ -152,10 +152,10 @@ fn end_of_change(members: &pb::MembersResponse, node: u64, learner: bool, seen: 
         return (*seen != Seen::Nothing).then_some(End::Removed);
     };
     *seen = Seen::CaughtUp { index: member.match_index.unwrap_or(0), last: members.last_index };
-    match member.role.as_str() {
-        "promotable" => learner.then_some(End::Joined { is_voter: true }),
-        "learner" if learner => Some(End::Joined { is_voter: false }),
-        "learner" => Some(End::Aborted(AbortReason::find(members, node))),
+    match member.role() {
+        Some(pb::MemberRole::Promotable) => learner.then_some(End::Joined { is_voter: true }),
+        Some(pb::MemberRole::Learner) if learner => Some(End::Joined { is_voter: false }),
+        Some(pb::MemberRole::Learner) => Some(End::Aborted(AbortReason::find(members, node))),
         _ => Some(End::Joined { is_voter: true }),
     }
 }

@@ -53,7 +53,7 @@ pub(crate) async fn leave(cluster: &ClusterArgs, args: LeaveArgs) -> Outcome {
 
 /// Adds a hint to a failure if the node is the last voter. Such a removal would end the cluster, and is always rejected.
 fn with_hint(failure: Failure, node: u64, members: &[pb::Member]) -> Failure {
-    let is_last = !members.iter().any(|member| member.node_id != node && member.role == "voter");
+    let is_last = !members.iter().any(|member| member.node_id != node && member.role() == Some(pb::MemberRole::Voter));
     if failure.code != Code::Refused || !is_last {
         return failure;
     }
@@ -118,10 +118,12 @@ fn end_of_change(members: &pb::MembersResponse, node: u64, seen: &mut Seen) -> O
         return (members.commit_index >= index).then_some(End::Removed);
     };
     seen.absent = None;
-    match (member.role.as_str(), seen.retiring) {
-        ("retiring", _) => seen.retiring = Some(members.term),
+    match (member.role(), seen.retiring) {
+        (Some(pb::MemberRole::Retiring), _) => seen.retiring = Some(members.term),
         // An older leader may not have the change.
-        ("voter", Some(term)) if members.term >= term => return Some(End::Aborted(AbortReason::find(members, node))),
+        (Some(pb::MemberRole::Voter), Some(term)) if members.term >= term => {
+            return Some(End::Aborted(AbortReason::find(members, node)));
+        }
         _ => {}
     }
     None

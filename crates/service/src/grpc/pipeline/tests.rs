@@ -43,8 +43,6 @@ use crate::{
 pub(in crate::grpc) struct Gated {
     kv: MemoryKv,
     gate: Semaphore,
-    /// Number of commits so far.
-    commits: AtomicUsize,
     in_flight: AtomicUsize,
     in_flight_max: AtomicUsize,
     /// Number of reads of values.
@@ -53,8 +51,8 @@ pub(in crate::grpc) struct Gated {
 
 impl Gated {
     pub(in crate::grpc) fn new() -> Arc<Gated> {
-        let (commits, in_flight, in_flight_max, reads) = Default::default();
-        Arc::new(Gated { kv: MemoryKv::new(), gate: Semaphore::new(0), commits, in_flight, in_flight_max, reads })
+        let (in_flight, in_flight_max, reads) = Default::default();
+        Arc::new(Gated { kv: MemoryKv::new(), gate: Semaphore::new(0), in_flight, in_flight_max, reads })
     }
 
     /// Creates a store with one value of this length.
@@ -63,11 +61,6 @@ impl Gated {
         let op = coracle::level::Op::Put { key: Bytes::from(key), value: vec![0; len].into() };
         gated.kv.commit(Txn { ops: vec![op] }, None).await.unwrap();
         gated
-    }
-
-    /// Returns the number of commits so far, including the cancelled ones.
-    pub(in crate::grpc) fn commits(&self) -> usize {
-        self.commits.load(Ordering::SeqCst)
     }
 
     /// Returns the highest number of concurrent commits so far.
@@ -114,7 +107,6 @@ impl Kv for Gated {
     }
 
     async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
-        self.commits.fetch_add(1, Ordering::SeqCst);
         let count = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
         let _in_flight = InFlight(self);
         self.in_flight_max.fetch_max(count, Ordering::SeqCst);
@@ -264,7 +256,7 @@ async fn message_with_too_many_calls_ends_the_stream_after_earlier_answers() {
     stream.send((4..8).map(|number| put(number, 1)).collect()).await;
     assert_eq!(stream.answers(3).await.len(), 3);
     let error = stream.error().await;
-    let limit = "the number of calls in a message".to_owned();
+    let limit = "calls per message".to_owned();
     assert_eq!(error, Error::LimitExceeded { limit, max: 3, got: 4 });
     let mut stream = open(&channel(&served).await).await.unwrap();
     stream.send(vec![get(1, "k4")]).await;
@@ -457,7 +449,7 @@ async fn stream_without_calls_does_not_keep_its_connection_open() {
         assert!(limits.idle_time_max < Duration::from_secs(10), "no call was answered");
     };
     assert_eq!(status::to_error(&end), Some(Error::Closed));
-    assert!(end.message().contains("it was idle") && end.message().contains("open the stream again"), "{end}");
+    assert!(end.message().contains("it was idle") && end.message().contains("reopen the stream"), "{end}");
 }
 
 #[tokio::test]
