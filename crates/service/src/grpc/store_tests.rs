@@ -218,7 +218,7 @@ async fn number_of_watches_is_limited() {
     let rejected = async {
         loop {
             match next(&mut client.watch(watch_after(None))).await {
-                Err(Error::Unavailable(why)) if why.contains("has 1 watches") => return,
+                Err(Error::Unavailable(why)) if why.contains("too many watches: this node allows 1") => return,
                 watch => assert!(watch.is_err(), "a second watch was accepted"),
             }
         }

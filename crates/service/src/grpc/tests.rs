@@ -416,7 +416,7 @@ async fn surplus_client_gets_the_limit_as_the_reason_until_there_is_room() {
     let second = Client::connect_lazy([&served.address], options).unwrap();
     let refused = async {
         // On a busy machine, the reason can arrive after the deadline.
-        let names_limit = |why: &str| why.contains("has 1 client connections");
+        let names_limit = |why: &str| why.contains("client connections: this node allows 1");
         while !matches!(second.commit(puts([1]), None).await, Err(Error::Unavailable(why)) if names_limit(&why)) {}
     };
     tokio::time::timeout(Duration::from_secs(20), refused).await.unwrap();

@@ -166,7 +166,7 @@ async fn watches_beyond_the_limit_fail_alone_with_one_error() {
     client.began(&[1, 2]).await;
     client.send(&[], vec![watch(3, "", None), watch(4, "", None)]).await;
     let (numbers, error) = client.next().await;
-    assert!(matches!(&error, Err(Error::Unavailable(why)) if why.contains("2 watches")), "{error:?}");
+    assert!(matches!(&error, Err(Error::Unavailable(why)) if why.contains("watches: this node allows 2")), "{error:?}");
     assert_eq!(numbers, [3, 4]);
     level.put("a", "").await.unwrap();
     assert_eq!(client.next().await, (vec![1], Ok(vec!["a".into()])));
@@ -217,7 +217,7 @@ async fn keys_of_watched_ranges_are_limited() {
     }
     client.send(&[], vec![watch(3, &long, None)]).await;
     let (numbers, error) = client.next().await;
-    assert!(matches!(&error, Err(Error::Unavailable(why)) if why.contains("no room")), "{error:?}");
+    assert!(matches!(&error, Err(Error::Unavailable(why)) if why.contains("key ranges")), "{error:?}");
     assert_eq!(numbers, [3]);
 }
 
