@@ -1,4 +1,4 @@
-//! The key-value store on the replica of this process.
+//! The key-value store served by the embedded node.
 
 use std::{
     fmt,
@@ -40,7 +40,7 @@ const ORDER_FORMAT: u32 = 4;
 /// Number of answers of the maximum size that may wait in a pipeline.
 const ANSWERS_MAX: usize = 8;
 
-/// The key-value store on the replica of this process. Writes and linearizable reads work on every node, not only on the leader.
+/// The key-value store served by an embedded node. Writes and linearizable reads work on followers as well as on the leader.
 #[derive(Clone)]
 pub struct LocalKv {
     pub(crate) node: Node,
@@ -62,7 +62,7 @@ pub struct LocalKv {
 type Response = std::result::Result<Reply, RequestError>;
 
 impl LocalKv {
-    /// Creates the store on `node`, whose state machine must be a [`LevelMachine`](coracle_level::LevelMachine). Must be called within a tokio runtime.
+    /// Creates a store on `node`, whose state machine must be a [`LevelMachine`](coracle_level::LevelMachine). Must be called within a tokio runtime.
     pub fn new(node: Node, limits: Limits, session_limits: SessionLimits) -> LocalKv {
         let pinned = Arc::new(PinnedRevisions::new(node.clone()));
         let has_updates = Arc::default();
@@ -71,19 +71,19 @@ impl LocalKv {
         LocalKv { node, awaited_since, limits, session_limits, pinned, changes, backups, has_updates, users, user }
     }
 
-    /// Adds watches. `changes` comes from the node's state machine: [`LevelMachine::changes`](coracle_level::LevelMachine::changes).
+    /// Enables watches. Get `changes` from the node's state machine with [`LevelMachine::changes`](coracle_level::LevelMachine::changes).
     #[must_use]
     pub fn with_changes(self, changes: ChangeFeed) -> LocalKv {
         LocalKv { changes: Some(changes), ..self }
     }
 
-    /// Adds backups. `backups` comes from the node's state machine: [`LevelMachine::backups`](coracle_level::LevelMachine::backups).
+    /// Enables backups. Get `backups` from the node's state machine with [`LevelMachine::backups`](coracle_level::LevelMachine::backups).
     #[must_use]
     pub fn with_backups(self, backups: BackupFeed) -> LocalKv {
         LocalKv { backups: Some(backups), ..self }
     }
 
-    /// Adds users. `users` comes from the node's state machine: [`LevelMachine::users`](coracle_level::LevelMachine::users).
+    /// Enables user management. Get `users` from the node's state machine with [`LevelMachine::users`](coracle_level::LevelMachine::users).
     #[must_use]
     pub fn with_users(self, users: UserFeed) -> LocalKv {
         LocalKv { users: Some(users), ..self }
@@ -234,7 +234,7 @@ impl LocalKv {
                 Error::LimitExceeded { limit: "command_bytes_max".to_owned(), max: max as u64, got: got as u64 }
             }
             _ => Error::Unknown(
-                "the leader changed, the node stopped, or the command timeout passed before the write was acknowledged"
+                "the write was not acknowledged: the leader changed, the node stopped or the command timed out"
                     .to_owned(),
             ),
         })
@@ -256,9 +256,10 @@ impl LocalKv {
             RejectReason::NoSpace => {
                 Error::NoSpace(self.node.no_space().unwrap_or_else(|| "no space in the log".to_owned()))
             }
-            RejectReason::NoQuorum => Error::Unavailable("no majority of the nodes answered in time".to_owned()),
+            RejectReason::NoQuorum => Error::Unavailable("timed out waiting for a quorum".to_owned()),
             RejectReason::Stopped => Error::Closed,
-            other => Error::Unavailable(format!("the node rejected the request: {other:?}")),
+            RejectReason::ChangeInProgress => Error::Unavailable("a membership change is in progress".to_owned()),
+            _ => Error::Unavailable("the node rejected the request".to_owned()),
         }
     }
 }
@@ -288,7 +289,9 @@ impl Backend for LocalKv {
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         let Some(changes) = self.changes.clone() else {
-            return ended_watch(Error::Unsupported("the store was created without the changes of its node".to_owned()));
+            return ended_watch(Error::Unsupported(
+                "watches are disabled; enable them with LocalKv::with_changes".to_owned(),
+            ));
         };
         let node = self.node.clone();
         let begin = move || changes.watch_with_leader(spec, move || node.leadership().borrow().leader.is_some());
@@ -301,10 +304,11 @@ impl Backend for LocalKv {
     }
 
     async fn backup(&self) -> Result<Box<dyn SnapshotSource>> {
-        let unsupported = || Error::Unsupported("the store was created without the backups of its node".to_owned());
+        let unsupported =
+            || Error::Unsupported("backups are disabled; enable them with LocalKv::with_backups".to_owned());
         let request = self.backups.as_ref().ok_or_else(unsupported)?.request();
         self.answered(self.node.query(request.query.clone(), Consistency::Linearizable).await)?;
-        request.snapshot().ok_or_else(|| Error::Protocol("the state machine has taken no snapshot".to_owned()))
+        request.snapshot().ok_or_else(|| Error::Protocol("the state machine did not take the backup".to_owned()))
     }
 
     fn users(&self) -> Option<Arc<dyn Users>> {

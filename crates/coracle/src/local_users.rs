@@ -1,4 +1,4 @@
-//! The users of the key-value store on the replica of this process.
+//! User administration on the embedded node.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ impl Users for LocalKv {
         // A linearizable read waits until this node has applied a switch of the format that was committed before.
         self.get_many(ReadAt::Linearizable, Vec::new()).await?;
         while !self.users.as_ref().is_some_and(UserFeed::is_supported) {
-            let why = format!("the cluster switches to format {FORMAT}, which has users, once all members support it");
+            let why = format!("users require cluster format {FORMAT}; upgrade all members");
             let error = Error::Unsupported(why);
             if self.users.is_none() {
                 return Err(error);

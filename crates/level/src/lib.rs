@@ -1,9 +1,8 @@
-//! A level-style key-value store.
+//! An ordered key-value store with MVCC snapshots, transactions, leases and watches.
 //!
-//! [`Level`] is the type that most programs use: keys and values of any byte type, scans as streams, and safe retries.
-//! [`Kv`] is the object-safe interface below it. A local replica, a remote cluster and a map in memory ([`MemoryKv`]) implement it.
-//! [`LevelMachine`] is the replicated state machine, with sessions that make a repeated write take effect once.
-//! This crate contains neither Raft nor network code.
+//! Start with [`Level`]. It works the same way on an embedded replica, a remote cluster and [`MemoryKv`].
+//! It retries failed requests, and applies each write at most once.
+//! This crate contains no Raft or network code.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -27,88 +26,103 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! Most applications need only the types on this page, plus [`codec`] for typed keys and values.
 
-mod backend;
-mod backoff;
-mod call;
-mod changes;
-mod codec;
-mod command;
-mod compare;
+mod api;
 mod compat;
 mod db;
-mod deadlines;
-mod error;
-mod first;
-mod kv;
-mod limits;
-mod list;
-mod machine;
-#[cfg(all(test, feature = "json"))]
-mod manual;
-mod map_store;
-mod memory;
-mod pipeline;
-mod range;
-mod ranking;
-mod sublevel;
-mod update;
-mod user;
-mod watch;
+pub mod machine;
 
-pub use backoff::Backoff;
-pub use call::{Answer, Call};
-pub use changes::ChangeFeed;
-#[cfg(feature = "json")]
-pub use codec::Json;
-#[cfg(feature = "msgpack")]
-pub use codec::Msgpack;
-pub use codec::{Codec, Counter, Encode, EncodeRange, Key, KeyCodec, Prefix, PrefixCodec};
-pub use command::{
-    Command, CommandReply, MESSAGE_BYTES_MAX, Query, QueryReply, decode_administered, decode_answer, decode_command,
-    decode_found, decode_lookup, decode_query, decode_reply, decode_update, decode_updated, encode_answer,
-    encode_command, encode_command_of, encode_found, encode_lookup, encode_lookup_of, encode_ordered, encode_query,
-    encode_query_of, encode_reply, encode_update, encode_update_of, encode_updated, encode_user_command,
+pub use crate::compat::*;
+pub use crate::{
+    api::{
+        Change, Changes, Condition, Error, Expiry, KeyRange, LeaseId, Outcome, ReadAt, Result, Revision, Step,
+        StepResult, Transaction, Value, Versioned,
+    },
+    db::{
+        HandleOptions, Lease, Level, Scan, Snapshot, Sublevel, Watch, WriteBatch,
+        codec::{Key, Prefix},
+    },
+    machine::memory::MemoryKv,
 };
-pub use command::{encode_quota, may_grow};
-pub use compare::{
-    COMPARISON_FORMAT, ComparedReplica, Comparer, ComparerOptions, Comparison, ComparisonFeed, Pace, Standing,
-    StateHash, Verdict, encode_comparison_start,
-};
-pub use compat::*;
-pub use db::{
-    Clear, HandleOptions, Keys, Lease, Level, OrderedWriter, PendingWrite, Pinned, Projection, Scan, Sessions,
-    Snapshot, TransactionAttempt, Values, Watch, WatchEvent, WriteBatch, Written,
-};
-pub use deadlines::HoldDeadlines;
-pub use error::{Error, Result};
-pub use first::{Committed, Op, Txn};
-pub use kv::*;
-pub use limits::{Limits, SessionLimits};
-pub use list::{ListPositions, index_range};
-#[cfg(feature = "fuzzing")]
-#[doc(hidden)]
-pub use machine::fuzzing;
-pub use machine::{
-    BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupRequest, BackupSummary, LevelMachine,
-    LevelOptions, read_backup,
-};
-pub use machine::{DataSize, SizeFeed};
-pub use memory::MemoryKv;
-pub use pipeline::{KvPipeline, Pipeline};
-pub use range::KeyRange;
-pub use ranking::{Ranked, RankedScan, RankingKeys, Score};
-pub use sublevel::{Sublevel, SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, Typed};
-pub use update::*;
-pub use user::{User, UserChange, UserCommand, UserFeed, UserId, UserRole, UserTable, Users};
-pub use watch::{Change, ChangeStream, Changes, WatchSpec, ended_watch};
 
-/// The low-level store interface.
-pub mod store {
-    pub use crate::{Answer, Call, Kv, Pipeline, backend::Backend};
+/// Users, roles and permission checks.
+pub mod auth {
+    pub use crate::api::{User, UserChange, UserCommand, UserId, UserRole, UserTable, Users};
 }
 
+/// Key and value encodings for a typed [`Sublevel`].
+pub mod codec {
+    #[cfg(feature = "json")]
+    pub use crate::db::codec::Json;
+    #[cfg(feature = "msgpack")]
+    pub use crate::db::codec::Msgpack;
+    pub use crate::db::codec::{Codec, Counter, Encode, EncodeRange, KeyCodec, PrefixCodec};
+}
+
+/// Key layouts for lists and rankings (sorted sets), as used by [`Step::Push`] and [`Step::Rank`].
+pub mod collections {
+    pub use crate::api::{ListPositions, Ranked, RankingKeys, Score};
+}
+
+/// Supporting types that [`Level`] and [`Sublevel`] methods take or return.
+pub mod handle {
+    pub use crate::{
+        api::{Committed, LeaseStatus},
+        db::{
+            Clear, Keys, PendingWrite, Pinned, Projection, Sessions, SublevelChange, SublevelChanges, SublevelPath,
+            SublevelWatch, TransactionAttempt, Typed, Values, WatchEvent, Written,
+        },
+    };
+}
+
+/// The low-level interface under [`Level`], without retries.
+///
+/// Use [`Kv`](store::Kv) to call a store directly, and implement [`Backend`](store::Backend) to write or wrap one.
+pub mod store {
+    pub use crate::{
+        api::{
+            Answer, Call, ChangeStream, IdempotencyKey, Kv, KvPipeline, Limits, Pipeline, ReadRequest, ReadResponse,
+            ScanPage, ScanSpec, SessionId, SessionLimits, WatchSpec, WriteRequest, WriteResponse, backend::Backend,
+            ended_watch,
+        },
+        db::OrderedWriter,
+    };
+}
+
+/// Log and query encodings, for other Coracle crates.
 #[doc(hidden)]
 pub mod wire {
-    pub use crate::command::{Decode, EncodedCall, encode_call};
+    pub use crate::{
+        api::{Op, Txn},
+        machine::{
+            command::{
+                Command, CommandReply, Decode, EncodedCall, MESSAGE_BYTES_MAX, Query, QueryReply, decode_administered,
+                decode_answer, decode_command, decode_found, decode_lookup, decode_query, decode_reply, decode_update,
+                decode_updated, encode_answer, encode_call, encode_command, encode_command_of, encode_found,
+                encode_lookup, encode_lookup_of, encode_ordered, encode_query, encode_query_of, encode_quota,
+                encode_reply, encode_update, encode_update_of, encode_updated, encode_user_command, may_grow,
+            },
+            comparison::encode_comparison_start,
+        },
+    };
 }
+
+/// Helpers for other Coracle crates.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::{
+        api::{Backoff, RankedScan, index_range},
+        machine::{
+            backup::BackupRequest,
+            comparison::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace},
+            deadlines::HoldDeadlines,
+            size::SizeFeed,
+        },
+    };
+}
+
+#[cfg(all(doctest, feature = "json"))]
+#[doc = include_str!("../../../docs/guides/key-value.md")]
+struct Guide;

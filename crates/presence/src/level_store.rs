@@ -362,7 +362,7 @@ async fn transact(
         StepResult::Value(value) => value.map(|value| String::from_utf8_lossy(&value.value).into_owned()),
         _ => None,
     };
-    Ok((outcome.held, outcome.results.into_iter().map(text).collect()))
+    Ok((outcome.succeeded(), outcome.results.into_iter().map(text).collect()))
 }
 
 /// Returns the time until a lease ends, or `None` if it has ended.

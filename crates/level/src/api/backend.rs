@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_storage::SnapshotSource;
 
-use crate::{
+use crate::api::{
     Answer, Call, ChangeStream, Committed, Error, IdempotencyKey, Kv, Pipeline, ReadAt, ReadRequest, ReadResponse,
     Result, Revision, ScanPage, ScanSpec, SessionId, Txn, Users, Value, Versioned, WatchSpec, WriteRequest,
     WriteResponse, ended_watch,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{
+use crate::api::{
     Committed, Error, IdempotencyKey, LeaseId, LeaseStatus, Outcome, ReadAt, ReadRequest, ReadResponse, Result,
     Revision, ScanPage, ScanSpec, SessionId, Step, Transaction, Txn, Value, Versioned, WriteRequest, WriteResponse,
 };
@@ -208,7 +208,7 @@ payloads!(WriteResponse, Error::Unknown {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::StepResult;
+    use crate::api::StepResult;
 
     #[test]
     fn only_plain_steps_use_the_compact_encoding() {

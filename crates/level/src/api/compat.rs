@@ -1,13 +1,14 @@
 //! The compact form of an unconditional write, which version 0.1.0 used as its transaction type.
 //!
 //! It remains the log and wire encoding of plain writes. New code builds [`Step`]s, and [`Call::write`] converts them.
+//! Methods are deprecated only for rustdoc, so that programs that deny warnings keep compiling.
 //!
 //! [`Call::write`]: crate::store::Call::write
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{Expiry, Outcome, Revision, Step, StepResult, Transaction};
+use crate::api::{Expiry, Limits, Outcome, Result, Revision, Step, StepResult, Transaction, User};
 
 /// One operation in a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +67,27 @@ impl Txn {
             _ => panic!("a `Txn` cannot hold an expiry or a range delete; use a `Transaction`"),
         });
         Txn { ops: ops.collect() }
+    }
+}
+
+impl Limits {
+    #[doc(hidden)]
+    #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `check_call`"))]
+    pub fn check(&self, txn: &Txn) -> Result<()> {
+        self.check_lengths(txn.ops.iter().map(|op| match op {
+            Op::Put { key, value } => (key.len(), value.len()),
+            Op::Delete { key } | Op::Increment { key, .. } => (key.len(), 0),
+        }))
+    }
+}
+
+impl User {
+    #[doc(hidden)]
+    #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `check_call`"))]
+    pub fn check_txn(&self, txn: &Txn) -> Result<()> {
+        txn.ops.iter().try_for_each(|op| match op {
+            Op::Put { key, .. } | Op::Delete { key } | Op::Increment { key, .. } => self.check_key(key, true),
+        })
     }
 }
 

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use coracle_storage::SnapshotSource;
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use crate::api::{
     Answer, Call, ChangeStream, Committed, Error, Pipeline, ReadRequest, ReadResponse, Result, Txn, Users, WatchSpec,
-    WriteRequest, WriteResponse, watch::ended_watch,
+    WriteRequest, WriteResponse, ended_watch,
 };
 
-/// Version of the store's state: the log index of the entry that wrote it. Revisions rise with every transaction, with gaps.
+/// A version of the store: the index of the log entry that produced it. Revisions increase with every write, but are not contiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(pub u64);
@@ -23,7 +23,7 @@ impl fmt::Display for Revision {
     }
 }
 
-/// ID of a client's session, in which repeated writes take effect once: the log index of the entry that registered it.
+/// Identifies a client session, which deduplicates retried writes. The ID is the index of the log entry that opened the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SessionId(pub u64);
@@ -34,88 +34,99 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// Consistency of a read.
+/// Read consistency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ReadAt {
-    /// Sees every write that was acknowledged before the read began, on any node.
+    /// Sees every write that any node acknowledged before the read started.
     #[default]
     Linearizable,
-    /// Like `Linearizable`, but a leader that holds a lease answers without asking its peers.
+    /// Like `Linearizable`, but a leader that holds a leader lease responds without contacting its followers.
     ///
-    /// The read is linearizable only while clocks drift no further than the nodes are configured for, and no machine is suspended.
-    /// Without a lease, and on nodes that do not allow lease reads, `Lease` is the same as `Linearizable`.
+    /// This is linearizable only while clock drift stays within the configured bound and no machine is suspended.
+    /// Falls back to `Linearizable` if the leader has no lease or lease reads are disabled.
     Lease,
-    /// Sees every write that was acknowledged at least this long before the read began.
-    /// A node that cannot guarantee the bound asks the leader. Without a leader, the read fails.
+    /// Bounded staleness: sees every write acknowledged at least this long before the read started.
+    /// A node that cannot guarantee the bound asks the leader, and fails if there is none.
     Bounded(Duration),
-    /// Sees the state of the node that answers, which may be old.
+    /// Reads the serving node's local state, which may be stale.
     Stale,
-    /// Sees the state at a revision that [`Kv::snapshot`] or [`WriteRequest::Pin`] returned. A node that has not applied the revision yet catches up first.
+    /// Reads at a revision returned by [`Kv::snapshot`] or [`WriteRequest::Pin`]. A lagging node catches up first.
     Revision(Revision),
 }
 
-/// Result of a read, with the revision that it shows.
+impl ReadAt {
+    /// Returns the pinned revision to read at, or `None` for the latest.
+    pub fn revision(self) -> Option<Revision> {
+        match self {
+            ReadAt::Revision(revision) => Some(revision),
+            ReadAt::Linearizable | ReadAt::Lease | ReadAt::Bounded(_) | ReadAt::Stale => None,
+        }
+    }
+}
+
+/// A read result and the revision it was read at.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versioned<T> {
     /// The result.
     pub value: T,
-    /// Revision of the state that was read.
+    /// The store's revision at the time of the read.
     pub revision: Revision,
 }
 
-/// Value of a key, with its revisions.
+/// A stored value with its MVCC metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Value {
-    /// The bytes.
+    /// The value's bytes.
     pub value: Bytes,
-    /// Revision that created the key.
+    /// The revision that created the key.
     pub created: Revision,
-    /// Revision that last wrote the key.
+    /// The revision that last modified the key.
     pub modified: Revision,
-    /// Number of writes to the key since it was created: 1 after the first.
+    /// Number of writes since the key was created, starting at 1.
     pub version: u64,
 }
 
-/// Range, order and size of one page of a scan.
+/// The range, direction and size of one scan page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanSpec {
     /// Lower bound.
     pub from: Bound<Bytes>,
     /// Upper bound.
     pub to: Bound<Bytes>,
-    /// Whether to visit the keys in descending order, from the upper bound.
+    /// Whether to scan in descending order, starting at the upper bound.
     pub reverse: bool,
-    /// Maximum number of keys in the page. The server has a limit of its own, too.
+    /// Maximum number of keys in the page. The server's own limit also applies.
     pub limit: u32,
-    /// Whether to return the values.
+    /// Whether to return values as well as keys.
     pub values: bool,
 }
 
 /// One page of a scan.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ScanPage {
-    /// Keys and values in the order of the scan. The values are empty if the scan did not ask for them.
+    /// Key-value pairs in scan order. Values are empty unless the scan requested them.
     pub entries: Vec<(Bytes, Bytes)>,
-    /// Whether more entries may follow. The next page begins after the last key of this one.
+    /// Whether more entries may follow. Request the next page starting after this page's last key.
     pub more: bool,
 }
 
-/// Idempotency key of a transaction: however often it is committed with the same key, it takes effect once.
+/// Identifies a write, so that it is applied once no matter how often it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
     /// The session, from [`Kv::open_session`].
     pub session: SessionId,
-    /// Sequence number of the transaction in its session, from 1. Each number belongs to one transaction.
+    /// The write's sequence number in its session, starting at 1. Never reuse a number for a different write.
     pub sequence: u64,
-    /// Sequence number up to which the client has received all results, and will not repeat a transaction.
-    /// Replicas delete the results up to the floor, so the floor must be below `sequence`.
+    /// The client has received all responses up to this sequence number, and will not retry those writes.
+    /// Replicas discard the cached responses up to the floor, so it must be less than `sequence`.
     pub floor: u64,
 }
 
-/// Object-safe interface of an ordered key-value store of bytes. [`Level`](crate::Level) makes it convenient.
+/// An ordered key-value store, as a trait object. Most applications use it through [`Level`](crate::Level).
 ///
-/// Implementations need not retry failed calls. [`Error`](crate::Error) shows whether a retry is safe.
+/// Failed calls are not necessarily retried; [`Error`] tells whether a retry is safe.
+/// To write a new store, implement [`Backend`](crate::store::Backend), which provides this trait.
 #[async_trait]
 pub trait Kv: Send + Sync {
     /// Executes any call. The typed methods below are shorthands for it.
@@ -136,63 +147,65 @@ pub trait Kv: Send + Sync {
         }
     }
 
-    /// Returns the values of keys in the order of `keys`, all at one revision.
+    /// Reads several keys at one revision. Results are in the same order as `keys`.
     async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>>;
 
-    /// Returns whether each key exists, in the order of `keys`, all at one revision.
+    /// Checks whether several keys exist at one revision. Results are in the same order as `keys`.
     async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>>;
 
     /// Returns one page of a scan.
     async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>>;
 
-    /// Commits a transaction. With `once`, a repeated transaction returns the result of the first attempt.
+    /// Applies an unconditional write. With `once`, a retry returns the first attempt's result.
+    #[doc(hidden)]
+    #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `call` with `Call::write`"))]
     async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed>;
 
-    /// Takes a snapshot: pins the newest revision, and returns the revision for reads with [`ReadAt::Revision`].
-    /// The pin expires `hold` after the last read at the revision.
+    /// Takes a snapshot of the latest revision, for reads with [`ReadAt::Revision`].
+    /// The snapshot expires once it has been idle for `hold`.
     async fn snapshot(&self, hold: Duration) -> Result<Revision>;
 
-    /// Releases a revision that [`Kv::snapshot`] returned. Each snapshot is released once.
-    /// Only an admin can release the snapshot of another user.
+    /// Releases a snapshot taken with [`Kv::snapshot`]. Release each snapshot only once.
+    /// Only an admin can release another user's snapshot.
     async fn release(&self, revision: Revision) -> Result<()>;
 
-    /// Opens a session, for transactions with a [`IdempotencyKey`] key.
+    /// Opens a session, for writes with an [`IdempotencyKey`].
     async fn open_session(&self) -> Result<SessionId>;
 
     /// Closes a session.
     async fn close_session(&self, session: SessionId) -> Result<()>;
 
-    /// Returns a pipeline, which keeps many calls in flight from one task at a lower cost than a future for each.
-    /// Returns `None` if the store has none.
+    /// Returns a pipeline, which keeps many calls in flight more cheaply than one future per call.
+    /// Returns `None` if the store does not support pipelining.
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
         None
     }
 
-    /// Executes a conditional transaction, or changes a lease or a pin. With `once`, a repeated update returns the result of the first attempt.
+    /// Executes a transaction, or changes a lease or a pin. With `once`, a retry returns the first attempt's result.
     async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
         let _ = (update, once);
         Err(Error::not_implemented("transactions"))
     }
 
-    /// Returns facts about keys and leases, or opens a scan.
+    /// Reads key or lease metadata, or opens a scan.
     async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
         let _ = (at, lookup);
         Err(Error::not_implemented("lookups"))
     }
 
-    /// Watches the changes of keys.
+    /// Watches a key range for changes.
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         let _ = spec;
         ended_watch(Error::not_implemented("watches"))
     }
 
-    /// Returns a snapshot of all data, with leases and users. [`read_backup`](crate::read_backup) reads its format.
-    /// The snapshot has every write that was acknowledged before the call. The store keeps old values until the result is dropped.
+    /// Returns a backup of all keys, leases and users, in the format that [`read_backup`](crate::machine::read_backup) reads.
+    /// It includes every write acknowledged before the call. The store retains old versions until the result is dropped.
     async fn backup(&self) -> Result<Box<dyn SnapshotSource>> {
         Err(Error::not_implemented("backups"))
     }
 
-    /// Returns the users of the store. Returns `None` if the store has none, or is a remote one.
+    /// Returns the store's users, or `None` if the store is remote or does not support users.
     fn users(&self) -> Option<Arc<dyn Users>> {
         None
     }

@@ -1,40 +1,42 @@
 //! Limits of keys, values, transactions, pages and the session table.
 
-use std::time::Duration;
+use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Call, Error, Expiry, Op, Result, Transaction, Txn, WriteRequest,
-    command::{expiries, fields},
-};
+use crate::api::{Call, Condition, Error, Expiry, KeyRange, Result, Step, Transaction, WriteRequest};
 
 /// Longest time to live of a key or a lease: ten years.
 const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Longest time until a replicated pin ends, unless it is renewed: a day. The history of a pin takes space on every node.
 const PIN_MAX: Duration = Duration::from_secs(86_400);
+/// Maximum snapshot idle timeout.
+pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3600);
+/// Name of the limit on the number of responses that a session caches. Errors carry it over the wire.
+pub(crate) const SESSION_PENDING: &str = "session_pending_max";
+/// Name of the limit on the total size of those responses.
+pub(crate) const SESSION_PENDING_BYTES: &str = "session_pending_bytes_max";
 
-/// Limits of requests to a node. [`Error::LimitExceeded`] names the limit that a request exceeds.
+/// A node's request limits. A request that exceeds one fails with [`Error::LimitExceeded`].
 ///
-/// A node checks its limits before it replicates a transaction, so nodes may have different ones.
-/// When a replica applies a transaction, it checks only [`Limits::CEILING`], which is the same everywhere:
-/// the configuration of a node must not change the effect of a log entry.
+/// A node checks its limits before it replicates a write, so they may differ between nodes.
+/// Replicas enforce only [`Limits::CEILING`] when they apply the write, because a node's configuration must not change what a log entry does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum length of a key. Default 4 KiB.
+    /// Maximum key size. Default: 4 KiB.
     pub key_bytes_max: usize,
-    /// Maximum length of a value. Default 1 MiB.
+    /// Maximum value size. Default: 1 MiB.
     pub value_bytes_max: usize,
-    /// Maximum size of all keys and values in a transaction. Default 4 MiB.
+    /// Maximum total size of the keys and values in a transaction. Default: 4 MiB.
     pub batch_bytes_max: usize,
-    /// Maximum number of operations in a transaction, and of keys in a read. Default 10,000.
+    /// Maximum number of operations per transaction, and of keys per read. Default: 10,000.
     pub batch_ops_max: usize,
-    /// Maximum size of all keys and values in a page of a scan. A larger entry gets a page of its own. Default 1 MiB.
+    /// Maximum total size of the keys and values in a scan page. A larger entry gets its own page. Default: 1 MiB.
     pub page_bytes_max: usize,
-    /// Maximum number of entries in a page of a scan. Default 10,000.
+    /// Maximum number of entries per scan page. Default: 10,000.
     pub page_entries_max: usize,
-    /// Maximum size of all values that one read returns. Default 4 MiB.
+    /// Maximum total size of the values returned by one read. Default: 4 MiB.
     pub answer_bytes_max: usize,
 }
 
@@ -53,7 +55,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// Highest values that can be configured. Every replica enforces them when it applies a transaction.
+    /// The highest configurable values. Every replica enforces them when it applies a write.
     pub const CEILING: Limits = Limits {
         key_bytes_max: 64 << 10,
         value_bytes_max: 8 << 20,
@@ -64,7 +66,7 @@ impl Limits {
         answer_bytes_max: 8 << 20,
     };
 
-    /// Returns these limits, each reduced to [`Limits::CEILING`] if it is higher.
+    /// Returns these limits, capped at [`Limits::CEILING`].
     pub fn clamped(&self) -> Limits {
         let ceiling = Limits::CEILING;
         Limits {
@@ -92,21 +94,10 @@ impl Limits {
         }
     }
 
-    /// Checks a transaction. Call this before replicating it.
+    /// Checks a write request, before it is replicated.
     ///
     /// # Errors
-    /// [`Error::LimitExceeded`] with the name of the exceeded limit.
-    pub fn check(&self, txn: &Txn) -> Result<()> {
-        self.check_lengths(txn.ops.iter().map(|op| match op {
-            Op::Put { key, value } => (key.len(), value.len()),
-            Op::Delete { key } | Op::Increment { key, .. } => (key.len(), 0),
-        }))
-    }
-
-    /// Checks an update. Call this before replicating it.
-    ///
-    /// # Errors
-    /// [`Error::LimitExceeded`] with the name of the exceeded limit.
+    /// [`Error::LimitExceeded`], naming the limit.
     pub fn check_update(&self, update: &WriteRequest) -> Result<()> {
         match update {
             WriteRequest::Transaction(transaction) => self.check_transaction(transaction),
@@ -143,10 +134,10 @@ impl Limits {
         within("batch_bytes_max", self.batch_bytes_max, bytes)
     }
 
-    /// Checks the keys of a read.
+    /// Checks the keys in a read.
     ///
     /// # Errors
-    /// [`Error::LimitExceeded`] with the name of the exceeded limit.
+    /// [`Error::LimitExceeded`], naming the limit.
     pub fn check_keys(&self, keys: &[Bytes]) -> Result<()> {
         self.check_key_lengths(keys.iter().map(Bytes::len))
     }
@@ -159,14 +150,14 @@ impl Limits {
     }
 }
 
-/// Limits of the session table.
+/// Session table limits.
 ///
-/// The command that opens a session carries these limits, so that replicas with different configurations agree.
+/// They are replicated in the command that opens a session, so differently configured replicas still agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionLimits {
-    /// Maximum number of sessions, per user if there are users. At the limit, opening one closes the user's least recently used one, in the order of the log. Default 10,000.
+    /// Maximum number of sessions, per user if authentication is enabled. Opening one more evicts the user's least recently used session, by log order. Default: 10,000.
     pub sessions_max: u32,
-    /// Maximum number of results that a session keeps for repeated writes: those above the client's [`floor`](crate::IdempotencyKey::floor). Default 1,024.
+    /// Maximum number of responses above the client's [`floor`](crate::store::IdempotencyKey::floor) that a session caches for retries. Default: 1,024.
     pub session_pending_max: u32,
 }
 
@@ -177,16 +168,59 @@ impl Default for SessionLimits {
 }
 
 impl SessionLimits {
-    /// Highest values that a replica accepts.
+    /// The highest values that a replica accepts.
     pub const CEILING: SessionLimits = SessionLimits { sessions_max: 100_000, session_pending_max: 10_000 };
 
-    /// Returns these limits, each from 1 to [`SessionLimits::CEILING`].
+    /// Returns these limits, clamped between 1 and [`SessionLimits::CEILING`].
     pub fn clamped(self) -> SessionLimits {
         SessionLimits {
             sessions_max: self.sessions_max.clamp(1, SessionLimits::CEILING.sessions_max),
             session_pending_max: self.session_pending_max.clamp(1, SessionLimits::CEILING.session_pending_max),
         }
     }
+}
+
+/// Returns the lengths of the keys and values of each condition and step. A range has two keys.
+pub(crate) fn fields(transaction: &Transaction) -> impl Iterator<Item = [(usize, usize); 3]> {
+    let one = |key: &Bytes, value: &Bytes| [(key.len(), value.len()), (0, 0), (0, 0)];
+    let conditions = transaction.conditions.iter().map(move |condition| match condition {
+        Condition::Exists(key) | Condition::Absent(key) | Condition::RevisionIs(key, _) => one(key, &Bytes::new()),
+        Condition::ValueIs(key, value) => one(key, value),
+        Condition::Unchanged(range, _) => range_fields(range),
+    });
+    let steps = transaction.then.iter().chain(&transaction.otherwise).map(move |step| match step {
+        Step::Get(key) | Step::Delete(key) | Step::Increment(key, _) | Step::Expire { key, .. } => {
+            one(key, &Bytes::new())
+        }
+        Step::Put { key, value, .. } => one(key, value),
+        Step::Clear { range, .. } => range_fields(range),
+        Step::Create { key, value, elements } | Step::DeleteEmpty { key, value, elements } => {
+            let [_, from, to] = range_fields(elements);
+            [(key.len(), value.len()), from, to]
+        }
+        // The keys of elements and members have further bytes after those of the collection.
+        Step::Push { list, value, .. } => [(list.len() + 8, value.len()), (0, 0), (0, 0)],
+        Step::Rank { ranking, name, .. } => [(ranking.len() + name.len() + 9, 8), (0, 0), (0, 0)],
+        Step::Trim { list: prefix, .. } | Step::Unrank { ranking: prefix, .. } => one(prefix, &Bytes::new()),
+    });
+    conditions.chain(steps)
+}
+
+fn range_fields(range: &KeyRange) -> [(usize, usize); 3] {
+    let field = |bound: &Bound<Bytes>| match bound {
+        Bound::Included(key) | Bound::Excluded(key) => (key.len(), 0),
+        Bound::Unbounded => (0, 0),
+    };
+    [(0, 0), field(&range.from), field(&range.to)]
+}
+
+/// Returns the expiry of each key that a transaction may write.
+pub(crate) fn expiries(transaction: &Transaction) -> impl Iterator<Item = Expiry> {
+    let steps = transaction.then.iter().chain(&transaction.otherwise);
+    steps.filter_map(|step| match step {
+        Step::Put { expiry, .. } | Step::Expire { expiry, .. } => Some(*expiry),
+        _ => None,
+    })
 }
 
 /// Returns [`Error::LimitExceeded`] if `got` is greater than `max`.
@@ -209,6 +243,7 @@ fn check_duration(name: &str, duration: Duration, max: Duration) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{Op, Txn};
 
     fn put(key: usize, value: usize) -> Op {
         Op::Put { key: vec![b'k'; key].into(), value: vec![b'v'; value].into() }

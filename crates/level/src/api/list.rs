@@ -4,19 +4,19 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::KeyRange;
+use crate::api::KeyRange;
 
 /// Largest distance of a position from the middle. No list reaches it.
 const POSITION_MAX: i64 = 1 << 62;
 
-/// Positions of the elements of a list, which [`Step::Push`](crate::Step::Push) and [`Step::Trim`](crate::Step::Trim) change.
+/// The element positions of a list, as maintained by [`Step::Push`](crate::Step::Push) and [`Step::Trim`](crate::Step::Trim).
 ///
 /// | Key | Value |
 /// |---|---|
 /// | The list | First position, and the position after the last element |
 /// | The list, position | Element |
 ///
-/// A position has 8 bytes, which sort like the numbers. A new list begins in the middle, so that it can grow at both ends.
+/// A position is encoded as 8 bytes that sort numerically. A new list starts in the middle, so it can grow at both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct ListPositions {
     first: i64,
@@ -24,7 +24,7 @@ pub struct ListPositions {
 }
 
 impl ListPositions {
-    /// Decodes the value of a list's key. Any other value stands for an empty list.
+    /// Decodes the value stored at the list key. Any other value decodes as an empty list.
     pub fn decode(value: &[u8]) -> ListPositions {
         let (Some(first), Some(end), 16) = (value.first_chunk(), value.last_chunk(), value.len()) else {
             return ListPositions::default();
@@ -34,7 +34,7 @@ impl ListPositions {
         if is_valid { ListPositions { first, end } } else { ListPositions::default() }
     }
 
-    /// Returns the value of the list's key. The key of an empty list is absent.
+    /// Encodes the value to store at the list key. An empty list has no key.
     pub fn encode(self) -> Bytes {
         [encode_position(self.first), encode_position(self.end)].concat().into()
     }
@@ -44,27 +44,27 @@ impl ListPositions {
         self.end - self.first
     }
 
-    /// Returns whether there are no elements.
+    /// Returns `true` if the list is empty.
     pub fn is_empty(self) -> bool {
         self.first == self.end
     }
 
-    /// Returns the positions in their order.
+    /// Returns the positions in order.
     pub fn range(self) -> Range<i64> {
         self.first..self.end
     }
 
-    /// Returns the key of an element.
+    /// Returns an element's key.
     pub fn key(list: &[u8], position: i64) -> Bytes {
         [list, &encode_position(position)].concat().into()
     }
 
-    /// Returns the range of the keys of all elements.
+    /// Returns the key range that covers all elements.
     pub fn keys(self, list: &[u8]) -> KeyRange {
         KeyRange::new(ListPositions::key(list, self.first)..ListPositions::key(list, self.end))
     }
 
-    /// Adds an element to an end of the list. Returns its position.
+    /// Extends the list at the front or back, and returns the new position.
     pub fn push(&mut self, front: bool) -> i64 {
         if front {
             self.first -= 1;
@@ -74,13 +74,13 @@ impl ListPositions {
         self.end - 1
     }
 
-    /// Returns the part from one index to another, as [`index_range`] counts them.
+    /// Returns the positions from index `first` to `last` inclusive. Index 0 is the first element, and -1 the last.
     pub fn slice(self, first: i64, last: i64) -> ListPositions {
         let Range { start, end } = index_range(self.len(), first, last);
         ListPositions { first: self.first + start, end: self.first + end }
     }
 
-    /// Returns the positions before and after a part.
+    /// Returns the positions before and after `part`.
     pub fn outside(self, part: ListPositions) -> [ListPositions; 2] {
         [ListPositions { end: part.first, ..self }, ListPositions { first: part.end, ..self }]
     }

@@ -7,21 +7,21 @@ use std::{
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 
-use crate::{Answer, Call, Kv, Result};
+use crate::api::{Answer, Call, Kv, Result};
 
 /// Maximum number of answers that [`KvPipeline`] returns at once. Each of them may be large.
 const ANSWERS_MAX: usize = 16;
 
-/// Keeps many calls in flight from one task. [`Kv::pipeline`](crate::Kv::pipeline) returns one.
+/// Keeps many calls in flight from one task. Created by [`Kv::pipeline`].
 ///
-/// Calls are submitted in batches, and the task wakes once for many answers.
-/// Every call gets exactly one answer, and answers come in any order.
-/// Dropping the pipeline cancels all calls; the outcome of their commits stays unknown.
+/// Calls are submitted in batches, and one wake-up delivers many answers.
+/// Every call gets exactly one answer, in any order.
+/// Dropping the pipeline cancels its calls and leaves the outcome of their writes unknown.
 pub trait Pipeline: Send {
-    /// Adds a call to the next batch. The caller chooses `number`, which the answer carries.
+    /// Adds a call to the next batch. Its answer is tagged with `number`.
     fn push(&mut self, number: u64, call: Call);
 
-    /// Returns whether the pipeline accepts [`Call::After`]. A cluster does from format 4 on.
+    /// Returns `true` if the pipeline accepts [`Call::After`], which requires cluster format 4.
     fn supports_order(&self) -> bool {
         false
     }
@@ -29,18 +29,18 @@ pub trait Pipeline: Send {
     /// Submits the calls pushed so far. Poll for the answers afterwards.
     fn submit(&mut self);
 
-    /// Appends the numbered answers that have arrived to `answers`. Returns `Pending` if there are none.
+    /// Appends the answers received so far to `answers`, or returns `Pending` if there are none.
     fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()>;
 }
 
-/// Pipeline over any [`Kv`], with a future for each call. It is for stores without a [pipeline of their own](Kv::pipeline).
+/// A pipeline that runs one future per call, for stores without a [native pipeline](Kv::pipeline).
 pub struct KvPipeline {
     kv: Arc<dyn Kv>,
     calls: FuturesUnordered<BoxFuture<'static, (u64, Result<Answer>)>>,
 }
 
 impl KvPipeline {
-    /// Returns a pipeline without calls.
+    /// Creates an empty pipeline.
     pub fn new(kv: Arc<dyn Kv>) -> KvPipeline {
         KvPipeline { kv, calls: FuturesUnordered::new() }
     }
@@ -66,35 +66,5 @@ impl Pipeline for KvPipeline {
             answers.push(answer);
         }
         if answers.len() > before { Poll::Ready(()) } else { Poll::Pending }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::task::Waker;
-
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::{MemoryKv, ReadAt};
-
-    #[test]
-    fn each_call_gets_one_answer_and_few_come_at_once() {
-        let mut pipeline = KvPipeline::new(Arc::new(MemoryKv::new()));
-        for number in 0..20 {
-            pipeline.push(number, Call::ContainsMany { at: ReadAt::Linearizable, keys: vec![Bytes::from("k")] });
-        }
-        pipeline.submit();
-        let (mut answers, mut cx) = (Vec::new(), Context::from_waker(Waker::noop()));
-        for expected in [16, 20] {
-            assert!(pipeline.poll_answers(&mut cx, &mut answers).is_ready());
-            assert_eq!(answers.len(), expected);
-        }
-        assert!(pipeline.poll_answers(&mut cx, &mut answers).is_pending());
-        answers.sort_by_key(|(number, _)| *number);
-        assert!(answers.iter().map(|(number, _)| *number).eq(0..20));
-        assert!(
-            answers.iter().all(|(_, answer)| matches!(answer, Ok(Answer::Contained(read)) if read.value == [false]))
-        );
     }
 }

@@ -5,7 +5,7 @@ use std::ops::{Bound, RangeBounds};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// Range of keys in byte order.
+/// A range of keys, in lexicographic byte order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct KeyRange {
     /// Lower bound.
@@ -20,13 +20,13 @@ impl KeyRange {
         KeyRange { from: Bound::Unbounded, to: Bound::Unbounded }
     }
 
-    /// Returns the range of one key.
+    /// Returns the range that contains only `key`.
     pub fn key(key: impl AsRef<[u8]>) -> KeyRange {
         let key = Bytes::copy_from_slice(key.as_ref());
         KeyRange { from: Bound::Included(key.clone()), to: Bound::Included(key) }
     }
 
-    /// Returns the range of all keys that begin with `prefix`.
+    /// Returns the range of keys that start with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> KeyRange {
         let prefix = prefix.as_ref();
         let to = match prefix.iter().rposition(|byte| *byte < u8::MAX) {
@@ -40,7 +40,7 @@ impl KeyRange {
         KeyRange { from: Bound::Included(Bytes::copy_from_slice(prefix)), to }
     }
 
-    /// Returns the range with the bounds of `range`, such as `"a".."b"`.
+    /// Converts a standard range such as `"a".."b"`.
     pub fn new<K: AsRef<[u8]>>(range: impl RangeBounds<K>) -> KeyRange {
         let copy = |bound: Bound<&K>| bound.map(|key| Bytes::copy_from_slice(key.as_ref()));
         KeyRange { from: copy(range.start_bound()), to: copy(range.end_bound()) }
@@ -69,7 +69,7 @@ impl KeyRange {
         }
     }
 
-    /// Returns whether the range can contain no key.
+    /// Returns `true` if no key can fall in the range.
     pub fn is_empty(&self) -> bool {
         match (&self.from, &self.to) {
             (Bound::Included(from), Bound::Included(to)) => from > to,

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{KeyRange, index_range};
+use crate::api::{KeyRange, index_range};
 
 /// Letter before the names, whose keys have the scores as values.
 const MEMBER: &[u8] = b"m";
@@ -16,13 +16,13 @@ const SCORE_BYTES: usize = 8;
 /// Highest bit, which is the sign of a number.
 const SIGN: u64 = 1 << 63;
 
-/// Score of a member of a ranking: a number whose bytes sort like the numbers.
+/// A ranking member's score: an `f64` encoded so that its bytes sort numerically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Score([u8; SCORE_BYTES]);
 
 impl Score {
-    /// Returns the score with this number.
+    /// Creates a score.
     pub fn new(number: f64) -> Score {
         // The sum of -0 and 0 is 0, so zero has one score.
         let bits = (number + 0.0).to_bits();
@@ -30,30 +30,30 @@ impl Score {
         Score((if is_negative { !bits } else { bits | SIGN }).to_be_bytes())
     }
 
-    /// Returns the number.
+    /// Returns the score as a number.
     pub fn get(self) -> f64 {
         let bits = u64::from_be_bytes(self.0);
         let is_positive = bits & SIGN != 0;
         f64::from_bits(if is_positive { bits & !SIGN } else { !bits })
     }
 
-    /// Decodes the value of a member's key.
+    /// Decodes the value stored at a member key.
     pub fn decode(value: &[u8]) -> Option<Score> {
         value.try_into().ok().map(Score)
     }
 
-    /// Returns the value of a member's key.
+    /// Encodes the value to store at a member key.
     pub fn encode(self) -> Bytes {
         Bytes::copy_from_slice(&self.0)
     }
 }
 
-/// Members of a ranking that [`Step::Unrank`](crate::Step::Unrank) removes.
+/// Selects the members that [`Step::Unrank`](crate::Step::Unrank) removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ranked {
-    /// Members from the first to the second rank. The lowest score has rank 0, and the highest one rank -1.
+    /// An inclusive range of ranks. The lowest score has rank 0, and the highest has rank -1.
     Ranks(i64, i64),
-    /// Members whose scores are between two bounds.
+    /// A range of scores.
     Scores(Bound<Score>, Bound<Score>),
 }
 
@@ -70,7 +70,7 @@ pub struct RankedScan {
     pub take: usize,
 }
 
-/// Keys of the ranking with this prefix, which [`Step::Rank`](crate::Step::Rank) and [`Step::Unrank`](crate::Step::Unrank) change.
+/// The key layout of the ranking with this prefix, as maintained by [`Step::Rank`](crate::Step::Rank) and [`Step::Unrank`](crate::Step::Unrank).
 ///
 /// | Key | Value |
 /// |---|---|
@@ -81,17 +81,17 @@ pub struct RankedScan {
 pub struct RankingKeys<'a>(pub &'a [u8]);
 
 impl RankingKeys<'_> {
-    /// Returns the key with the score of a member.
+    /// Returns the key that stores a member's score.
     pub fn member(self, name: &[u8]) -> Bytes {
         [self.0, MEMBER, name].concat().into()
     }
 
-    /// Returns the key that has a member in the order of the scores.
+    /// Returns a member's key in the score index.
     pub fn entry(self, score: Score, name: &[u8]) -> Bytes {
         [self.0, ENTRY, &score.0, name].concat().into()
     }
 
-    /// Returns the name and the score in a key from [`RankingKeys::entry`].
+    /// Extracts the name and score from a [`RankingKeys::entry`] key.
     pub fn parse_entry(self, entry: &Bytes) -> Option<(Bytes, Score)> {
         let score_at = self.0.len() + ENTRY.len();
         let name_at = score_at + SCORE_BYTES;
@@ -99,7 +99,7 @@ impl RankingKeys<'_> {
         Some((entry.slice(name_at..), score))
     }
 
-    /// Returns the scan for some of `count` members. For ranks, it begins at the nearer end.
+    /// Plans the scan that visits `members` in a ranking of size `count`. A scan by rank starts at the nearer end.
     pub fn scan(self, members: Ranked, count: i64) -> RankedScan {
         let (first, last) = match members {
             Ranked::Ranks(first, last) => (first, last),
@@ -116,7 +116,7 @@ impl RankingKeys<'_> {
         RankedScan { range, reverse, skip, take: number(ranks.end - ranks.start) }
     }
 
-    /// Returns the range of the entries whose scores are between two bounds.
+    /// Returns the part of the score index between two bounds.
     pub fn entries(self, from: Bound<Score>, to: Bound<Score>) -> KeyRange {
         let all = KeyRange::prefix([self.0, ENTRY].concat());
         let of_score = |score: Score| KeyRange::prefix(self.entry(score, b""));

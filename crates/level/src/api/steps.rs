@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{Condition, Expiry, KeyRange, LeaseId, Revision, Step};
+use crate::api::{Condition, Expiry, KeyRange, LeaseId, Revision, Step};
 
 /// Copies bytes of any type.
 pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
@@ -15,59 +15,59 @@ pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
 }
 
 impl Condition {
-    /// Returns the condition that a key exists.
+    /// Holds if the key exists.
     pub fn exists(key: impl AsRef<[u8]>) -> Condition {
         Condition::Exists(copy(key))
     }
 
-    /// Returns the condition that a key does not exist.
+    /// Holds if the key does not exist.
     pub fn absent(key: impl AsRef<[u8]>) -> Condition {
         Condition::Absent(copy(key))
     }
 
-    /// Returns the condition that a key was last written at `revision`.
+    /// Holds if the key was last modified at `revision`.
     pub fn revision_is(key: impl AsRef<[u8]>, revision: Revision) -> Condition {
         Condition::RevisionIs(copy(key), revision)
     }
 
-    /// Returns the condition that a key has this value.
+    /// Holds if the key's value equals `value`.
     pub fn value_is(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Condition {
         Condition::ValueIs(copy(key), copy(value))
     }
 
-    /// Returns the condition that no key in `range` was written or deleted after `revision`.
+    /// Holds if no key in `range` was written or deleted after `revision`.
     pub fn unchanged(range: impl Into<KeyRange>, revision: Revision) -> Condition {
         Condition::Unchanged(range.into(), revision)
     }
 }
 
 impl Step {
-    /// Returns the step that reads a key.
+    /// Reads a key.
     pub fn get(key: impl AsRef<[u8]>) -> Step {
         Step::Get(copy(key))
     }
 
-    /// Returns the step that sets a key.
+    /// Sets a key.
     pub fn put(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Step {
         Step::put_with(key, value, Expiry::Never)
     }
 
-    /// Returns the step that sets a key which expires: after a [`Duration`], or with a [`Lease`](crate::Lease).
+    /// Sets a key with a TTL (a [`Duration`]) or a [`Lease`](crate::Lease).
     pub fn put_with(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, expiry: impl Into<Expiry>) -> Step {
         Step::Put { key: copy(key), value: copy(value), expiry: expiry.into() }
     }
 
-    /// Returns the step that removes a key.
+    /// Deletes a key.
     pub fn del(key: impl AsRef<[u8]>) -> Step {
         Step::Delete(copy(key))
     }
 
-    /// Returns the step that adds to a 64-bit decimal integer.
+    /// Adds to a 64-bit decimal integer.
     pub fn increment(key: impl AsRef<[u8]>, by: i64) -> Step {
         Step::Increment(copy(key), by)
     }
 
-    /// Returns the step that removes all keys in `range`.
+    /// Deletes all keys in `range`.
     pub fn clear(range: impl Into<KeyRange>) -> Step {
         Step::Clear { range: range.into(), limit: None, reverse: false }
     }
@@ -100,7 +100,7 @@ impl From<LeaseId> for Expiry {
     }
 }
 
-/// A range of keys is also a range in the sense of the standard library, for [`Level::scan`](crate::Level::scan).
+/// Allows passing a `KeyRange` to [`Level::scan`](crate::Level::scan).
 impl RangeBounds<Bytes> for KeyRange {
     fn start_bound(&self) -> Bound<&Bytes> {
         self.from.as_ref()

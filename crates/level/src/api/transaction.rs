@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{KeyRange, Ranked, Revision, Score, Value};
+use crate::api::{KeyRange, Ranked, Revision, ScanPage, ScanSpec, Score, Value};
 
-/// ID of a lease: the revision at which it was granted.
+/// Identifies a lease. The ID is the revision at which the lease was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LeaseId(pub u64);
@@ -20,24 +20,24 @@ impl std::fmt::Display for LeaseId {
     }
 }
 
-/// Time at which a key expires.
+/// When a key expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Expiry {
-    /// The key stays until it is deleted.
+    /// The key never expires.
     #[default]
     Never,
-    /// The key is deleted this long after the write, and at most about 200 ms later while the cluster has a leader.
+    /// The key expires this long after the write. While the cluster has a leader, it is deleted within about 200 ms of that time.
     After(Duration),
-    /// The key is deleted with the lease.
+    /// The key is deleted when the lease expires or is revoked.
     Lease(LeaseId),
-    /// The key keeps the expiry that it has. A new key never expires.
+    /// The key keeps its current expiry. A new key never expires.
     Keep,
-    /// The key is deleted at this time of the log. [`ReadRequest::Deadlines`] returns such times, so that a copy of a key can end with the key.
+    /// The key expires at this log time. Use a time from [`ReadRequest::Deadlines`] to make a copy expire with the original.
     At(Duration),
 }
 
-/// Condition of a [`Transaction`].
+/// A precondition of a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Condition {
@@ -45,198 +45,198 @@ pub enum Condition {
     Exists(Bytes),
     /// The key does not exist.
     Absent(Bytes),
-    /// The key was last written at this revision.
+    /// The key was last modified at this revision.
     RevisionIs(Bytes, Revision),
     /// The key has this value.
     ValueIs(Bytes, Bytes),
     /// No key in the range was written or deleted after this revision.
     ///
-    /// Replicas remember the last 10,000 deletions. If more have happened since the revision, the condition does not hold.
-    /// It never holds for a revision from before a restore.
+    /// Replicas track only the last 10,000 deletions, so the condition fails if more have happened since the revision.
+    /// It also fails for any revision from before a restore.
     Unchanged(KeyRange, Revision),
 }
 
-/// Operation in a branch of a [`Transaction`].
+/// One operation in a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Step {
-    /// Returns the value of a key, as the steps before have left it: [`StepResult::Value`].
+    /// Reads a key, including the effects of earlier steps. Returns [`StepResult::Value`].
     Get(Bytes),
-    /// Sets a key: [`StepResult::Done`].
+    /// Sets a key. Returns [`StepResult::Done`].
     Put {
         /// The key.
         key: Bytes,
         /// The value.
         value: Bytes,
-        /// Time at which the key expires. A `Put` replaces the expiry of the value before.
+        /// When the key expires. Replaces any previous expiry.
         expiry: Expiry,
     },
-    /// Removes a key: [`StepResult::Removed`] with 1, or with 0 if it was absent.
+    /// Deletes a key. Returns [`StepResult::Removed`] with 1, or 0 if the key did not exist.
     Delete(Bytes),
-    /// Adds to a 64-bit decimal integer: [`StepResult::Integer`] with the sum. The key keeps its expiry.
+    /// Adds to a 64-bit decimal integer, keeping the key's expiry. Returns [`StepResult::Integer`] with the new value.
     Increment(Bytes, i64),
-    /// Removes the keys in a range: [`StepResult::Removed`] with their number.
+    /// Deletes a key range. Returns [`StepResult::Removed`] with the number of keys deleted.
     Clear {
         /// The range.
         range: KeyRange,
-        /// Maximum number of keys to remove, in key order; `None` for all. A transaction removes at most 100,000 keys.
+        /// Maximum number of keys to delete, in key order, or `None` for all. A transaction can delete at most 100,000 keys this way.
         limit: Option<u32>,
         /// Whether `limit` counts from the end of the range.
         reverse: bool,
     },
-    /// Changes the expiry of a key, and keeps its value: [`StepResult::Found`]. A key that has this expiry already is not written.
+    /// Changes a key's expiry and keeps its value. Nothing is written if the expiry is unchanged. Returns [`StepResult::Found`].
     Expire {
         /// The key.
         key: Bytes,
         /// The new expiry.
         expiry: Expiry,
     },
-    /// Begins a collection, which is a key whose elements are the keys of a range: [`StepResult::Value`] with the value of the key before.
+    /// Creates a collection: a marker key plus a key range that holds the elements. Returns [`StepResult::Value`] with the key's previous value.
     ///
-    /// If the key is absent, the step removes all elements that an earlier collection has left, and sets the key. Otherwise it changes nothing.
-    /// Later steps can therefore add elements, whether the collection is new or not.
+    /// If the key does not exist, the step deletes any elements left over from an earlier collection and sets the key. Otherwise it changes nothing.
+    /// Either way, later steps can add elements.
     ///
-    /// If the key has another value, later steps that write a single key skip the elements, and return [`StepResult::Done`]. This ends with the next `Create` that is not skipped.
+    /// If the key holds a different value, later single-key writes to the elements are skipped and return [`StepResult::Done`], until the next `Create` that is not itself skipped.
     Create {
         /// The key.
         key: Bytes,
         /// The value, which marks the key as a collection.
         value: Bytes,
-        /// Range of the elements.
+        /// The key range that holds the elements.
         elements: KeyRange,
     },
-    /// Ends a collection that has no elements: [`StepResult::Removed`] with 1 if the step has removed the key.
+    /// Deletes a collection if it is empty. Returns [`StepResult::Removed`] with 1 if the key was deleted.
     DeleteEmpty {
         /// The key.
         key: Bytes,
-        /// The value that marks the key as a collection. A key with another value stays.
+        /// The value that marks the key as a collection. A key with a different value is kept.
         value: Bytes,
-        /// Range of the elements.
+        /// The key range that holds the elements.
         elements: KeyRange,
     },
-    /// Adds an element to an end of a [list](crate::ListPositions): [`StepResult::Integer`] with the new length.
+    /// Pushes an element onto a [list](crate::collections::ListPositions). Returns [`StepResult::Integer`] with the new length.
     ///
-    /// This step and the following ones need cluster format 3.
+    /// This step and those below require cluster format 3.
     Push {
-        /// Key of the list.
+        /// The list key.
         list: Bytes,
         /// The element.
         value: Bytes,
-        /// Whether the element becomes the first one, and not the last one.
+        /// Whether to push to the front instead of the back.
         front: bool,
     },
-    /// Removes the elements of a [list](crate::ListPositions) before and after a part: [`StepResult::Removed`] with their number, or [`StepResult::Elements`].
+    /// Trims a [list](crate::collections::ListPositions) to an index range. Returns [`StepResult::Removed`] with the number of elements removed, or [`StepResult::Elements`].
     Trim {
-        /// Key of the list.
+        /// The list key.
         list: Bytes,
-        /// Index of the first element of the part. The first element of the list has index 0, and the last one index -1.
+        /// Index of the first element to keep. Index 0 is the list's first element, and -1 its last.
         first: i64,
-        /// Index of the last element of the part. If it is before `first`, the part is empty.
+        /// Index of the last element to keep. If it is before `first`, nothing is kept.
         last: i64,
-        /// Whether to return the removed elements, in their order.
+        /// Whether to return the removed elements, in list order.
         values: bool,
     },
-    /// Sets the score of a member of a [ranking](crate::RankingKeys): [`StepResult::Value`] with the value of the member's key before, which is a [`Score`].
+    /// Sets a member's score in a [ranking](crate::collections::RankingKeys). Returns [`StepResult::Value`] with the previous [`Score`], encoded.
     Rank {
-        /// Prefix of the ranking.
+        /// The ranking's key prefix.
         ranking: Bytes,
-        /// Name of the member.
+        /// The member name.
         name: Bytes,
         /// The new score, or `None` to remove the member.
         score: Option<Score>,
     },
-    /// Removes members of a [ranking](crate::RankingKeys): [`StepResult::Removed`] with their number, or [`StepResult::Members`].
+    /// Removes members from a [ranking](crate::collections::RankingKeys). Returns [`StepResult::Removed`] with the number removed, or [`StepResult::Members`].
     Unrank {
-        /// Prefix of the ranking.
+        /// The ranking's key prefix.
         ranking: Bytes,
-        /// The members.
+        /// The members to remove.
         members: Ranked,
-        /// Whether to return the removed members, in the order of their scores.
+        /// Whether to return the removed members, in score order.
         values: bool,
     },
 }
 
-/// Conditional transaction: takes effect as a whole, as one log entry.
+/// An if/then/else transaction, applied atomically as one log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Transaction {
-    /// Conditions, checked before the steps.
+    /// Conditions that select the branch.
     pub conditions: Vec<Condition>,
-    /// Steps if all conditions hold.
+    /// Steps to run if all conditions hold.
     pub then: Vec<Step>,
-    /// Steps if a condition does not hold.
+    /// Steps to run if any condition fails.
     pub otherwise: Vec<Step>,
 }
 
-/// Result of a [`Step`].
+/// The result of a [`Step`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum StepResult {
     /// The step has no result.
     Done,
-    /// Value of the key.
+    /// The key's value, if it exists.
     Value(Option<Value>),
-    /// Number of removed keys.
+    /// Number of keys deleted.
     Removed(u64),
-    /// New value of the integer.
+    /// The new integer value.
     Integer(i64),
     /// Whether the key exists.
     Found(bool),
-    /// Removed elements of a list.
+    /// The removed list elements.
     Elements(Vec<Bytes>),
-    /// Names and scores of removed members of a ranking.
+    /// The names and scores of the removed ranking members.
     Members(Vec<(Bytes, Score)>),
 }
 
-/// State-changing request of [`Kv::update`](crate::Kv::update).
+/// A write request for [`Kv::update`](crate::store::Kv::update).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum WriteRequest {
-    /// Executes a conditional transaction: [`WriteResponse::Transaction`].
+    /// Executes a transaction. Returns [`WriteResponse::Transaction`].
     Transaction(Transaction),
-    /// Grants a lease with this time to live: [`WriteResponse::Granted`].
+    /// Grants a lease with this TTL. Returns [`WriteResponse::Granted`].
     Grant(Duration),
-    /// Renews leases, each for its full time to live: [`WriteResponse::KeptAlive`].
+    /// Renews each lease for its full TTL. Returns [`WriteResponse::KeptAlive`].
     KeepAlive(Vec<LeaseId>),
-    /// Ends a lease and deletes its keys: [`WriteResponse::Revoked`]. Revoking an unknown lease is not an error.
+    /// Revokes a lease and deletes its keys. Revoking an unknown lease is not an error. Returns [`WriteResponse::Revoked`].
     Revoke(LeaseId),
-    /// Pins the revision of this request on every replica, so that reads with [`ReadAt::Revision`](crate::ReadAt::Revision) see it on any node: [`WriteResponse::Pinned`].
-    /// The pin ends after this time unless [`WriteRequest::Pin`] is repeated with the same revision.
+    /// Pins the current revision on every replica, so that any node can serve [`ReadAt::Revision`](crate::ReadAt::Revision) reads. Returns [`WriteResponse::Pinned`].
+    /// To renew the pin before it expires, send another `Pin` with its revision.
     Pin {
-        /// Time until the pin ends.
+        /// The pin's TTL.
         hold: Duration,
-        /// Pinned revision to renew; `None` for a new pin.
+        /// The pinned revision to renew, or `None` for a new pin.
         revision: Option<Revision>,
     },
-    /// Ends a pin: [`WriteResponse::Unpinned`]. Ending an unknown pin is not an error.
+    /// Releases a pin. Releasing an unknown pin is not an error. Returns [`WriteResponse::Unpinned`].
     Unpin(Revision),
 }
 
-/// Result of an [`WriteRequest`].
+/// The response to a [`WriteRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum WriteResponse {
-    /// Result of a transaction.
+    /// The transaction's outcome.
     Transaction(Outcome),
     /// The new lease.
     Granted(LeaseId),
-    /// For each lease, whether it was renewed. `false`: the lease has expired or never existed, its owner was removed, or the user can no longer write all of its keys.
+    /// Whether each lease was renewed. `false` means that the lease expired or never existed, its owner was removed, or the user lost write access to one of its keys.
     KeptAlive(Vec<bool>),
-    /// Number of keys that were deleted with the lease.
+    /// Number of keys deleted with the lease.
     Revoked(u64),
     /// The pinned revision.
     Pinned(Revision),
-    /// The pin has ended.
+    /// The pin was released.
     Unpinned,
 }
 
-/// Result of a [`Transaction`].
+/// The result of a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// Revision of the transaction. If no step changed anything, this is the revision that the transaction saw.
+    /// The transaction's revision. If nothing changed, this is the revision it read.
     pub revision: Revision,
-    /// Whether all conditions held.
+    /// Whether all conditions held. Same as [`succeeded`](Outcome::succeeded).
     pub held: bool,
-    /// Results of the steps that were executed, in order.
+    /// One result per step in the branch that ran.
     pub results: Vec<StepResult>,
 }
 
@@ -247,56 +247,56 @@ impl Outcome {
     }
 }
 
-/// Read request of [`Kv::lookup`](crate::Kv::lookup).
+/// A read request for [`Kv::lookup`](crate::store::Kv::lookup).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ReadRequest {
-    /// Returns the number of keys in a range: [`ReadResponse::Count`].
+    /// Counts the keys in a range. Returns [`ReadResponse::Count`].
     Count(KeyRange),
-    /// Returns the remaining time to live of each key: [`ReadResponse::TimesToLive`].
+    /// Reads each key's remaining TTL. Returns [`ReadResponse::TimesToLive`].
     TimesToLive(Vec<Bytes>),
-    /// Returns the remaining time to live of a lease, and its keys: [`ReadResponse::Lease`].
+    /// Reads a lease's remaining TTL and its keys. Returns [`ReadResponse::Lease`].
     Lease(LeaseId),
-    /// Returns the first page of a scan and pins its revision on the answering node, like [`Kv::snapshot`](crate::Kv::snapshot) and [`Kv::page`](crate::Kv::page) in one request: [`ReadResponse::Opened`].
-    /// Nothing is pinned if the page is the whole scan.
+    /// Takes a snapshot on the serving node and reads the first page of a scan, in one round trip. Returns [`ReadResponse::Opened`].
+    /// No snapshot is kept if the scan fits in one page.
     Open {
         /// The first page.
-        scan: crate::ScanSpec,
-        /// Time after the last read at which the pin ends.
+        scan: ScanSpec,
+        /// Snapshot idle timeout.
         hold: Duration,
     },
-    /// Returns the time of the log at which each key expires: [`ReadResponse::Deadlines`].
+    /// Reads the log time at which each key expires. Returns [`ReadResponse::Deadlines`].
     Deadlines(Vec<Bytes>),
 }
 
-/// Result of a [`ReadRequest`].
+/// The response to a [`ReadRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ReadResponse {
     /// Number of keys.
     Count(u64),
-    /// For each key: `None` if it is absent, `Some(None)` if it does not expire, and the remaining time otherwise.
+    /// For each key: `None` if it does not exist, `Some(None)` if it never expires, and its remaining TTL otherwise.
     TimesToLive(Vec<Option<Option<Duration>>>),
     /// `None` if the lease has expired or never existed.
     Lease(Option<LeaseStatus>),
-    /// First page of the scan. If `more` is set, the revision of the read is pinned.
-    Opened(crate::ScanPage),
-    /// Deadlines of keys, as times of the log. That time begins with the cluster, and does not depend on clock settings.
+    /// The scan's first page. If `more` is set, the node holds a snapshot at the read's revision.
+    Opened(ScanPage),
+    /// Key deadlines in log time, a monotonic clock that starts when the cluster is created and is independent of the wall clock.
     Deadlines {
-        /// The current time.
+        /// The current log time.
         now: Duration,
-        /// For each key: `None` if it is absent, `Some(None)` if it does not expire, and the deadline otherwise.
+        /// For each key: `None` if it does not exist, `Some(None)` if it never expires, and its deadline otherwise.
         keys: Vec<Option<Option<Duration>>>,
     },
 }
 
-/// State of a lease.
+/// The current state of a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseStatus {
-    /// Time to live after each renewal.
+    /// The TTL granted by each renewal.
     pub ttl: Duration,
     /// Time until the lease expires.
     pub remaining: Duration,
-    /// Keys that are deleted with the lease.
+    /// Keys attached to the lease.
     pub keys: Vec<Bytes>,
 }

@@ -1,59 +1,49 @@
 //! Users of a store, and the checks of requests against their roles.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    ops::Bound,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
-    },
-};
+use std::{collections::BTreeMap, fmt, ops::Bound, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
 
-use crate::{Call, Condition, Error, KeyRange, Kv, Op, ReadRequest, Result, ScanSpec, Step, Txn, WriteRequest};
+use crate::api::{Call, Condition, Error, KeyRange, Kv, ReadRequest, Result, ScanSpec, Step, WriteRequest};
 
-/// ID of a user: the revision that added it. A user that is removed and added again gets another one.
+/// Identifies a user. The ID is the revision that added the user, so a user that is removed and added again gets a new ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct UserId(pub u64);
 
 impl UserId {
-    /// A client that has not logged in. It may do everything while the store has no users, and nothing afterwards.
+    /// An unauthenticated client. It has full access until the first user is added, and none afterwards.
     pub const ANYONE: UserId = UserId(0);
-    /// The program that has the node or the store in its process. It may do everything.
+    /// The application that embeds the node or store. It always has full access.
     pub const PROGRAM: UserId = UserId(u64::MAX);
 }
 
-/// Right of a user. `Read` and `Write` are for the keys that begin with a prefix; an empty prefix stands for all keys.
+/// A user's permission. `Read` and `Write` apply to a key prefix; an empty prefix covers all keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum UserRole {
-    /// Reads and watches keys.
+    /// Allows reading and watching keys.
     Read(Bytes),
-    /// Reads, watches and changes keys.
+    /// Allows reading, watching and writing keys.
     Write(Bytes),
-    /// Does everything, which includes changes of users and of the cluster.
+    /// Allows everything, including user and cluster administration.
     Admin,
 }
 
-/// User of a store. The store only keeps the hashes, and a server compares them.
+/// A user account. The store holds only credential hashes; the server verifies them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// ID of the user.
+    /// The user's ID.
     pub id: UserId,
-    /// Roles. The user has the rights of all of them.
+    /// The user's roles. Their permissions add up.
     pub roles: Vec<UserRole>,
-    /// Salted hash of the password.
+    /// Salted password hash.
     pub password: Option<String>,
-    /// Hash of the token.
+    /// Token hash.
     pub token: Option<String>,
-    /// Whether a client can log in with a certificate that names the user.
+    /// Whether the user may authenticate with a client certificate issued to its name.
     pub has_certificate: bool,
 }
 
@@ -70,16 +60,16 @@ impl fmt::Debug for User {
     }
 }
 
-/// Change of a user. Fields without a value stay as they are.
+/// An update to a user. Fields that are `None` are left unchanged.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct UserChange {
-    /// New roles, in place of all earlier ones.
+    /// New roles, which replace the existing ones.
     pub roles: Option<Vec<UserRole>>,
     /// Salted hash of the new password.
     pub password: Option<String>,
     /// Hash of the new token.
     pub token: Option<String>,
-    /// Whether a client can log in with a certificate that names the user.
+    /// Whether the user may authenticate with a client certificate issued to its name.
     pub has_certificate: Option<bool>,
 }
 
@@ -95,21 +85,21 @@ impl fmt::Debug for UserChange {
     }
 }
 
-/// Command that administers users. Each has the same effect twice as once.
+/// A user administration command. All commands are idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum UserCommand {
-    /// Changes a user, and adds it if there is none of this name. The first user must be an admin.
+    /// Creates or updates a user. The first user must be an admin.
     Set {
-        /// Name of the user.
+        /// The user name.
         name: String,
-        /// The change.
+        /// The fields to set.
         change: UserChange,
     },
     /// Removes a user, and releases its snapshots, pins and sessions. Its leases expire at their deadlines.
     /// The last admin cannot be removed. Removing an unknown user is not an error.
     Remove {
-        /// Name of the user.
+        /// The user name.
         name: String,
     },
 }
@@ -117,35 +107,35 @@ pub enum UserCommand {
 /// Users by name.
 pub type UserTable = BTreeMap<String, Arc<User>>;
 
-/// Users of a store, and access to the store on their behalf. [`Kv::users`] returns it.
+/// User administration and per-user access to a store. Returned by [`Kv::users`].
 #[async_trait]
 pub trait Users: Send + Sync {
-    /// Returns the users in the state of this replica. After a linearizable read on the same replica, these include all earlier changes.
+    /// Returns this replica's user table. After a linearizable read on the same replica, it includes all earlier changes.
     fn table(&self) -> Arc<UserTable>;
 
-    /// Returns a number that changes with the table. This takes some nanoseconds, so it can be called for each request.
+    /// Returns the table's version, which changes whenever the table does. Cheap enough to call on every request.
     fn version(&self) -> u64;
 
-    /// Waits until the table differs from the one with this version.
+    /// Waits until the table's version differs from `version`.
     async fn changed(&self, version: u64);
 
-    /// Administers users. A server first checks that its client is an admin.
+    /// Executes a user administration command. The caller must first check that its client is an admin.
     async fn administer(&self, command: UserCommand) -> Result<()>;
 
-    /// Returns the store for writes of a user: every replica checks the roles that the user has at that point of the log.
-    /// Reads are not checked; [`User`] has methods for that.
-    /// Snapshots, pins, sessions and leases created through this store belong to the user, and count against its quotas.
+    /// Returns a store that acts on a user's behalf. Every replica checks each write against the user's roles at that point in the log.
+    /// Reads are not checked; use the `check_*` methods on [`User`] for those.
+    /// Snapshots, pins, sessions and leases created through this store belong to the user and count against its quotas.
     fn store_of(&self, user: UserId) -> Arc<dyn Kv>;
 }
 
 impl User {
-    /// Returns the user for clients that have not logged in, which may do everything. Only a store without users accepts its writes.
+    /// Returns the anonymous user. It passes every check, but its writes are accepted only while the store has no users.
     pub fn anyone() -> User {
         let roles = vec![UserRole::Admin];
         User { id: UserId::ANYONE, roles, password: None, token: None, has_certificate: false }
     }
 
-    /// Returns whether the user may administer users and the cluster.
+    /// Returns `true` if the user may administer users and the cluster.
     pub fn is_admin(&self) -> bool {
         self.roles.contains(&UserRole::Admin)
     }
@@ -179,26 +169,26 @@ impl User {
         if is_permitted { Ok(()) } else { Err(denied(is_write)) }
     }
 
-    /// Checks a read of keys.
+    /// Checks that the user may read `keys`.
     ///
     /// # Errors
-    /// [`Error::PermissionDenied`] if a key is outside of the user's roles. This holds for all checks.
+    /// [`Error::PermissionDenied`] if the user's roles do not cover a key.
     pub fn check_keys(&self, keys: &[Bytes]) -> Result<()> {
         keys.iter().try_for_each(|key| self.check_key(key, false))
     }
 
-    /// Checks a read or a watch of a range, which has to be within the prefix of one role.
+    /// Checks that the user may read or watch `range`. A single role's prefix must cover the whole range.
     ///
     /// # Errors
-    /// As for [`User::check_keys`].
+    /// Same as [`User::check_keys`].
     pub fn check_range(&self, range: &KeyRange) -> Result<()> {
         self.check_keys_between(range, false)
     }
 
-    /// Checks a page of a scan.
+    /// Checks that the user may read the scan's range.
     ///
     /// # Errors
-    /// As for [`User::check_keys`].
+    /// Same as [`User::check_keys`].
     pub fn check_scan(&self, scan: &ScanSpec) -> Result<()> {
         if self.may(false, <[u8]>::is_empty) {
             return Ok(());
@@ -206,28 +196,18 @@ impl User {
         self.check_range(&KeyRange { from: scan.from.clone(), to: scan.to.clone() })
     }
 
-    /// Checks that the user may change any key, which the use of sessions and leases requires.
+    /// Checks that the user has some write access, which sessions and leases require.
     ///
     /// # Errors
-    /// As for [`User::check_keys`].
+    /// Same as [`User::check_keys`].
     pub fn check_writer(&self) -> Result<()> {
         if self.may(true, |_| true) { Ok(()) } else { Err(denied(true)) }
     }
 
-    /// Checks a transaction.
+    /// Checks that the user may send a write request. Lease and pin ownership is checked separately, by the state machine.
     ///
     /// # Errors
-    /// As for [`User::check_keys`].
-    pub fn check_txn(&self, txn: &Txn) -> Result<()> {
-        txn.ops.iter().try_for_each(|op| match op {
-            Op::Put { key, .. } | Op::Delete { key } | Op::Increment { key, .. } => self.check_key(key, true),
-        })
-    }
-
-    /// Checks an update. The state machine also checks whether leases and pins belong to the user.
-    ///
-    /// # Errors
-    /// As for [`User::check_keys`].
+    /// Same as [`User::check_keys`].
     pub fn check_update(&self, update: &WriteRequest) -> Result<()> {
         let transaction = match update {
             WriteRequest::Transaction(transaction) => transaction,
@@ -259,18 +239,18 @@ impl User {
         })
     }
 
-    /// Checks that the user may read any key, which the use of snapshots requires.
+    /// Checks that the user has some read access, which snapshots require.
     ///
     /// # Errors
-    /// As for [`User::check_keys`].
+    /// Same as [`User::check_keys`].
     pub fn check_reader(&self) -> Result<()> {
         if self.roles.is_empty() { Err(denied(false)) } else { Ok(()) }
     }
 
-    /// Checks a lookup. The keys of a lease are a part of the result, and have to be checked there.
+    /// Checks that the user may send a read request. A lease's keys are known only from the response, so the caller must check them there.
     ///
     /// # Errors
-    /// As for [`User::check_keys`].
+    /// Same as [`User::check_keys`].
     pub fn check_lookup(&self, lookup: &ReadRequest) -> Result<()> {
         match lookup {
             ReadRequest::Count(range) => self.check_range(range),
@@ -280,10 +260,10 @@ impl User {
         }
     }
 
-    /// Checks a call of a [`Pipeline`](crate::Pipeline).
+    /// Checks that the user may make a call.
     ///
     /// # Errors
-    /// As for [`User::check_keys`].
+    /// Same as [`User::check_keys`].
     pub fn check_call(&self, call: &Call) -> Result<()> {
         if self.writes_everything() {
             return Ok(());
@@ -347,76 +327,10 @@ fn has_prefix(range: &KeyRange, prefix: &[u8]) -> bool {
         }
 }
 
-/// Users of a replica as they are published after each change. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub struct UserFeed(Arc<Published>);
-
-#[derive(Debug, Default)]
-struct Published {
-    /// Whether the state is being rebuilt. The last complete table and format stay published meanwhile.
-    is_paused: AtomicBool,
-    format: AtomicU32,
-    version: AtomicU64,
-    table: Mutex<Arc<UserTable>>,
-    changed: Notify,
-}
-
-impl UserFeed {
-    /// Returns the users.
-    pub fn table(&self) -> Arc<UserTable> {
-        self.0.table.lock().clone()
-    }
-
-    /// Returns a number that changes with the table. Read it before the table, so that no later change is missed.
-    pub fn version(&self) -> u64 {
-        self.0.version.load(Ordering::Acquire)
-    }
-
-    /// Waits until the table differs from the one with this version.
-    pub async fn changed(&self, version: u64) {
-        loop {
-            // This receives each notification from here on, so that no change is missed.
-            let changed = self.0.changed.notified();
-            if self.version() != version {
-                return;
-            }
-            changed.await;
-        }
-    }
-
-    /// Returns whether the replica has applied the switch to a cluster format with users.
-    pub fn is_supported(&self) -> bool {
-        self.format() >= crate::machine::format::USERS
-    }
-
-    /// Returns the cluster format that the replica has applied, which is therefore committed.
-    pub fn format(&self) -> u32 {
-        self.0.format.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_paused(&self, is_paused: bool) {
-        self.0.is_paused.store(is_paused, Ordering::Relaxed);
-    }
-
-    pub(crate) fn set_format(&self, format: u32) {
-        if !self.0.is_paused.load(Ordering::Relaxed) {
-            self.0.format.store(format, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn publish(&self, table: Arc<UserTable>) {
-        if self.0.is_paused.load(Ordering::Relaxed) {
-            return;
-        }
-        *self.0.table.lock() = table;
-        self.0.version.fetch_add(1, Ordering::Release);
-        self.0.changed.notify_waiters();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::{LeaseId, Transaction};
 
     fn with_roles(roles: Vec<UserRole>) -> User {
         User { roles, ..User::anyone() }
@@ -430,6 +344,7 @@ mod tests {
         for outside in ["a", "a0", "b", "c", ""] {
             let error = user.check_keys(&keys(&["a/", outside])).unwrap_err();
             assert_eq!(error, Error::PermissionDenied("no role of the user allows to read these keys".to_owned()));
+            assert_eq!(error.to_string(), "permission denied: user has no read access to these keys");
         }
         for inside in
             [KeyRange::prefix("a/"), KeyRange::prefix("a/b"), KeyRange::key("a/1"), KeyRange::new("a/1".."a0")]
@@ -467,14 +382,14 @@ mod tests {
         let create = |key: &'static str, elements: &'static str| {
             let (key, value, elements) = (Bytes::from(key), Bytes::new(), KeyRange::prefix(elements));
             let then = vec![Step::Create { key, value, elements }];
-            user.check_update(&WriteRequest::Transaction(crate::Transaction { then, ..crate::Transaction::default() }))
+            user.check_update(&WriteRequest::Transaction(Transaction { then, ..Transaction::default() }))
         };
         assert_eq!(create("a:1", "!redis!h3:a:1"), Ok(()));
         assert!(create("a:1", "!redis!h3:b:1").is_err() && create("b:1", "!redis!h3:a:1").is_err());
         assert_eq!(user.check_range(&KeyRange::new("".."")), Ok(()), "an empty range has no keys");
         let push = |list: &'static str| {
             let then = vec![Step::Push { list: Bytes::from(list), value: Bytes::new(), front: true }];
-            user.check_update(&WriteRequest::Transaction(crate::Transaction { then, ..crate::Transaction::default() }))
+            user.check_update(&WriteRequest::Transaction(Transaction { then, ..Transaction::default() }))
         };
         assert_eq!(push("!redis!l3:a:1"), Ok(()));
         assert!(push("!redis!l3:b:1").is_err() && push("!redis!l3:a:").is_err());
@@ -492,13 +407,13 @@ mod tests {
         let user = with_roles(vec![UserRole::Read(Bytes::new()), UserRole::Write(Bytes::from("b"))]);
         let transact = |then: Vec<Step>, otherwise: Vec<Step>| {
             let conditions = vec![Condition::exists("z")];
-            user.check_update(&WriteRequest::Transaction(crate::Transaction { conditions, then, otherwise }))
+            user.check_update(&WriteRequest::Transaction(Transaction { conditions, then, otherwise }))
         };
         assert_eq!(transact(vec![Step::get("a"), Step::put("b1", "v")], vec![Step::del("b")]), Ok(()));
         assert!(transact(vec![Step::put("a", "v")], vec![]).is_err());
         assert!(transact(vec![], vec![Step::Clear { range: KeyRange::all(), limit: None, reverse: false }]).is_err());
         assert_eq!(user.check_writer(), Ok(()));
         assert!(with_roles(vec![UserRole::Read(Bytes::new())]).check_writer().is_err());
-        assert!(with_roles(vec![]).check_lookup(&ReadRequest::Lease(crate::LeaseId(1))).is_err());
+        assert!(with_roles(vec![]).check_lookup(&ReadRequest::Lease(LeaseId(1))).is_err());
     }
 }

@@ -9,29 +9,29 @@ use bytes::Bytes;
 use futures_core::Stream;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, KeyRange, Result, Revision, Value};
+use crate::api::{Error, KeyRange, Result, Revision, Value};
 
-/// Request of [`Kv::watch`](crate::Kv::watch).
+/// The parameters of [`Kv::watch`](crate::store::Kv::watch).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchSpec {
     /// Keys to watch.
     pub range: KeyRange,
-    /// Revision after which the changes begin; `None` for the newest one when the watch begins.
+    /// Report changes after this revision, or from now on if `None`.
     pub after: Option<Revision>,
-    /// Whether changes carry the new values.
+    /// Whether to include new values in the changes.
     pub values: bool,
 }
 
-/// Changes of one log entry to the watched keys.
+/// The changes that one log entry made to the watched keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Changes {
-    /// Revision of the changes. A watch that begins after this revision continues with the next changes.
+    /// The revision of the changes. Watch after this revision to resume with the next ones.
     pub revision: Revision,
-    /// The changes in order, one for each key. Empty in a progress report, which says that all changes up to the revision were delivered.
+    /// The changes in order, one per key. Empty in a progress notification, which confirms that all changes up to `revision` were delivered.
     pub changes: Vec<Change>,
 }
 
-/// Change of a key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Change {
@@ -39,7 +39,7 @@ pub enum Change {
     Put {
         /// The key.
         key: Bytes,
-        /// The new value. Its bytes are empty if the watch did not ask for values.
+        /// The new value. Its bytes are empty unless the watch requested values.
         value: Value,
     },
     /// The key was deleted.
@@ -47,7 +47,7 @@ pub enum Change {
         /// The key.
         key: Bytes,
     },
-    /// The key was deleted because its time to live or its lease ended.
+    /// The key was deleted because its TTL or lease expired.
     Expired {
         /// The key.
         key: Bytes,
@@ -63,14 +63,14 @@ impl Change {
     }
 }
 
-/// Changes from [`Kv::watch`](crate::Kv::watch), in the order of the log, without gaps or duplicates.
+/// The stream returned by [`Kv::watch`](crate::store::Kv::watch): changes in log order, with no gaps or duplicates.
 ///
-/// The first item is a progress report with the revision after which the watch begins.
-/// The stream ends after its first error: [`Error::Compacted`](crate::Error::Compacted) if the node no longer has the changes after the last revision,
-/// and [`Error::Unavailable`](crate::Error::Unavailable) or [`Error::Closed`](crate::Error::Closed) if the watch has to continue at another node, after the last revision that it reported.
+/// The first item is a progress notification with the start revision.
+/// The stream ends after its first error. [`Error::Compacted`] means that the node no longer has the history to continue.
+/// After [`Error::Unavailable`] or [`Error::Closed`], resume on another node from the last revision received.
 pub type ChangeStream = Pin<Box<dyn Stream<Item = Result<Changes>> + Send>>;
 
-/// Returns a stream of changes that ends with an error at once.
+/// Returns a change stream that yields `error` and ends.
 pub fn ended_watch(error: Error) -> ChangeStream {
     Box::pin(Ended(Some(error)))
 }

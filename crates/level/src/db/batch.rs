@@ -1,15 +1,18 @@
 //! Batches of changes.
 
-use crate::{Expiry, KeyRange, Step, Sublevel, Transaction, Txn, Typed};
+use crate::{
+    api::{Expiry, KeyRange, Step, Transaction},
+    db::{Sublevel, Typed},
+};
 
-/// Changes that take effect together or not at all, in order. [`Level::write`](crate::Level::write) commits them.
+/// A list of writes that [`Level::write`](crate::Level::write) applies atomically and in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
     steps: Vec<Step>,
 }
 
 impl WriteBatch {
-    /// Returns an empty batch.
+    /// Creates an empty batch.
     pub fn new() -> WriteBatch {
         WriteBatch::default()
     }
@@ -19,7 +22,7 @@ impl WriteBatch {
         self.push_step(Step::put(key, value))
     }
 
-    /// Sets a key that expires: after a [`Duration`](std::time::Duration), or with a [`Lease`](crate::Lease).
+    /// Sets a key with a TTL (a [`Duration`](std::time::Duration)) or a [`Lease`](crate::Lease).
     pub fn put_with(
         &mut self,
         key: impl AsRef<[u8]>,
@@ -29,38 +32,38 @@ impl WriteBatch {
         self.push_step(Step::put_with(key, value, expiry))
     }
 
-    /// Removes a key. Removing an absent key is not an error.
+    /// Deletes a key. Deleting a missing key is not an error.
     pub fn del(&mut self, key: impl AsRef<[u8]>) -> &mut WriteBatch {
         self.push_step(Step::del(key))
     }
 
-    /// Removes all keys in `range`, those that the batch itself has set before included.
+    /// Deletes all keys in `range`, including those set earlier in this batch.
     pub fn del_range(&mut self, range: impl Into<KeyRange>) -> &mut WriteBatch {
         self.push_step(Step::clear(range))
     }
 
-    /// Adds to a 64-bit decimal integer. An absent key counts as 0.
+    /// Adds to a 64-bit decimal integer. A missing key counts as 0.
     pub fn increment(&mut self, key: impl AsRef<[u8]>, by: i64) -> &mut WriteBatch {
         self.push_step(Step::increment(key, by))
     }
 
-    /// Returns the batch with the keys and values of a sublevel.
+    /// Returns a typed view that writes to `sublevel` through this batch.
     pub fn sublevel<K, V>(&mut self, sublevel: &Sublevel<K, V>) -> Typed<&mut WriteBatch, K, V> {
         Typed::new(self, sublevel)
     }
 
-    /// Removes all changes from the batch.
+    /// Empties the batch.
     pub fn clear(&mut self) -> &mut WriteBatch {
         self.steps.clear();
         self
     }
 
-    /// Returns the number of changes.
+    /// Returns the number of writes in the batch.
     pub fn len(&self) -> usize {
         self.steps.len()
     }
 
-    /// Returns whether the batch has no changes.
+    /// Returns `true` if the batch is empty.
     pub fn is_empty(&self) -> bool {
         self.steps.is_empty()
     }
@@ -75,17 +78,7 @@ impl WriteBatch {
     }
 }
 
-/// For [`Kv::commit`](crate::Kv::commit). A batch with [`put_with`](WriteBatch::put_with) or [`del_range`](WriteBatch::del_range) needs a [`Transaction`] instead.
-///
-/// # Panics
-/// If the batch has such a change: a [`Txn`] without it would lose the expiry, or keep the keys.
-impl From<WriteBatch> for Txn {
-    fn from(batch: WriteBatch) -> Txn {
-        Txn::from_plain(batch.steps)
-    }
-}
-
-/// Returns a transaction without conditions that makes the changes.
+/// Converts the batch to an unconditional transaction.
 impl From<WriteBatch> for Transaction {
     fn from(batch: WriteBatch) -> Transaction {
         Transaction { then: batch.into_steps(), ..Transaction::default() }

@@ -6,16 +6,19 @@ use std::{
 };
 
 use super::{Level, scan::Scan, snapshot::Snapshot};
-use crate::{KeyRange, Result, Step, StepResult, Transaction, WriteBatch};
+use crate::{
+    api::{KeyRange, Result, Step, StepResult, Transaction},
+    db::WriteBatch,
+};
 
 use bytes::Bytes;
 
 /// Number of keys in each batch of a [`Clear::at`].
 const BATCH_KEYS: usize = 1000;
 
-/// Removal of the keys in a range. Await it to execute it: it returns the number of removed keys.
+/// A range delete, created by [`Level::clear`]. Await it to run it and get the number of keys deleted.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is removed until this is awaited"]
+#[must_use = "nothing is deleted until this is awaited"]
 pub struct Clear {
     level: Level,
     range: Result<KeyRange>,
@@ -25,12 +28,12 @@ pub struct Clear {
 }
 
 impl Level {
-    /// Removes all keys in `range`, as one atomic change.
+    /// Atomically deletes all keys in `range`.
     ///
-    /// One request removes at most 100,000 keys. For a larger range, repeat it with a [`limit`](Clear::limit) until it returns 0.
+    /// One request deletes at most 100,000 keys. For a larger range, call it repeatedly with a [`limit`](Clear::limit) until it returns 0.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub fn clear(&self, range: impl Into<KeyRange>) -> Clear {
         Clear::new(self.clone(), Ok(range.into()))
     }
@@ -41,17 +44,17 @@ impl Clear {
         Clear { level, range, limit: None, reverse: false, snapshot: None }
     }
 
-    /// Removes at most `limit` keys, from the beginning of the range.
+    /// Deletes at most `limit` keys, from the start of the range.
     pub fn limit(self, limit: u32) -> Clear {
         Clear { limit: Some(limit), ..self }
     }
 
-    /// Makes the limit count from the end of the range.
+    /// Counts the limit from the end of the range instead.
     pub fn reverse(self) -> Clear {
         Clear { reverse: true, ..self }
     }
 
-    /// Removes only keys that exist in `snapshot`. This takes several requests, and is not atomic.
+    /// Deletes only keys that exist in `snapshot`. This takes several requests and is not atomic.
     pub fn at(self, snapshot: &Snapshot) -> Clear {
         Clear { snapshot: Some(snapshot.clone()), ..self }
     }

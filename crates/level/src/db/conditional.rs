@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Level, WriteBatch, steps::copy};
-use crate::{Committed, Condition, Expiry, Outcome, ReadRequest, Result, Revision, Step, Transaction};
+use super::{Level, WriteBatch};
+use crate::api::{Committed, Condition, Expiry, Outcome, ReadRequest, Result, Revision, Step, Transaction, copy};
 
 impl Level {
-    /// Sets a key that expires: after a [`Duration`], or with a [`Lease`](crate::Lease). A later write without an expiry makes it permanent.
+    /// Sets a key with a TTL (a [`Duration`]) or a [`Lease`](crate::Lease). A later put without an expiry makes the key permanent.
     ///
     /// # Errors
-    /// [`Error::LeaseExpired`](crate::Error::LeaseExpired) if the lease has ended. Otherwise as for [`Level::write`].
+    /// [`Error::LeaseExpired`](crate::Error::LeaseExpired) if the lease has expired. Otherwise the same as [`Level::write`].
     pub async fn put_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -21,28 +21,28 @@ impl Level {
         Ok(self.store().write(&self.hooks, vec![Step::put_with(key, value, expiry)]).await?.revision)
     }
 
-    /// Returns the time until a key expires. Returns `None` if it does not expire, or does not exist.
+    /// Returns a key's remaining TTL, or `None` if the key does not exist or never expires.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn time_to_live(&self, key: impl AsRef<[u8]>) -> Result<Option<Duration>> {
         let response = self.store().lookup(self.reader.at, ReadRequest::TimesToLive(vec![copy(key)])).await?;
         Ok(Vec::try_from(response)?.pop().flatten().flatten())
     }
 
-    /// Sets a key if it does not exist. Returns the revision of the write, or `None` if the key exists.
+    /// Sets a key only if it does not exist. Returns the write's revision, or `None` if the key exists.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn put_if_absent(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Option<Revision>> {
         let key = copy(key);
         self.put_if(Condition::Absent(key.clone()), key, copy(value)).await
     }
 
-    /// Sets a key if its value is `expected`. Returns the revision of the write, or `None` if the value is another one.
+    /// Sets a key only if its current value is `expected`. Returns the write's revision, or `None` if the value differs.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn compare_and_swap(
         &self,
         key: impl AsRef<[u8]>,
@@ -59,10 +59,10 @@ impl Level {
         Ok(outcome.succeeded().then_some(outcome.revision))
     }
 
-    /// Commits all changes of a batch together, if all conditions hold. Otherwise returns `None`.
+    /// Atomically applies a batch if all conditions hold. Otherwise writes nothing and returns `None`.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn write_if(
         &self,
         conditions: impl IntoIterator<Item = Condition>,
@@ -73,10 +73,10 @@ impl Level {
         Ok(outcome.succeeded().then(|| Committed::from(&outcome)))
     }
 
-    /// Executes a conditional transaction, with steps for both cases and with reads.
+    /// Executes an if/then/else [`Transaction`], which can read as well as write.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn transact(&self, transaction: Transaction) -> Result<Outcome> {
         self.store().transact(&self.hooks, transaction).await
     }

@@ -4,13 +4,13 @@ use std::{marker::PhantomData, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{WriteBatch, steps::copy};
+use super::WriteBatch;
 use crate::{
-    Codec, Encode, Error, KeyCodec, Result, Revision, Step,
-    codec::{encode_after, strip_prefix},
+    api::{Error, Result, Revision, Step, copy},
+    db::codec::{Codec, Encode, KeyCodec, encode_after, strip_prefix},
 };
 
-/// Write that has not been sent yet, for a hook of [`Level::before_write`](crate::Level::before_write) or [`Sublevel::before_write`](crate::Sublevel::before_write).
+/// A write that is about to be sent, as seen by a [`Level::before_write`](crate::Level::before_write) or [`Sublevel::before_write`](crate::Sublevel::before_write) hook.
 #[derive(Debug)]
 pub struct PendingWrite<'a, K = Bytes, V = Bytes> {
     step: &'a mut Step,
@@ -22,16 +22,17 @@ impl<K: KeyCodec, V: Codec> PendingWrite<'_, K, V> {
     /// Returns the key.
     ///
     /// # Errors
-    /// [`Error::Codec`] if the key is not one of the sublevel itself, but of a sublevel in it.
+    /// [`Error::Codec`] if the key belongs to a nested sublevel and does not decode as this sublevel's key type.
     pub fn key(&self) -> Result<K::Item> {
-        let key = self.step.written_key().ok_or_else(|| Error::Codec("the step writes no single key".to_owned()))?;
+        let key =
+            self.step.written_key().ok_or_else(|| Error::Codec("the step does not write a single key".to_owned()))?;
         K::decode(strip_prefix(key, self.prefix)?)
     }
 
-    /// Returns the new value, or `None` if the write is no put.
+    /// Returns the new value, or `None` if the write is not a put.
     ///
     /// # Errors
-    /// As for [`PendingWrite::key`].
+    /// Same as [`PendingWrite::key`].
     pub fn value(&self) -> Result<Option<V::Item>> {
         match &*self.step {
             Step::Put { value, .. } => V::decode(value.clone()).map(Some),
@@ -42,7 +43,7 @@ impl<K: KeyCodec, V: Codec> PendingWrite<'_, K, V> {
     /// Replaces the key.
     ///
     /// # Errors
-    /// [`Error::Codec`] if the key has no encoding.
+    /// [`Error::Codec`] if the key cannot be encoded.
     pub fn set_key(&mut self, new: impl Encode<K>) -> Result<()> {
         if let Step::Put { key, .. }
         | Step::Delete(key)
@@ -59,7 +60,7 @@ impl<K: KeyCodec, V: Codec> PendingWrite<'_, K, V> {
     /// Replaces the value, if the write is a put.
     ///
     /// # Errors
-    /// [`Error::Codec`] if the value has no encoding.
+    /// [`Error::Codec`] if the value cannot be encoded.
     pub fn set_value(&mut self, new: impl Encode<V>) -> Result<()> {
         if let Step::Put { value, .. } = self.step {
             *value = encode_after::<V>(b"", &new)?;
@@ -67,19 +68,19 @@ impl<K: KeyCodec, V: Codec> PendingWrite<'_, K, V> {
         Ok(())
     }
 
-    /// Returns the write as a step, with its whole key and its expiry.
+    /// Returns the write as a step, including its full key and expiry.
     pub fn step(&self) -> &Step {
         self.step
     }
 }
 
-/// Changes that a handle has committed, for a function of [`Level::after_write`](crate::Level::after_write).
+/// A committed write, as seen by a [`Level::after_write`](crate::Level::after_write) hook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Written {
-    /// Revision of the changes.
+    /// The write's revision.
     pub revision: Revision,
-    /// The changes in order, with whole keys. A cleared range is one [`Step::Clear`].
+    /// The steps in order, with full keys. A range delete is a single [`Step::Clear`].
     pub steps: Vec<Step>,
 }
 

@@ -16,7 +16,7 @@ use super::{
     lease::{LeaseState, after},
     session::Pool,
 };
-use crate::{Error, LeaseId, Result, WriteRequest, WriteResponse};
+use crate::api::{Error, LeaseId, Result, WriteRequest, WriteResponse};
 
 /// Maximum number of leases in a request, unless the node's limit is lower.
 const BATCH_MAX: usize = 10_000;

@@ -8,12 +8,12 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{Level, store::Store};
-use crate::{Error, Expiry, LeaseId, LeaseStatus, ReadAt, ReadRequest, Result, WriteRequest};
+use super::{Level, retrying_kv::RetryingKv};
+use crate::api::{Error, Expiry, LeaseId, LeaseStatus, ReadAt, ReadRequest, Result, WriteRequest};
 
-/// Handle of a lease. Keys that are [written with it](Level::put_with) are deleted when it expires or is revoked.
+/// A handle to a lease. Keys [attached to it](Level::put_with) are deleted when it expires or is revoked.
 ///
-/// Dropping the handle does not end the lease: it expires after its time to live.
+/// Dropping the handle does not revoke the lease; it expires after its TTL.
 #[derive(Clone)]
 pub struct Lease {
     state: Arc<LeaseState>,
@@ -21,7 +21,7 @@ pub struct Lease {
 
 /// The program's knowledge about a lease.
 pub(super) struct LeaseState {
-    store: Arc<Store>,
+    store: Arc<RetryingKv>,
     pub(super) id: LeaseId,
     pub(super) ttl: Duration,
     /// Time until which the lease certainly exists. `None` if it certainly does not.
@@ -66,17 +66,17 @@ impl Level {
     /// Grants a lease that expires `ttl` after its last renewal.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn grant(&self, ttl: Duration) -> Result<Lease> {
         let sent = Instant::now();
         let id = self.store().update(WriteRequest::Grant(ttl)).await?.try_into()?;
         Ok(Lease::new(self.store().clone(), id, ttl, after(sent, ttl)))
     }
 
-    /// Returns a handle of an existing lease, or `None` if it has expired.
+    /// Returns a handle to an existing lease, or `None` if it has expired.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn lease(&self, id: LeaseId) -> Result<Option<Lease>> {
         let sent = Instant::now();
         let status: Option<LeaseStatus> =
@@ -86,17 +86,17 @@ impl Level {
 }
 
 impl Lease {
-    fn new(store: Arc<Store>, id: LeaseId, ttl: Duration, valid_until: Instant) -> Lease {
+    fn new(store: Arc<RetryingKv>, id: LeaseId, ttl: Duration, valid_until: Instant) -> Lease {
         let valid_until = Mutex::new(Some(valid_until));
         Lease { state: Arc::new(LeaseState { store, id, ttl, valid_until, changed: Notify::new() }) }
     }
 
-    /// Returns the ID, for [`Level::lease`] and [`Expiry::Lease`].
+    /// Returns the lease ID, for [`Level::lease`] and [`Expiry::Lease`].
     pub fn id(&self) -> LeaseId {
         self.state.id
     }
 
-    /// Returns the time to live after each renewal.
+    /// Returns the TTL granted by each renewal.
     pub fn ttl(&self) -> Duration {
         self.state.ttl
     }
@@ -104,7 +104,7 @@ impl Lease {
     /// Renews the lease once.
     ///
     /// # Errors
-    /// [`Error::LeaseExpired`] if the lease has ended. Otherwise as for [`Level::get`].
+    /// [`Error::LeaseExpired`] if the lease has expired or was revoked. Otherwise the same as [`Level::get`].
     pub async fn keep_alive(&self) -> Result<()> {
         let LeaseState { store, id, .. } = &*self.state;
         let sent = Instant::now();
@@ -117,22 +117,22 @@ impl Lease {
         Ok(())
     }
 
-    /// Renews the lease in the background, until this handle and its clones are dropped.
+    /// Keeps the lease alive in the background until this handle and its clones are dropped.
     ///
-    /// The requests of many leases are combined. [`Lease::lost`] reports that the renewal has failed.
+    /// Renewals for many leases are batched. Use [`Lease::lost`] to learn when renewal fails.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
-    #[must_use = "dropping the handle ends the renewal"]
+    /// If called outside a tokio runtime.
+    #[must_use = "dropping the handle stops the keep-alive"]
     pub fn with_keep_alive(self) -> Lease {
         let pool = self.state.store.sessions.pool();
         pool.keeper().add(pool, &self.state);
         self
     }
 
-    /// Waits until the lease may have ended, because it was not renewed in time or a renewal has failed.
+    /// Completes when the lease may have expired, because a renewal failed or did not finish in time.
     ///
-    /// Until then, the keys of the lease have not expired. So the owner of a lock has it until then, unless another program revokes the lease.
+    /// Until then, the lease's keys have not expired, so a lock attached to it is still held unless another client revokes the lease.
     pub async fn lost(&self) {
         loop {
             let changed = self.state.changed.notified();
@@ -146,18 +146,18 @@ impl Lease {
         }
     }
 
-    /// Returns the remaining time to live and the keys of the lease, or `None` if it has ended.
+    /// Returns the lease's remaining TTL and attached keys, or `None` if it no longer exists.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn status(&self) -> Result<Option<LeaseStatus>> {
         self.state.store.lookup(ReadAt::Linearizable, ReadRequest::Lease(self.id())).await?.try_into()
     }
 
-    /// Ends the lease, and deletes its keys. Returns their number.
+    /// Revokes the lease and deletes its keys. Returns the number of keys deleted.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn revoke(self) -> Result<u64> {
         let revoked = self.state.store.update(WriteRequest::Revoke(self.id())).await?;
         self.state.ended();

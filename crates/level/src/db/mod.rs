@@ -2,6 +2,7 @@
 
 mod batch;
 mod clear;
+pub(crate) mod codec;
 mod conditional;
 mod hooks;
 mod keeper;
@@ -11,11 +12,11 @@ mod ordered;
 mod pinned;
 mod projection;
 mod retry;
+mod retrying_kv;
 mod scan;
 mod session;
 mod snapshot;
-mod steps;
-mod store;
+mod sublevel;
 mod watch;
 mod watch_events;
 mod write;
@@ -37,26 +38,27 @@ pub use self::{
     scan::Scan,
     session::Sessions,
     snapshot::Snapshot,
+    sublevel::{Sublevel, SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, Typed},
     watch::Watch,
     watch_events::WatchEvent,
 };
-pub(crate) use self::{hooks::Hooks, steps::copy, store::Reader};
-
-use self::{snapshot::PinnedRevision, store::Store};
-use crate::{
-    Codec, Committed, Error, KeyCodec, KeyRange, Kv, ReadAt, ReadRequest, Result, Revision, Step, Sublevel,
-    SublevelPath, Value, Versioned,
+use self::{
+    codec::{Codec, KeyCodec},
+    hooks::Hooks,
+    retrying_kv::{Reader, RetryingKv},
+    snapshot::PinnedRevision,
 };
+use crate::api::{Committed, Error, KeyRange, Kv, ReadAt, ReadRequest, Result, Revision, Step, Value, Versioned, copy};
 
-/// Handle on a key-value store. Clones are cheap and share one pool of sessions.
+/// A handle to a key-value store. Clones are cheap and share a session pool.
 ///
-/// After a temporary failure, such as a missing leader, a full queue or a lost connection, an operation is retried until [`HandleOptions::deadline`].
-/// Each write takes effect at most once, however often it is retried.
+/// Operations that fail temporarily, such as during a leader election, under overload or on a lost connection, are retried until [`HandleOptions::deadline`].
+/// Each write is applied at most once, no matter how often it is retried.
 ///
-/// After an error with [an unknown outcome](Error::has_unknown_outcome) the write may have taken effect: read the keys before you repeat it.
-/// After any other error it had no effect.
+/// If an error has [an unknown outcome](Error::has_unknown_outcome), the write may have been applied, so read the keys before retrying.
+/// After any other error, it had no effect.
 ///
-/// A handle and its clones never go back in time: each read shows all their earlier writes, and everything that they have read before, whatever its [consistency](Level::reading_at).
+/// A handle and its clones read their own writes and never see the store go back in time, at any [consistency level](Level::reading_at).
 #[derive(Clone)]
 pub struct Level {
     pub(crate) reader: Reader,
@@ -70,48 +72,48 @@ impl fmt::Debug for Level {
 }
 
 impl Level {
-    /// Returns a handle on `kv` with the default options.
+    /// Creates a handle with the default options.
     pub fn new(kv: Arc<dyn Kv>) -> Level {
         Level::with_options(kv, HandleOptions::default())
     }
 
-    /// Returns a handle on `kv`.
+    /// Creates a handle with the given options.
     pub fn with_options(kv: Arc<dyn Kv>, options: HandleOptions) -> Level {
-        Level::from_store(Store::new(Sessions::new(kv), options, true))
+        Level::from_store(RetryingKv::new(Sessions::new(kv), options, true))
     }
 
-    /// Returns a handle on the store of `sessions`, which all such handles share.
+    /// Creates a handle that uses a shared session pool and its store.
     ///
-    /// A program that creates many handles needs this, because a store keeps a limited number of sessions.
+    /// Use this if the application creates many handles, because a store keeps a limited number of sessions.
     pub fn with_sessions(sessions: &Sessions, options: HandleOptions) -> Level {
-        Level::from_store(Store::new(sessions.clone(), options, false))
+        Level::from_store(RetryingKv::new(sessions.clone(), options, false))
     }
 
-    fn from_store(store: Store) -> Level {
+    fn from_store(store: RetryingKv) -> Level {
         Level { reader: Reader::new(Arc::new(store), ReadAt::Linearizable), hooks: Hooks::default() }
     }
 
-    /// Returns the store below the handle, for calls without retries.
+    /// Returns the underlying store, for calls without retries.
     pub fn kv(&self) -> &Arc<dyn Kv> {
         self.store().kv()
     }
 
-    pub(crate) fn store(&self) -> &Arc<Store> {
+    pub(crate) fn store(&self) -> &Arc<RetryingKv> {
         &self.reader.store
     }
 
-    /// Returns a handle whose reads have the consistency `at`, unless a method names another one. Both handles see each other's writes.
+    /// Returns a handle whose default read consistency is `at`. The two handles see each other's writes.
     ///
-    /// Reads that may be stale are cheaper. An answer that is older than a state which the handles have seen is replaced by a linearizable one.
+    /// Stale reads are cheaper. If one returns an older revision than the handles have already seen, it is retried as a linearizable read.
     #[must_use]
     pub fn reading_at(&self, at: ReadAt) -> Level {
         Level { reader: Reader::new(self.store().clone(), at), hooks: self.hooks.clone() }
     }
 
-    /// Returns a handle that runs `hook` before each write to a key. The hook can change the write, add others to the same transaction, or reject it with an error.
+    /// Returns a handle that runs `hook` before each write to a key. The hook can modify the write, add more writes to the same transaction, or reject it with an error.
     ///
-    /// The hook runs for the writes of this handle, its clones, and the sublevels that are opened from it. It does not run for [`Level::clear`], because no key is known then.
-    #[must_use = "the hook belongs to the returned handle"]
+    /// The hook applies to this handle, its clones, and sublevels opened from it. It does not run for [`Level::clear`], whose keys are not known in advance.
+    #[must_use = "the hook applies only to the returned handle"]
     pub fn before_write(
         self,
         hook: impl Fn(&mut PendingWrite<'_>, &mut WriteBatch) -> Result<()> + Send + Sync + 'static,
@@ -119,71 +121,71 @@ impl Level {
         Level { hooks: self.hooks.with_before(b"", hook), ..self }
     }
 
-    /// Returns a handle that runs `hook` after each successful write. [`Level::watch`] reports the writes of all programs instead.
+    /// Returns a handle that runs `hook` after each successful write. To observe writes from all clients, use [`Level::watch`].
     ///
-    /// The hook runs for the writes of this handle, its clones, and the sublevels that are opened from it.
-    #[must_use = "the hook belongs to the returned handle"]
+    /// The hook applies to this handle, its clones, and sublevels opened from it.
+    #[must_use = "the hook applies only to the returned handle"]
     pub fn after_write(self, hook: impl Fn(&Written) + Send + Sync + 'static) -> Level {
         Level { hooks: self.hooks.with_after(b"", hook), ..self }
     }
 
-    /// Opens a sublevel: a part of the store whose keys begin with its name, and have types of their own.
+    /// Opens a sublevel: a namespace with its own key prefix and its own key and value types.
     ///
-    /// The path is a name such as `"users"`, or the names of nested sublevels. No request is made, and an empty sublevel is an ordinary one.
+    /// The path is a name such as `"users"`, or a list of nested names. Opening sends no request, and a sublevel does not need to be created first.
     ///
     /// # Errors
-    /// [`Error::InvalidName`] if a name has a character that sublevel names cannot have.
+    /// [`Error::InvalidName`] if a name contains an invalid character.
     pub fn sublevel<K: KeyCodec, V: Codec>(&self, path: impl Into<SublevelPath>) -> Result<Sublevel<K, V>> {
         Sublevel::open(self.clone(), (b"", &[]), &path.into())
     }
 
-    /// Returns the value of a key. The read is linearizable: it sees every write that was acknowledged before.
+    /// Returns a key's value. By default the read is linearizable: it sees every write acknowledged before it started.
     ///
     /// # Errors
-    /// The last error of [`Kv::get_many`], if it is permanent or the deadline has passed.
+    /// A permanent error, or the last temporary error once the deadline has passed.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
         Ok(self.get_with(self.reader.at, key).await?.value.map(|value| value.value))
     }
 
-    /// Returns the value of a key and its revisions, with the consistency `at`.
+    /// Returns a key's value and revisions, read with consistency `at`.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn get_with(&self, at: ReadAt, key: impl AsRef<[u8]>) -> Result<Versioned<Option<Value>>> {
         let (store, key) = (self.store(), copy(key));
         let mut read = store.read(at, |at| store.kv().get_many(at, vec![key.clone()])).await?;
-        store::check_count(1, read.value.len())?;
+        retrying_kv::check_count(1, read.value.len())?;
         Ok(Versioned { value: read.value.pop().flatten(), revision: read.revision })
     }
 
-    /// Returns the values of keys in the order of the keys, all at one revision.
+    /// Reads several keys at one revision. Results are in the same order as `keys`.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn get_many(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<Bytes>>> {
         self.reader.get_values(keys.into_iter().map(copy).collect()).await
     }
 
-    /// Returns whether a key exists.
+    /// Returns `true` if the key exists.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn contains_key(&self, key: impl AsRef<[u8]>) -> Result<bool> {
         Ok(self.contains_many([key]).await?[0])
     }
 
-    /// Returns whether each key exists, in the order of the keys, all at one revision.
+    /// Checks whether several keys exist at one revision. Results are in the same order as `keys`.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn contains_many(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<bool>> {
         self.reader.contains_many(keys.into_iter().map(copy).collect()).await
     }
 
-    /// Returns the number of keys in `range`, at one revision.
+    /// Counts the keys in `range` at one revision.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn count(&self, range: impl Into<KeyRange>) -> Result<u64> {
         let range = range.into();
         match self.store().lookup(self.reader.at, ReadRequest::Count(range.clone())).await {
@@ -200,72 +202,72 @@ impl Level {
         }
     }
 
-    /// Sets a key. Returns the revision of the write.
+    /// Sets a key, and returns the write's revision.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Revision> {
         Ok(self.store().write(&self.hooks, vec![Step::put(key, value)]).await?.revision)
     }
 
-    /// Removes a key. Returns the revision of the write. Removing an absent key is not an error.
+    /// Deletes a key, and returns the write's revision. Deleting a missing key is not an error.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn del(&self, key: impl AsRef<[u8]>) -> Result<Revision> {
         Ok(self.store().write(&self.hooks, vec![Step::del(key)]).await?.revision)
     }
 
-    /// Adds to the 64-bit decimal integer at a key, and returns the sum. An absent key counts as 0.
+    /// Atomically adds to the 64-bit decimal integer at a key, and returns the new value. A missing key counts as 0.
     ///
     /// # Errors
-    /// [`Error::NotAnInteger`] if the value is not such an integer, or the sum does not fit. Otherwise as for [`Level::write`].
+    /// [`Error::NotAnInteger`] if the value is not such an integer or would overflow. Otherwise the same as [`Level::write`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
         let sum = self.store().write(&self.hooks, vec![Step::increment(key, by)]).await?.integers.first().copied();
-        sum.ok_or_else(|| Error::Unknown("the response to an increment has no sum".to_owned()))
+        sum.ok_or_else(|| Error::Unknown("increment response is missing the new value".to_owned()))
     }
 
-    /// Returns an empty batch, for [`Level::write`].
+    /// Creates an empty batch for [`Level::write`].
     pub fn batch(&self) -> WriteBatch {
         WriteBatch::new()
     }
 
-    /// Commits all changes of a batch together.
+    /// Applies a batch atomically.
     ///
     /// # Errors
-    /// [`Error::Unknown`] or [`Error::SessionExpired`] if the batch may have taken effect. After any other error it had no effect.
+    /// [`Error::Unknown`] or [`Error::SessionExpired`] if the batch may have been applied. After any other error, it had no effect.
     pub async fn write(&self, batch: WriteBatch) -> Result<Committed> {
         self.store().write(&self.hooks, batch.into_steps()).await
     }
 
-    /// Returns a scan of the keys in `range`, in ascending order.
+    /// Scans the keys in `range`, in ascending order.
     ///
-    /// Write `scan::<&[u8]>(..)` for all keys.
+    /// Use `scan::<&[u8]>(..)` to scan all keys.
     pub fn scan<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Scan {
         Scan::new(self.reader.clone(), Ok(KeyRange::new(range)), Bytes::new())
     }
 
-    /// Returns a scan of the keys that begin with `prefix`, in ascending order. An empty prefix selects all keys.
+    /// Scans the keys that start with `prefix`, in ascending order. An empty prefix matches all keys.
     pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Scan {
         Scan::new(self.reader.clone(), Ok(KeyRange::prefix(prefix)), Bytes::new())
     }
 
-    /// Takes a snapshot: all reads through it show the newest revision of now.
+    /// Takes an MVCC snapshot of the latest revision.
     ///
     /// # Errors
-    /// The last error of [`Kv::snapshot`], if it is permanent or the deadline has passed.
+    /// Same as [`Level::get`].
     pub async fn snapshot(&self) -> Result<Snapshot> {
         Ok(Snapshot::new(PinnedRevision::acquire(self.store().clone()).await?))
     }
 
-    /// Closes the sessions of this handle and its clones, if a write has opened one. A later write opens another.
-    /// Waits for writes in flight first, at most until their deadline.
+    /// Closes the sessions shared by this handle and its clones. A later write opens a new session.
+    /// First waits for in-flight writes, up to their deadline.
     ///
-    /// Sessions from [`Level::with_sessions`] stay open for the other handles.
-    /// The store forgets a session that is not closed only when many others were used since.
+    /// A pool passed to [`Level::with_sessions`] stays open for the other handles.
+    /// A session that is never closed stays in the store until newer sessions evict it.
     ///
     /// # Errors
-    /// The last error of [`Kv::close_session`], if it is permanent or the deadline has passed.
+    /// Same as [`Level::get`].
     pub async fn close(&self) -> Result<()> {
         let store = self.store();
         if store.owns_sessions { store.sessions.close_with(&store.options).await } else { Ok(()) }

@@ -17,26 +17,28 @@ use tokio::sync::Mutex as AsyncMutex;
 use super::{
     Level,
     retry::{Attempts, HandleOptions},
+    retrying_kv::{Reader, RetryingKv},
     scan::Scan,
     snapshot::PinnedRevision,
-    steps::copy,
-    store::{Reader, Store},
 };
-use crate::{Condition, Error, Expiry, KeyRange, ReadAt, Result, Revision, Step, Sublevel, Transaction, Typed, Value};
+use crate::{
+    api::{Condition, Error, Expiry, KeyRange, ReadAt, Result, Revision, Step, Transaction, Value, copy},
+    db::{Sublevel, Typed},
+};
 
 /// Maximum of the first pause after a conflict. One of the conflicting transactions has succeeded, so the next attempt is promising.
 const PAUSE: Duration = Duration::from_millis(1);
 
 impl Level {
-    /// Runs `run`, and commits its writes together, if no other write has changed what it read. Otherwise runs it again, until the deadline.
+    /// Runs an optimistic transaction: calls `run`, then commits its writes atomically if nothing it read has changed. On a conflict, retries until the deadline.
     ///
-    /// All reads of an attempt show one revision, and its own writes. If `run` returns an error, nothing is written.
-    /// `run` must have no other effects, because it may run several times.
+    /// Each attempt reads one revision, plus its own writes. If `run` returns an error, nothing is written.
+    /// `run` may be called several times, so it must not have side effects.
     ///
     /// # Errors
-    /// The error of `run`, such as [`Error::Rejected`]. [`Error::Conflict`] if every attempt until the deadline had a conflict. Otherwise as for [`Level::write`].
+    /// Any error from `run`, such as [`Error::Rejected`]. [`Error::Conflict`] if every attempt conflicted until the deadline. Otherwise the same as [`Level::write`].
     ///
-    /// If `run` itself returns [`Error::Conflict`], it runs again, too.
+    /// An [`Error::Conflict`] returned by `run` also triggers a retry.
     pub async fn transaction<T, F>(&self, mut run: impl FnMut(TransactionAttempt) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -68,18 +70,18 @@ impl Level {
         }
         let conditions = attempt.reads.lock().await.conditions();
         let outcome = self.transact(Transaction { conditions, then, otherwise: Vec::new() }).await?;
-        if outcome.held { Ok(()) } else { Err(Error::Conflict) }
+        if outcome.succeeded() { Ok(()) } else { Err(Error::Conflict) }
     }
 }
 
-/// Attempt at a transaction of [`Level::transaction`]: reads the store, and collects the writes.
+/// One attempt at a [`Level::transaction`]. It tracks reads and buffers writes.
 pub struct TransactionAttempt {
     attempt: Arc<Attempt>,
 }
 
 /// The state of an attempt, which its function may use from several futures at a time.
 struct Attempt {
-    store: Arc<Store>,
+    store: Arc<RetryingKv>,
     reads: AsyncMutex<Reads>,
     writes: Mutex<BTreeMap<Bytes, Write>>,
     /// Whether a read has failed in a way that the attempt's function cannot handle.
@@ -130,7 +132,7 @@ impl Reads {
     }
 
     /// Returns the snapshot for all further reads. The first call compares it with the read before.
-    async fn snapshot(&mut self, store: &Arc<Store>) -> Result<Reader> {
+    async fn snapshot(&mut self, store: &Arc<RetryingKv>) -> Result<Reader> {
         if let Some(snapshot) = &self.snapshot {
             return Ok(Reader::at_pinned(snapshot.clone()));
         }
@@ -148,7 +150,7 @@ impl Reads {
     }
 
     /// Reads the keys that were not read yet.
-    async fn fetch(&mut self, store: &Arc<Store>, keys: &[Bytes]) -> Result<()> {
+    async fn fetch(&mut self, store: &Arc<RetryingKv>, keys: &[Bytes]) -> Result<()> {
         let missing: Vec<Bytes> = keys.iter().filter(|key| !self.keys.contains_key(*key)).cloned().collect();
         if missing.is_empty() {
             return Ok(());
@@ -164,7 +166,7 @@ impl Reads {
 }
 
 impl Attempt {
-    fn new(store: Arc<Store>) -> Attempt {
+    fn new(store: Arc<RetryingKv>) -> Attempt {
         Attempt { store, reads: AsyncMutex::default(), writes: Mutex::default(), must_repeat: AtomicBool::new(false) }
     }
 
@@ -190,54 +192,54 @@ impl fmt::Debug for TransactionAttempt {
 }
 
 impl TransactionAttempt {
-    /// Returns the value of a key.
+    /// Returns a key's value.
     ///
     /// # Errors
-    /// As for [`Level::get`]. [`Error::Conflict`] if another write has already changed what this attempt has read: return the error.
+    /// Same as [`Level::get`], or [`Error::Conflict`] if a key that this attempt read has already changed. Propagate that error to trigger a retry.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
         Ok(self.get_many([key]).await?.pop().flatten())
     }
 
-    /// Returns the values of keys, in the order of the keys. One call is cheaper than several.
+    /// Reads several keys, in the same order as `keys`. Cheaper than separate calls.
     ///
     /// # Errors
-    /// As for [`TransactionAttempt::get`].
+    /// Same as [`TransactionAttempt::get`].
     pub async fn get_many(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<Bytes>>> {
         self.read(keys.into_iter().map(copy).collect()).await
     }
 
-    /// Returns whether a key exists.
+    /// Returns `true` if the key exists.
     ///
     /// # Errors
-    /// As for [`TransactionAttempt::get`].
+    /// Same as [`TransactionAttempt::get`].
     pub async fn contains_key(&self, key: impl AsRef<[u8]>) -> Result<bool> {
         Ok(self.get(key).await?.is_some())
     }
 
-    /// Returns all entries in a range, in ascending order. Every other write into the range is a conflict.
+    /// Returns all entries in a range, in ascending order. Any concurrent write to the range is a conflict.
     ///
     /// # Errors
-    /// As for [`TransactionAttempt::get`].
+    /// Same as [`TransactionAttempt::get`].
     pub async fn scan(&self, range: impl Into<KeyRange>) -> Result<Vec<(Bytes, Bytes)>> {
         self.entries(range.into()).await
     }
 
-    /// Sets a key when the transaction is committed.
+    /// Sets a key when the transaction commits.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.put_with(key, value, Expiry::Never);
     }
 
-    /// Sets a key that expires: after a [`Duration`], or with a [`Lease`](crate::Lease).
+    /// Sets a key with a TTL (a [`Duration`]) or a [`Lease`](crate::Lease).
     pub fn put_with(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, expiry: impl Into<Expiry>) {
         self.set(copy(key), copy(value), expiry.into());
     }
 
-    /// Removes a key when the transaction is committed.
+    /// Deletes a key when the transaction commits.
     pub fn del(&self, key: impl AsRef<[u8]>) {
         self.remove(copy(key));
     }
 
-    /// Returns the transaction with the keys and values of a sublevel.
+    /// Returns a typed view of `sublevel` within this transaction.
     pub fn sublevel<K, V>(&self, sublevel: &Sublevel<K, V>) -> Typed<&TransactionAttempt, K, V> {
         Typed::new(self, sublevel)
     }

@@ -19,10 +19,10 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::{
     retry::{Attempts, HandleOptions},
-    session::{AbandonedWrite, SequencedWrite, Sessions, is_session_full},
+    session::{AbandonedWrite, SequencedWrite, Sessions},
     write::unknown_after,
 };
-use crate::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, WriteRequest, WriteResponse};
+use crate::api::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, WriteRequest, WriteResponse};
 
 /// Maximum number of writes that a pipeline has in flight. Several pipelines share a session, whose window is twice as large.
 const IN_FLIGHT_MAX: usize = 256;
@@ -33,10 +33,10 @@ const UNKNOWN_DEADLINE: Duration = Duration::from_secs(20);
 /// First and longest pause between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
 
-/// Writes of one client, which take effect exactly once and in order, also across elections.
+/// Applies one client's writes exactly once and in order, even across leader elections.
 ///
-/// A server creates one writer per connection, and lets them share a pool of [`Sessions`].
-/// A write that times out fails together with the writes pipelined behind it, and never takes effect after a later write of the same writer.
+/// A server creates one writer per connection, and shares a [`Sessions`] pool between them.
+/// A write that times out fails along with the writes pipelined behind it, and is never applied after a later write from the same writer.
 #[derive(Clone)]
 pub struct OrderedWriter {
     kv: Arc<dyn Kv>,
@@ -52,12 +52,12 @@ impl fmt::Debug for OrderedWriter {
 }
 
 impl OrderedWriter {
-    /// Returns a writer for `kv`, which is the store of `sessions` or a user's view of it. Each user needs its own pool.
+    /// Creates a writer for `kv`, which must be the pool's store or a user's view of it. Each user needs a separate pool.
     pub fn new(kv: Arc<dyn Kv>, sessions: &Sessions) -> OrderedWriter {
         OrderedWriter { kv, sessions: sessions.clone(), abandoned: Arc::default() }
     }
 
-    /// Returns a pipeline for [`Call::Commit`] and [`Call::Update`]. It sets their idempotency keys, and answers in order.
+    /// Returns a pipeline for [`Call::Commit`] and [`Call::Update`] that assigns idempotency keys and answers in order.
     ///
     /// If the store does not [support ordering](Pipeline::supports_order), one write is in flight at a time.
     pub fn pipeline(&self) -> Box<dyn Pipeline> {
@@ -75,10 +75,10 @@ impl OrderedWriter {
         })
     }
 
-    /// Executes a single update.
+    /// Executes a single write request.
     ///
     /// # Errors
-    /// A permanent error at once, and others after 10 s, or after 20 s if the outcome is unknown.
+    /// Returns a permanent error immediately. Other errors are retried for 10 s, or 20 s if the outcome is unknown.
     pub async fn update(&self, update: WriteRequest) -> Result<WriteResponse> {
         let (mut pipeline, mut answers) = (self.pipeline(), Vec::new());
         pipeline.push(0, Call::Update { update, once: None });
@@ -87,10 +87,10 @@ impl OrderedWriter {
         answer?.try_into()
     }
 
-    /// Waits until no write with an unknown outcome can take effect any more. Writes do this themselves; call it before a read.
+    /// Waits until no write with an unknown outcome can still be applied. Writes do this automatically; call it before a read.
     ///
     /// # Errors
-    /// If the cluster does not confirm that within 10 s.
+    /// Fails if the cluster does not confirm this within 10 s.
     pub async fn fence(&self) -> Result<()> {
         loop {
             let Some(write) = self.abandoned().first().cloned() else { return Ok(()) };
@@ -172,7 +172,7 @@ impl Write {
         let Err(error) = answer else { return self.state = State::Done(answer) };
         self.may_have_committed |= error.has_unknown_outcome();
         self.state = match error {
-            error if is_session_full(&error) => State::Failed(Error::Busy { retry_after: PAUSES.0 }),
+            error if error.is_session_full() => State::Failed(Error::Busy { retry_after: PAUSES.0 }),
             // Every attempt gets these errors, from the node's limits or from the session's reply.
             Error::LimitExceeded { .. }
             | Error::NotAnInteger { .. }

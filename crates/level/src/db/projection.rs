@@ -4,19 +4,22 @@ use std::marker::PhantomData;
 
 use bytes::Bytes;
 
-use crate::{Codec, KeyCodec, Result};
+use crate::{
+    api::Result,
+    db::codec::{Codec, KeyCodec},
+};
 
-/// Part of each entry that a [`Scan`](crate::Scan) returns: `(K, V)` for keys and values, [`Keys<K>`], or [`Values<K, V>`].
+/// Selects what a [`Scan`](crate::Scan) yields for each entry: `(K, V)` pairs, [`Keys<K>`] or [`Values<K, V>`].
 pub trait Projection: 'static {
-    /// Codec of the keys in the scanned range.
+    /// The key codec.
     type Key: KeyCodec;
-    /// Item that the scan returns for each entry.
+    /// The item yielded for each entry.
     type Item;
 
     /// Decodes an entry.
     ///
     /// # Errors
-    /// As for [`Codec::decode`].
+    /// Same as [`Codec::decode`].
     fn decode(key: Bytes, value: Bytes) -> Result<Self::Item>;
 }
 
@@ -29,7 +32,7 @@ impl<K: KeyCodec, V: Codec> Projection for (K, V) {
     }
 }
 
-/// The keys of a scan, without the transfer of the values: [`Scan::keys`](crate::Scan::keys).
+/// Yields only keys, without fetching values. See [`Scan::keys`](crate::Scan::keys).
 #[derive(Debug)]
 pub struct Keys<K>(PhantomData<fn() -> K>);
 
@@ -42,7 +45,7 @@ impl<K: KeyCodec> Projection for Keys<K> {
     }
 }
 
-/// The values of a scan: [`Scan::values`](crate::Scan::values).
+/// Yields only values. See [`Scan::values`](crate::Scan::values).
 #[derive(Debug)]
 pub struct Values<K, V>(PhantomData<fn() -> (K, V)>);
 

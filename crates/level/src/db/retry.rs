@@ -4,20 +4,20 @@ use std::{future::Future, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::{Backoff, Error, Result};
+use crate::api::{Backoff, Error, Result};
 
-/// Time limits and page size of a [`Level`](crate::Level).
+/// Timeouts, retry backoff and page size for a [`Level`](crate::Level).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HandleOptions {
-    /// Maximum duration of an operation, retries included. Default 10 s.
+    /// Timeout for an operation, including retries. Default: 10 s.
     pub deadline: Duration,
-    /// Maximum of the first pause between attempts. The maximum doubles with each attempt. Default 20 ms.
+    /// Upper bound on the first retry delay. The bound doubles with each attempt. Default: 20 ms.
     pub backoff_min: Duration,
-    /// Maximum of all pauses between attempts, unless a busy node asks for a longer one. Default 1 s.
+    /// Upper bound on any retry delay, unless a busy node asks for longer. Default: 1 s.
     pub backoff_max: Duration,
-    /// Time after which a snapshot or a long scan expires if its program stops without releasing it, at most an hour. Default 60 s.
+    /// How long a snapshot or multi-page scan outlives a client that disappears without releasing it, up to one hour. Default: 60 s.
     pub hold: Duration,
-    /// Maximum number of entries that a scan requests at once. Default 1,000.
+    /// Maximum number of entries that a scan fetches per request. Default: 1,000.
     pub page_len: u32,
 }
 
@@ -53,7 +53,7 @@ impl Attempts {
     pub(super) async fn call<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         timeout_at(self.deadline, request).await.unwrap_or_else(|_| {
             let previous = self.previous.as_ref().map(|error| format!("; the previous attempt failed: {error}"));
-            Err(Error::Unknown(format!("no response before the deadline{}", previous.unwrap_or_default())))
+            Err(Error::Unknown(format!("request timed out{}", previous.unwrap_or_default())))
         })
     }
 
@@ -113,6 +113,6 @@ mod tests {
     #[tokio::test]
     async fn expired_session_is_not_retried() {
         let mut attempts = Attempts::new(&HandleOptions::default());
-        assert!(!attempts.pause(&Error::SessionExpired(crate::SessionId(1))).await);
+        assert!(!attempts.pause(&Error::SessionExpired(crate::api::SessionId(1))).await);
     }
 }

@@ -1,4 +1,4 @@
-//! The store below all handles, and its reads: retries, and the guarantee that a handle never goes back in time. `write.rs` has the writes.
+//! The read path: retries and monotonic reads. The write path is in `write.rs`.
 
 use std::{
     future::Future,
@@ -16,13 +16,15 @@ use super::{
     session::Sessions,
     snapshot::PinnedRevision,
 };
-use crate::{Error, Kv, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec, Value, Versioned};
+use crate::api::{
+    Error, Kv, ReadAt, ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec, Value, Versioned,
+};
 
 /// Number of scans after which a handle tries a rejected [`ReadRequest::Open`] again.
 const SCANS_WITHOUT_OPEN: u32 = 1000;
 
-/// The store below a handle and its clones.
-pub(crate) struct Store {
+/// A [`Kv`] with retries, sessions and monotonic reads, shared by a handle and its clones.
+pub(crate) struct RetryingKv {
     pub(super) sessions: Sessions,
     pub(super) options: HandleOptions,
     /// Whether the sessions belong to this store alone, and end with [`Level::close`](crate::Level::close).
@@ -33,9 +35,9 @@ pub(crate) struct Store {
     scans_without_open: AtomicU32,
 }
 
-impl Store {
-    pub(super) fn new(sessions: Sessions, options: HandleOptions, owns_sessions: bool) -> Store {
-        Store { sessions, options, owns_sessions, seen: AtomicU64::new(0), scans_without_open: AtomicU32::new(0) }
+impl RetryingKv {
+    pub(super) fn new(sessions: Sessions, options: HandleOptions, owns_sessions: bool) -> RetryingKv {
+        RetryingKv { sessions, options, owns_sessions, seen: AtomicU64::new(0), scans_without_open: AtomicU32::new(0) }
     }
 
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {
@@ -93,14 +95,14 @@ impl Store {
 /// View of the store for reads: with some consistency, or at a revision that cannot vanish.
 #[derive(Clone)]
 pub(crate) struct Reader {
-    pub(super) store: Arc<Store>,
+    pub(super) store: Arc<RetryingKv>,
     pub(super) at: ReadAt,
     /// Keeps the revision readable, if `at` is one.
     pub(super) pin: Option<Arc<PinnedRevision>>,
 }
 
 impl Reader {
-    pub(super) fn new(store: Arc<Store>, at: ReadAt) -> Reader {
+    pub(super) fn new(store: Arc<RetryingKv>, at: ReadAt) -> Reader {
         Reader { store, at, pin: None }
     }
 

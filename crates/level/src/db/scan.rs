@@ -16,19 +16,22 @@ use futures_core::Stream;
 
 use super::{
     projection::{Keys, Projection, Values},
+    retrying_kv::Reader,
     snapshot::PinnedRevision,
-    store::Reader,
 };
-use crate::{Codec, Encode, Error, KeyCodec, KeyRange, ReadAt, Result, ScanPage, ScanSpec, codec::encode_after};
+use crate::{
+    api::{Error, KeyRange, ReadAt, Result, ScanPage, ScanSpec},
+    db::codec::{Codec, Encode, KeyCodec, encode_after},
+};
 
-/// Stream of keys and values in order, all at one revision: that of its first request.
+/// An ordered stream of keys and values, all read at the revision of the first request.
 ///
-/// Configure a scan first, for example with [`reverse`](Scan::reverse) and [`limit`](Scan::limit).
-/// Then read it as a [`Stream`], with [`next`](Scan::next), or at once with [`collect_all`](Scan::collect_all).
-/// A scan ends after the first error.
+/// Configure the scan first, for example with [`reverse`](Scan::reverse) and [`limit`](Scan::limit).
+/// Then consume it as a [`Stream`], with [`next`](Scan::next), or all at once with [`collect_all`](Scan::collect_all).
+/// A scan ends after its first error.
 ///
-/// If the entries do not fit into one page, the scan pins its revision until it is dropped. The program may pause for any time between two pages.
-/// Such a scan fails with [`Error::SnapshotGone`] if the program or its connection stops for longer than [`HandleOptions::hold`](crate::HandleOptions::hold).
+/// A scan that spans several pages holds a snapshot until it is dropped, so the application may pause between pages for as long as it likes.
+/// It fails with [`Error::SnapshotGone`] if the process or its connection stalls for longer than [`HandleOptions::hold`](crate::HandleOptions::hold).
 pub struct Scan<P = (Bytes, Bytes)> {
     reader: Reader,
     range: KeyRange,
@@ -94,7 +97,7 @@ impl<P> Scan<P> {
         }
     }
 
-    /// Visits the keys in descending order.
+    /// Scans in descending order.
     #[must_use]
     pub fn reverse(self) -> Scan<P> {
         Scan { reverse: true, ..self }
@@ -106,7 +109,7 @@ impl<P> Scan<P> {
         Scan { remaining: limit, ..self }
     }
 
-    /// Returns the number of entries that the scan has returned so far.
+    /// Returns the number of entries yielded so far.
     pub fn returned(&self) -> u64 {
         self.returned
     }
@@ -217,7 +220,7 @@ impl<P> Scan<P> {
 }
 
 impl<P: Projection> Scan<P> {
-    /// Begins after `key`, in the order of the scan: continues from the last key of an earlier page.
+    /// Starts after `key` in scan order. Pass the last key of the previous page to paginate.
     #[must_use]
     pub fn after(mut self, key: impl Encode<P::Key>) -> Scan<P> {
         match encode_after::<P::Key>(&self.prefix, &key) {
@@ -227,10 +230,10 @@ impl<P: Projection> Scan<P> {
         self
     }
 
-    /// Continues at `key`, or at the next key in the order of the scan if there is no such entry. The limit still counts all returned entries.
-    /// A key outside of the range ends the scan, until it seeks back.
+    /// Moves to `key`, or to the next key in scan order if it does not exist. Entries already yielded still count toward the limit.
+    /// Seeking outside the range ends the scan until the next seek back into it.
     ///
-    /// The revision stays the same, with one exception: a scan whose [`limit`](Scan::limit) ended its only page has pinned none, and continues at the newest one.
+    /// The revision stays the same, with one exception: a scan whose [`limit`](Scan::limit) was reached on its first page holds no snapshot, and continues at the latest revision.
     /// To avoid that, scan a [`Snapshot`](crate::Snapshot).
     pub fn seek(&mut self, key: impl Encode<P::Key>) {
         match encode_after::<P::Key>(&self.prefix, &key) {
@@ -247,7 +250,7 @@ impl<P: Projection> Scan<P> {
     /// Returns the next `count` entries, or fewer at the end.
     ///
     /// # Errors
-    /// The first error of a page.
+    /// The first error from fetching or decoding a page.
     pub async fn next_many(&mut self, count: usize) -> Result<Vec<P::Item>> {
         let mut entries = Vec::new();
         while entries.len() < count
@@ -261,20 +264,20 @@ impl<P: Projection> Scan<P> {
     /// Returns all entries.
     ///
     /// # Errors
-    /// The first error of a page.
+    /// The first error from fetching or decoding a page.
     pub async fn collect_all(mut self) -> Result<Vec<P::Item>> {
         self.next_many(usize::MAX).await
     }
 }
 
 impl<K: KeyCodec, V: Codec> Scan<(K, V)> {
-    /// Returns only the keys, and saves the transfer of the values.
+    /// Yields only keys, without fetching values.
     #[must_use]
     pub fn keys(self) -> Scan<Keys<K>> {
         self.project(false)
     }
 
-    /// Returns only the values.
+    /// Yields only values.
     #[must_use]
     pub fn values(self) -> Scan<Values<K, V>> {
         self.project(true)
@@ -282,7 +285,7 @@ impl<K: KeyCodec, V: Codec> Scan<(K, V)> {
 }
 
 impl Scan {
-    /// Leaves the values empty, and saves their transfer. [`keys`](Scan::keys) returns no values at all.
+    /// Yields entries with empty values, without fetching them. Use [`keys`](Scan::keys) to get plain keys.
     #[must_use]
     pub fn keys_only(self) -> Scan {
         Scan { values: false, ..self }

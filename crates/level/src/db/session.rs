@@ -12,7 +12,7 @@ use super::{
     keeper::Keeper,
     retry::{Attempts, HandleOptions},
 };
-use crate::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
+use crate::api::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
 
 /// Maximum distance between the floor and the sequence number of a new write. Replicas must keep at least as many results for a session.
 const WINDOW: u64 = 512;
@@ -23,13 +23,13 @@ const SESSIONS_MAX: usize = 8;
 /// A session that was not used for this long is checked before the next write, because replicas may have closed it.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Small pool of sessions for the writes of all handles that [`Level::with_sessions`](crate::Level::with_sessions) creates. Clones share the pool.
+/// A small session pool, shared by the handles created with [`Level::with_sessions`](crate::Level::with_sessions). Clones share the pool.
 ///
-/// A replica keeps a limited number of sessions, and closes the least recently used ones. So a program needs one pool for each store, not one for each handle.
-/// The first write opens a session. Further sessions are opened only when the writes in flight need them.
+/// Replicas keep a limited number of sessions and evict the least recently used, so use one pool per store rather than one per handle.
+/// The first write opens a session; more are opened only when concurrent writes need them.
 ///
-/// Each write has a sequence number in a session, which is pending until the write ends. The floor is the number below the lowest pending one.
-/// Every attempt carries the current floor. Replicas recognize repeated writes above the floor, in any order of arrival, and delete the results up to the floor.
+/// Each write gets a sequence number in its session, which stays pending until the write completes. The floor is one below the lowest pending number.
+/// Every attempt carries the current floor. Replicas deduplicate writes above the floor, in any arrival order, and discard cached responses up to it.
 #[derive(Clone)]
 pub struct Sessions {
     pool: Arc<Pool>,
@@ -53,7 +53,7 @@ impl fmt::Debug for Sessions {
 }
 
 impl Sessions {
-    /// Returns an empty pool for the writes to `kv`.
+    /// Creates an empty pool for writes to `kv`.
     pub fn new(kv: Arc<dyn Kv>) -> Sessions {
         let pool = Pool {
             kv,
@@ -65,10 +65,10 @@ impl Sessions {
         Sessions { pool: Arc::new(pool) }
     }
 
-    /// Closes all sessions of the pool. A later write opens another one.
+    /// Closes all sessions in the pool. A later write opens a new one.
     ///
     /// # Errors
-    /// The last error of [`Kv::close_session`], if it is permanent or the default [deadline](HandleOptions::deadline) has passed.
+    /// A permanent error, or the last temporary error once the default [deadline](HandleOptions::deadline) has passed.
     pub async fn close(&self) -> Result<()> {
         self.close_with(&HandleOptions::default()).await
     }
@@ -180,11 +180,11 @@ impl Pool {
     pub(super) async fn fence(&self, write: &AbandonedWrite, attempts: &mut Attempts) -> Result<()> {
         let AbandonedWrite { session, sequence } = write;
         if !self.wait_until(session, |sequences| sequences.floor >= *sequence, attempts.deadline).await {
-            return Err(Error::Unavailable("an earlier write may still take effect".to_owned()));
+            return Err(Error::Unavailable("an earlier write may still be applied".to_owned()));
         }
         match self.check(&*self.kv, session, attempts).await {
             // Other writes have used up the room for replies, but the floor has risen.
-            Err(error) if is_session_full(&error) => Ok(()),
+            Err(error) if error.is_session_full() => Ok(()),
             result => result,
         }
     }
@@ -208,11 +208,6 @@ impl Pool {
             }
         }
     }
-}
-
-/// Returns whether a write had no effect because its session has no room for the reply.
-pub(super) fn is_session_full(error: &Error) -> bool {
-    matches!(error, Error::LimitExceeded { limit, .. } if limit.starts_with("session_pending"))
 }
 
 /// An open session.

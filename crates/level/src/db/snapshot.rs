@@ -14,23 +14,25 @@ use bytes::Bytes;
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
 use super::{
+    retrying_kv::{Reader, RetryingKv},
     scan::Scan,
-    steps::copy,
-    store::{Reader, Store},
 };
-use crate::{KeyRange, Kv, ReadAt, Result, Revision, Sublevel, Typed, deadlines::HOLD_MAX};
+use crate::{
+    api::{KeyRange, Kv, ReadAt, Result, Revision, copy, limits::HOLD_MAX},
+    db::{Sublevel, Typed},
+};
 
 /// Number of renewals of a pin in the time after which it expires, so that some may fail.
 const RENEWALS: u32 = 4;
 /// Minimum time between two renewals.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_millis(10);
 
-/// Consistent view of the store at one revision, whatever is written meanwhile.
+/// A consistent MVCC view of the store at one revision, unaffected by later writes.
 ///
-/// A snapshot ends when it, its clones and its scans are dropped. The program may pause for any time between two reads.
-/// If the program or its connection stops for longer than [`HandleOptions::hold`](crate::HandleOptions::hold), the snapshot ends as well, and reads return [`Error::SnapshotGone`](crate::Error::SnapshotGone).
+/// The snapshot is released when it, its clones and its scans are dropped. The application may pause between reads for as long as it likes.
+/// If the process or its connection stalls for longer than [`HandleOptions::hold`](crate::HandleOptions::hold), the snapshot expires and reads fail with [`Error::SnapshotGone`](crate::Error::SnapshotGone).
 ///
-/// One node has the snapshot, so it also ends with that node. [`Level::pin`](crate::Level::pin) returns one that all nodes have.
+/// A snapshot lives on one node and is lost if that node stops. Use [`Level::pin`](crate::Level::pin) for a replicated snapshot.
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) pin: Arc<PinnedRevision>,
@@ -48,48 +50,48 @@ impl Snapshot {
         Snapshot { reader: Reader::at_pinned(pin.clone()), pin }
     }
 
-    /// Returns the revision of the snapshot.
+    /// Returns the snapshot's revision.
     pub fn revision(&self) -> Revision {
         self.pin.revision
     }
 
-    /// Returns the value of a key.
+    /// Returns a key's value.
     ///
     /// # Errors
-    /// [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the snapshot has ended. Otherwise as for [`Level::get`](crate::Level::get).
+    /// [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the snapshot expired or was released. Otherwise the same as [`Level::get`](crate::Level::get).
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
         Ok(self.get_many([key]).await?.pop().flatten())
     }
 
-    /// Returns the values of keys, in the order of the keys.
+    /// Reads several keys. Results are in the same order as `keys`.
     ///
     /// # Errors
-    /// As for [`Snapshot::get`].
+    /// Same as [`Snapshot::get`].
     pub async fn get_many(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<Bytes>>> {
         self.reader.get_values(keys.into_iter().map(copy).collect()).await
     }
 
-    /// Returns whether a key exists.
+    /// Returns `true` if the key exists.
     ///
     /// # Errors
-    /// As for [`Snapshot::get`].
+    /// Same as [`Snapshot::get`].
     pub async fn contains_key(&self, key: impl AsRef<[u8]>) -> Result<bool> {
         Ok(self.contains_many([key]).await?[0])
     }
 
-    /// Returns whether each key exists, in the order of the keys.
+    /// Checks whether several keys exist. Results are in the same order as `keys`.
     ///
     /// # Errors
-    /// As for [`Snapshot::get`].
+    /// Same as [`Snapshot::get`].
     pub async fn contains_many(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<bool>> {
         self.reader.contains_many(keys.into_iter().map(copy).collect()).await
     }
 
-    /// Returns the time until each key expires, in the order of the keys: `None` if the key does not exist, and `Some(None)` if it does not expire.
-    /// The time runs on, so that it is 0 for a key that has expired since the snapshot.
+    /// Returns each key's remaining TTL: `None` if the key does not exist, and `Some(None)` if it never expires.
+    /// TTLs keep counting down, so a key that has expired since the snapshot reports zero.
     ///
     /// # Errors
-    /// As for [`Snapshot::get`].
+    /// Same as [`Snapshot::get`].
     pub async fn times_to_live(
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
@@ -97,25 +99,25 @@ impl Snapshot {
         self.reader.times_to_live(keys.into_iter().map(copy).collect()).await
     }
 
-    /// Returns a scan of the keys in `range`, in ascending order.
+    /// Scans the keys in `range`, in ascending order.
     pub fn scan<K: AsRef<[u8]>>(&self, range: impl RangeBounds<K>) -> Scan {
         Scan::new(self.reader.clone(), Ok(KeyRange::new(range)), Bytes::new())
     }
 
-    /// Returns a scan of the keys that begin with `prefix`, in ascending order.
+    /// Scans the keys that start with `prefix`, in ascending order.
     pub fn prefix(&self, prefix: impl AsRef<[u8]>) -> Scan {
         Scan::new(self.reader.clone(), Ok(KeyRange::prefix(prefix)), Bytes::new())
     }
 
-    /// Returns the snapshot of a sublevel.
+    /// Returns a typed view of `sublevel` at this snapshot.
     pub fn sublevel<K, V>(&self, sublevel: &Sublevel<K, V>) -> Typed<Snapshot, K, V> {
         Typed::new(self.clone(), sublevel)
     }
 
-    /// Releases the snapshot, and waits until the node has done so. Clones and scans of the snapshot return errors from then on, unless another snapshot has the same revision.
+    /// Releases the snapshot and waits for the node to confirm. Its clones and scans then fail, unless another snapshot holds the same revision.
     ///
     /// # Errors
-    /// The error of [`Kv::release`], which is called only once. After an error, the snapshot ends when it expires.
+    /// Any error from [`Kv::release`], which is not retried. The snapshot then expires on its own.
     pub async fn release(self) -> Result<()> {
         if !self.pin.start_release() {
             return Ok(());
@@ -127,7 +129,7 @@ impl Snapshot {
 
 /// Pinned revision, which is released when this is dropped.
 pub(crate) struct PinnedRevision {
-    pub(super) store: Arc<Store>,
+    pub(super) store: Arc<RetryingKv>,
     pub(super) revision: Revision,
     /// Whether all replicas have the pin. It then ends only by a request or by time.
     pub(super) is_replicated: bool,
@@ -137,7 +139,7 @@ pub(crate) struct PinnedRevision {
 }
 
 impl PinnedRevision {
-    pub(super) fn new(store: Arc<Store>, revision: Revision, is_replicated: bool) -> Arc<PinnedRevision> {
+    pub(super) fn new(store: Arc<RetryingKv>, revision: Revision, is_replicated: bool) -> Arc<PinnedRevision> {
         let runtime = Handle::try_current().ok().filter(|_| !is_replicated);
         let renewal = runtime.map(|runtime| {
             let renewal = renew(store.kv().clone(), revision, store.options.hold);
@@ -153,7 +155,7 @@ impl PinnedRevision {
     }
 
     /// Pins the newest revision on one node.
-    pub(super) async fn acquire(store: Arc<Store>) -> Result<Arc<PinnedRevision>> {
+    pub(super) async fn acquire(store: Arc<RetryingKv>) -> Result<Arc<PinnedRevision>> {
         let revision = store.retry(|| store.kv().snapshot(store.options.hold)).await?;
         store.saw(revision);
         Ok(PinnedRevision::new(store, revision, false))

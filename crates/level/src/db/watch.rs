@@ -11,17 +11,17 @@ use std::{
 use futures_core::Stream;
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
-use super::{Level, retry::Attempts, store::Store, watch_events::Health};
-use crate::{Backoff, ChangeStream, Changes, Error, KeyRange, ReadAt, Result, Revision, WatchSpec};
+use super::{Level, retry::Attempts, retrying_kv::RetryingKv, watch_events::Health};
+use crate::api::{Backoff, ChangeStream, Changes, Error, KeyRange, ReadAt, Result, Revision, WatchSpec};
 
-/// Stream of all changes to a range of keys, in the order of the log. Each item has the changes of one log entry.
+/// A stream of changes to a key range, in log order. Each item holds the changes from one log entry.
 ///
-/// The stream continues after the last revision when the connection is lost, a node stops, or the cluster restarts. No change is missing, and none comes twice.
-/// It ends after its first error: [`Error::Compacted`] if the nodes no longer have the history to continue, or a permanent error such as [`Error::Unsupported`].
+/// The watch resumes automatically after a lost connection, a node failure or a cluster restart, with no gaps or duplicates.
+/// It ends after its first error: [`Error::Compacted`] if the history needed to resume is gone, or a permanent error such as [`Error::Unsupported`].
 ///
 /// During an outage the stream yields nothing. Use [`Watch::next_event`] to be notified of outages.
 pub struct Watch {
-    pub(super) store: Arc<Store>,
+    pub(super) store: Arc<RetryingKv>,
     /// The request to continue with.
     spec: WatchSpec,
     /// Revision up to which all changes were returned.
@@ -52,29 +52,29 @@ impl fmt::Debug for Watch {
 }
 
 impl Level {
-    /// Watches a range of keys from now on: every write that begins after this call has returned, and none that had ended before it.
+    /// Watches a key range from now on. The watch sees every write that starts after this call returns, and none that completed before the call.
     ///
     /// A range is `"a".."c"`, `..`, [`Prefix("user/")`](crate::Prefix) or [`Key("leader")`](crate::Key).
     ///
     /// # Errors
-    /// As for [`Level::get`]. [`Error::Unsupported`] if the store has no watches.
+    /// Same as [`Level::get`], or [`Error::Unsupported`] if the store does not support watches.
     pub async fn watch(&self, range: impl Into<KeyRange>) -> Result<Watch> {
         self.watch_with(WatchSpec { range: range.into(), after: None, values: true }).await
     }
 
-    /// Watches a range of keys after a revision, for example that of an earlier read or [watch](Watch::revision).
+    /// Watches a key range for changes after `revision`, typically taken from an earlier read or [watch](Watch::revision).
     ///
     /// # Errors
-    /// [`Error::Compacted`] if the history after the revision is gone: read the keys again, and watch after the revision of that read.
-    /// Otherwise as for [`Level::watch`].
+    /// [`Error::Compacted`] if that revision has been compacted. Read the keys again, then watch from the revision of that read.
+    /// Otherwise the same as [`Level::watch`].
     pub async fn watch_after(&self, range: impl Into<KeyRange>, revision: Revision) -> Result<Watch> {
         self.watch_with(WatchSpec { range: range.into(), after: Some(revision), values: true }).await
     }
 
-    /// Watches a range of keys, with the choice to leave out the values.
+    /// Watches a key range with full control over the options, for example to omit values.
     ///
     /// # Errors
-    /// As for [`Level::watch_after`].
+    /// Same as [`Level::watch_after`].
     pub async fn watch_with(&self, spec: WatchSpec) -> Result<Watch> {
         Watch::begin(self.store().clone(), spec).await
     }
@@ -82,7 +82,7 @@ impl Level {
 
 impl Watch {
     /// Begins a watch, and waits until a node has accepted it.
-    async fn begin(store: Arc<Store>, spec: WatchSpec) -> Result<Watch> {
+    async fn begin(store: Arc<RetryingKv>, spec: WatchSpec) -> Result<Watch> {
         let mut attempts = Attempts::new(&store.options);
         loop {
             match Watch::begin_once(store.clone(), spec.clone(), &mut attempts).await {
@@ -95,7 +95,7 @@ impl Watch {
         }
     }
 
-    async fn begin_once(store: Arc<Store>, mut spec: WatchSpec, attempts: &mut Attempts) -> Result<Watch> {
+    async fn begin_once(store: Arc<RetryingKv>, mut spec: WatchSpec, attempts: &mut Attempts) -> Result<Watch> {
         let revision = match spec.after {
             Some(revision) => revision,
             // The node that serves the watch may lag. A linearizable read separates earlier writes from later ones.
@@ -123,7 +123,7 @@ impl Watch {
         match first {
             Ok(Some(first)) => watch.first = Some(first?),
             Ok(None) | Err(_) => {
-                let silent = || Error::Unavailable("no node has accepted the watch".to_owned());
+                let silent = || Error::Unavailable("no node accepted the watch".to_owned());
                 return Err(watch.last_error.unwrap_or_else(silent));
             }
         }
@@ -141,18 +141,18 @@ impl Watch {
         matches!(self.source, Source::Open(_, true))
     }
 
-    /// Also returns the progress reports of the nodes, which have a revision and no changes.
+    /// Also yields progress notifications, which carry a revision but no changes.
     #[must_use]
     pub fn with_progress(self) -> Watch {
         Watch { reports_progress: true, ..self }
     }
 
-    /// Returns the revision up to which all changes were returned. A later watch can begin [after](WatchSpec::after) it.
+    /// Returns the revision up to which all changes have been delivered. A new watch can resume [after](WatchSpec::after) it.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Returns the changes of the next log entry, or `None` after an error.
+    /// Returns the next log entry's changes, or `None` after an error.
     pub async fn next(&mut self) -> Option<Result<Changes>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
@@ -178,7 +178,7 @@ impl Watch {
                         return Poll::Ready(Some(Ok(changes)));
                     }
                     Some(Err(error)) => (error, *has_started),
-                    None => (Error::Unavailable("the stream has ended".to_owned()), *has_started),
+                    None => (Error::Unavailable("watch stream closed".to_owned()), *has_started),
                 },
             };
             // A closed store accepts no new watch either, and then there is nothing to wait for.

@@ -12,20 +12,20 @@ use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 
 use super::{Watch, retry::Attempts};
-use crate::{Changes, Error, ReadAt, Result};
+use crate::api::{Changes, Error, ReadAt, Result};
 
 /// Pause after a failed connection check.
 const CHECK_PAUSE: Duration = Duration::from_millis(500);
 
-/// Event from [`Watch::next_event`].
+/// An event from [`Watch::next_event`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WatchEvent<C = Changes> {
     /// The changes of one log entry.
     Changes(C),
-    /// The watch reaches no node that has a leader, so its view may be stale. It keeps retrying, and skips no change.
+    /// The watch cannot reach a node that has a leader, so its view may be stale. It keeps retrying and will not skip any change.
     Disconnected(Error),
-    /// The watch receives changes again, starting with those that it missed.
+    /// The watch is receiving changes again, starting with those it missed.
     Reconnected,
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Health {
 }
 
 impl Watch {
-    /// Returns the next changes as [`Watch::next`] does, and also reports outages.
+    /// Like [`Watch::next`], but also reports outages.
     ///
     /// Each outage yields one [`WatchEvent::Disconnected`] and, when it is over, one [`WatchEvent::Reconnected`].
     /// Moving to another node is not an outage. This method is cancel safe.

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::{hooks::Hooks, retry::Attempts, session::is_session_full, store::Store};
-use crate::{Answer, Call, Committed, Error, Outcome, Result, Step, Transaction, WriteRequest, WriteResponse};
+use super::{hooks::Hooks, retry::Attempts, retrying_kv::RetryingKv};
+use crate::api::{Answer, Call, Committed, Error, Outcome, Result, Step, Transaction, WriteRequest, WriteResponse};
 
 /// Pause before a write is repeated whose session had no room for the reply.
 const FULL_SESSION_PAUSE: Duration = Duration::from_millis(20);
 
-impl Store {
+impl RetryingKv {
     /// Applies steps unconditionally, and runs the hooks.
     pub(crate) async fn write(&self, hooks: &Hooks, steps: Vec<Step>) -> Result<Committed> {
         let steps = hooks.before(steps)?;
@@ -54,7 +54,7 @@ impl Store {
             let error = match attempts.call(self.kv().call(call.clone().with_idempotency_key(key))).await {
                 Ok(response) => return Ok(response),
                 // The write had no effect. The replies to others are deleted when all earlier writes have ended, so the oldest one would wait in vain.
-                Err(error) if is_session_full(&error) && key.floor + 1 < key.sequence => {
+                Err(error) if error.is_session_full() && key.floor + 1 < key.sequence => {
                     Error::Busy { retry_after: FULL_SESSION_PAUSE }
                 }
                 Err(error) => error,

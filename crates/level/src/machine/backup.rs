@@ -15,14 +15,14 @@ use super::{
     head::{KeyExpiry, StoredValue},
     layout, leases, snapshot, users,
 };
-use crate::{LeaseId, Revision};
+use crate::api::{LeaseId, Revision};
 
 /// First byte of a query for a backup. The rest is the number of the request. Such a query never leaves its process.
 const BACKUP: u8 = 0xff;
 
 type Sender = oneshot::Sender<Box<dyn SnapshotSource>>;
 
-/// Takes backups from a [`LevelMachine`](crate::LevelMachine) that a replica owns. Clones belong to the same state machine.
+/// Requests backups from a [`LevelMachine`](crate::machine::LevelMachine) owned by a replica. Clones refer to the same state machine.
 #[derive(Clone, Default)]
 pub struct BackupFeed(Arc<Mutex<Requests>>);
 
@@ -47,7 +47,7 @@ impl BackupRequest {
 }
 
 impl BackupFeed {
-    /// Creates a request. The snapshot has the state at its query.
+    /// Creates a request. Send its `query` to the state machine, then call its `snapshot` method to get the state as of that query.
     pub fn request(&self) -> BackupRequest {
         let (sender, snapshot) = oneshot::channel();
         let mut requests = self.lock();
@@ -71,15 +71,15 @@ impl BackupFeed {
     }
 }
 
-/// Facts about a backup.
+/// A backup's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupSummary {
-    /// Revision of the data: the index of the last log entry in it.
+    /// The backup's revision: the index of the last log entry it includes.
     pub revision: Revision,
-    /// Cluster format that a node needs to use the data.
+    /// The cluster format required to restore the backup.
     pub format: u32,
-    /// Time of the log at this revision. Deadlines refer to it.
+    /// The log time at that revision. Deadlines use the same clock.
     pub time: LogTime,
     /// Number of keys.
     pub keys: u64,
@@ -89,32 +89,32 @@ pub struct BackupSummary {
     pub leases: BTreeMap<LeaseId, BackupLease>,
 }
 
-/// Lease in a backup.
+/// A lease in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackupLease {
-    /// Time to live after each renewal.
+    /// The TTL granted by each renewal.
     pub ttl: Duration,
-    /// Time of the log at which the lease expires.
+    /// The log time at which the lease expires.
     pub deadline: LogTime,
 }
 
-/// Key in a backup.
+/// A key-value pair in a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupKey {
     /// The key.
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
-    /// Expiry of the key.
+    /// When the key expires.
     pub expiry: BackupExpiry,
 }
 
-/// Expiry of a key in a backup.
+/// When a key in a backup expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupExpiry {
-    /// The key is permanent.
+    /// The key never expires.
     Never,
-    /// The key expires at this time of the log.
+    /// The key expires at this log time.
     At(LogTime),
     /// The key expires with the lease.
     Lease(LeaseId),
@@ -130,10 +130,10 @@ impl From<KeyExpiry> for BackupExpiry {
     }
 }
 
-/// Reads a backup to its end, and checks all of it. Calls `visit` with each key, in ascending order.
+/// Reads and verifies a whole backup, calling `visit` for each key in ascending order.
 ///
 /// # Errors
-/// Fails if the backup is damaged or incomplete, or cannot be read. Also returns the errors of `visit`.
+/// Fails if the backup is corrupt, truncated or unreadable, or if `visit` fails.
 pub fn read_backup(
     from: &mut SnapshotReader<'_>,
     mut visit: impl FnMut(BackupKey) -> Result<()>,

@@ -5,24 +5,24 @@ use coracle_storage::Result;
 use super::{
     head::{KeyExpiry, StoredValue},
     transaction::{Failure, Transaction, parse_integer},
-    updates::CLEARED_KEYS_MAX,
+    updates::{CLEARED_KEYS_MAX, Totals},
 };
-use crate::{KeyRange, Limits, ListPositions, Ranked, RankedScan, RankingKeys, Score, StepResult, limits::within};
+use crate::api::{KeyRange, ListPositions, Ranked, RankedScan, RankingKeys, Score, StepResult};
 
 impl Transaction<'_> {
-    /// Executes [`Step::Create`](crate::Step::Create). Returns the value before. Adds the number of removed elements to `cleared`.
+    /// Executes [`Step::Create`](crate::Step::Create). Returns the value before.
     /// The store must have all changes of earlier entries.
     pub(super) fn create(
         &mut self,
         key: &[u8],
         value: &[u8],
         elements: &KeyRange,
-        cleared: &mut usize,
+        totals: &mut Totals,
     ) -> std::result::Result<Option<StoredValue>, Failure> {
         let before = self.get(key)?;
         if before.is_none() {
-            let removed = self.clear(elements, CLEARED_KEYS_MAX - *cleared + 1, false)?;
-            count_cleared(cleared, removed)?;
+            let removed = self.clear(elements, totals.clear_room() + 1, false)?;
+            totals.add_cleared(removed)?;
             self.put(key, value, KeyExpiry::Never)?;
         }
         Ok(before)
@@ -41,25 +41,23 @@ impl Transaction<'_> {
         Ok(self.get(list)?.map_or_else(ListPositions::default, |found| ListPositions::decode(&found.value)))
     }
 
-    /// Executes [`Step::Trim`](crate::Step::Trim). Adds the number of removed elements to `cleared`, and the size of the returned ones to `value_bytes`.
+    /// Executes [`Step::Trim`](crate::Step::Trim).
     pub(super) fn trim(
         &mut self,
         list: &[u8],
         (first, last): (i64, i64),
         values: bool,
-        cleared: &mut usize,
-        value_bytes: &mut usize,
+        totals: &mut Totals,
     ) -> std::result::Result<StepResult, Failure> {
         let positions = self.positions(list)?;
         let kept = positions.slice(first, last);
         let removed = (positions.len() - kept.len()).unsigned_abs();
-        count_cleared(cleared, usize::try_from(removed).unwrap_or(usize::MAX))?;
+        totals.add_cleared(usize::try_from(removed).unwrap_or(usize::MAX))?;
         let mut elements = Vec::new();
         for position in positions.outside(kept).into_iter().flat_map(ListPositions::range) {
             let key = ListPositions::key(list, position);
             if values && let Some(element) = self.get(&key)? {
-                *value_bytes += element.value.len();
-                within("answer_bytes_max", Limits::CEILING.answer_bytes_max, *value_bytes)?;
+                totals.add_returned(element.value.len())?;
                 elements.push(element.value);
             }
             self.delete(&key)?;
@@ -118,13 +116,13 @@ impl Transaction<'_> {
         ranking: &[u8],
         members: Ranked,
         values: bool,
-        cleared: &mut usize,
+        totals: &mut Totals,
     ) -> std::result::Result<StepResult, Failure> {
         let keys = RankingKeys(ranking);
         let count = self.get(ranking)?.and_then(|found| parse_integer(&found.value)).unwrap_or(0);
         let RankedScan { range, reverse, skip, take } = keys.scan(members, count);
         let mut rows = self.rows(&range, skip.saturating_add(take).min(CLEARED_KEYS_MAX + 1), reverse)?;
-        count_cleared(cleared, rows.len())?;
+        totals.add_cleared(rows.len())?;
         rows.drain(..skip.min(rows.len()));
         if reverse {
             rows.reverse();
@@ -142,10 +140,4 @@ impl Transaction<'_> {
         self.add_members(ranking, -(count as i64))?;
         Ok(if values { StepResult::Members(removed) } else { StepResult::Removed(count as u64) })
     }
-}
-
-/// Adds to the number of keys that a transaction clears, within their limit.
-fn count_cleared(cleared: &mut usize, keys: usize) -> crate::Result<()> {
-    *cleared = cleared.saturating_add(keys);
-    within("cleared_keys_max", CLEARED_KEYS_MAX, *cleared)
 }

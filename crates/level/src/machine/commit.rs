@@ -9,7 +9,7 @@ use super::{
     layout,
     transaction::{self, Changes},
 };
-use crate::{Change, Revision, Value};
+use crate::api::{Change, Revision, Value};
 
 /// Origin of changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

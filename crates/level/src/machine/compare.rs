@@ -16,9 +16,11 @@ use super::{
     layout::{VERSION, after_version, damaged, numbered_key},
 };
 use crate::{
-    COMPARISON_FORMAT, CommandReply, Committed, ComparisonFeed, Revision,
-    command::encode_reply,
-    compare::{Message, Table, is_comparison},
+    api::{Committed, Revision},
+    machine::{
+        command::{CommandReply, encode_reply},
+        comparison::{COMPARISON_FORMAT, ComparisonFeed, Message, Table, is_comparison},
+    },
 };
 
 /// Kind of the rows, and key of the table.
@@ -56,7 +58,7 @@ impl Drop for Comparisons {
 }
 
 impl LevelMachine {
-    /// Returns access to the comparisons of this replica with the others.
+    /// Returns the feed through which this replica takes part in consistency checks.
     pub fn comparisons(&self) -> ComparisonFeed {
         self.comparisons.feed.clone()
     }
@@ -117,7 +119,7 @@ impl LevelMachine {
     }
 
     /// Pins the state before the current entry.
-    fn pin_for_hash(&mut self) -> Result<crate::compare::Hashing> {
+    fn pin_for_hash(&mut self) -> Result<crate::machine::comparison::Hashing> {
         self.write_pending()?;
         self.is_any_pinned = true;
         Ok(hash::in_pieces(self.source()))
@@ -131,5 +133,5 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Table> {
 
 fn parse_copy(bytes: &[u8]) -> Result<u64> {
     let id = after_version(COPY, bytes, 8)?.try_into().map(u64::from_be_bytes);
-    id.map_err(|_| damaged(COPY, "bytes follow the ID"))
+    id.map_err(|_| damaged(COPY, "trailing bytes after the ID"))
 }

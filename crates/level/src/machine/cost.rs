@@ -11,8 +11,8 @@ use super::{
     layout::{self, FIRST_SCAN_ROWS},
 };
 use crate::{
-    Condition, KeyRange, LeaseId, Query, Ranked, RankingKeys, ReadRequest, Step, WriteRequest,
-    command::{self, decode_lookup, decode_query, decode_update},
+    api::{Condition, KeyRange, LeaseId, Ranked, RankingKeys, ReadRequest, Step, WriteRequest},
+    machine::command::{self, Query, decode_lookup, decode_query, decode_update},
 };
 
 /// Work that counts as quick. One unit is roughly one row access.
@@ -48,7 +48,7 @@ impl Estimate<'_> {
 
     pub(super) fn query(&mut self, query: &[u8]) -> Option<()> {
         let (_, query) = command::split_user(query);
-        if command::read_get(query).is_some() {
+        if command::read_key(query).is_some() {
             return Some(());
         }
         self.charge(query.len() / REQUEST_BYTES)?;
@@ -81,7 +81,7 @@ impl Estimate<'_> {
             return self.charge(1 + data.len() / COPIED_BYTES);
         }
         // Removing a user releases everything that it holds, and starting a comparison copies the tables.
-        if command::is_user_command(data) || crate::compare::is_comparison(data) {
+        if command::is_user_command(data) || crate::machine::comparison::is_comparison(data) {
             return None;
         }
         self.charge(1 + data.len() / REQUEST_BYTES)?;

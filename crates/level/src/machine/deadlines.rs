@@ -6,16 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{Error, Result, Revision, UserId, UserTable};
-
-/// Longest time that a revision stays pinned without a read.
-pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3600);
+use crate::api::{Error, Result, Revision, UserId, UserTable, limits::HOLD_MAX};
 
 /// Expiry times of the revisions that clients have pinned.
 ///
-/// Implementations of [`Kv`](crate::Kv) on a [`LevelMachine`](crate::LevelMachine) need this table, because the state machine has no clock.
+/// Implementations of [`Kv`](crate::store::Kv) on a [`LevelMachine`](crate::machine::LevelMachine) need this table, because the state machine has no clock.
 /// Each pin ends exactly once, in [`release`](HoldDeadlines::release) or in [`expired`](HoldDeadlines::expired).
-/// The caller then sends a [`Query::Release`](crate::Query::Release) to the state machine.
+/// The caller then sends a [`Query::Release`](crate::wire::Query::Release) to the state machine.
 ///
 /// A pin belongs to the user that took it. Methods without a user act for [`UserId::PROGRAM`].
 #[derive(Debug, Default)]

@@ -16,7 +16,7 @@ use super::{
     batch::Batch,
     layout::{self, RowScan, VERSION, after_version, damaged},
 };
-use crate::KeyRange;
+use crate::api::KeyRange;
 
 /// Kind of the rows.
 pub(super) const DELETION: u8 = b'g';
@@ -124,7 +124,7 @@ pub(super) fn revision_in(row: &[u8], bytes: &[u8]) -> Result<u64> {
     }
     match after_version(row, bytes, 8)?.try_into().map(u64::from_be_bytes) {
         Ok(revision) => Ok(revision),
-        Err(_) => Err(damaged(row, "bytes follow the revision")),
+        Err(_) => Err(damaged(row, "trailing bytes after the revision")),
     }
 }
 
@@ -162,7 +162,7 @@ mod tests {
     use coracle_core::Index;
 
     use super::*;
-    use crate::map_store::MapStore;
+    use crate::machine::map_store::MapStore;
 
     #[test]
     fn rows_keep_their_encoding() {

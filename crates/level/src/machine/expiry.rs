@@ -32,7 +32,7 @@ use super::{
     owners::Actor,
     transaction::{Changes, Failure, Transaction},
 };
-use crate::{Error, LeaseId, Revision, limits::within};
+use crate::api::{Error, LeaseId, Revision, limits::within};
 
 /// Kind of the row of the time.
 pub(super) const TIME: u8 = b't';
@@ -71,7 +71,7 @@ impl Summary {
     pub(super) fn decode(value: &[u8]) -> Result<Summary> {
         let mut rest = after_version(&[SUMMARY], value, 8)?;
         let summary = Summary { keys: rest.get_u64(), backlog: rest.try_get_u64().ok() };
-        if rest.is_empty() { Ok(summary) } else { Err(damaged(&[SUMMARY], "bytes follow the summary")) }
+        if rest.is_empty() { Ok(summary) } else { Err(damaged(&[SUMMARY], "trailing bytes after the summary")) }
     }
 }
 
@@ -187,18 +187,18 @@ impl Expiry {
     /// Returns the expiry of a key that a transaction writes. `before` returns the expiry that the key has.
     pub(super) fn key_expiry(
         &self,
-        expiry: crate::Expiry,
+        expiry: crate::api::Expiry,
         before: impl FnOnce() -> Result<KeyExpiry>,
     ) -> std::result::Result<KeyExpiry, Failure> {
         match expiry {
-            crate::Expiry::Never => Ok(KeyExpiry::Never),
-            crate::Expiry::After(ttl) => Ok(KeyExpiry::At(self.deadline(ttl))),
-            crate::Expiry::Lease(lease) => match self.leases.live(lease.0, self.time) {
+            crate::api::Expiry::Never => Ok(KeyExpiry::Never),
+            crate::api::Expiry::After(ttl) => Ok(KeyExpiry::At(self.deadline(ttl))),
+            crate::api::Expiry::Lease(lease) => match self.leases.live(lease.0, self.time) {
                 Some(_) => Ok(KeyExpiry::Lease(lease.0)),
                 None => Err(Error::LeaseExpired(lease).into()),
             },
-            crate::Expiry::Keep => Ok(before()?),
-            crate::Expiry::At(deadline) => Ok(KeyExpiry::At(LogTime::ZERO.after(deadline))),
+            crate::api::Expiry::Keep => Ok(before()?),
+            crate::api::Expiry::At(deadline) => Ok(KeyExpiry::At(LogTime::ZERO.after(deadline))),
         }
     }
 
@@ -211,7 +211,7 @@ impl Expiry {
     }
 
     /// Checks the limits of expiring keys after a transaction.
-    pub(super) fn check_room(&self, changes: &Changes, actor: Actor) -> crate::Result<()> {
+    pub(super) fn check_room(&self, changes: &Changes, actor: Actor) -> crate::api::Result<()> {
         let (mut added, mut removed) = (0, 0);
         let mut leased = BTreeMap::<u64, usize>::new();
         for (_, change) in changes.iter() {
@@ -345,7 +345,7 @@ pub(super) fn time_row(time: LogTime) -> (Bytes, Bytes) {
 /// Decodes the value of the time's row.
 pub(super) fn decode_time(value: &[u8]) -> Result<LogTime> {
     let millis = after_version(&[TIME], value, 8)?.try_into().map(u64::from_be_bytes);
-    millis.map(LogTime::from_millis).map_err(|_| damaged(&[TIME], "bytes follow the time"))
+    millis.map(LogTime::from_millis).map_err(|_| damaged(&[TIME], "trailing bytes after the time"))
 }
 
 /// Returns the key of the row that finds a key with this expiry.

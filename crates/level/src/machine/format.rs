@@ -8,7 +8,7 @@ use coracle_core::{Index, Membership};
 use coracle_storage::{KvStore, Result};
 
 use super::{LevelMachine, layout, size};
-use crate::{Error, Expiry, Step, WriteRequest};
+use crate::api::{Error, Expiry, Step, WriteRequest};
 
 /// First format with conditional updates, expiry, leases, replicated pins and watches.
 pub(super) const UPDATES: u32 = 2;
@@ -67,9 +67,9 @@ pub(super) fn unsupported(part: &str) -> Error {
 }
 
 impl LevelMachine {
-    /// Returns the cluster format in force at the last applied entry.
+    /// Returns the cluster format as of the last applied entry.
     ///
-    /// All replicas have the same format at the same entry, so the encoding of commands and rows may depend on it.
+    /// All replicas agree on the format at each entry, so command and row encodings may depend on it.
     pub fn format(&self) -> u32 {
         self.format
     }

@@ -11,7 +11,7 @@ use super::{
     size::Size,
     users,
 };
-use crate::compare::Message;
+use crate::machine::comparison::Message;
 
 /// Length of the header of a snapshot: magic, version, revision.
 const HEAD: usize = 4 + 1 + 8;

@@ -9,7 +9,7 @@ use super::{
     leases,
     snapshot::Source,
 };
-use crate::{StateHash, compare::Hashing};
+use crate::machine::{StateHash, comparison::Hashing};
 
 /// Version of the hash that replicas compare. Raise it if the same log can lead to different snapshot rows.
 const VERSION: u32 = 1;

@@ -12,7 +12,7 @@ use coracle_core::LogTime;
 use coracle_storage::Result;
 
 use super::layout::{VERSION, after_version, damaged};
-use crate::{Revision, Value};
+use crate::api::{Revision, Value};
 
 /// Version of the rows of keys that expire.
 pub(super) const EXPIRING: u8 = 3;

@@ -20,7 +20,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_storage::{KvStore, Page, Result, ScanRange, StorageError};
 
 use super::head::{HEAD_BYTES_MAX, ValueHead};
-use crate::KeyRange;
+use crate::api::KeyRange;
 
 /// Kind of the rows of current values.
 pub(super) const DATA: u8 = b'd';
@@ -348,7 +348,7 @@ impl SessionRow {
     pub(super) fn decode(row: &[u8], bytes: &[u8]) -> Result<SessionRow> {
         let mut bytes = after_version(row, bytes, 20)?;
         let decoded = SessionRow { floor: bytes.get_u64(), last_used: bytes.get_u64(), pending_max: bytes.get_u32() };
-        if bytes.is_empty() { Ok(decoded) } else { Err(damaged(row, "bytes follow the session")) }
+        if bytes.is_empty() { Ok(decoded) } else { Err(damaged(row, "trailing bytes after the session")) }
     }
 }
 
@@ -381,8 +381,8 @@ impl ReplyRow {
 pub(super) fn after_version<'a>(row: &[u8], bytes: &'a [u8], len: usize) -> Result<&'a [u8]> {
     match bytes.split_first() {
         Some((&VERSION, rest)) if rest.len() >= len => Ok(rest),
-        Some((&VERSION, _)) | None => Err(damaged(row, "it ends too early")),
-        Some((other, _)) => Err(damaged(row, &format!("it has version {other}, expected {VERSION}"))),
+        Some((&VERSION, _)) | None => Err(damaged(row, "it is truncated")),
+        Some((other, _)) => Err(damaged(row, &format!("unsupported version {other}, expected {VERSION}"))),
     }
 }
 

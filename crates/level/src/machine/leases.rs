@@ -20,7 +20,7 @@ use super::{
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
     owners::{self, Actor},
 };
-use crate::UserId;
+use crate::api::UserId;
 
 /// Kind of the rows of leases.
 pub(super) const LEASE: u8 = b'l';
@@ -88,7 +88,7 @@ impl Leases {
         deadline: LogTime,
         actor: Actor,
         batch: &mut Batch,
-    ) -> crate::Result<()> {
+    ) -> crate::api::Result<()> {
         let held = |user| self.counts.get(&user).copied().unwrap_or(0);
         actor.check_quota("leases_max", LEASES_MAX, self.table.len(), held)?;
         let lease = Lease { owner: actor.owner(), is_writable: Some(true), ..Lease::new(ttl, deadline) };
@@ -228,7 +228,7 @@ pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, Lease)> {
     let (ttl, deadline) = (Duration::from_millis(bytes.get_u64()), LogTime::from_millis(bytes.get_u64()));
     let keys = bytes.try_into().map_or(0, u32::from_be_bytes) as usize;
     if !rest.is_empty() || (keys == 0 && !bytes.is_empty()) {
-        return Err(damaged(row, "bytes follow the lease"));
+        return Err(damaged(row, "trailing bytes after the lease"));
     }
     Ok((id, Lease { keys, ..Lease::new(ttl, deadline) }))
 }
@@ -281,7 +281,7 @@ mod tests {
         // The quota depends on the count alone, so half a million real leases would only make the test slow.
         leases.counts.insert(UserId(1), LEASES_MAX - 1);
         let refused = add(&mut leases, 2, bob);
-        assert!(matches!(&refused, Err(crate::Error::LimitExceeded { limit, .. }) if limit == "user_leases_max"));
+        assert!(matches!(&refused, Err(crate::api::Error::LimitExceeded { limit, .. }) if limit == "user_leases_max"));
         add(&mut leases, 3, eve).unwrap();
         leases.remove(3, &mut Batch::new(false));
         assert_eq!(leases.counts, [(UserId(1), LEASES_MAX - 1)].into());

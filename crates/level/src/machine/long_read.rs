@@ -17,9 +17,8 @@ use super::{
     transaction::{Failure, separate},
 };
 use crate::{
-    Error, KeyRange, QueryReply, ReadResponse, Revision, ScanPage, UserId, Value, Versioned,
-    command::{encode_answer, encode_found},
-    limits::within,
+    api::{Error, KeyRange, ReadResponse, Revision, ScanPage, UserId, Value, Versioned, limits::within},
+    machine::command::{QueryReply, encode_answer, encode_found},
 };
 
 /// Work on the machine's thread, for which writes have to wait.
@@ -46,7 +45,7 @@ pub(super) enum Task {
     Open {
         pager: Pager,
         user: UserId,
-        actor: crate::Result<Actor>,
+        actor: crate::api::Result<Actor>,
         holds_max: usize,
     },
     Count {

@@ -1,21 +1,30 @@
-//! The replicated state machine: current values with their revisions, sessions, and history for pinned revisions.
+//! The replicated state machine behind the store, and its backup format.
+//!
+//! A node runs [`LevelMachine`] for you. Use this module to assemble a node from parts, or to read backups.
 
-mod backup;
+pub(crate) mod backup;
 mod batch;
+mod changes;
 mod collections;
+pub(crate) mod command;
 mod commit;
 mod compare;
+pub(crate) mod comparison;
 mod cost;
+pub(crate) mod deadlines;
 mod deletions;
 mod expiry;
-pub(crate) mod format;
+mod format;
 #[cfg(feature = "fuzzing")]
+#[doc(hidden)]
 pub mod fuzzing;
 mod hash;
 mod head;
 mod layout;
 mod leases;
 mod long_read;
+pub(crate) mod map_store;
+pub(crate) mod memory;
 mod owners;
 mod pins;
 mod put;
@@ -25,11 +34,12 @@ mod rebuild;
 mod recognize;
 mod replies;
 mod sessions;
-mod size;
+pub(crate) mod size;
 mod snapshot;
 mod sweep;
 mod transaction;
 mod updates;
+mod user_feed;
 mod users;
 
 #[cfg(test)]
@@ -44,12 +54,17 @@ use coracle_storage::{
     StorageError,
 };
 
-pub use self::backup::{
-    BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupRequest, BackupSummary, read_backup,
+pub use self::{
+    backup::{BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupSummary, read_backup},
+    changes::ChangeFeed,
+    comparison::{ComparedReplica, Comparison, Standing, StateHash, Verdict},
+    size::DataSize,
+    user_feed::UserFeed,
 };
-pub use self::size::{DataSize, SizeFeed};
 use self::{
     batch::Batch,
+    changes::ChangeRecorder,
+    command::{CommandRef, CommandReply, OpRef, encode_reply, read_command, read_put},
     commit::Cause,
     compare::Comparisons,
     deletions::Deletions,
@@ -57,16 +72,12 @@ use self::{
     owners::Actor,
     pins::Pins,
     sessions::{Admission, Sessions},
-    size::Size,
+    size::{Size, SizeFeed},
     sweep::Sweep,
     transaction::{Transaction, separate},
     users::Users,
 };
-use crate::{
-    ChangeFeed, CommandReply, Committed, Error, IdempotencyKey, Limits, Revision, SessionId, UserFeed,
-    changes::ChangeRecorder,
-    command::{self, CommandRef, OpRef, encode_reply, read_command, read_put},
-};
+use crate::api::{Committed, Error, IdempotencyKey, Limits, Revision, SessionId};
 
 /// Kinds of the rows of tables that are also in memory.
 const TABLES: [u8; 11] = [
@@ -85,16 +96,16 @@ const TABLES: [u8; 11] = [
 /// Number of rows that find expiring keys, after which an installation writes them.
 const INDEX_ROWS: usize = 65_536;
 
-/// Options of a [`LevelMachine`]. Replicas may have different options, because none changes the effect of log entries.
+/// Options for a [`LevelMachine`]. They may differ between replicas, because none of them affects what a log entry does.
 #[derive(Clone, Debug)]
 pub struct LevelOptions {
-    /// Limits of reads. Transactions are checked against [`Limits::CEILING`].
+    /// Read limits. Writes are checked against [`Limits::CEILING`].
     pub limits: Limits,
-    /// Maximum number of revisions that clients keep pinned at a time. Default 1,024.
+    /// Maximum number of revisions that clients can hold as snapshots at once. Default: 1,024.
     ///
-    /// Once there are users, each gets at most half of what the others leave, and admins get an eighth on top.
+    /// With authentication enabled, each user gets at most half of what the other users leave free, and admins get an extra eighth.
     pub holds_max: usize,
-    /// Approximate maximum size of a batch written to the store. Entries that are applied together are split into several batches above it. Default 4 MiB.
+    /// Approximate size limit for one storage write. Larger groups of entries are split into several writes. Default: 4 MiB.
     pub write_bytes_max: usize,
 }
 
@@ -104,10 +115,10 @@ impl Default for LevelOptions {
     }
 }
 
-/// Replicated state machine of the key-value store, on any [`KvStore`].
+/// The key-value state machine, on top of any [`KvStore`].
 ///
-/// The machine executes encoded [`Command`](crate::Command)s and answers encoded [`Query`](crate::Query)s.
-/// The revision of a transaction is the index of its log entry.
+/// It applies encoded commands from the log and answers encoded queries.
+/// A write's revision is the index of its log entry.
 pub struct LevelMachine {
     kv: Arc<dyn KvStore>,
     options: LevelOptions,
@@ -137,10 +148,10 @@ pub struct LevelMachine {
 }
 
 impl LevelMachine {
-    /// Opens the state in `kv`. The state is empty if the installation of a snapshot was interrupted.
+    /// Opens the state stored in `kv`. If a snapshot installation was interrupted, the state starts empty.
     ///
     /// # Errors
-    /// If the store cannot be read or written, or its rows are damaged.
+    /// Fails if `kv` cannot be read or written, or its data is corrupt.
     pub fn open(kv: Arc<dyn KvStore>, options: LevelOptions) -> Result<LevelMachine> {
         if kv.applied()?.is_none() || !kv.is_durable() {
             // A partly installed snapshot is useless. The log already begins after that snapshot (C8), so the replica installs one again.
@@ -181,17 +192,17 @@ impl LevelMachine {
         Ok(machine)
     }
 
-    /// Returns the changes that the machine applies, for watches on this replica.
+    /// Returns the feed of applied changes, which serves watches on this replica.
     pub fn changes(&self) -> ChangeFeed {
         self.changes.feed()
     }
 
-    /// Returns the users of the store, which the machine publishes after each change.
+    /// Returns the feed that publishes the user table.
     pub fn users(&self) -> UserFeed {
         self.users.feed()
     }
 
-    /// Returns the access to backups of the state.
+    /// Returns the feed through which backups are requested.
     pub fn backups(&self) -> BackupFeed {
         self.backups.clone()
     }
@@ -281,7 +292,7 @@ impl LevelMachine {
     }
 
     /// Executes a transaction. The outer error is the store's, the inner one the transaction's.
-    fn transact(&mut self, index: u64, ops: &[OpRef<'_>]) -> Result<crate::Result<Committed>> {
+    fn transact(&mut self, index: u64, ops: &[OpRef<'_>]) -> Result<crate::api::Result<Committed>> {
         if let Err(error) = Limits::CEILING.check_lengths(ops.iter().map(OpRef::lengths)) {
             return Ok(Err(error));
         }
@@ -394,7 +405,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn begin_query(&mut self, query: &[u8]) -> Result<Queried> {
-        match command::read_get(query) {
+        match command::read_key(query) {
             Some(key) => self.get(key).map(Queried::Answer),
             None => self.answer(query),
         }

@@ -18,7 +18,10 @@ use super::{
     leases,
     transaction::Failure,
 };
-use crate::{Error, Expiry, LeaseId, UserId, WriteRequest, command, limits::within};
+use crate::api::{
+    Error, Expiry, LeaseId, UserId, WriteRequest,
+    limits::{expiries, within},
+};
 
 /// Kind of the rows of owners.
 pub(super) const OWNER: u8 = b'o';
@@ -72,7 +75,7 @@ impl Actor {
         max: usize,
         total: usize,
         held: impl FnOnce(UserId) -> usize,
-    ) -> crate::Result<()> {
+    ) -> crate::api::Result<()> {
         match self {
             Actor::Anyone | Actor::Admin(_) => within(limit, self.with_reserve(max), total + 1),
             Actor::Writer(id) | Actor::Limited(id) => {
@@ -111,7 +114,7 @@ impl LevelMachine {
     }
 
     /// Closes a session, unless it belongs to another user.
-    pub(super) fn close_session(&mut self, id: u64) -> crate::Result<()> {
+    pub(super) fn close_session(&mut self, id: u64) -> crate::api::Result<()> {
         if self.sessions.contains(id) && !self.actor.may_use(|| self.sessions.owner(id)) {
             return Err(foreign("session", id));
         }
@@ -126,7 +129,7 @@ impl LevelMachine {
         }
         match update {
             WriteRequest::Transaction(transaction) => {
-                for expiry in command::expiries(transaction) {
+                for expiry in expiries(transaction) {
                     let Expiry::Lease(lease) = expiry else { continue };
                     self.check_lease_owner(lease)?;
                     // An admin can attach keys that the owner cannot write.
@@ -153,7 +156,7 @@ impl LevelMachine {
         Ok(())
     }
 
-    fn check_lease_owner(&self, id: LeaseId) -> crate::Result<()> {
+    fn check_lease_owner(&self, id: LeaseId) -> crate::api::Result<()> {
         match self.expiry.leases.live(id.0, self.expiry.time()) {
             Some(lease) if !self.actor.may_use(|| lease.owner) => Err(foreign("lease", id.0)),
             _ => Ok(()),
@@ -229,6 +232,6 @@ pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, UserId)> {
     let (id, rest) = parse_numbered(row)?;
     match after_version(row, bytes, 8)?.try_into().map(u64::from_be_bytes) {
         Ok(owner) if rest.is_empty() => Ok((id, UserId(owner))),
-        _ => Err(damaged(row, "bytes follow the owner")),
+        _ => Err(damaged(row, "trailing bytes after the owner")),
     }
 }

@@ -15,7 +15,7 @@ use super::{
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
     owners::{self, Actor},
 };
-use crate::{Error, Revision, UserId};
+use crate::api::{Error, Revision, UserId};
 
 /// Kind of the rows of replicated pins.
 pub(super) const PIN: u8 = b'p';
@@ -53,7 +53,7 @@ struct PinTable {
 
 impl PinTable {
     /// Adds a pin for a client of `user`, within the actor's share of `max` revisions.
-    fn pin_for_client(&mut self, revision: u64, user: UserId, actor: Actor, max: usize) -> crate::Result<()> {
+    fn pin_for_client(&mut self, revision: u64, user: UserId, actor: Actor, max: usize) -> crate::api::Result<()> {
         let held = self.by_user.get(&user);
         if !held.is_some_and(|held| held.contains_key(&revision)) {
             let others = self.clients.len() - usize::from(self.clients.contains_key(&revision));
@@ -155,7 +155,7 @@ impl Pins {
         deadline: LogTime,
         actor: Actor,
         batch: &mut Batch,
-    ) -> crate::Result<()> {
+    ) -> crate::api::Result<()> {
         let mut table = self.table();
         if !table.replicated.contains_key(&revision) {
             let held = |user| table.owners.values().filter(|owner| **owner == user).count();
@@ -262,7 +262,7 @@ pub(super) fn parse(row: &[u8], bytes: &[u8]) -> Result<(u64, LogTime)> {
     let (revision, rest) = parse_numbered(row)?;
     match after_version(row, bytes, 8)?.try_into().map(u64::from_be_bytes) {
         Ok(deadline) if rest.is_empty() => Ok((revision, LogTime::from_millis(deadline))),
-        _ => Err(damaged(row, "bytes follow the pin")),
+        _ => Err(damaged(row, "trailing bytes after the pin")),
     }
 }
 
@@ -300,7 +300,7 @@ impl SnapshotPin {
         actor: Actor,
         max: usize,
         expired_at: Option<LogTime>,
-    ) -> crate::Result<()> {
+    ) -> crate::api::Result<()> {
         let mut table = self.pins.table();
         if table.generation != self.generation {
             return Err(Error::SnapshotGone(Revision(self.revision)));

@@ -8,7 +8,7 @@ use super::{
     head::{KeyExpiry, ValueHead},
     layout, size,
 };
-use crate::Revision;
+use crate::api::Revision;
 
 impl LevelMachine {
     /// Writes a put directly to the store, which looks up the key only once. Returns `false`, without any change, if the put must go through the batch.

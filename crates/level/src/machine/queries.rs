@@ -15,10 +15,11 @@ use super::{
     transaction::{Failure, separate},
 };
 use crate::{
-    Error, KeyRange, LeaseId, LeaseStatus, Query, QueryReply, ReadRequest, ReadResponse, Revision, ScanSpec, UserId,
-    Versioned,
-    command::{self, decode_query, encode_answer},
-    limits::within,
+    api::{
+        Error, KeyRange, LeaseId, LeaseStatus, ReadRequest, ReadResponse, Revision, ScanSpec, UserId, Versioned,
+        limits::within,
+    },
+    machine::command::{self, Query, QueryReply, ValueRef, decode_query, encode_answer},
 };
 
 type Answer<T> = std::result::Result<T, Failure>;
@@ -36,8 +37,15 @@ impl LevelMachine {
         let read = self.kv.inspect(&row, &mut |bytes| {
             let found = bytes.map(|bytes| ValueHead::decode(&row, bytes)).transpose();
             let found = found.map(|found| found.filter(|(head, _)| !head.is_expired(expired_at)));
-            answer = found
-                .map(|found| command::encode_get_answer(found.map(|(head, value)| (value, head.numbers())), revision));
+            answer = found.map(|found| {
+                let value = found.map(|(ValueHead { created, modified, version, .. }, value)| ValueRef {
+                    value,
+                    created,
+                    modified,
+                    version,
+                });
+                command::encode_value(value, revision)
+            });
         });
         self.row = row;
         read.and(answer)
@@ -91,7 +99,7 @@ impl LevelMachine {
     }
 
     /// Returns the revision that a read at `at` shows, or `SnapshotGone` if that revision is not pinned.
-    fn read_revision(&self, at: Option<Revision>) -> crate::Result<Revision> {
+    fn read_revision(&self, at: Option<Revision>) -> crate::api::Result<Revision> {
         match at {
             None => Ok(Revision(self.applied.0)),
             Some(revision) if self.pins.is_readable(revision.0) => Ok(revision),

@@ -11,7 +11,7 @@ use super::{
     layout::{self, RowScan, SCAN_BYTES, SCAN_ROWS},
     pins::Pins,
 };
-use crate::KeyRange;
+use crate::api::KeyRange;
 
 /// A page with at least one entry ends when this much was read from the store for it.
 const WORK_BYTES: usize = 16 << 20;
@@ -46,7 +46,7 @@ pub(super) struct View<'a> {
 }
 
 impl View<'_> {
-    /// Returns the value of a key.
+    /// Returns a key's value.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<StoredValue>> {
         Ok(self.stored(key)?.filter(|value| !value.head.is_expired(self.expired_at)))
     }

@@ -37,7 +37,7 @@ struct Backup {
 impl SnapshotSource for Backup {
     fn read(&mut self, bytes_max: usize) -> Result<Option<Bytes>> {
         check(&self.damage)?;
-        let mut source = self.source.take().ok_or_else(|| StorageError::Stopped("the backup has failed".to_owned()))?;
+        let mut source = self.source.take().ok_or_else(|| StorageError::Stopped("backup failed".to_owned()))?;
         let piece = source.read(bytes_max).inspect_err(|error| {
             if let StorageError::Damaged { place, what } = error {
                 self.damage.get_or_init(|| (place.clone(), what.clone()));

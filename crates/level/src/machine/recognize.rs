@@ -3,10 +3,10 @@
 use coracle_storage::{KvStore, Result};
 
 use super::{LevelMachine, format, head::ValueHead, layout, snapshot};
-use crate::command;
+use crate::machine::command;
 
 impl LevelMachine {
-    /// Returns whether `data` is a well-formed command of the key-value store.
+    /// Returns `true` if `data` is a well-formed key-value command.
     #[doc(hidden)]
     pub fn is_command(data: &[u8]) -> bool {
         let (_, data) = command::split_previous(data);
@@ -15,16 +15,16 @@ impl LevelMachine {
             || command::decode_update(data).is_ok()
             || command::decode_user_command(data).is_ok()
             || command::decode_quota(data).is_ok()
-            || crate::compare::Message::decode(data).is_ok()
+            || crate::machine::comparison::Message::decode(data).is_ok()
     }
 
-    /// Returns whether a snapshot that begins with `head` is in the key-value store's format.
+    /// Returns `true` if `head` is the start of a key-value snapshot.
     #[doc(hidden)]
     pub fn is_snapshot(head: &[u8]) -> bool {
         head.starts_with(snapshot::MAGIC)
     }
 
-    /// Returns whether `kv` contains rows of the key-value store.
+    /// Returns `true` if `kv` contains key-value state.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
@@ -39,7 +39,10 @@ impl LevelMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Command, SessionId, Txn, UserId};
+    use crate::{
+        api::{SessionId, Txn, UserId},
+        machine::command::Command,
+    };
 
     #[test]
     fn ordered_commands_are_recognized() {

@@ -12,7 +12,10 @@ use super::{
     owners,
     replies::{self, Kept, Replies},
 };
-use crate::{Error, IdempotencyKey, SessionId, SessionLimits, UserId};
+use crate::api::{
+    Error, IdempotencyKey, SessionId, SessionLimits, UserId,
+    limits::{SESSION_PENDING, SESSION_PENDING_BYTES, within},
+};
 
 /// Maximum size of the replies that a session keeps in a cluster of format 1.
 const PENDING_BYTES_MAX: usize = 1 << 20;
@@ -188,7 +191,7 @@ impl Sessions {
     /// Checks that the write `previous` of a session was executed.
     ///
     /// The floor is no proof, because it also passes writes that the client has given up. A client that has the reply no longer names that write.
-    pub(super) fn check_previous(&self, id: SessionId, previous: u64) -> crate::Result<()> {
+    pub(super) fn check_previous(&self, id: SessionId, previous: u64) -> crate::api::Result<()> {
         let session = self.table.get(&id.0).ok_or(Error::SessionExpired(id))?;
         match session.replies.get(previous) {
             Some(_) => Ok(()),
@@ -315,9 +318,9 @@ impl Session {
     }
 
     /// Checks the limits for another reply.
-    fn check_room(&self, reply_bytes: usize, bytes_max: usize) -> crate::Result<()> {
-        crate::limits::within("session_pending_max", self.pending_max as usize, self.replies.len() + 1)?;
-        crate::limits::within("session_pending_bytes_max", bytes_max, self.replies.bytes() + reply_bytes)
+    fn check_room(&self, reply_bytes: usize, bytes_max: usize) -> crate::api::Result<()> {
+        within(SESSION_PENDING, self.pending_max as usize, self.replies.len() + 1)?;
+        within(SESSION_PENDING_BYTES, bytes_max, self.replies.bytes() + reply_bytes)
     }
 }
 

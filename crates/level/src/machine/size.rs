@@ -23,7 +23,7 @@ use super::{
     layout::{self, RowScan},
     transaction::Changes,
 };
-use crate::{Error, command};
+use crate::{api::Error, machine::command};
 
 /// Key of the row, and its kind.
 pub(super) const SIZE: u8 = b'z';
@@ -35,15 +35,15 @@ pub(super) const SWITCH_STEP: (usize, usize) = (256, 256 << 10);
 /// Rows and bytes that a time entry counts. The steps are part of the cluster format, like the effect of a command.
 pub(super) const TIME_STEP: (usize, usize) = (20_000, 8 << 20);
 
-/// Size of a store's data, and its quota.
+/// A store's data size and quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DataSize {
     /// Total length of all keys and values. Storage overhead, sessions, leases and old revisions do not count.
     pub bytes: u64,
-    /// Whether data from before the upgrade to cluster format 5 is still being counted. `bytes` is a lower bound until then.
+    /// Whether data written before the upgrade to cluster format 5 is still being counted. Until then, `bytes` is a lower bound.
     pub is_counting: bool,
-    /// Size beyond which the data may not grow.
+    /// The storage quota in bytes, if one is set.
     pub quota: Option<u64>,
 }
 
@@ -122,7 +122,7 @@ impl Size {
     }
 
     /// Checks a transaction's net effect against the quota.
-    pub(super) fn check(&self, changes: &Changes) -> crate::Result<()> {
+    pub(super) fn check(&self, changes: &Changes) -> crate::api::Result<()> {
         if self.quota == NO_QUOTA {
             return Ok(());
         }
@@ -154,7 +154,7 @@ pub(super) fn growth(row: &[u8], before: Option<ValueHead>, after: Option<ValueH
 }
 
 impl LevelMachine {
-    /// Returns the data size, which the machine publishes after each batch of entries.
+    /// Returns a feed of the data size, which is updated after each batch of entries.
     pub fn size(&self) -> SizeFeed {
         self.size_feed.clone()
     }

@@ -25,7 +25,7 @@ use super::{
     read::{self, PageLimits, PinnedRevision},
     size, users,
 };
-use crate::KeyRange;
+use crate::api::KeyRange;
 
 pub(super) const MAGIC: &[u8; 4] = b"CLVL";
 /// Version of the snapshots in a cluster of format 1.
@@ -270,12 +270,12 @@ impl<'a, 'b> Reader<'a, 'b> {
         let mut head = reader.take(MAGIC.len() + 1 + 8)?;
         let magic = head.split_to(MAGIC.len());
         if magic[..] != MAGIC[..] {
-            return Err(damaged(format!("it begins with \"{}\", expected \"CLVL\"", magic.escape_ascii())));
+            return Err(damaged(format!("invalid magic \"{}\", expected \"CLVL\"", magic.escape_ascii())));
         }
         reader.version = head.get_u8();
         if !(FIRST_VERSION..=VERSION).contains(&reader.version) {
             let version = reader.version;
-            return Err(damaged(format!("it has version {version}, expected {FIRST_VERSION} or {VERSION}")));
+            return Err(damaged(format!("unsupported version {version}, expected {FIRST_VERSION} or {VERSION}")));
         }
         reader.revision = head.get_u64();
         Ok(reader)
@@ -295,7 +295,7 @@ impl<'a, 'b> Reader<'a, 'b> {
         if self.revision == expected {
             return Ok(());
         }
-        Err(damaged(format!("it has revision {}, expected {expected}", self.revision)))
+        Err(damaged(format!("wrong revision {}, expected {expected}", self.revision)))
     }
 
     /// Returns the rows of the next frame, or `None` after the last one.
@@ -304,17 +304,17 @@ impl<'a, 'b> Reader<'a, 'b> {
         let kind = head.get_u8();
         let len = head.get_u32() as usize;
         if len > PAYLOAD_BYTES_MAX {
-            return Err(damaged(format!("a frame has {len} bytes, expected at most {PAYLOAD_BYTES_MAX}")));
+            return Err(damaged(format!("frame too large: {len} bytes, maximum {PAYLOAD_BYTES_MAX}")));
         }
         let payload = self.take(len)?;
         let expected = self.checksum.clone().finalize();
         if self.take(4)?.get_u32() != expected {
-            return Err(damaged("a frame does not match its checksum".to_owned()));
+            return Err(damaged("frame checksum mismatch".to_owned()));
         }
         match kind {
             ROWS => self.decode_rows(payload).map(Some),
             END => self.check_end(&payload).map(|()| None),
-            other => Err(damaged(format!("a frame has the unknown kind {other}"))),
+            other => Err(damaged(format!("unknown frame kind {other}"))),
         }
     }
 
@@ -324,7 +324,7 @@ impl<'a, 'b> Reader<'a, 'b> {
             let key = take_field(&mut payload)?;
             let value = take_field(&mut payload)?;
             if self.version == FIRST_VERSION && !is_in_first_version(&key, &value) {
-                return Err(layout::damaged(&key, "snapshots of version 2 have no such rows"));
+                return Err(layout::damaged(&key, "row type not allowed in a version 2 snapshot"));
             }
             check_row(&key, &value, self.revision)?;
             self.check_order(&key)?;
@@ -340,7 +340,7 @@ impl<'a, 'b> Reader<'a, 'b> {
         match row {
             [format::ROW] => self.format = format::decode(value)?,
             [size::SIZE | expiry::SUMMARY | compare::COMPARISON] if self.format < format::QUOTA => {
-                return Err(layout::damaged(row, "the snapshot's cluster format has no such rows"));
+                return Err(layout::damaged(row, "row type not allowed in the snapshot's cluster format"));
             }
             _ => {}
         }
@@ -353,7 +353,7 @@ impl<'a, 'b> Reader<'a, 'b> {
             return Ok(());
         }
         match self.last_key.replace(row.clone()) {
-            Some(last) if last >= *row => Err(layout::damaged(row, "the values of a snapshot are not in order")),
+            Some(last) if last >= *row => Err(layout::damaged(row, "snapshot keys are out of order")),
             _ => Ok(()),
         }
     }
@@ -361,11 +361,11 @@ impl<'a, 'b> Reader<'a, 'b> {
     /// Checks the payload of the last frame, and that nothing follows it.
     fn check_end(&mut self, payload: &[u8]) -> Result<()> {
         if payload != self.rows.to_be_bytes() {
-            return Err(damaged(format!("it has {} rows, but its last frame has another number", self.rows)));
+            return Err(damaged(format!("row count mismatch: read {} rows, but the last frame disagrees", self.rows)));
         }
         let mut after = Vec::new();
         self.from.take(1).read_to_end(&mut after).map_err(read_error)?;
-        if after.is_empty() { Ok(()) } else { Err(damaged("bytes follow its end".to_owned())) }
+        if after.is_empty() { Ok(()) } else { Err(damaged("trailing bytes".to_owned())) }
     }
 
     /// Reads exactly `len` bytes.
@@ -374,7 +374,7 @@ impl<'a, 'b> Reader<'a, 'b> {
         let mut bytes = Vec::with_capacity(len.min(RESERVED_BYTES_MAX));
         self.from.take(len as u64).read_to_end(&mut bytes).map_err(read_error)?;
         if bytes.len() < len {
-            return Err(damaged("it ends too early".to_owned()));
+            return Err(damaged("unexpected end of data".to_owned()));
         }
         self.checksum.update(&bytes);
         Ok(bytes.into())
@@ -383,7 +383,7 @@ impl<'a, 'b> Reader<'a, 'b> {
 
 /// Removes the next key or value from a payload.
 fn take_field(payload: &mut Bytes) -> Result<Bytes> {
-    let short = || damaged("a row ends too early".to_owned());
+    let short = || damaged("truncated row".to_owned());
     if payload.len() < 4 {
         return Err(short());
     }
@@ -434,9 +434,9 @@ fn check_row(key: &Bytes, value: &Bytes, revision: u64) -> Result<()> {
         Some(&expiry::SUMMARY) if key.len() == 1 => expiry::Summary::decode(value).map(|_| true)?,
         Some(&format::ROW) if key.len() == 1 => format::decode(value).map(|_| true)?,
         Some(&size::SIZE) if key.len() == 1 => size::Size::decode(value).map(|_| true)?,
-        _ => return Err(layout::damaged(key, "snapshots have no such rows")),
+        _ => return Err(layout::damaged(key, "row type not allowed in a snapshot")),
     };
-    if is_possible { Ok(()) } else { Err(layout::damaged(key, "its revisions do not fit the snapshot")) }
+    if is_possible { Ok(()) } else { Err(layout::damaged(key, "its revisions are inconsistent with the snapshot")) }
 }
 
 fn read_error(error: std::io::Error) -> StorageError {
@@ -450,7 +450,7 @@ fn damaged(what: String) -> StorageError {
 #[cfg(test)]
 mod tests {
     use super::{super::head::KeyExpiry, *};
-    use crate::Revision;
+    use crate::api::Revision;
 
     #[test]
     fn rows_with_impossible_revisions_are_rejected() {

@@ -20,8 +20,11 @@ use coracle_storage::KvOp;
 use self::support::{Recording, install, key, put, read_all, scan_all, txn};
 use super::*;
 use crate::{
-    Command, Op, Query, QueryReply, ScanPage, ScanSpec, SessionLimits, Txn, Value, Versioned, command::encode_command,
-    decode_answer, decode_reply, encode_query, map_store::MapStore,
+    api::{Op, ScanPage, ScanSpec, SessionLimits, Txn, Value, Versioned},
+    machine::{
+        command::{Command, Query, QueryReply, decode_answer, decode_reply, encode_command, encode_query},
+        map_store::MapStore,
+    },
 };
 use coracle_core::{Entry, Membership, NodeId, Term};
 
@@ -29,24 +32,24 @@ fn machine() -> LevelMachine {
     LevelMachine::open(Arc::new(MapStore::new()), LevelOptions::default()).unwrap()
 }
 
-fn apply(machine: &mut LevelMachine, entries: Vec<Entry>) -> Vec<crate::Result<CommandReply>> {
+fn apply(machine: &mut LevelMachine, entries: Vec<Entry>) -> Vec<crate::api::Result<CommandReply>> {
     let mut replies = Vec::new();
     machine.apply(&[EntryBatch::new(machine.applied.next(), Term(1), entries)], &mut replies).unwrap();
     replies.iter().map(|reply| decode_reply(reply)).collect()
 }
 
-fn commit(machine: &mut LevelMachine, ops: Vec<Op>) -> crate::Result<Committed> {
+fn commit(machine: &mut LevelMachine, ops: Vec<Op>) -> crate::api::Result<Committed> {
     match apply(machine, vec![Entry::command(encode_command(&txn(ops)))]).remove(0)? {
         CommandReply::Committed(committed) => Ok(committed),
         other => panic!("expected Committed, got {other:?}"),
     }
 }
 
-fn query(machine: &mut LevelMachine, query: Query) -> crate::Result<QueryReply> {
+fn query(machine: &mut LevelMachine, query: Query) -> crate::api::Result<QueryReply> {
     decode_answer(&machine.query(&encode_query(&query)).unwrap())
 }
 
-fn get(machine: &mut LevelMachine, at: Option<Revision>, key: &'static str) -> crate::Result<Option<Value>> {
+fn get(machine: &mut LevelMachine, at: Option<Revision>, key: &'static str) -> crate::api::Result<Option<Value>> {
     match query(machine, Query::GetMany { at, keys: vec![support::key(key)] })? {
         QueryReply::Values(mut read) => Ok(read.value.remove(0)),
         other => panic!("expected Values, got {other:?}"),
@@ -383,7 +386,7 @@ fn opening_an_older_layout_fails() {
     let old = Bytes::from_static(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01v");
     store.write(vec![KvOp::Put(layout::data_key(b"a"), old)], Index(1)).unwrap();
     let error = LevelMachine::open(store, LevelOptions::default()).map(drop).unwrap_err();
-    assert!(error.to_string().contains("it has version 1, expected 2"), "{error}");
+    assert!(error.to_string().contains("unsupported version 1, expected 2"), "{error}");
 }
 
 #[test]

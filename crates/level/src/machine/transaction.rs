@@ -10,7 +10,10 @@ use super::{
     head::{KeyExpiry, StoredValue, ValueHead},
     layout,
 };
-use crate::{Error, KeyRange, Revision, command::OpRef};
+use crate::{
+    api::{Error, KeyRange, Revision},
+    machine::command::OpRef,
+};
 
 /// Maximum number of a key's bytes in an error.
 const SHOWN_KEY_BYTES: usize = 64;
@@ -37,7 +40,7 @@ impl From<Error> for Failure {
 }
 
 /// Separates the two kinds of failure: the outer error is the store's, the inner one the transaction's.
-pub(super) fn separate<T>(result: std::result::Result<T, Failure>) -> Result<crate::Result<T>> {
+pub(super) fn separate<T>(result: std::result::Result<T, Failure>) -> Result<crate::api::Result<T>> {
     match result {
         Ok(value) => Ok(Ok(value)),
         Err(Failure::Rejected(error)) => Ok(Err(error)),

@@ -10,19 +10,52 @@ use super::{
     commit::Cause,
     expiry::{EXPIRED_STEP, Expiry},
     format,
-    head::ValueHead,
+    head::{StoredValue, ValueHead},
     layout::{self, FIRST_SCAN_ROWS},
     transaction::{self, Changes, Failure, Transaction, separate},
 };
 use crate::{
-    Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest, WriteResponse,
-    command, limits::within,
+    api::{
+        Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest, WriteResponse,
+        limits::within,
+    },
+    machine::command,
 };
 
 /// Maximum number of keys that the conditions of a transaction read in ranges.
 const CHECKED_KEYS_MAX: usize = 100_000;
 /// Maximum number of keys that a transaction clears.
 pub(super) const CLEARED_KEYS_MAX: usize = 100_000;
+
+/// Work done by a transaction's steps so far, checked against its limits.
+#[derive(Default)]
+pub(super) struct Totals {
+    cleared_keys: usize,
+    returned_bytes: usize,
+}
+
+impl Totals {
+    /// Returns how many more keys the transaction may clear.
+    pub(super) fn clear_room(&self) -> usize {
+        CLEARED_KEYS_MAX - self.cleared_keys
+    }
+
+    pub(super) fn add_cleared(&mut self, keys: usize) -> crate::api::Result<()> {
+        self.cleared_keys = self.cleared_keys.saturating_add(keys);
+        within("cleared_keys_max", CLEARED_KEYS_MAX, self.cleared_keys)
+    }
+
+    pub(super) fn add_returned(&mut self, bytes: usize) -> crate::api::Result<()> {
+        self.returned_bytes += bytes;
+        within("answer_bytes_max", Limits::CEILING.answer_bytes_max, self.returned_bytes)
+    }
+
+    /// Counts a value, and returns it as a step result.
+    fn value(&mut self, found: Option<StoredValue>) -> crate::api::Result<StepResult> {
+        self.add_returned(found.as_ref().map_or(0, |found| found.value.len()))?;
+        Ok(StepResult::Value(found.map(Into::into)))
+    }
+}
 
 /// Keys that the conditions of a transaction have read.
 #[derive(Default)]
@@ -97,7 +130,12 @@ impl LevelMachine {
         })
     }
 
-    fn pin_replicated(&mut self, index: u64, hold: Duration, revision: Option<Revision>) -> crate::Result<Revision> {
+    fn pin_replicated(
+        &mut self,
+        index: u64,
+        hold: Duration,
+        revision: Option<Revision>,
+    ) -> crate::api::Result<Revision> {
         let revision = match revision {
             None => Revision(index),
             Some(revision) if self.pins.is_replicated(revision.0) => revision,
@@ -111,7 +149,7 @@ impl LevelMachine {
     fn transact_conditionally(
         &mut self,
         index: u64,
-        transaction: &crate::Transaction,
+        transaction: &crate::api::Transaction,
     ) -> std::result::Result<Outcome, Failure> {
         let mut checked = Checked::default();
         let mut held = true;
@@ -197,71 +235,70 @@ impl LevelMachine {
         let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
         expired.iter().try_for_each(|key| transaction.delete(key).map(drop))?;
         let mut results = Vec::with_capacity(steps.len());
-        let (mut cleared, mut value_bytes) = (0, 0);
-        // Elements that belong to no collection, because the last `Create` has found another value.
+        let mut totals = Totals::default();
+        // Elements that belong to no collection, because the last `Create` found a different value.
         let mut protected: Option<&KeyRange> = None;
         for step in steps {
             if protected.is_some_and(|elements| step.written_key().is_some_and(|key| elements.contains(key))) {
                 results.push(StepResult::Done);
                 continue;
             }
-            results.push(match step {
-                Step::Get(key) => {
-                    let value = transaction.get(key)?;
-                    value_bytes += value.as_ref().map_or(0, |value| value.value.len());
-                    within("answer_bytes_max", Limits::CEILING.answer_bytes_max, value_bytes)?;
-                    StepResult::Value(value.map(Into::into))
-                }
-                Step::Put { key, value, expiry } => {
-                    let expiry = self.expiry.key_expiry(*expiry, || transaction.expiry(key))?;
-                    transaction.put(key, value, expiry)?;
-                    StepResult::Done
-                }
-                Step::Delete(key) => StepResult::Removed(u64::from(transaction.delete(key)?)),
-                Step::Increment(key, by) => StepResult::Integer(transaction.increment(key, *by)?),
-                Step::Clear { range, limit, reverse } => {
-                    let room = CLEARED_KEYS_MAX - cleared;
-                    let limit = limit.map_or(usize::MAX, |limit| limit as usize);
-                    let removed = transaction.clear(range, limit.min(room + 1), *reverse)?;
-                    cleared += removed;
-                    within("cleared_keys_max", CLEARED_KEYS_MAX, cleared)?;
-                    StepResult::Removed(removed as u64)
-                }
-                Step::Expire { key, expiry } => {
-                    let found = transaction.get(key)?;
-                    if let Some(found) = &found {
-                        let expiry = self.expiry.key_expiry(*expiry, || Ok(found.head.expiry))?;
-                        if expiry != found.head.expiry {
-                            transaction.put(key, &found.value, expiry)?;
-                        }
-                    }
-                    StepResult::Found(found.is_some())
-                }
-                Step::Create { key, value, elements } => {
-                    let before = transaction.create(key, value, elements, &mut cleared)?;
-                    protected = before.as_ref().filter(|before| before.value != *value).map(|_| elements);
-                    value_bytes += before.as_ref().map_or(0, |before| before.value.len());
-                    within("answer_bytes_max", Limits::CEILING.answer_bytes_max, value_bytes)?;
-                    StepResult::Value(before.map(Into::into))
-                }
-                Step::DeleteEmpty { key, value, elements } => {
-                    let is_collection = transaction.get(key)?.is_some_and(|found| found.value == *value);
-                    let is_removed = is_collection && transaction.is_empty(elements)? && transaction.delete(key)?;
-                    StepResult::Removed(u64::from(is_removed))
-                }
-                Step::Push { list, value, front } => StepResult::Integer(transaction.push(list, value, *front)?),
-                Step::Trim { list, first, last, values } => {
-                    transaction.trim(list, (*first, *last), *values, &mut cleared, &mut value_bytes)?
-                }
-                Step::Rank { ranking, name, score } => {
-                    StepResult::Value(transaction.rank(ranking, name, *score)?.map(Into::into))
-                }
-                Step::Unrank { ranking, members, values } => {
-                    transaction.unrank(ranking, *members, *values, &mut cleared)?
-                }
-            });
+            let result = self.run_step(&mut transaction, step, &mut totals)?;
+            if let (Step::Create { value, elements, .. }, StepResult::Value(before)) = (step, &result) {
+                protected = before.as_ref().filter(|before| before.value != *value).map(|_| elements);
+            }
+            results.push(result);
         }
         Ok((results, transaction.into_changes()))
+    }
+
+    fn run_step(
+        &self,
+        transaction: &mut Transaction<'_>,
+        step: &Step,
+        totals: &mut Totals,
+    ) -> std::result::Result<StepResult, Failure> {
+        Ok(match step {
+            Step::Get(key) => totals.value(transaction.get(key)?)?,
+            Step::Put { key, value, expiry } => {
+                let expiry = self.expiry.key_expiry(*expiry, || transaction.expiry(key))?;
+                transaction.put(key, value, expiry)?;
+                StepResult::Done
+            }
+            Step::Delete(key) => StepResult::Removed(u64::from(transaction.delete(key)?)),
+            Step::Increment(key, by) => StepResult::Integer(transaction.increment(key, *by)?),
+            Step::Clear { range, limit, reverse } => {
+                let limit = limit.map_or(usize::MAX, |limit| limit as usize);
+                let removed = transaction.clear(range, limit.min(totals.clear_room() + 1), *reverse)?;
+                totals.add_cleared(removed)?;
+                StepResult::Removed(removed as u64)
+            }
+            Step::Expire { key, expiry } => {
+                let found = transaction.get(key)?;
+                if let Some(found) = &found {
+                    let expiry = self.expiry.key_expiry(*expiry, || Ok(found.head.expiry))?;
+                    if expiry != found.head.expiry {
+                        transaction.put(key, &found.value, expiry)?;
+                    }
+                }
+                StepResult::Found(found.is_some())
+            }
+            Step::Create { key, value, elements } => {
+                let before = transaction.create(key, value, elements, totals)?;
+                totals.value(before)?
+            }
+            Step::DeleteEmpty { key, value, elements } => {
+                let is_collection = transaction.get(key)?.is_some_and(|found| found.value == *value);
+                let is_removed = is_collection && transaction.is_empty(elements)? && transaction.delete(key)?;
+                StepResult::Removed(u64::from(is_removed))
+            }
+            Step::Push { list, value, front } => StepResult::Integer(transaction.push(list, value, *front)?),
+            Step::Trim { list, first, last, values } => transaction.trim(list, (*first, *last), *values, totals)?,
+            Step::Rank { ranking, name, score } => {
+                StepResult::Value(transaction.rank(ranking, name, *score)?.map(Into::into))
+            }
+            Step::Unrank { ranking, members, values } => transaction.unrank(ranking, *members, *values, totals)?,
+        })
     }
 }
 

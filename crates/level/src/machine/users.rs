@@ -23,10 +23,15 @@ use super::{
     owners::{self, Actor, OWNER},
 };
 use crate::{
-    Command, Error, Expiry, IdempotencyKey, Limits, User, UserChange, UserCommand, UserFeed, UserId, UserRole,
-    UserTable, WriteRequest,
-    command::{self, decode_command, decode_update, encode_administered},
-    limits::within,
+    api::{
+        Error, Expiry, IdempotencyKey, Limits, User, UserChange, UserCommand, UserId, UserRole, UserTable,
+        WriteRequest,
+        limits::{expiries, within},
+    },
+    machine::{
+        UserFeed,
+        command::{self, Command, decode_command, decode_update, encode_administered},
+    },
 };
 
 /// Kind of the rows of users.
@@ -87,7 +92,7 @@ impl Users {
     }
 
     /// Classifies the sender of a request by its current roles.
-    pub(super) fn actor(&self, id: UserId) -> crate::Result<Actor> {
+    pub(super) fn actor(&self, id: UserId) -> crate::api::Result<Actor> {
         if self.is_empty() && (id == UserId::PROGRAM || id == UserId::ANYONE) {
             return Ok(Actor::Anyone);
         }
@@ -127,7 +132,12 @@ impl Users {
     }
 
     /// Executes a command about users. Returns the ID of the user that it has changed or removed.
-    fn administer(&mut self, index: u64, command: UserCommand, batch: &mut Batch) -> crate::Result<Option<UserId>> {
+    fn administer(
+        &mut self,
+        index: u64,
+        command: UserCommand,
+        batch: &mut Batch,
+    ) -> crate::api::Result<Option<UserId>> {
         let (name, user) = match command {
             UserCommand::Set { name, change } => {
                 let user = self.changed(index, &name, change)?;
@@ -156,7 +166,7 @@ impl Users {
     }
 
     /// Returns a user after a change.
-    fn changed(&self, index: u64, name: &str, change: UserChange) -> crate::Result<User> {
+    fn changed(&self, index: u64, name: &str, change: UserChange) -> crate::api::Result<User> {
         let UserChange { roles, password, token, has_certificate } = change;
         // A colon ends the name in HTTP's basic authentication.
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(|c: char| c.is_control() || c == ':') {
@@ -212,7 +222,7 @@ impl LevelMachine {
     }
 
     /// Checks that a user may execute the command in the entry at `index`, and sets the actor for its execution.
-    pub(super) fn admit(&mut self, index: u64, user: Option<UserId>, command: &[u8]) -> crate::Result<()> {
+    pub(super) fn admit(&mut self, index: u64, user: Option<UserId>, command: &[u8]) -> crate::api::Result<()> {
         self.actor = Actor::Anyone;
         let Some(id) = user else {
             if self.users.is_empty() {
@@ -239,7 +249,7 @@ impl LevelMachine {
     }
 
     /// Checks a command of the first version. Returns whether it creates something.
-    fn check(&self, user: &User, command: &[u8]) -> crate::Result<bool> {
+    fn check(&self, user: &User, command: &[u8]) -> crate::api::Result<bool> {
         match decode_command(command)? {
             Command::Txn { txn, once } => {
                 user.check_txn(&txn)?;
@@ -252,13 +262,13 @@ impl LevelMachine {
     }
 
     /// Checks an update. Returns whether it creates something.
-    fn check_update(&self, user: &User, command: &[u8]) -> crate::Result<bool> {
+    fn check_update(&self, user: &User, command: &[u8]) -> crate::api::Result<bool> {
         let (update, once) = decode_update(command)?;
         user.check_update(&update)?;
         self.check_session(user, once)?;
         match &update {
             WriteRequest::Transaction(transaction) => {
-                for expiry in command::expiries(transaction) {
+                for expiry in expiries(transaction) {
                     if let Expiry::Lease(lease) = expiry {
                         self.check_owner(user, lease.0)?;
                     }
@@ -275,7 +285,7 @@ impl LevelMachine {
     }
 
     /// Checks that a write does not use the session of another user. Its reply could be the one to a write of that user.
-    fn check_session(&self, user: &User, once: Option<IdempotencyKey>) -> crate::Result<()> {
+    fn check_session(&self, user: &User, once: Option<IdempotencyKey>) -> crate::api::Result<()> {
         match once {
             Some(once) if self.check_owner(user, once.session.0).is_err() => Err(Error::SessionExpired(once.session)),
             _ => Ok(()),
@@ -283,7 +293,7 @@ impl LevelMachine {
     }
 
     /// Checks that a session, a lease or a pin belongs to the user, or does not exist. Later formats check this during execution.
-    fn check_owner(&self, user: &User, id: u64) -> crate::Result<()> {
+    fn check_owner(&self, user: &User, id: u64) -> crate::api::Result<()> {
         if self.format >= format::OWNERS {
             return Ok(());
         }

@@ -47,7 +47,7 @@ async fn large_values_and_pipelines_arrive() {
     assert_eq!(client.reply().await, "+OK");
     assert_eq!(client.ask("GET a").await, format!("\"{value}\""));
     client.send(set(&format!("{value}x"))).await;
-    assert_eq!(client.reply().await, "-ERR value_bytes_max is limited to 1048576: got 1048577");
+    assert_eq!(client.reply().await, "-ERR value too large: 1048577 bytes, maximum 1048576");
 
     // The values of all reads together exceed the limit of one request to the store.
     client.send("GET a\r\n".repeat(20)).await;

@@ -68,7 +68,7 @@ async fn start() -> (Arc<dyn Users>, [Client; 2]) {
 async fn commands_need_a_login_and_the_rights_of_its_user() {
     let (_, [mut client, mut admin]) = start().await;
     for request in ["GET a:1", "PING", "MULTI", "HELLO 3"] {
-        assert_eq!(client.ask(request).await, "-NOAUTH not logged in: no credentials", "{request}");
+        assert_eq!(client.ask(request).await, "-NOAUTH authentication failed: no credentials", "{request}");
     }
     for request in ["AUTH app wrong", "HELLO 3 AUTH app wrong", "AUTH secret"] {
         assert_eq!(client.ask(request).await, "-WRONGPASS wrong user or password", "{request}");
@@ -80,7 +80,7 @@ async fn commands_need_a_login_and_the_rights_of_its_user() {
     assert_eq!(client.ask("SET a:1 x").await, "+OK");
     // Reads that share a request have different results.
     client.send("GET a:1\r\nGET b:1\r\nGET a:1\r\n").await;
-    let denied = "-NOPERM permission denied: no role of the user allows to read these keys";
+    let denied = "-NOPERM permission denied: user has no read access to these keys";
     for expected in ["\"x\"", denied, "\"x\""] {
         assert_eq!(client.reply().await, expected);
     }
@@ -127,7 +127,7 @@ async fn commands_need_a_login_and_the_rights_of_its_user() {
 async fn strangers_cannot_send_large_requests() {
     let (_, [mut client, _]) = start().await;
     client.send("*2\r\n$4\r\nECHO\r\n$20000\r\n").await;
-    assert_eq!(client.reply().await, "-NOAUTH not logged in: no credentials");
+    assert_eq!(client.reply().await, "-NOAUTH authentication failed: no credentials");
     assert_eq!(client.reply().await, "closed");
 }
 

@@ -92,7 +92,7 @@ pub(crate) async fn put(cluster: &ClusterArgs, args: PutArgs) -> Outcome {
         Some(condition) => {
             let then = vec![Step::put_with(&key, value, expiry)];
             let transaction = Transaction { conditions: vec![condition], then, ..Transaction::default() };
-            level.transact(transaction).await.map(|outcome| (outcome.held, outcome.revision))
+            level.transact(transaction).await.map(|outcome| (outcome.succeeded(), outcome.revision))
         }
     })
     .await?;

@@ -68,8 +68,8 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: TxnArgs) -> Outcome {
     }
     let outcome = connect::with_level(cluster, async |level| level.transact(transaction).await).await?;
     let results: Vec<_> = outcome.results.iter().map(result).collect();
-    out::line(json!({ "held": outcome.held, "revision": outcome.revision.0, "results": results }))?;
-    if outcome.held { Ok(()) } else { Err(Failure::new(Code::NotHeld, "transaction condition failed")) }
+    out::line(json!({ "held": outcome.succeeded(), "revision": outcome.revision.0, "results": results }))?;
+    if outcome.succeeded() { Ok(()) } else { Err(Failure::new(Code::NotHeld, "transaction condition failed")) }
 }
 
 /// Returns the transaction, and a warning if it may remove more keys than intended.

@@ -112,7 +112,7 @@ impl fmt::Display for Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        let failure = Failure::new(code(&error), message(&error));
+        let failure = Failure::new(code(&error), error.to_string());
         match &error {
             Error::NotLeader { .. } | Error::Unavailable(_) | Error::Closed => failure.hint(
                 "A majority of the nodes must be up and connected; check with `coracle status`. Make sure --endpoints lists their client addresses (port 9590 by default), or raise --timeout to wait longer.",
@@ -175,18 +175,6 @@ impl From<Refusal> for Failure {
             _ => return Failure::new(Code::Refused, refusal.reason),
         };
         Failure::new(code, refusal.reason).hint(hint)
-    }
-}
-
-/// Returns the message of an error. The limits of keys, values and times to live are described without the names of their options.
-fn message(error: &Error) -> String {
-    let Error::LimitExceeded { limit, max, got } = error else { return error.to_string() };
-    match limit.as_str() {
-        "key_bytes_max" => format!("key too large: {got} bytes, maximum {max}"),
-        "value_bytes_max" => format!("value too large: {got} bytes, maximum {max}"),
-        "ttl_ms_min" => format!("TTL too short: minimum {max} ms"),
-        "ttl_ms_max" => format!("TTL too long: {got} ms, maximum {max}"),
-        _ => error.to_string(),
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Codec, Encode, KeyCodec, invalid};
-use crate::Result;
+use crate::api::Result;
 
 macro_rules! integers {
     ($($integer:ident)+) => {$(

@@ -16,69 +16,69 @@ pub use self::serde_formats::Json;
 #[cfg(feature = "msgpack")]
 pub use self::serde_formats::Msgpack;
 
-use crate::{Error, Result};
+use crate::api::{Error, Result};
 
-/// Type of the keys or values of a [`Sublevel`](crate::Sublevel), and their bytes.
+/// Maps a [`Sublevel`](crate::Sublevel)'s key or value type to bytes.
 ///
-/// | Codec | Bytes | For keys |
+/// | Codec | Encoding | Usable as a key |
 /// |---|---|---|
-/// | [`Bytes`] | The same | yes |
+/// | [`Bytes`] | Unchanged | yes |
 /// | [`String`] | UTF-8 | yes |
 /// | `u8` to `u128`, `i8` to `i128` | Big-endian, with the sign bit of signed integers inverted | yes |
-/// | Tuples of two to four keys | Each element, with an end mark if its length varies | yes |
-/// | `()` | None | |
+/// | Tuples of two to four keys | Each element in turn, with a terminator if its length varies | yes |
+/// | `()` | Empty | |
 /// | [`Counter`] | An `i64` as decimal text, for [`increment`](crate::Sublevel::increment) | |
 /// | `Json<T>` | JSON | |
 /// | `Msgpack<T>` | MessagePack | |
 ///
-/// [`Encode`] has the types that a codec accepts: `&str` and `String` for [`String`], `T` and `&T` for `Json<T>`.
-/// Keys need a [`KeyCodec`], whose encodings sort as the keys do.
+/// [`Encode`] defines which types a codec accepts: `&str` and `String` for [`String`], `T` and `&T` for `Json<T>`.
+/// Keys require an order-preserving [`KeyCodec`].
 pub trait Codec: 'static {
-    /// Decoded type.
+    /// The decoded type.
     type Item: Send + 'static;
 
     /// Decodes an item from all of `bytes`.
     ///
     /// # Errors
-    /// [`Error::Codec`] if `bytes` are not the encoding of one item.
+    /// [`Error::Codec`] if `bytes` is not exactly one encoded item.
     fn decode(bytes: Bytes) -> Result<Self::Item>;
 }
 
-/// Value that the codec `C` can encode.
+/// A value that codec `C` can encode.
 pub trait Encode<C: ?Sized> {
     /// Appends the encoding to `out`.
     ///
     /// # Errors
-    /// [`Error::Codec`] if the value has no encoding.
+    /// [`Error::Codec`] if the value cannot be encoded.
     fn encode(&self, out: &mut Vec<u8>) -> Result<()>;
 }
 
-/// [`Codec`] for keys. Its encodings sort as the items do, so that a range of items is a range of keys.
+/// An order-preserving [`Codec`], so that a range of items maps to a range of keys.
 ///
-/// The default methods are right for every codec. A codec of fixed length can replace them, because its elements need no end mark.
+/// The default methods work for any codec. A fixed-length codec can override them to omit the terminator.
 pub trait KeyCodec: Codec {
-    /// Completes an element of a tuple, whose encoding begins at `start`. [`KeyCodec::decode_element`] then finds its end, whatever bytes follow.
+    /// Terminates the tuple element that starts at `start`, so that [`KeyCodec::decode_element`] can find its end.
     fn end_element(out: &mut Vec<u8>, start: usize) {
         tuples::terminate(out, start);
     }
 
-    /// Decodes the element at the beginning of `bytes`, and removes it from there.
+    /// Decodes the first tuple element in `bytes`, and advances past it.
     ///
     /// # Errors
-    /// As for [`Codec::decode`].
+    /// Same as [`Codec::decode`].
     fn decode_element(bytes: &mut Bytes) -> Result<Self::Item> {
         Self::decode(tuples::split_terminated(bytes)?)
     }
 }
 
-/// [`KeyCodec`] whose keys can be selected by a [`Prefix`]: text, bytes, and tuples by their first element.
+/// A [`KeyCodec`] that supports [`Prefix`] queries: strings, bytes, and tuples by their first element.
 ///
-/// Nested tuples have the same bytes as flat ones. So `((A, B), C)` selects the keys of `(A, B, C)` by two elements.
+/// Nested tuples encode like flat ones, so open `(A, B, C)` keys as `((A, B), C)` to query by the first two elements.
 pub trait PrefixCodec: KeyCodec {
-    /// Codec of the prefix.
+    /// The prefix's codec.
     type Prefix: KeyCodec;
 
-    /// Completes a prefix, whose encoding begins at `start`. By default, it is complete.
+    /// Terminates the prefix that starts at `start`. The default does nothing.
     fn end_prefix(out: &mut Vec<u8>, start: usize) {
         let _ = (out, start);
     }
@@ -126,12 +126,12 @@ impl PrefixCodec for String {
     type Prefix = String;
 }
 
-/// No value: for indexes, whose keys have all the information.
+/// An empty value, for indexes that store everything in the key.
 impl Codec for () {
     type Item = ();
 
     fn decode(bytes: Bytes) -> Result<()> {
-        if bytes.is_empty() { Ok(()) } else { Err(invalid("an empty value", &bytes, "it has bytes")) }
+        if bytes.is_empty() { Ok(()) } else { Err(invalid("an empty value", &bytes, "value is not empty")) }
     }
 }
 
@@ -141,7 +141,7 @@ impl Encode<()> for () {
     }
 }
 
-/// Codec of values that [`Sublevel::increment`](crate::Sublevel::increment) changes: 64-bit integers as decimal text.
+/// A 64-bit integer stored as decimal text, for [`Sublevel::increment`](crate::Sublevel::increment).
 #[derive(Clone, Copy, Debug)]
 pub struct Counter;
 
@@ -174,7 +174,7 @@ pub(crate) fn strip_prefix(key: &Bytes, prefix: &[u8]) -> Result<Bytes> {
     if key.starts_with(prefix) {
         return Ok(key.slice(prefix.len()..));
     }
-    Err(invalid("a key of the sublevel", key, format_args!("it does not begin with \"{}\"", prefix.escape_ascii())))
+    Err(invalid("a key in the sublevel", key, format_args!("missing prefix \"{}\"", prefix.escape_ascii())))
 }
 
 /// Returns the error for bytes that do not decode.

@@ -3,22 +3,22 @@
 use std::ops::{Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
 
 use super::{Encode, KeyCodec, PrefixCodec, encode_after};
-use crate::{KeyRange, Result};
+use crate::api::{KeyRange, Result};
 
-/// Range of keys of the codec `C`: a range of the standard library such as `"a".."c"` or `..`, a [`Prefix`], or a single [`Key`].
+/// A key range for codec `C`: a standard range such as `"a".."c"` or `..`, a [`Prefix`], or a single [`Key`].
 pub trait EncodeRange<C> {
-    /// Returns the range of the encoded keys, each after `prefix`.
+    /// Encodes the range, prepending `prefix` to its bounds.
     ///
     /// # Errors
-    /// As for [`Encode::encode`].
+    /// Same as [`Encode::encode`].
     fn encode_range(&self, prefix: &[u8]) -> Result<KeyRange>;
 }
 
-/// Range of all keys that begin with a prefix: `Prefix("user/")`.
+/// The range of keys that start with a prefix, such as `Prefix("user/")`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Prefix<P>(pub P);
 
-/// Range of a single key: `Key("leader")`.
+/// The range that contains a single key, such as `Key("leader")`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Key<K>(pub K);
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{Codec, Encode, invalid};
-use crate::{Error, Result};
+use crate::api::{Error, Result};
 
 macro_rules! serde_format {
     ($(#[$docs:meta])+ $codec:ident, $format:literal, $encode:path, $decode:path) => {
@@ -29,7 +29,7 @@ macro_rules! serde_format {
 
         impl<T: Serialize> Encode<$codec<T>> for T {
             fn encode(&self, out: &mut Vec<u8>) -> Result<()> {
-                let error = |error| Error::Codec(format!("the value has no encoding as {}: {error}", $format));
+                let error = |error| Error::Codec(format!("cannot encode value as {}: {error}", $format));
                 $encode(out, self).map_err(error)
             }
         }
@@ -44,12 +44,12 @@ macro_rules! serde_format {
 
 #[cfg(feature = "json")]
 serde_format!(
-    /// Codec of values as JSON, which other programs can read.
+    /// Stores values as JSON, which other applications can read.
     Json, "JSON", serde_json::to_writer, serde_json::from_slice
 );
 
 #[cfg(feature = "msgpack")]
 serde_format!(
-    /// Codec of values as MessagePack, which is smaller than JSON and has byte strings. Structs are maps with the names of their fields.
+    /// Stores values as MessagePack, which is more compact than JSON and supports byte strings. Structs are encoded as maps keyed by field name.
     Msgpack, "MessagePack", rmp_serde::encode::write_named, rmp_serde::from_slice
 );

@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::KeyRange;
+use crate::api::KeyRange;
 
 fn encode<C>(item: impl Encode<C>) -> Bytes {
     encode_after::<C>(b"", &item).unwrap()
@@ -29,7 +29,7 @@ fn bytes_of_another_codec_are_errors() {
         ("expected UTF-8", String::decode(Bytes::from_static(b"\xff")).unwrap_err()),
         ("expected an empty value", <()>::decode(Bytes::from_static(b"x")).unwrap_err()),
         ("expected an integer", Counter::decode(Bytes::from_static(b"x")).unwrap_err()),
-        ("expected an element of a tuple", <(String, u8)>::decode(Bytes::from_static(b"a\0")).unwrap_err()),
+        ("expected a tuple element", <(String, u8)>::decode(Bytes::from_static(b"a\0")).unwrap_err()),
         ("expected u8", <(String, u8)>::decode(Bytes::from_static(b"a\0\0")).unwrap_err()),
         ("expected the end of a tuple", <(u8, u8)>::decode(Bytes::from_static(b"abc")).unwrap_err()),
     ] {

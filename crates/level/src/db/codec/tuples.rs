@@ -6,7 +6,7 @@
 use bytes::{Buf, Bytes};
 
 use super::{Codec, Encode, KeyCodec, PrefixCodec, invalid};
-use crate::Result;
+use crate::api::Result;
 
 /// Follows a zero byte that is not part of an end mark.
 const ESCAPE: u8 = 255;
@@ -36,7 +36,7 @@ pub(super) fn split_terminated(bytes: &mut Bytes) -> Result<Bytes> {
                 escapes.push(zero + 1);
                 at = zero + 2;
             }
-            _ => return Err(invalid("an element of a tuple", bytes, "it has no end mark")),
+            _ => return Err(invalid("a tuple element", bytes, "missing terminator")),
         }
     };
     let element = bytes.split_to(end);
@@ -55,7 +55,7 @@ macro_rules! tuple {
 
             fn decode(mut bytes: Bytes) -> Result<Self::Item> {
                 let item = Self::decode_element(&mut bytes)?;
-                if bytes.is_empty() { Ok(item) } else { Err(invalid("the end of a tuple", &bytes, "more bytes follow")) }
+                if bytes.is_empty() { Ok(item) } else { Err(invalid("the end of a tuple", &bytes, "trailing bytes")) }
             }
         }
 

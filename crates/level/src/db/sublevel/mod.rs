@@ -16,16 +16,17 @@ pub use self::{
 
 use self::typed::{decode_all, encode_all};
 use crate::{
-    Clear, Codec, Counter, Encode, EncodeRange, Expiry, KeyCodec, Level, PendingWrite, ReadAt, Result, Revision, Scan,
-    WriteBatch, Written,
-    codec::{encode_after, strip_prefix},
-    db::Hooks,
+    api::{Expiry, ReadAt, Result, Revision},
+    db::{
+        Clear, Hooks, Level, PendingWrite, Scan, WriteBatch, Written,
+        codec::{Codec, Counter, Encode, EncodeRange, KeyCodec, encode_after, strip_prefix},
+    },
 };
 
-/// Part of a store whose keys begin with a name, and have the codec `K`. Its values have the codec `V`. [`Level::sublevel`] opens it.
+/// A namespace within a store, with key codec `K` and value codec `V`. Created by [`Level::sublevel`].
 ///
-/// The bytes of the keys are those of a sublevel of abstract-level: `!name!key`, and `!outer!!inner!key` in a nested one.
-/// So the keys of nested sublevels belong to the outer one, too.
+/// Keys use abstract-level's layout: `!name!key`, or `!outer!!inner!key` when nested.
+/// A nested sublevel's keys are therefore also part of its parent.
 pub struct Sublevel<K = Bytes, V = Bytes> {
     level: Level,
     pub(crate) prefix: Bytes,
@@ -64,122 +65,122 @@ impl<K, V> Sublevel<K, V> {
         Sublevel { level, ..self }
     }
 
-    /// Returns the names of the sublevel and of those around it, the outermost first.
+    /// Returns the sublevel's path, outermost name first.
     pub fn path(&self) -> &[String] {
         &self.path
     }
 
-    /// Returns the bytes with which all keys of the sublevel begin.
+    /// Returns the prefix shared by all keys in the sublevel.
     pub fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// Opens a sublevel in this one.
+    /// Opens a nested sublevel.
     ///
     /// # Errors
-    /// As for [`Level::sublevel`].
+    /// Same as [`Level::sublevel`].
     pub fn sublevel<L: KeyCodec, W: Codec>(&self, path: impl Into<SublevelPath>) -> Result<Sublevel<L, W>> {
         Sublevel::open(self.level.clone(), (&self.prefix, &self.path), &path.into())
     }
 
-    /// Returns a handle whose reads have the consistency `at`, as [`Level::reading_at`] does.
+    /// Returns a handle whose default read consistency is `at`, like [`Level::reading_at`].
     #[must_use]
     pub fn reading_at(&self, at: ReadAt) -> Sublevel<K, V> {
         self.with_level(self.level.reading_at(at))
     }
 }
 
-/// Keys and values have the types of the codecs. Their conversion adds [`Error::Codec`](crate::Error::Codec) to the errors that each method names.
+/// Besides the errors listed, any of these methods can fail with [`Error::Codec`](crate::Error::Codec).
 impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
-    /// Returns a key as the whole store has it, with the prefix: for a [`Condition`](crate::Condition) or a [`Step`](crate::Step).
+    /// Encodes a full key, including the prefix, for use in a [`Condition`](crate::Condition) or [`Step`](crate::Step).
     ///
     /// # Errors
-    /// [`Error::Codec`](crate::Error::Codec) if the key has no encoding.
+    /// [`Error::Codec`](crate::Error::Codec) if the key cannot be encoded.
     pub fn encode_key(&self, key: impl Encode<K>) -> Result<Bytes> {
         encode_after::<K>(&self.prefix, &key)
     }
 
-    /// Returns the bytes of a value.
+    /// Encodes a value.
     ///
     /// # Errors
-    /// [`Error::Codec`](crate::Error::Codec) if the value has no encoding.
+    /// [`Error::Codec`](crate::Error::Codec) if the value cannot be encoded.
     pub fn encode_value(&self, value: impl Encode<V>) -> Result<Bytes> {
         encode_after::<V>(b"", &value)
     }
 
-    /// Decodes a key that the whole store has, with the prefix.
+    /// Decodes a full key, including the prefix.
     ///
     /// # Errors
-    /// [`Error::Codec`](crate::Error::Codec) if it is no key of this sublevel.
+    /// [`Error::Codec`](crate::Error::Codec) if the key does not belong to this sublevel.
     pub fn decode_key(&self, key: &Bytes) -> Result<K::Item> {
         K::decode(strip_prefix(key, &self.prefix)?)
     }
 
-    /// Returns the value of a key.
+    /// Returns a key's value.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn get(&self, key: impl Encode<K>) -> Result<Option<V::Item>> {
         Ok(self.get_many([key]).await?.pop().flatten())
     }
 
-    /// Returns the values of keys in the order of the keys, all at one revision.
+    /// Reads several keys at one revision. Results are in the same order as `keys`.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn get_many(&self, keys: impl IntoIterator<Item = impl Encode<K>>) -> Result<Vec<Option<V::Item>>> {
         decode_all::<V>(self.level.reader.get_values(encode_all::<K>(&self.prefix, keys)?).await?)
     }
 
-    /// Returns whether a key exists.
+    /// Returns `true` if the key exists.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn contains_key(&self, key: impl Encode<K>) -> Result<bool> {
         Ok(self.contains_many([key]).await?[0])
     }
 
-    /// Returns whether each key exists, in the order of the keys, all at one revision.
+    /// Checks whether several keys exist at one revision. Results are in the same order as `keys`.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn contains_many(&self, keys: impl IntoIterator<Item = impl Encode<K>>) -> Result<Vec<bool>> {
         self.level.reader.contains_many(encode_all::<K>(&self.prefix, keys)?).await
     }
 
-    /// Returns the number of keys in `range`.
+    /// Counts the keys in `range`.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn count(&self, range: impl EncodeRange<K>) -> Result<u64> {
         self.level.count(range.encode_range(&self.prefix)?).await
     }
 
-    /// Returns a scan of the keys in `range`, in ascending order.
+    /// Scans the keys in `range`, in ascending order.
     pub fn scan(&self, range: impl EncodeRange<K>) -> Scan<(K, V)> {
         Scan::new(self.level.reader.clone(), range.encode_range(&self.prefix), self.prefix.clone())
     }
 
-    /// Returns the time until a key expires. Returns `None` if it does not expire, or does not exist.
+    /// Returns a key's remaining TTL, or `None` if the key does not exist or never expires.
     ///
     /// # Errors
-    /// As for [`Level::get`].
+    /// Same as [`Level::get`].
     pub async fn time_to_live(&self, key: impl Encode<K>) -> Result<Option<Duration>> {
         self.level.time_to_live(self.encode_key(key)?).await
     }
 
-    /// Sets a key. Returns the revision of the write.
+    /// Sets a key, and returns the write's revision.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn put(&self, key: impl Encode<K>, value: impl Encode<V>) -> Result<Revision> {
         self.level.put(self.encode_key(key)?, self.encode_value(value)?).await
     }
 
-    /// Sets a key that expires: after a [`Duration`], or with a [`Lease`](crate::Lease).
+    /// Sets a key with a TTL (a [`Duration`]) or a [`Lease`](crate::Lease).
     ///
     /// # Errors
-    /// As for [`Level::put_with`].
+    /// Same as [`Level::put_with`].
     pub async fn put_with(
         &self,
         key: impl Encode<K>,
@@ -189,18 +190,18 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
         self.level.put_with(self.encode_key(key)?, self.encode_value(value)?, expiry).await
     }
 
-    /// Sets a key if it does not exist. Returns the revision of the write, or `None` if the key exists.
+    /// Sets a key only if it does not exist. Returns the write's revision, or `None` if the key exists.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn put_if_absent(&self, key: impl Encode<K>, value: impl Encode<V>) -> Result<Option<Revision>> {
         self.level.put_if_absent(self.encode_key(key)?, self.encode_value(value)?).await
     }
 
-    /// Sets a key if its value has the encoding of `expected`. Returns the revision of the write, or `None` if the value is another one.
+    /// Sets a key only if its stored bytes equal the encoding of `expected`. Returns the write's revision, or `None` if they differ.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn compare_and_swap(
         &self,
         key: impl Encode<K>,
@@ -211,42 +212,42 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
         self.level.compare_and_swap(self.encode_key(key)?, expected, new).await
     }
 
-    /// Removes a key. Returns the revision of the write. Removing an absent key is not an error.
+    /// Deletes a key, and returns the write's revision. Deleting a missing key is not an error.
     ///
     /// # Errors
-    /// As for [`Level::write`].
+    /// Same as [`Level::write`].
     pub async fn del(&self, key: impl Encode<K>) -> Result<Revision> {
         self.level.del(self.encode_key(key)?).await
     }
 
-    /// Removes all keys in `range`, as [`Level::clear`] does. `..` removes the whole sublevel, with those in it.
+    /// Deletes all keys in `range`, like [`Level::clear`]. `..` clears the whole sublevel, including nested sublevels.
     pub fn clear(&self, range: impl EncodeRange<K>) -> Clear {
         Clear::new(self.level.clone(), range.encode_range(&self.prefix))
     }
 
-    /// Watches a range of keys from now on, as [`Level::watch`] does.
+    /// Watches a key range from now on, like [`Level::watch`].
     ///
     /// # Errors
-    /// As for [`Level::watch`].
+    /// Same as [`Level::watch`].
     pub async fn watch(&self, range: impl EncodeRange<K>) -> Result<SublevelWatch<K, V>> {
         let watch = self.level.watch(range.encode_range(&self.prefix)?).await?;
         Ok(SublevelWatch::new(watch, self.prefix.clone()))
     }
 
-    /// Watches a range of keys after a revision, as [`Level::watch_after`] does.
+    /// Watches a key range for changes after `revision`, like [`Level::watch_after`].
     ///
     /// # Errors
-    /// As for [`Level::watch_after`].
+    /// Same as [`Level::watch_after`].
     pub async fn watch_after(&self, range: impl EncodeRange<K>, revision: Revision) -> Result<SublevelWatch<K, V>> {
         let watch = self.level.watch_after(range.encode_range(&self.prefix)?, revision).await?;
         Ok(SublevelWatch::new(watch, self.prefix.clone()))
     }
 
-    /// Returns a handle that runs `hook` before each write to a key of the sublevel. The hook can change the write, add others to the same transaction, or reject it with an error.
+    /// Returns a handle that runs `hook` before each write to a key in the sublevel. The hook can modify the write, add more writes to the same transaction, or reject it with an error.
     ///
-    /// The hook runs for the writes of this handle, its clones, and the sublevels that are opened from it, and before the hooks of the [`Level`].
-    /// It does not run for [`Sublevel::clear`], because no key is known then.
-    #[must_use = "the hook belongs to the returned handle"]
+    /// The hook applies to this handle, its clones, and sublevels opened from it, and runs before the [`Level`]'s hooks.
+    /// It does not run for [`Sublevel::clear`], whose keys are not known in advance.
+    #[must_use = "the hook applies only to the returned handle"]
     pub fn before_write(
         self,
         hook: impl Fn(&mut PendingWrite<'_, K, V>, &mut WriteBatch) -> Result<()> + Send + Sync + 'static,
@@ -255,10 +256,10 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
         self.with_hooks(hooks)
     }
 
-    /// Returns a handle that runs `hook` after each successful write to keys of the sublevel.
+    /// Returns a handle that runs `hook` after each successful write to the sublevel.
     ///
-    /// The hook runs for the writes of this handle, its clones, and the sublevels that are opened from it.
-    #[must_use = "the hook belongs to the returned handle"]
+    /// The hook applies to this handle, its clones, and sublevels opened from it.
+    #[must_use = "the hook applies only to the returned handle"]
     pub fn after_write(self, hook: impl Fn(&Written) + Send + Sync + 'static) -> Sublevel<K, V> {
         let hooks = self.level.hooks.with_after(&self.prefix, hook);
         self.with_hooks(hooks)
@@ -266,10 +267,10 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
 }
 
 impl<K: KeyCodec> Sublevel<K, Counter> {
-    /// Adds to the integer at a key, and returns the sum. An absent key counts as 0.
+    /// Atomically adds to the integer at a key, and returns the new value. A missing key counts as 0.
     ///
     /// # Errors
-    /// As for [`Level::increment`].
+    /// Same as [`Level::increment`].
     pub async fn increment(&self, key: impl Encode<K>, by: i64) -> Result<i64> {
         self.level.increment(self.encode_key(key)?, by).await
     }

@@ -1,11 +1,11 @@
 //! Names of sublevels, and the prefixes that they make. Both are those of abstract-level, so that it can read the same data.
 
-use crate::{Error, Result};
+use crate::api::{Error, Result};
 
-/// Names of nested sublevels, the outermost first: for [`Level::sublevel`](crate::Level::sublevel).
+/// The path passed to [`Level::sublevel`](crate::Level::sublevel): nested sublevel names, outermost first.
 ///
-/// A text is a single name, and an array has several. A name consists of ASCII characters from `#` to `~`.
-/// Separators at its ends are ignored.
+/// A string converts to a single name, and an array to several. Names consist of ASCII characters from `#` to `~`.
+/// Leading and trailing separators are ignored.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SublevelPath {
     names: Vec<String>,
@@ -13,12 +13,12 @@ pub struct SublevelPath {
 }
 
 impl SublevelPath {
-    /// Returns a path of these names.
+    /// Creates a path from names.
     pub fn new(names: impl IntoIterator<Item = impl Into<String>>) -> SublevelPath {
         SublevelPath { names: names.into_iter().map(Into::into).collect(), separator: '!' }
     }
 
-    /// Replaces the separator `!`, for data that abstract-level has written with another one. Names then begin two characters after the separator.
+    /// Overrides the `!` separator, for data that abstract-level wrote with a different one. The lowest character allowed in a name is then two code points above the separator.
     #[must_use]
     pub fn separator(self, separator: char) -> SublevelPath {
         SublevelPath { separator, ..self }

@@ -1,7 +1,11 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::{Error, Key, MemoryKv, Prefix, Step, Transaction};
+use crate::{
+    api::{Error, Step, Transaction},
+    db::codec::{Key, Prefix},
+    machine::memory::MemoryKv,
+};
 
 fn db() -> Level {
     Level::new(Arc::new(MemoryKv::new()))

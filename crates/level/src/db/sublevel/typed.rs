@@ -6,11 +6,14 @@ use bytes::Bytes;
 
 use super::Sublevel;
 use crate::{
-    Codec, Encode, EncodeRange, Expiry, KeyCodec, Result, Scan, Snapshot, TransactionAttempt, WriteBatch,
-    codec::{encode_after, strip_prefix},
+    api::{Expiry, Result},
+    db::{
+        Scan, Snapshot, TransactionAttempt, WriteBatch,
+        codec::{Codec, Encode, EncodeRange, KeyCodec, encode_after, strip_prefix},
+    },
 };
 
-/// [`Snapshot`], [`WriteBatch`] or [`TransactionAttempt`] with the keys and values of a [`Sublevel`]. Their method `sublevel` returns it.
+/// A typed view of a [`Sublevel`] through a [`Snapshot`], [`WriteBatch`] or [`TransactionAttempt`]. Created by their `sublevel` methods.
 #[derive(Clone, Debug)]
 pub struct Typed<T, K = Bytes, V = Bytes> {
     inner: T,
@@ -24,33 +27,33 @@ impl<T, K, V> Typed<T, K, V> {
     }
 }
 
-/// Reads of one revision. The errors are those of [`Snapshot::get`], and [`Error::Codec`](crate::Error::Codec).
+/// Reads at the snapshot's revision.
 impl<K: KeyCodec, V: Codec> Typed<Snapshot, K, V> {
-    /// Returns the value of a key.
+    /// Returns a key's value.
     ///
     /// # Errors
-    /// As for [`Snapshot::get`], and [`Error::Codec`](crate::Error::Codec).
+    /// Same as [`Snapshot::get`], and [`Error::Codec`](crate::Error::Codec).
     pub async fn get(&self, key: impl Encode<K>) -> Result<Option<V::Item>> {
         Ok(self.get_many([key]).await?.pop().flatten())
     }
 
-    /// Returns the values of keys, in the order of the keys.
+    /// Reads several keys. Results are in the same order as `keys`.
     ///
     /// # Errors
-    /// As for [`Typed::get`].
+    /// Same as [`Typed::get`].
     pub async fn get_many(&self, keys: impl IntoIterator<Item = impl Encode<K>>) -> Result<Vec<Option<V::Item>>> {
         decode_all::<V>(self.inner.reader.get_values(encode_all::<K>(&self.prefix, keys)?).await?)
     }
 
-    /// Returns whether a key exists.
+    /// Returns `true` if the key exists.
     ///
     /// # Errors
-    /// As for [`Typed::get`].
+    /// Same as [`Typed::get`].
     pub async fn contains_key(&self, key: impl Encode<K>) -> Result<bool> {
         Ok(self.inner.reader.contains_many(encode_all::<K>(&self.prefix, [key])?).await?[0])
     }
 
-    /// Returns a scan of the keys in `range`, in ascending order.
+    /// Scans the keys in `range`, in ascending order.
     pub fn scan(&self, range: impl EncodeRange<K>) -> Scan<(K, V)> {
         Scan::new(self.inner.reader.clone(), range.encode_range(&self.prefix), self.prefix.clone())
     }
@@ -60,17 +63,17 @@ impl<K: KeyCodec, V: Codec> Typed<&mut WriteBatch, K, V> {
     /// Sets a key.
     ///
     /// # Errors
-    /// [`Error::Codec`](crate::Error::Codec) if the key or the value has no encoding. The batch is unchanged then.
+    /// [`Error::Codec`](crate::Error::Codec) if the key or value cannot be encoded. The batch is left unchanged.
     pub fn put(&mut self, key: impl Encode<K>, value: impl Encode<V>) -> Result<&mut Self> {
         let (key, value) = (encode_after::<K>(&self.prefix, &key)?, encode_after::<V>(b"", &value)?);
         self.inner.put(key, value);
         Ok(self)
     }
 
-    /// Sets a key that expires: after a [`Duration`](std::time::Duration), or with a [`Lease`](crate::Lease).
+    /// Sets a key with a TTL (a [`Duration`](std::time::Duration)) or a [`Lease`](crate::Lease).
     ///
     /// # Errors
-    /// As for [`Typed::put`].
+    /// Same as [`Typed::put`].
     pub fn put_with(
         &mut self,
         key: impl Encode<K>,
@@ -82,10 +85,10 @@ impl<K: KeyCodec, V: Codec> Typed<&mut WriteBatch, K, V> {
         Ok(self)
     }
 
-    /// Removes a key.
+    /// Deletes a key.
     ///
     /// # Errors
-    /// As for [`Typed::put`].
+    /// Same as [`Typed::put`].
     pub fn del(&mut self, key: impl Encode<K>) -> Result<&mut Self> {
         self.inner.del(encode_after::<K>(&self.prefix, &key)?);
         Ok(self)
@@ -93,53 +96,53 @@ impl<K: KeyCodec, V: Codec> Typed<&mut WriteBatch, K, V> {
 }
 
 impl<K: KeyCodec, V: Codec> Typed<&TransactionAttempt, K, V> {
-    /// Returns the value of a key.
+    /// Returns a key's value.
     ///
     /// # Errors
-    /// As for [`TransactionAttempt::get`], and [`Error::Codec`](crate::Error::Codec).
+    /// Same as [`TransactionAttempt::get`], and [`Error::Codec`](crate::Error::Codec).
     pub async fn get(&self, key: impl Encode<K>) -> Result<Option<V::Item>> {
         Ok(self.get_many([key]).await?.pop().flatten())
     }
 
-    /// Returns the values of keys, in the order of the keys.
+    /// Reads several keys. Results are in the same order as `keys`.
     ///
     /// # Errors
-    /// As for [`Typed::get`].
+    /// Same as [`Typed::get`].
     pub async fn get_many(&self, keys: impl IntoIterator<Item = impl Encode<K>>) -> Result<Vec<Option<V::Item>>> {
         decode_all::<V>(self.inner.read(encode_all::<K>(&self.prefix, keys)?).await?)
     }
 
-    /// Returns all entries in a range, in ascending order. Every other write into the range is a conflict.
+    /// Returns all entries in a range, in ascending order. Any concurrent write to the range is a conflict.
     ///
     /// # Errors
-    /// As for [`Typed::get`].
+    /// Same as [`Typed::get`].
     pub async fn scan(&self, range: impl EncodeRange<K>) -> Result<Vec<(K::Item, V::Item)>> {
         let entries = self.inner.entries(range.encode_range(&self.prefix)?).await?;
         let decode = |(key, value)| Ok((K::decode(strip_prefix(&key, &self.prefix)?)?, V::decode(value)?));
         entries.into_iter().map(decode).collect()
     }
 
-    /// Sets a key when the transaction is committed.
+    /// Sets a key when the transaction commits.
     ///
     /// # Errors
-    /// [`Error::Codec`](crate::Error::Codec) if the key or the value has no encoding.
+    /// [`Error::Codec`](crate::Error::Codec) if the key or value cannot be encoded.
     pub fn put(&self, key: impl Encode<K>, value: impl Encode<V>) -> Result<()> {
         self.put_with(key, value, Expiry::Never)
     }
 
-    /// Sets a key that expires: after a [`Duration`](std::time::Duration), or with a [`Lease`](crate::Lease).
+    /// Sets a key with a TTL (a [`Duration`](std::time::Duration)) or a [`Lease`](crate::Lease).
     ///
     /// # Errors
-    /// As for [`Typed::put`].
+    /// Same as [`Typed::put`].
     pub fn put_with(&self, key: impl Encode<K>, value: impl Encode<V>, expiry: impl Into<Expiry>) -> Result<()> {
         self.inner.set(encode_after::<K>(&self.prefix, &key)?, encode_after::<V>(b"", &value)?, expiry.into());
         Ok(())
     }
 
-    /// Removes a key when the transaction is committed.
+    /// Deletes a key when the transaction commits.
     ///
     /// # Errors
-    /// As for [`Typed::put`].
+    /// Same as [`Typed::put`].
     pub fn del(&self, key: impl Encode<K>) -> Result<()> {
         self.inner.remove(encode_after::<K>(&self.prefix, &key)?);
         Ok(())

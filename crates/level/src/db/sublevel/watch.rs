@@ -10,9 +10,15 @@ use std::{
 use bytes::Bytes;
 use futures_core::Stream;
 
-use crate::{Change, Changes, Codec, KeyCodec, Result, Revision, Watch, WatchEvent, codec::strip_prefix};
+use crate::{
+    api::{Change, Changes, Result, Revision},
+    db::{
+        Watch, WatchEvent,
+        codec::{Codec, KeyCodec, strip_prefix},
+    },
+};
 
-/// Change of a key in a sublevel, with the decoded key and value.
+/// A change to one key in a sublevel, with the key and value decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SublevelChange<K, V> {
@@ -28,25 +34,25 @@ pub enum SublevelChange<K, V> {
         /// The key.
         key: K,
     },
-    /// The key was deleted because its time to live or its lease ended.
+    /// The key was deleted because its TTL or lease expired.
     Expired {
         /// The key.
         key: K,
     },
 }
 
-/// Changes of one log entry to the watched keys of a sublevel.
+/// The changes that one log entry made to the watched keys in a sublevel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SublevelChanges<K, V> {
-    /// Revision of the changes.
+    /// The revision of the changes.
     pub revision: Revision,
-    /// The changes in order, one for each key.
+    /// The changes in order, one per key.
     pub changes: Vec<SublevelChange<K, V>>,
 }
 
-/// [`Watch`] with the keys and values of a [`Sublevel`](crate::Sublevel).
+/// A [`Watch`] that decodes a [`Sublevel`](crate::Sublevel)'s keys and values.
 ///
-/// A key or value that does not decode is an item with [`Error::Codec`](crate::Error::Codec), and the stream continues after it.
+/// If a key or value fails to decode, the stream yields [`Error::Codec`](crate::Error::Codec) and continues.
 #[derive(Debug)]
 pub struct SublevelWatch<K, V> {
     watch: Watch,
@@ -59,12 +65,12 @@ impl<K: KeyCodec, V: Codec> SublevelWatch<K, V> {
         SublevelWatch { watch, prefix, codecs: PhantomData }
     }
 
-    /// Returns the revision up to which all changes were returned.
+    /// Returns the revision up to which all changes have been delivered.
     pub fn revision(&self) -> Revision {
         self.watch.revision()
     }
 
-    /// Returns the changes of the next log entry, or `None` after an error of the watch.
+    /// Returns the next log entry's changes, or `None` once the underlying watch has failed.
     pub async fn next(&mut self) -> Option<Result<SublevelChanges<K::Item, V::Item>>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

@@ -43,7 +43,7 @@ async fn batch_is_written_only_if_all_conditions_hold() {
         otherwise: vec![Step::get("c"), Step::del("c"), Step::get("c")],
     };
     let outcome = db.transact(transaction).await.unwrap();
-    assert!(!outcome.held);
+    assert!(!outcome.succeeded());
     assert!(matches!(
         &outcome.results[..],
         [StepResult::Value(Some(_)), StepResult::Removed(1), StepResult::Value(None)]

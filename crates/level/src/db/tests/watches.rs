@@ -1,7 +1,7 @@
 //! Watches that continue after failures.
 
 use super::support::*;
-use crate::WatchEvent;
+use crate::db::WatchEvent;
 
 #[tokio::test]
 async fn broken_watch_continues_without_gaps_or_duplicates() {

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use coracle_core::{EntryBatch, LogTime};
 
 use crate::{
-    Change, KeyRange, Revision, Value,
-    command::{read_put, split_previous, split_user},
+    api::{Change, KeyRange, Revision, Value},
+    machine::command::{read_put, split_previous, split_user},
 };
 
 /// Maximum size of the history.

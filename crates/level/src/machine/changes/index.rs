@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 
 use super::history::Block;
-use crate::KeyRange;
+use crate::api::KeyRange;
 
 /// Maximum number of revisions that a group remembers.
 const HITS_MAX: usize = 1024;

@@ -1,4 +1,4 @@
-//! Watches on a [`LevelMachine`](crate::LevelMachine): the last changes, and the streams that read them.
+//! Watches on a [`LevelMachine`](crate::machine::LevelMachine): the last changes, and the streams that read them.
 //!
 //! The machine publishes the effects of entries after it has written them. All watchers of a node share one history, in which each has a position.
 
@@ -18,11 +18,11 @@ use self::{
     stream::{Registration, Watch},
     ticker::Ticker,
 };
-use crate::{Change, ChangeStream, Error, Revision, WatchSpec, ended_watch};
+use crate::api::{Change, ChangeStream, Error, Revision, WatchSpec, ended_watch};
 
-/// Changes that a [`LevelMachine`](crate::LevelMachine) applies. Any thread can watch them while the machine runs on its own.
+/// The changes applied by a [`LevelMachine`](crate::machine::LevelMachine). Any thread can watch them while the machine runs on another.
 ///
-/// The history has the last 16 MiB of changes, of at most 10 minutes by the log's time. It begins again when the machine is opened, or installs a snapshot.
+/// The history holds up to 16 MiB or 10 minutes of changes, in log time. It is reset when the machine is opened or installs a snapshot.
 #[derive(Clone)]
 pub struct ChangeFeed {
     state: Arc<Mutex<State>>,
@@ -56,16 +56,16 @@ fn rebuilding() -> Error {
 }
 
 impl ChangeFeed {
-    /// Watches the changes of keys, as [`Kv::watch`](crate::Kv::watch) describes it.
+    /// Watches a key range, as described for [`Kv::watch`](crate::store::Kv::watch).
     ///
-    /// The stream reports its progress every few seconds if other keys change, which needs a tokio runtime with timers.
+    /// While only other keys change, the stream sends a progress notification every few seconds. This requires a tokio runtime with timers enabled.
     pub fn watch(&self, spec: WatchSpec) -> ChangeStream {
         self.open(spec, None)
     }
 
-    /// Watches as [`ChangeFeed::watch`] does, on a node that may lose its leader.
+    /// Like [`ChangeFeed::watch`], for a node that may lose its leader.
     ///
-    /// Such a node receives no changes. The stream therefore ends with [`Error::Unavailable`] once `has_leader` has returned `false` for some seconds, so that the watch continues at another node.
+    /// A node without a leader receives no changes, so the stream fails with [`Error::Unavailable`] once `has_leader` has returned `false` for a few seconds. The client can then resume on another node.
     pub fn watch_with_leader(&self, spec: WatchSpec, has_leader: impl Fn() -> bool + Send + 'static) -> ChangeStream {
         self.open(spec, Some(Box::new(has_leader)))
     }
@@ -76,7 +76,7 @@ impl ChangeFeed {
         let position = after.map_or(state.newest, |after| after.0);
         let error = match state.condition {
             Condition::Closed => Some(Error::Closed),
-            Condition::Unsupported => Some(crate::command::unsupported()),
+            Condition::Unsupported => Some(crate::machine::command::unsupported()),
             Condition::Rebuilding => Some(rebuilding()),
             Condition::Running => state.check_start(position).err(),
         };
@@ -106,7 +106,7 @@ impl fmt::Debug for ChangeFeed {
 
 impl State {
     /// Checks that the history has all changes after `revision`.
-    fn check_start(&self, revision: u64) -> crate::Result<()> {
+    fn check_start(&self, revision: u64) -> crate::api::Result<()> {
         let oldest = self.history.start();
         if revision >= oldest {
             return Ok(());

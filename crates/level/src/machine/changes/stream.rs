@@ -15,7 +15,7 @@ use std::{
 use futures_core::Stream;
 
 use super::{ChangeFeed, Condition, State, history::Block, index::Place};
-use crate::{Changes, Error, KeyRange, Result, Revision};
+use crate::api::{Changes, Error, KeyRange, Result, Revision};
 
 /// Number of blocks that a call of `poll_next` searches before it lets other tasks run.
 const BLOCKS_PER_POLL: usize = 32;
@@ -197,7 +197,7 @@ impl Watch {
         if let Some(has_leader) = &self.has_leader {
             let had_leader = mem::replace(&mut self.had_leader, has_leader());
             if !had_leader && !self.had_leader {
-                return Some(Err(Error::Unavailable("the node has lost the leader".to_owned())));
+                return Some(Err(Error::Unavailable("the node has no leader".to_owned())));
             }
         }
         let is_new = self.reported.is_none_or(|reported| reported < self.position);

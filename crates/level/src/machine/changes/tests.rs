@@ -10,7 +10,10 @@ use futures_util::{FutureExt, StreamExt, task::noop_waker};
 use tokio::{runtime::Builder, time::Instant};
 
 use super::*;
-use crate::{Changes, Command, KeyRange, Op, Result, Txn, command::encode_command};
+use crate::{
+    api::{Changes, KeyRange, Op, Result, Txn},
+    machine::command::{Command, encode_command},
+};
 
 /// Recorder that publishes puts of single keys.
 struct Source {

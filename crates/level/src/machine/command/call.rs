@@ -6,7 +6,7 @@ use super::{
     Command, CommandReply, Query, QueryReply, decode_answer, decode_found, decode_reply, decode_updated,
     encode_command_of, encode_lookup_of, encode_query, encode_query_of, encode_update_of,
 };
-use crate::{Answer, Call, Error, ReadAt, Result, SessionLimits, UserId};
+use crate::api::{Answer, Call, Error, ReadAt, Result, SessionLimits, UserId};
 
 /// Decodes the state machine's response to an [`EncodedCall`].
 pub type Decode = fn(&[u8]) -> Result<Answer>;

@@ -6,20 +6,20 @@ use bincode::config::{self, Configuration, Fixint, Limit, LittleEndian};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Committed, Error, IdempotencyKey, Op, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId, SessionLimits, Txn,
-    UserId, Value, Versioned,
+use crate::api::{
+    Committed, Error, IdempotencyKey, Op, Result, Revision, ScanPage, ScanSpec, SessionId, SessionLimits, Txn, UserId,
+    Value, Versioned,
 };
 
+mod borrowed;
 mod call;
-mod get;
 mod order;
 mod space;
 mod update;
 mod user;
 
+pub(crate) use borrowed::{CommandRef, OpRef, ValueRef, encode_value, read_command, read_key, read_put};
 pub use call::{Decode, EncodedCall, encode_call};
-pub(crate) use get::{encode_get_answer, read_get};
 pub use order::encode_ordered;
 pub(crate) use order::split_previous;
 pub(crate) use space::{decode_quota, is_quota};
@@ -28,7 +28,7 @@ pub use update::{
     decode_found, decode_lookup, decode_update, decode_updated, encode_found, encode_lookup, encode_update,
     encode_update_of, encode_updated,
 };
-pub(crate) use update::{expiries, fields, is_update, unsupported};
+pub(crate) use update::{is_update, unsupported};
 pub use user::{decode_administered, encode_lookup_of, encode_query_of, encode_user_command};
 pub(crate) use user::{
     decode_stored_user, decode_user_command, encode_administered, encode_failure, encode_user, is_user_command,
@@ -64,40 +64,6 @@ pub enum Command {
         /// The session.
         session: SessionId,
     },
-}
-
-/// A [`Command`] whose keys and values borrow from the encoded bytes. The encoding is the same.
-#[derive(Debug, PartialEq, Eq, Deserialize)]
-pub(crate) enum CommandRef<'a> {
-    Txn {
-        #[serde(borrow)]
-        ops: Vec<OpRef<'a>>,
-        once: Option<IdempotencyKey>,
-    },
-    OpenSession {
-        limits: SessionLimits,
-    },
-    CloseSession {
-        session: SessionId,
-    },
-}
-
-/// An [`Op`] whose key and value borrow from the encoded bytes.
-#[derive(Debug, PartialEq, Eq, Deserialize)]
-pub(crate) enum OpRef<'a> {
-    Put { key: &'a [u8], value: &'a [u8] },
-    Delete { key: &'a [u8] },
-    Increment { key: &'a [u8], by: i64 },
-}
-
-impl OpRef<'_> {
-    /// Returns the lengths of the key and of the value.
-    pub(crate) fn lengths(&self) -> (usize, usize) {
-        match self {
-            OpRef::Put { key, value } => (key.len(), value.len()),
-            OpRef::Delete { key } | OpRef::Increment { key, .. } => (key.len(), 0),
-        }
-    }
 }
 
 /// Result of a command.
@@ -158,16 +124,6 @@ pub enum QueryReply {
     Released,
 }
 
-impl ReadAt {
-    /// Returns the pinned revision to read, in the form that a [`Query`] takes. `None` stands for the newest.
-    pub fn revision(self) -> Option<Revision> {
-        match self {
-            ReadAt::Revision(revision) => Some(revision),
-            ReadAt::Linearizable | ReadAt::Lease | ReadAt::Bounded(_) | ReadAt::Stale => None,
-        }
-    }
-}
-
 /// Encodes a command, for the log.
 pub fn encode_command(command: &Command) -> Bytes {
     encode_command_of(None, command)
@@ -205,39 +161,6 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command> {
     decode(VERSION, "command", bytes)
 }
 
-/// Decodes a command without copying its keys and values.
-pub(crate) fn read_command(bytes: &[u8]) -> Result<CommandRef<'_>> {
-    decode(VERSION, "command", bytes)
-}
-
-/// Decodes a transaction with a single put: key, value and idempotency key. Returns `None` for any other command.
-///
-/// Most commands are such transactions, and this takes a tenth of the time of [`read_command`].
-pub(crate) fn read_put(bytes: &[u8]) -> Option<(&[u8], &[u8], Option<IdempotencyKey>)> {
-    // Version, tag of `Txn`, number of operations, tag of `Put`.
-    const HEAD: [u8; 17] = [VERSION, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    if bytes.len() > MESSAGE_BYTES_MAX {
-        return None;
-    }
-    let (key, rest) = split_bytes(bytes.strip_prefix(&HEAD)?)?;
-    let (value, rest) = split_bytes(rest)?;
-    let once = match rest.split_first()? {
-        (0, []) => None,
-        (1, once) if once.len() == 24 => {
-            let number = |at: usize| once[at..].first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
-            Some(IdempotencyKey { session: SessionId(number(0)?), sequence: number(8)?, floor: number(16)? })
-        }
-        _ => return None,
-    };
-    Some((key, value, once))
-}
-
-/// Splits off a field of bytes with its length prefix. Returns the field and the rest.
-fn split_bytes(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (len, rest) = bytes.split_first_chunk()?;
-    rest.split_at_checked(usize::try_from(u64::from_le_bytes(*len)).ok()?)
-}
-
 /// Encodes the reply to a command.
 pub fn encode_reply(reply: &Result<CommandReply>) -> Bytes {
     let bytes = match reply {
@@ -257,10 +180,7 @@ pub fn decode_reply(bytes: &[u8]) -> Result<CommandReply> {
 
 /// Encodes a query.
 pub fn encode_query(query: &Query) -> Bytes {
-    match query {
-        Query::GetMany { at: None, keys } if keys.len() == 1 => get::encode_get(&keys[0]),
-        _ => encode(VERSION, query, query_bytes(query)),
-    }
+    encode(VERSION, query, query_bytes(query))
 }
 
 /// Returns the exact length of an encoded query for keys, and a usual one for other queries.
@@ -291,10 +211,7 @@ pub fn encode_answer(answer: &Result<QueryReply>) -> Bytes {
 /// # Errors
 /// The error in the answer, or [`Error::Protocol`] if the bytes are not an answer.
 pub fn decode_answer(bytes: &[u8]) -> Result<QueryReply> {
-    match get::read_get_answer(bytes) {
-        Some(read) => Ok(QueryReply::Values(read)),
-        None => decode::<Result<QueryReply>>(VERSION, "answer", bytes)?,
-    }
+    decode::<Result<QueryReply>>(VERSION, "answer", bytes)?
 }
 
 fn format() -> Configuration<LittleEndian, Fixint, Limit<MESSAGE_BYTES_MAX>> {

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use crate::SessionId;
+use crate::api::SessionId;
 
 /// First byte of such a command.
 const AFTER: u8 = 5;

@@ -8,14 +8,14 @@ use super::{
     BUFFER_BYTES, CommandRef, OpRef, decode, decode_update, encode, is_update, read_command, read_put, split_previous,
     split_user,
 };
-use crate::{Result, Step, WriteRequest};
+use crate::api::{Result, Step, WriteRequest};
 
 /// First byte of the command.
 const QUOTA: u8 = 7;
 /// Maximum length of a value that counts as bookkeeping for a removal, such as a collection's new length.
 const BOOKKEEPING_BYTES_MAX: usize = 32;
 
-/// Encodes a command that sets the quota on the data size, or removes it. [`decode_administered`](crate::decode_administered) decodes the reply.
+/// Encodes a command that sets the quota on the data size, or removes it. [`decode_administered`](crate::wire::decode_administered) decodes the reply.
 pub fn encode_quota(bytes: Option<u64>) -> Bytes {
     encode(QUOTA, &bytes, BUFFER_BYTES)
 }
@@ -71,8 +71,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        Command, Expiry, KeyRange, LeaseId, Op, SessionId, SessionLimits, Transaction, Txn, UserId, encode_command,
-        encode_command_of, encode_ordered, encode_update,
+        api::{Expiry, KeyRange, LeaseId, Op, SessionId, SessionLimits, Transaction, Txn, UserId},
+        machine::command::{Command, encode_command, encode_command_of, encode_ordered, encode_update},
     };
 
     #[test]

@@ -9,15 +9,13 @@
 //! | Query | `Option<Revision>`, [`ReadRequest`] |
 //! | Answer to a query | `Result<Versioned<ReadResponse>>` |
 
-use std::ops::Bound;
-
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::{BUFFER_BYTES, append, decode, encode, user};
-use crate::{
-    Condition, Error, Expiry, IdempotencyKey, KeyRange, ReadRequest, ReadResponse, Result, Revision, Step, Transaction,
-    UserId, Versioned, WriteRequest, WriteResponse,
+use crate::api::{
+    Error, IdempotencyKey, NEEDS_FORMAT_2, ReadRequest, ReadResponse, Result, Revision, Transaction, UserId, Versioned,
+    WriteRequest, WriteResponse, limits::fields,
 };
 
 /// Version of these encodings, in their first byte.
@@ -32,10 +30,7 @@ pub(crate) fn is_update(bytes: &[u8]) -> bool {
 
 /// Returns the error for operations that the cluster's format does not allow yet.
 pub(crate) fn unsupported() -> Error {
-    Error::Unsupported(
-        "the cluster has format 1: conditional updates, expiry, leases, pins, lookups and watches need format 2, to which it switches once all members run a version that supports it"
-            .to_owned(),
-    )
+    Error::Unsupported(NEEDS_FORMAT_2.to_owned())
 }
 
 /// Encodes an update and its idempotency key, for the log.
@@ -111,49 +106,6 @@ fn transaction_bytes(transaction: &Transaction) -> usize {
     let steps = transaction.then.len() + transaction.otherwise.len();
     let fields = fields(transaction).flatten().map(|(key, value)| key + value).sum::<usize>();
     STEP_BYTES * (transaction.conditions.len() + steps) + fields
-}
-
-/// Returns the lengths of the keys and values of each condition and step. A range has two keys.
-pub(crate) fn fields(transaction: &Transaction) -> impl Iterator<Item = [(usize, usize); 3]> {
-    let one = |key: &Bytes, value: &Bytes| [(key.len(), value.len()), (0, 0), (0, 0)];
-    let conditions = transaction.conditions.iter().map(move |condition| match condition {
-        Condition::Exists(key) | Condition::Absent(key) | Condition::RevisionIs(key, _) => one(key, &Bytes::new()),
-        Condition::ValueIs(key, value) => one(key, value),
-        Condition::Unchanged(range, _) => range_fields(range),
-    });
-    let steps = transaction.then.iter().chain(&transaction.otherwise).map(move |step| match step {
-        Step::Get(key) | Step::Delete(key) | Step::Increment(key, _) | Step::Expire { key, .. } => {
-            one(key, &Bytes::new())
-        }
-        Step::Put { key, value, .. } => one(key, value),
-        Step::Clear { range, .. } => range_fields(range),
-        Step::Create { key, value, elements } | Step::DeleteEmpty { key, value, elements } => {
-            let [_, from, to] = range_fields(elements);
-            [(key.len(), value.len()), from, to]
-        }
-        // The keys of elements and members have further bytes after those of the collection.
-        Step::Push { list, value, .. } => [(list.len() + 8, value.len()), (0, 0), (0, 0)],
-        Step::Rank { ranking, name, .. } => [(ranking.len() + name.len() + 9, 8), (0, 0), (0, 0)],
-        Step::Trim { list: prefix, .. } | Step::Unrank { ranking: prefix, .. } => one(prefix, &Bytes::new()),
-    });
-    conditions.chain(steps)
-}
-
-fn range_fields(range: &KeyRange) -> [(usize, usize); 3] {
-    let field = |bound: &Bound<Bytes>| match bound {
-        Bound::Included(key) | Bound::Excluded(key) => (key.len(), 0),
-        Bound::Unbounded => (0, 0),
-    };
-    [(0, 0), field(&range.from), field(&range.to)]
-}
-
-/// Returns the expiry of each key that a transaction may write.
-pub(crate) fn expiries(transaction: &Transaction) -> impl Iterator<Item = Expiry> {
-    let steps = transaction.then.iter().chain(&transaction.otherwise);
-    steps.filter_map(|step| match step {
-        Step::Put { expiry, .. } | Step::Expire { expiry, .. } => Some(*expiry),
-        _ => None,
-    })
 }
 
 #[cfg(test)]

@@ -10,7 +10,10 @@
 use bytes::Bytes;
 
 use super::{BUFFER_BYTES, decode, encode, encode_lookup, encode_query, encode_reply, encode_updated, is_update};
-use crate::{Error, Query, ReadRequest, Result, Revision, User, UserCommand, UserId};
+use crate::{
+    api::{Error, ReadRequest, Result, Revision, User, UserCommand, UserId},
+    machine::command::Query,
+};
 
 /// First byte of a command about users, and of its reply.
 const VERSION: u8 = 3;
@@ -98,8 +101,8 @@ pub(crate) fn encode_failure(command: &[u8], error: Error) -> Bytes {
 mod tests {
     use super::*;
     use crate::{
-        Command, SessionId, UserChange, UserRole, WriteRequest, encode_command, encode_command_of, encode_update,
-        encode_update_of,
+        api::{SessionId, UserChange, UserRole, WriteRequest},
+        machine::command::{Command, encode_command, encode_command_of, encode_update, encode_update_of},
     };
 
     #[test]

@@ -22,12 +22,12 @@ pub(crate) use self::{
     feed::Hashing,
     protocol::{Message, Table, is_comparison},
 };
-use crate::Revision;
+use crate::api::Revision;
 
 /// First cluster format that can compare replicas.
 pub const COMPARISON_FORMAT: u32 = 5;
 
-/// Result of comparing the replicas at one revision.
+/// The result of a consistency check, which compares the replicas' state hashes at one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Comparison {
@@ -42,28 +42,28 @@ pub struct Comparison {
     pub suspects: Vec<u64>,
 }
 
-/// Overall result of a [`Comparison`].
+/// The overall result of a [`Comparison`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Verdict {
     /// Every member reported the same hash.
     Agreed,
-    /// No hashes differ, but some members reported none, or used another hash version.
+    /// No hashes differ, but some members reported no hash or used a different hash version.
     Incomplete,
     /// A replica disagrees with the majority and rebuilds its state.
     Rebuilding,
-    /// A replica disagrees with the majority, and waits until another one is rebuilt.
+    /// A replica disagrees with the majority, and is waiting for another replica's rebuild to finish.
     Deferred,
     /// A replica disagrees, but the majority may be the damaged side: the replica has not agreed since the cluster's
     /// first comparison, or the majority may have copied its state from a suspect.
     Unconfirmed,
     /// A replica still disagrees after several rebuilds.
     RebuildFailed,
-    /// Hashes differ, and none has a majority of the voters.
+    /// The hashes differ, and no hash is shared by a majority of voters.
     NoMajority,
 }
 
-/// One member's part in a [`Comparison`].
+/// One member's result in a [`Comparison`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ComparedReplica {
@@ -73,11 +73,11 @@ pub struct ComparedReplica {
     pub is_voter: bool,
     /// The reported hash, if any.
     pub hash: Option<StateHash>,
-    /// Relation of the hash to the majority's.
+    /// How the hash compares with the majority's.
     pub standing: Standing,
 }
 
-/// Relation of a replica's hash to the majority's.
+/// How a replica's hash compares with the majority's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Standing {
@@ -89,11 +89,11 @@ pub enum Standing {
     Rebuilds,
     /// The replica reported no hash: it was down or too slow, restarted, or installed a snapshot.
     Missing,
-    /// There is no majority, or the majority uses another hash version.
+    /// There is no majority, or the majority uses a different hash version.
     Undecided,
 }
 
-/// Hash of a replica's state. Only hashes of the same version are comparable.
+/// A hash of a replica's state. Hashes are comparable only if their versions match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StateHash {

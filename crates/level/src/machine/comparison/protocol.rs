@@ -10,7 +10,10 @@ use coracle_core::{LogTime, Membership, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{ComparedReplica, Comparison, Standing, StateHash, Verdict};
-use crate::{Error, Result, Revision, command};
+use crate::{
+    api::{Error, Result, Revision},
+    machine::command,
+};
 
 /// First byte of these commands. Nodes encode the requests of clients themselves, and never with this byte.
 const ENVELOPE: u8 = 6;
@@ -76,7 +79,7 @@ pub(crate) struct Round {
 }
 
 /// Encodes the command that starts an operator's comparison. Its reply is a
-/// [`CommandReply::Committed`](crate::CommandReply::Committed) with the comparison's revision.
+/// [`CommandReply::Committed`](crate::wire::CommandReply::Committed) with the comparison's revision.
 ///
 /// With `trusts_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would otherwise be
 /// [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].

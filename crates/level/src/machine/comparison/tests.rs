@@ -15,9 +15,14 @@ use super::{
     *,
 };
 use crate::{
-    BackupCopy, Command, Error, IdempotencyKey, LevelMachine, LevelOptions, Op, Query, SessionId, SessionLimits, Txn,
-    UserId, WriteRequest, decode_reply, encode_command, encode_ordered, encode_query, encode_query_of, encode_update,
-    map_store::MapStore,
+    api::{Error, IdempotencyKey, Op, SessionId, SessionLimits, Txn, UserId, WriteRequest},
+    machine::{
+        BackupCopy, LevelMachine, LevelOptions,
+        command::{
+            Command, Query, decode_reply, encode_command, encode_ordered, encode_query, encode_query_of, encode_update,
+        },
+        map_store::MapStore,
+    },
 };
 
 const INTERVAL: Duration = Duration::from_secs(60);

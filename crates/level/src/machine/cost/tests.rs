@@ -6,8 +6,13 @@ use coracle_storage::StateMachine;
 
 use super::*;
 use crate::{
-    Command, Expiry, LevelOptions, Op, Revision, ScanSpec, SessionId, Transaction, Txn, UserId, encode_command,
-    encode_lookup, encode_query, encode_update, machine::format, map_store::MapStore,
+    api::{Expiry, Op, Revision, ScanSpec, SessionId, Transaction, Txn, UserId},
+    machine::{
+        LevelOptions,
+        command::{Command, encode_command, encode_lookup, encode_query, encode_update},
+        format,
+        map_store::MapStore,
+    },
 };
 
 const MANY: usize = BUDGET + 1;

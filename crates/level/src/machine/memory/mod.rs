@@ -13,19 +13,24 @@ use tokio::time::Instant;
 
 use self::watch::ExpiringWatch;
 use crate::{
-    Answer, Call, ChangeStream, Error, Expiry, HoldDeadlines, Kv, LevelMachine, LevelOptions, Limits, Query,
-    ReadRequest, Result, Revision, SessionLimits, UserCommand, UserFeed, UserId, UserTable, Users, WatchSpec,
-    WriteRequest, backend,
-    command::{self, EncodedCall},
-    map_store::MapStore,
+    api::{
+        Answer, Call, ChangeStream, Error, Expiry, Kv, Limits, ReadRequest, Result, Revision, SessionLimits,
+        UserCommand, UserId, UserTable, Users, WatchSpec, WriteRequest, backend, limits::expiries,
+    },
+    machine::{
+        LevelMachine, LevelOptions, UserFeed,
+        command::{self, EncodedCall, Query},
+        deadlines::HoldDeadlines,
+        map_store::MapStore,
+    },
 };
 
 /// Cluster format of the store, which is the one that supports all operations.
 const FORMAT: u32 = coracle_core::FORMAT_MAX;
 
-/// [`Kv`] on a map in memory, for tests and programs without a cluster. The state machine is the replicated one, without replication.
+/// An in-memory [`Kv`], for tests and applications without a cluster. It runs the same state machine as a replica, without replication.
 ///
-/// Keys expire by tokio's clock, which tests can pause.
+/// Keys expire according to tokio's clock, which tests can pause.
 pub struct MemoryKv {
     inner: Arc<Mutex<Inner>>,
     limits: Limits,
@@ -57,12 +62,12 @@ impl fmt::Debug for MemoryKv {
 }
 
 impl MemoryKv {
-    /// Returns an empty store with the default limits.
+    /// Creates an empty store with the default limits.
     pub fn new() -> MemoryKv {
         MemoryKv::with_limits(Limits::default(), SessionLimits::default())
     }
 
-    /// Returns an empty store. Limits above [`Limits::CEILING`] are reduced to it.
+    /// Creates an empty store. Limits are capped at [`Limits::CEILING`].
     pub fn with_limits(limits: Limits, session_limits: SessionLimits) -> MemoryKv {
         let limits = limits.clamped();
         let options = LevelOptions { limits: limits.clone(), ..LevelOptions::default() };
@@ -209,7 +214,7 @@ impl Users for MemoryKv {
 fn has_deadline(update: &WriteRequest) -> bool {
     match update {
         WriteRequest::Transaction(transaction) => {
-            command::expiries(transaction).any(|expiry| matches!(expiry, Expiry::After(_)))
+            expiries(transaction).any(|expiry| matches!(expiry, Expiry::After(_)))
         }
         WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Pin { .. } => true,
         WriteRequest::Revoke(_) | WriteRequest::Unpin(_) => false,

@@ -1,12 +1,12 @@
-use std::time::Duration;
+use std::{
+    task::{Context, Waker},
+    time::Duration,
+};
 
 use futures_util::{FutureExt, StreamExt};
 
 use super::*;
-use crate::*;
-use crate::{
-    Change, Changes, Condition, Expiry, KeyRange, LeaseId, LeaseStatus, Outcome, Step, StepResult, Transaction,
-};
+use crate::api::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -97,7 +97,7 @@ async fn keys_expire_by_their_time_to_live_and_with_their_lease() {
     };
     assert!(left[0].unwrap().unwrap() >= SECOND && left[1].unwrap().unwrap() >= 2 * SECOND);
     assert_eq!(left[3..], [Some(None), None]);
-    kv.commit(Txn { ops: vec![crate::Op::Put { key: key("renewed"), value: key("2") }] }, None).await.unwrap();
+    kv.commit(Txn { ops: vec![crate::api::Op::Put { key: key("renewed"), value: key("2") }] }, None).await.unwrap();
 
     tokio::time::advance(SECOND / 2).await;
     let kept = kv.update(WriteRequest::KeepAlive(vec![lease, LeaseId(999)]), None).await;
@@ -204,4 +204,22 @@ async fn repeated_update_returns_its_first_result() {
     assert!(matches!(&first, Ok(WriteResponse::Transaction(outcome)) if outcome.results == [StepResult::Integer(1)]));
     assert_eq!(kv.update(update, once).await, first);
     assert_eq!(value(&kv, ReadAt::Linearizable, "n").await.unwrap().unwrap(), "1");
+}
+
+#[test]
+fn each_pipelined_call_gets_one_answer_and_few_come_at_once() {
+    let mut pipeline = KvPipeline::new(Arc::new(MemoryKv::new()));
+    for number in 0..20 {
+        pipeline.push(number, Call::ContainsMany { at: ReadAt::Linearizable, keys: vec![Bytes::from("k")] });
+    }
+    pipeline.submit();
+    let (mut answers, mut cx) = (Vec::new(), Context::from_waker(Waker::noop()));
+    for expected in [16, 20] {
+        assert!(pipeline.poll_answers(&mut cx, &mut answers).is_ready());
+        assert_eq!(answers.len(), expected);
+    }
+    assert!(pipeline.poll_answers(&mut cx, &mut answers).is_pending());
+    answers.sort_by_key(|(number, _)| *number);
+    assert!(answers.iter().map(|(number, _)| *number).eq(0..20));
+    assert!(answers.iter().all(|(_, answer)| matches!(answer, Ok(Answer::Contained(read)) if read.value == [false])));
 }

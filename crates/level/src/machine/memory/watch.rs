@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::Inner;
-use crate::{ChangeStream, Changes, Result};
+use crate::api::{ChangeStream, Changes, Result};
 
 /// See the module.
 pub(super) struct ExpiringWatch {

@@ -4,10 +4,15 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    BackupCopy, BackupExpiry, BackupKey, BackupLease, Condition, Expiry, KeyRange, LeaseId, Step, Transaction,
-    UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse,
-    command::{encode_command_of, encode_update, encode_user_command},
-    decode_updated, encode_update_of, read_backup,
+    api::{
+        Condition, Expiry, KeyRange, LeaseId, Step, Transaction, UserChange, UserCommand, UserId, UserRole,
+        WriteRequest, WriteResponse,
+    },
+    machine::{
+        BackupCopy, BackupExpiry, BackupKey, BackupLease,
+        command::{decode_updated, encode_command_of, encode_update, encode_update_of, encode_user_command},
+        read_backup,
+    },
 };
 
 /// Returns a machine with a permanent key, one that expires, one with a lease, and a user. Its time is 1,000 ms.

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use super::{support::Recording, *};
 use crate::{
-    Expiry, KeyRange, LeaseId, Outcome, ReadRequest, Step, StepResult, Transaction, WriteRequest, WriteResponse,
-    command::{decode_found, decode_updated, encode_lookup, encode_update, unsupported},
+    api::{
+        Expiry, KeyRange, LeaseId, Outcome, ReadRequest, Step, StepResult, Transaction, WriteRequest, WriteResponse,
+    },
+    machine::command::{decode_found, decode_updated, encode_lookup, encode_update, unsupported},
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -24,14 +26,14 @@ fn open(store: Arc<dyn KvStore>, write_bytes_max: usize) -> LevelMachine {
     machine
 }
 
-pub(super) fn update(machine: &mut LevelMachine, update: WriteRequest) -> crate::Result<WriteResponse> {
+pub(super) fn update(machine: &mut LevelMachine, update: WriteRequest) -> crate::api::Result<WriteResponse> {
     let mut replies = Vec::new();
     let entry = Entry::command(encode_update(&update, None));
     machine.apply(&[EntryBatch::new(machine.applied.next(), Term(1), [entry])], &mut replies).unwrap();
     decode_updated(&replies[0])
 }
 
-pub(super) fn transact(machine: &mut LevelMachine, then: Vec<Step>) -> crate::Result<Outcome> {
+pub(super) fn transact(machine: &mut LevelMachine, then: Vec<Step>) -> crate::api::Result<Outcome> {
     match update(machine, WriteRequest::Transaction(Transaction { then, ..Transaction::default() }))? {
         WriteResponse::Transaction(outcome) => Ok(outcome),
         other => panic!("expected a transaction's outcome, got {other:?}"),
@@ -135,7 +137,7 @@ fn c27_time_to_live_counts_from_the_current_time_of_the_replica() {
     for (current, remaining) in [(15_100, 5), (0, 15)] {
         machine.set_current_time(Some(LogTime::from_millis(current)));
         let found = decode_found(&machine.query(&encode_lookup(None, &ReadRequest::Lease(lease))).unwrap()).unwrap();
-        let crate::ReadResponse::Lease(Some(status)) = found.value else { panic!("no lease") };
+        let crate::api::ReadResponse::Lease(Some(status)) = found.value else { panic!("no lease") };
         assert_eq!(status.remaining, remaining * SECOND);
     }
 }

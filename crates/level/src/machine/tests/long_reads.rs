@@ -8,7 +8,10 @@ use super::{
     limits::{clear, membership, puts, transact},
     *,
 };
-use crate::{Expiry, KeyRange, ReadRequest, ReadResponse, Step, decode_found, encode_lookup};
+use crate::{
+    api::{Expiry, KeyRange, ReadRequest, ReadResponse, Step},
+    machine::command::{decode_found, encode_lookup},
+};
 
 const KEYS: usize = 3000;
 

@@ -10,8 +10,11 @@ use super::{
     *,
 };
 use crate::{
-    Condition, Expiry, KeyRange, LeaseId, ReadRequest, ReadResponse, Step, StepResult, Transaction, WriteRequest,
-    WriteResponse, decode_found, encode_lookup,
+    api::{
+        Condition, Expiry, KeyRange, LeaseId, ReadRequest, ReadResponse, Step, StepResult, Transaction, WriteRequest,
+        WriteResponse,
+    },
+    machine::command::{decode_found, encode_lookup},
 };
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -6,7 +6,10 @@ use coracle_storage::SnapshotSource;
 use proptest::{prelude::*, sample::Index as Pick};
 
 use super::{support::Recording, *};
-use crate::{Command, Op, Txn, decode_command};
+use crate::{
+    api::{Op, Txn},
+    machine::command::{Command, decode_command},
+};
 
 type State = BTreeMap<Bytes, Value>;
 
@@ -16,7 +19,7 @@ struct Session {
     floor: u64,
     last_used: u64,
     pending_max: usize,
-    replies: BTreeMap<u64, crate::Result<CommandReply>>,
+    replies: BTreeMap<u64, crate::api::Result<CommandReply>>,
 }
 
 /// Simple model of the state machine. The state at each revision is at that index.
@@ -36,7 +39,7 @@ impl Model {
     }
 
     /// Applies an entry. Returns the reply to a command.
-    fn apply(&mut self, entry: &Entry) -> Option<crate::Result<CommandReply>> {
+    fn apply(&mut self, entry: &Entry) -> Option<crate::api::Result<CommandReply>> {
         let mut state = self.states.last().unwrap().clone();
         let index = self.index() + 1;
         let reply = match entry.kind {
@@ -47,7 +50,7 @@ impl Model {
         reply
     }
 
-    fn execute(&mut self, index: u64, data: &[u8], state: &mut State) -> crate::Result<CommandReply> {
+    fn execute(&mut self, index: u64, data: &[u8], state: &mut State) -> crate::api::Result<CommandReply> {
         match decode_command(data)? {
             Command::OpenSession { limits } => {
                 while self.sessions.len() >= limits.sessions_max as usize {
@@ -96,7 +99,7 @@ impl Model {
     }
 }
 
-fn transact(index: u64, txn: Txn, state: &mut State) -> crate::Result<CommandReply> {
+fn transact(index: u64, txn: Txn, state: &mut State) -> crate::api::Result<CommandReply> {
     let mut next = state.clone();
     let mut integers = Vec::new();
     for op in txn.ops {
@@ -154,7 +157,7 @@ struct World {
     options: LevelOptions,
     model: Model,
     log: Vec<Entry>,
-    replies: Vec<Option<crate::Result<CommandReply>>>,
+    replies: Vec<Option<crate::api::Result<CommandReply>>>,
     sessions: Vec<u64>,
     pinned: Vec<Revision>,
     snapshot: Option<PartialSnapshot>,
@@ -380,7 +383,7 @@ impl World {
 }
 
 /// Removes the text of a protocol error, which the model does not reproduce.
-fn without_text(reply: crate::Result<CommandReply>) -> crate::Result<CommandReply> {
+fn without_text(reply: crate::api::Result<CommandReply>) -> crate::api::Result<CommandReply> {
     reply.map_err(|error| match error {
         Error::Protocol(_) => Error::Protocol(String::new()),
         error => error,

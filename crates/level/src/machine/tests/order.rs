@@ -1,7 +1,7 @@
 //! Tests of writes that name their predecessor, and of replies that share a row.
 
 use super::*;
-use crate::encode_ordered;
+use crate::machine::command::encode_ordered;
 
 const SESSION: SessionId = SessionId(2);
 
@@ -28,7 +28,7 @@ fn after(previous: u64, write: &Entry) -> Entry {
 }
 
 /// Applies increments. Returns the sum that each one saw, or its error.
-fn sums(machine: &mut LevelMachine, entries: Vec<Entry>) -> Vec<crate::Result<i64>> {
+fn sums(machine: &mut LevelMachine, entries: Vec<Entry>) -> Vec<crate::api::Result<i64>> {
     let sum = |reply| match reply {
         CommandReply::Committed(committed) => committed.integers[0],
         other => panic!("expected Committed, got {other:?}"),

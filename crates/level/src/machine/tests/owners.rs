@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    Expiry, LeaseId, Step, Transaction, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse,
-    command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
+    api::{Expiry, LeaseId, Step, Transaction, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse},
+    machine::command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -35,7 +35,7 @@ fn attach(name: &'static str, lease: LeaseId) -> WriteRequest {
     WriteRequest::Transaction(Transaction { then, ..Transaction::default() })
 }
 
-fn is_denied<T>(result: &crate::Result<T>) -> bool {
+fn is_denied<T>(result: &crate::api::Result<T>) -> bool {
     matches!(result, Err(Error::PermissionDenied(_)))
 }
 
@@ -74,7 +74,7 @@ impl Cluster {
         decode_administered(&self.reply(remove_user(name))).unwrap();
     }
 
-    fn update(&mut self, user: UserId, update: &WriteRequest) -> crate::Result<WriteResponse> {
+    fn update(&mut self, user: UserId, update: &WriteRequest) -> crate::api::Result<WriteResponse> {
         decode_updated(&self.reply(encode_update_of(Some(user), update, None)))
     }
 

@@ -4,9 +4,11 @@ use futures_util::{FutureExt, StreamExt};
 
 use super::*;
 use crate::{
-    KeyRange, UserChange, UserCommand, UserId, UserRole, WatchSpec,
-    command::{encode_command_of, encode_user_command},
-    read_backup,
+    api::{KeyRange, UserChange, UserCommand, UserId, UserRole, WatchSpec},
+    machine::{
+        command::{encode_command_of, encode_user_command},
+        read_backup,
+    },
 };
 
 /// Returns a log that switches the format, writes two keys, and adds a user.

@@ -6,7 +6,8 @@ use coracle_core::Rng;
 
 use super::*;
 use crate::{
-    Expiry, KeyRange, Step, Transaction, WriteRequest, decode_administered, decode_updated, encode_quota, encode_update,
+    api::{Expiry, KeyRange, Step, Transaction, WriteRequest},
+    machine::command::{decode_administered, decode_updated, encode_quota, encode_update},
 };
 
 fn switch(format: u32) -> Entry {

@@ -4,7 +4,10 @@ use coracle_storage::{KvBatch, MakeValue, Page, ScanRange};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::{Command, Op, Txn, map_store::Map};
+use crate::{
+    api::{Op, Txn},
+    machine::{command::Command, map_store::Map},
+};
 
 pub(super) fn key(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())

@@ -9,9 +9,11 @@ use proptest::{prelude::*, sample::Index as Pick};
 use self::model::Model;
 use super::{support::Recording, *};
 use crate::{
-    Change, ChangeStream, Changes, Condition, Expiry, KeyRange, LeaseId, Op, Ranked, Score, Step, Transaction,
-    WatchSpec, WriteRequest,
-    command::{encode_update, is_update},
+    api::{
+        Change, ChangeStream, Changes, Condition, Expiry, KeyRange, LeaseId, Op, Ranked, Score, Step, Transaction,
+        WatchSpec, WriteRequest,
+    },
+    machine::command::{encode_update, is_update},
 };
 
 mod model;
@@ -265,7 +267,10 @@ fn apply_from(machine: &mut LevelMachine, log: &[Entry], expected: &[Option<Byte
     assert_eq!(replies.len(), expected.len());
     for (reply, expected) in replies.iter().zip(&expected) {
         if is_update(expected) {
-            assert_eq!(crate::decode_updated(reply), crate::decode_updated(expected));
+            assert_eq!(
+                crate::machine::command::decode_updated(reply),
+                crate::machine::command::decode_updated(expected)
+            );
         } else {
             assert_eq!(decode_reply(reply), decode_reply(expected));
         }

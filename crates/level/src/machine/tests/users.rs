@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    LeaseId, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse,
-    command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
+    api::{LeaseId, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse},
+    machine::command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
 };
 
 fn open_with(store: Arc<MapStore>, format: u32) -> LevelMachine {
@@ -22,11 +22,11 @@ fn reply(machine: &mut LevelMachine, command: Bytes) -> Bytes {
     replies.remove(0)
 }
 
-fn administer(machine: &mut LevelMachine, command: &UserCommand) -> crate::Result<()> {
+fn administer(machine: &mut LevelMachine, command: &UserCommand) -> crate::api::Result<()> {
     decode_administered(&reply(machine, encode_user_command(command)))
 }
 
-fn set(machine: &mut LevelMachine, name: &str, roles: Vec<UserRole>) -> crate::Result<()> {
+fn set(machine: &mut LevelMachine, name: &str, roles: Vec<UserRole>) -> crate::api::Result<()> {
     let change = UserChange { roles: Some(roles), password: Some("hash".to_owned()), ..UserChange::default() };
     administer(machine, &UserCommand::Set { name: name.to_owned(), change })
 }
@@ -40,12 +40,12 @@ fn put_as(
     user: UserId,
     key: &'static str,
     once: Option<IdempotencyKey>,
-) -> crate::Result<CommandReply> {
+) -> crate::api::Result<CommandReply> {
     let command = Command::Txn { txn: Txn { ops: vec![put(key, "v")] }, once };
     decode_reply(&reply(machine, encode_command_of(Some(user), &command)))
 }
 
-fn update_as(machine: &mut LevelMachine, user: UserId, update: &WriteRequest) -> crate::Result<WriteResponse> {
+fn update_as(machine: &mut LevelMachine, user: UserId, update: &WriteRequest) -> crate::api::Result<WriteResponse> {
     decode_updated(&reply(machine, encode_update_of(Some(user), update, None)))
 }
 
@@ -181,7 +181,8 @@ fn invalid_users_are_rejected_with_the_reason() {
 fn debug_output_omits_password_and_token_hashes() {
     let (password, token) = (Some("secret-1".to_owned()), Some("secret-2".to_owned()));
     let change = UserChange { password: password.clone(), token: token.clone(), ..UserChange::default() };
-    let user = crate::User { id: UserId(7), roles: vec![UserRole::Admin], password, token, has_certificate: false };
+    let user =
+        crate::api::User { id: UserId(7), roles: vec![UserRole::Admin], password, token, has_certificate: false };
     let text = format!("{user:?} {:?}", UserCommand::Set { name: "ada".to_owned(), change });
     assert!(text.contains("Admin") && text.contains("ada") && !text.contains("secret"), "{text}");
 }

@@ -166,7 +166,7 @@ impl<'a> CollectionWriter<'a> {
             let conditions = previous.map_or_else(Vec::new, |previous| copier.guard(previous));
             let then = copier.next_part(&transfer.elements[..count], expiry);
             match self.level.transact(Transaction { conditions, then, otherwise: Vec::new() }).await {
-                Ok(outcome) if outcome.held => {
+                Ok(outcome) if outcome.succeeded() => {
                     (transfer.copier, previous) = (copier, Some(outcome.revision));
                     transfer.elements.drain(..count);
                     if transfer.elements.is_empty() {

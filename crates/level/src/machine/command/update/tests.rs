@@ -4,10 +4,12 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    Command, CommandReply, LeaseId, LeaseStatus, Outcome, Ranked, ScanPage, ScanSpec, Score, SessionId, StepResult,
-    Txn, Value,
-    command::{
-        encode_command, encode_reply,
+    api::{
+        Condition, Expiry, KeyRange, LeaseId, LeaseStatus, Outcome, Ranked, ScanPage, ScanSpec, Score, SessionId, Step,
+        StepResult, Txn, Value,
+    },
+    machine::command::{
+        Command, CommandReply, encode_command, encode_reply,
         tests::{hex, key, unhex},
     },
 };

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::{
-    LeaseId, ListPositions, Outcome, Ranked, RankedScan, RankingKeys, Score, StepResult, WriteResponse,
-    command::encode_updated, decode_command, decode_update,
+    api::{LeaseId, ListPositions, Outcome, Ranked, RankedScan, RankingKeys, Score, StepResult, WriteResponse},
+    machine::command::{decode_command, decode_update, encode_updated},
 };
 
 /// Interval of time entries, which a deadline allows for.
@@ -140,7 +140,7 @@ impl Model {
         self.time + RESOLUTION + duration.as_millis() as u64
     }
 
-    fn update(&mut self, index: u64, update: WriteRequest, state: &mut State) -> crate::Result<WriteResponse> {
+    fn update(&mut self, index: u64, update: WriteRequest, state: &mut State) -> crate::api::Result<WriteResponse> {
         Ok(match update {
             WriteRequest::Transaction(transaction) => {
                 WriteResponse::Transaction(self.transact(index, transaction, state)?)
@@ -183,7 +183,7 @@ impl Model {
         })
     }
 
-    fn transact(&self, index: u64, transaction: Transaction, state: &mut State) -> crate::Result<Outcome> {
+    fn transact(&self, index: u64, transaction: Transaction, state: &mut State) -> crate::api::Result<Outcome> {
         let before = state.clone();
         let held = transaction.conditions.iter().all(|condition| self.holds(condition, &before));
         let steps = if held { transaction.then } else { transaction.otherwise };
@@ -223,7 +223,7 @@ impl Model {
         }
     }
 
-    fn step(&self, index: u64, step: Step, state: &mut State) -> crate::Result<StepResult> {
+    fn step(&self, index: u64, step: Step, state: &mut State) -> crate::api::Result<StepResult> {
         Ok(match step {
             Step::Get(key) => StepResult::Value(state.get(&key).map(|(value, _)| value.clone())),
             Step::Put { key, value, expiry } => {
@@ -281,7 +281,7 @@ impl Model {
         })
     }
 
-    fn ends(&self, expiry: Expiry, key: &Bytes, state: &State) -> crate::Result<Ends> {
+    fn ends(&self, expiry: Expiry, key: &Bytes, state: &State) -> crate::api::Result<Ends> {
         Ok(match expiry {
             Expiry::Never => Ends::Never,
             Expiry::After(ttl) => Ends::At(self.deadline(ttl)),
@@ -299,7 +299,7 @@ fn write(index: u64, state: &mut State, key: Bytes, value: Bytes, ends: Ends) {
     state.insert(key, (Value { value, created, modified: revision, version }, ends));
 }
 
-fn increment(index: u64, state: &mut State, key: Bytes, by: i64) -> crate::Result<i64> {
+fn increment(index: u64, state: &mut State, key: Bytes, by: i64) -> crate::api::Result<i64> {
     let not_an_integer = Error::NotAnInteger { key: key.escape_ascii().to_string() };
     let (old, ends) = match state.get(&key) {
         Some((old, ends)) => (String::from_utf8_lossy(&old.value).into_owned(), *ends),
@@ -338,7 +338,7 @@ fn rank(
     ranking: &Bytes,
     name: &[u8],
     score: Option<Score>,
-) -> crate::Result<Option<Value>> {
+) -> crate::api::Result<Option<Value>> {
     let keys = RankingKeys(ranking);
     let member = keys.member(name);
     let found = state.get(&member).map(|(value, _)| value.clone());
@@ -359,7 +359,7 @@ fn rank(
     Ok(before.map(|(value, _)| value))
 }
 
-fn add_members(index: u64, state: &mut State, ranking: &Bytes, count: i64) -> crate::Result<()> {
+fn add_members(index: u64, state: &mut State, ranking: &Bytes, count: i64) -> crate::api::Result<()> {
     if count != 0 && increment(index, state, ranking.clone(), count)? == 0 {
         state.remove(ranking);
     }
@@ -367,7 +367,7 @@ fn add_members(index: u64, state: &mut State, ranking: &Bytes, count: i64) -> cr
 }
 
 /// Removes members. Returns their names and scores.
-fn unrank(index: u64, state: &mut State, ranking: &Bytes, members: Ranked) -> crate::Result<Vec<(Bytes, Score)>> {
+fn unrank(index: u64, state: &mut State, ranking: &Bytes, members: Ranked) -> crate::api::Result<Vec<(Bytes, Score)>> {
     let keys = RankingKeys(ranking);
     let count = state.get(ranking).and_then(|(value, _)| String::from_utf8_lossy(&value.value).parse().ok());
     let RankedScan { range, reverse, skip, take } = keys.scan(members, count.unwrap_or(0));
@@ -390,7 +390,7 @@ fn unrank(index: u64, state: &mut State, ranking: &Bytes, members: Ranked) -> cr
     Ok(removed)
 }
 
-fn plain(index: u64, txn: Txn, state: &mut State) -> crate::Result<Committed> {
+fn plain(index: u64, txn: Txn, state: &mut State) -> crate::api::Result<Committed> {
     let mut integers = Vec::new();
     for op in txn.ops {
         match op {

@@ -1,0 +1,79 @@
+//! Publishes a replica's user table to the rest of the process.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
+};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::format;
+use crate::api::UserTable;
+
+/// A replica's user table, republished after each change. Clones share the same table.
+#[derive(Clone, Debug, Default)]
+pub struct UserFeed(Arc<Published>);
+
+#[derive(Debug, Default)]
+struct Published {
+    /// Whether the state is being rebuilt. The last complete table and format stay published meanwhile.
+    is_paused: AtomicBool,
+    format: AtomicU32,
+    version: AtomicU64,
+    table: Mutex<Arc<UserTable>>,
+    changed: Notify,
+}
+
+impl UserFeed {
+    /// Returns the current user table.
+    pub fn table(&self) -> Arc<UserTable> {
+        self.0.table.lock().clone()
+    }
+
+    /// Returns the table's version. Read it before the table to avoid missing a change.
+    pub fn version(&self) -> u64 {
+        self.0.version.load(Ordering::Acquire)
+    }
+
+    /// Waits until the table's version differs from `version`.
+    pub async fn changed(&self, version: u64) {
+        loop {
+            // This receives each notification from here on, so that no change is missed.
+            let changed = self.0.changed.notified();
+            if self.version() != version {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Returns `true` once the replica has applied the upgrade to a cluster format that supports users.
+    pub fn is_supported(&self) -> bool {
+        self.format() >= format::USERS
+    }
+
+    /// Returns the cluster format that the replica has applied, which is therefore committed.
+    pub fn format(&self) -> u32 {
+        self.0.format.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.0.is_paused.store(is_paused, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_format(&self, format: u32) {
+        if !self.0.is_paused.load(Ordering::Relaxed) {
+            self.0.format.store(format, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn publish(&self, table: Arc<UserTable>) {
+        if self.0.is_paused.load(Ordering::Relaxed) {
+            return;
+        }
+        *self.0.table.lock() = table;
+        self.0.version.fetch_add(1, Ordering::Release);
+        self.0.changed.notify_waiters();
+    }
+}
