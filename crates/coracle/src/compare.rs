@@ -73,22 +73,21 @@ fn log(comparison: &Comparison) {
     let suspects: Vec<String> = comparison.suspects.iter().map(|id| NodeId(*id).to_string()).collect();
     if !suspects.is_empty() {
         let nodes = suspects.join(",");
-        tracing::error!(revision, verdict, nodes, "replicas have diverged: `coracle verify` shows the next step");
+        tracing::error!(revision, verdict, nodes, "replicas have diverged; run `coracle verify` for next steps");
     } else if comparison.verdict == Verdict::Agreed {
-        tracing::info!(revision, "compared the replicas: all agree");
+        tracing::info!(revision, "compared replicas: all agree");
     } else {
         tracing::warn!(revision, "could not compare all replicas");
     }
 }
 
 impl Node {
-    /// Has every replica hash its state at the same revision, and returns the verdict. Writes continue meanwhile.
+    /// Compares the replicas by having each one hash its state at the same revision, and returns the verdict. Writes continue in the meantime.
     ///
-    /// A replica that disagrees with a majority of the voters rebuilds its state, unless the [`Verdict`] gives a reason
-    /// not to.
+    /// A replica that disagrees with a majority of the voters rebuilds its state, unless the [`Verdict`] says otherwise.
     ///
     /// # Errors
-    /// Returns the errors of [`Node::start_comparison`], and [`Error::Unavailable`] if the cluster loses its leader.
+    /// See [`Node::start_comparison`]. Also returns [`Error::Unavailable`] if the cluster loses its leader.
     pub async fn verify(&self) -> Result<Comparison> {
         let revision = self.start_comparison(false).await?;
         let feed = self.comparison_feed()?;
@@ -102,7 +101,7 @@ impl Node {
         }
     }
 
-    /// Starts a comparison without waiting for it. It is over once [`Node::last_comparison`] reaches the returned revision.
+    /// Starts a comparison without waiting for it. It is complete once [`Node::last_comparison`] reaches the returned revision.
     ///
     /// With `trusts_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would otherwise
     /// be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
@@ -125,11 +124,11 @@ impl Node {
         let reply = proposed.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
         match decode_reply(&reply.data)? {
             CommandReply::Committed(committed) => Ok(committed.revision),
-            other => Err(Error::Protocol(format!("unexpected reply to the start of a comparison: {other:?}"))),
+            _ => Err(Error::Protocol("unexpected reply when starting a comparison".to_owned())),
         }
     }
 
-    /// Returns the newest comparison that this replica has applied, whether periodic or requested.
+    /// Returns the latest comparison that this replica has applied, whether periodic or requested.
     pub fn last_comparison(&self) -> Option<Comparison> {
         self.comparisons.as_ref()?.latest()
     }
@@ -138,12 +137,12 @@ impl Node {
         let (revision, suspects) = self.last_comparison().map_or((0, 0), |last| (last.revision.0, last.suspects.len()));
         [
             Metric::gauge("coracle_compared_index", "Log index of the last replica comparison.", revision as f64),
-            Metric::gauge("coracle_diverged_replicas", "Members whose state disagrees with others.", suspects as f64),
+            Metric::gauge("coracle_diverged_replicas", "Members whose state differs from the other replicas.", suspects as f64),
         ]
     }
 
     fn comparison_feed(&self) -> Result<&ComparisonFeed> {
-        let unsupported = || Error::Unsupported("only the key-value store can compare its replicas".to_owned());
+        let unsupported = || Error::Unsupported("comparing replicas requires the key-value store".to_owned());
         self.comparisons.as_ref().ok_or_else(unsupported)
     }
 

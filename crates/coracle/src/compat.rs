@@ -4,6 +4,9 @@
 #[deprecated(since = "0.1.2", note = "renamed to `BootstrapMode`")]
 pub use crate::BootstrapMode as FoundingMode;
 use crate::StateEngine;
+#[doc(hidden)]
+#[deprecated(since = "0.1.2", note = "use `Node::status` or `Observation::LeaderChanged`")]
+pub use coracle_node::Leadership;
 
 impl StateEngine {
     #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! Errors of the builders.
+//! Builder errors.
 
 use coracle_node::{Configuration, StartError};
 use coracle_storage::StorageError;
@@ -6,7 +6,7 @@ use coracle_transport::AddressError;
 
 use crate::StorageUrlError;
 
-/// Reasons why a node cannot be built.
+/// Error from building a node.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
@@ -16,12 +16,12 @@ pub enum BuildError {
     /// The storage URL is invalid.
     #[error(transparent)]
     StorageUrl(#[from] StorageUrlError),
-    /// The adapter for a storage or a network is not compiled in.
-    #[error("{what} needs the feature \"{feature}\" of the crate coracle, which is not compiled in")]
+    /// A storage or transport adapter is not compiled in.
+    #[error("{what} requires the \"{feature}\" feature of the coracle crate; enable it in Cargo.toml")]
     NotCompiled {
-        /// The storage or the address.
+        /// The storage or address that needs the adapter.
         what: String,
-        /// The feature that adds the adapter.
+        /// The cargo feature to enable.
         feature: &'static str,
     },
     /// This version has no adapter for an address.
@@ -31,30 +31,30 @@ pub enum BuildError {
         what: String,
     },
     /// The node has no address.
-    #[error("a node needs at least one address, for example /ip4/127.0.0.1/tcp/9490")]
+    #[error("no address configured: a node needs at least one address, such as /ip4/127.0.0.1/tcp/9490")]
     NoAddress,
-    /// A peer is in a network in which the node has no address.
-    #[error("{peer} cannot be reached from {bind}: a node needs an address of its own in each network of its peers")]
+    /// A peer is on a network where this node has no address.
+    #[error("cannot reach {peer} from {bind}: add an address on the peer's network to this node")]
     OutOfReach {
         /// The peer's address.
         peer: String,
         /// The node's address.
         bind: String,
     },
-    /// An address is over TLS, but there are no certificates.
+    /// An address uses TLS, but no certificates are configured.
     #[error(
-        "{address} is over TLS: a node needs the CA, a certificate of it and its key (Builder::tls; serve --tls-ca, --tls-cert, --tls-key)"
+        "{address} uses TLS, but no certificates are configured; set a CA, certificate and key with Builder::tls, or with --tls-ca, --tls-cert and --tls-key"
     )]
     NoCertificates {
         /// The address.
         address: String,
     },
     /// The node's certificate is not valid for the host in its address.
-    #[error("the node's certificate is for {}, and not for its address {address}: peers would refuse it", names.join(", "))]
+    #[error("the node's certificate is valid for {}, not for its address {address}; peers would reject it", names.join(", "))]
     CertificateForOthers {
         /// The address.
         address: String,
-        /// The hosts in the certificate.
+        /// The host names in the certificate.
         names: Vec<String>,
     },
     /// Several options are invalid.
@@ -63,7 +63,7 @@ pub enum BuildError {
     /// The store cannot be opened.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The node does not start.
+    /// The node failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
 }

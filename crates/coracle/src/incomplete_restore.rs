@@ -14,11 +14,11 @@ use crate::{BuildError, StorageUrl, StoreOptions, open_store_with};
 /// First snapshot that a store writes. A restore has not completed it if the directory has no identity.
 const SNAPSHOT: &str = "snapshots/1/0000000000000000.new";
 
-/// Returns the path of the remains if a [`restore`](crate::restore) into `directory` was interrupted, or still runs.
-/// The remains are the directory `NAME.part` beside `directory`, or a file in `directory`.
+/// Returns the path to the leftover data if a [`restore`](crate::restore) into `directory` was interrupted or is still running.
+/// The path is either the adjacent `NAME.part` directory or a file inside `directory`.
 ///
-/// A node does not start there. Wait for a restore that still runs, and repeat one that was interrupted.
-/// To start without the data of the backup, delete the remains once no restore runs.
+/// A node refuses to start on such a directory. Wait for a running restore to finish, or rerun an interrupted one.
+/// To start without the backup's data, make sure that no restore is running and delete the leftovers.
 pub fn incomplete_restore(directory: &Path) -> Option<PathBuf> {
     if !matches!(identity::read(directory), Ok(None)) {
         return None;
@@ -33,7 +33,7 @@ pub(crate) fn open_for_start(url: &StorageUrl, options: &StoreOptions) -> Result
     if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url
         && let Some(remains) = incomplete_restore(path)
     {
-        tracing::error!(remains = %remains.display(), "found an incomplete restore: complete it, or delete its remains");
+        tracing::error!(remains = %remains.display(), "found an incomplete restore; run it again, or delete the leftover data");
         return Err(StartError::from(Configuration::RestoreIncomplete).into());
     }
     open_store_with(url, options)

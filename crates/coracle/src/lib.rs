@@ -75,8 +75,8 @@ pub use coracle_core as core;
 pub use coracle_level as level;
 pub use coracle_node::{
     AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, FoundingRefusal, GroupOptions, JoinError,
-    JoinRefusal, JoinRole, Leadership, LeaveOutError, MemberRequestError, MemberStatus, MessageSummary, MetadataError,
-    NodeEvent, NodeOptions, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, PromotionError,
+    JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MessageSummary, MetadataError,
+    NodeEvent, NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, PromotionError,
     StartError, StopReason, TransferError,
 };
 pub use coracle_node::{External, ExternalError, ExternalState, StateFailure};

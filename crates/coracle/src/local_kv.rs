@@ -294,7 +294,7 @@ impl Backend for LocalKv {
             ));
         };
         let node = self.node.clone();
-        let begin = move || changes.watch_with_leader(spec, move || node.leadership().borrow().leader.is_some());
+        let begin = move || changes.watch_with_leader(spec, move || node.raft_status().leader.is_some());
         if self.has_updates.load(Ordering::Relaxed) {
             return begin();
         }

@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use sysinfo::System;
 
-/// Returns the memory of the machine in bytes, or the limit of the process's container or cgroup if that is lower.
+/// Returns the machine's memory in bytes, or the process's container or cgroup limit if that is lower.
 /// Returns `None` if the system does not report it.
 pub fn machine_memory() -> Option<u64> {
     let mut system = System::new();

@@ -1,40 +1,40 @@
-//! Metrics of a node. The names and units follow the rules of Prometheus.
+//! Node metrics, following Prometheus naming and unit conventions.
 
 use std::{
     collections::BTreeMap,
     fmt::{self, Display, Formatter},
 };
 
-use coracle_node::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements, NodeStatus, PeerStatistics};
+use coracle_node::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements, NodeRole, NodeStatus, PeerStatistics};
 
 use crate::Node;
 
-/// Names and values of the labels of a sample.
+/// A sample's label names and values.
 pub type Labels = Vec<(&'static str, String)>;
 
-/// Metrics of a node at one moment. [`Display`] writes them in the text format of Prometheus.
+/// A snapshot of a node's metrics. [`Display`] formats it in the Prometheus text format.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Metrics(pub Vec<Metric>);
 
-/// Metric with all its samples.
+/// A metric and its samples.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Metric {
-    /// Name, which ends with the unit.
+    /// The metric name, ending in its unit.
     pub name: &'static str,
-    /// Description in one line.
+    /// A one-line description.
     pub help: &'static str,
-    /// Values, each with its labels.
+    /// The values and their labels.
     pub samples: Samples,
 }
 
-/// Samples of a metric.
+/// A metric's samples.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Samples {
-    /// Numbers that only grow until the process ends.
+    /// Values that only increase until the process exits.
     Counter(Vec<(Labels, f64)>),
-    /// Numbers that rise and fall.
+    /// Values that can go up and down.
     Gauge(Vec<(Labels, f64)>),
-    /// Distributions of durations, in seconds.
+    /// Latency distributions, in seconds.
     Histogram(Vec<(Labels, LatencyHistogram)>),
 }
 
@@ -51,7 +51,7 @@ impl Metric {
 }
 
 impl Node {
-    /// Returns the node's metrics. Latencies are measured from the first call on.
+    /// Returns the node's metrics. Latency measurement starts with the first call.
     pub fn metrics(&self) -> Metrics {
         let (status, measured, peers) = (self.status(), self.measurements(), self.peers());
         let mut metrics = vec![info(&status), members(&status)];
@@ -74,7 +74,7 @@ fn info(status: &NodeStatus) -> Metric {
         ("version", env!("CARGO_PKG_VERSION").to_owned()),
     ];
     let samples = Samples::Gauge(vec![(labels, 1.0)]);
-    Metric { name: "coracle_info", help: "Properties of the node, as labels.", samples }
+    Metric { name: "coracle_info", help: "Node information, exposed as labels.", samples }
 }
 
 fn members(status: &NodeStatus) -> Metric {
@@ -84,23 +84,23 @@ fn members(status: &NodeStatus) -> Metric {
     }
     let samples = roles.into_iter().map(|(role, count)| (vec![("role", role.to_owned())], count));
     let samples = Samples::Gauge(samples.collect());
-    Metric { name: "coracle_members", help: "Members of the cluster, by their role in the membership.", samples }
+    Metric { name: "coracle_members", help: "Cluster members by role.", samples }
 }
 
 fn state(status: &NodeStatus) -> [Metric; 12] {
     let flag = |is_true: bool| f64::from(u8::from(is_true));
     [
         ("coracle_term", "Current term.", status.term.0 as f64),
-        ("coracle_is_leader", "1 if this node is the leader.", flag(status.role == "leader")),
-        ("coracle_has_leader", "1 if this node has a leader, or is one.", flag(status.leader.is_some())),
-        ("coracle_log_compacted_index", "Last index that was removed from the log.", status.base_index.0 as f64),
-        ("coracle_log_last_index", "Last index of the log.", status.last_index.0 as f64),
-        ("coracle_log_durable_index", "Last durable index of the log.", status.durable_index.0 as f64),
-        ("coracle_commit_index", "Last index that the node knows to be committed.", status.commit_index.0 as f64),
-        ("coracle_applied_index", "Last index that the state machine has applied.", status.applied_index.0 as f64),
-        ("coracle_damaged_entries", "Damaged log entries that are not repaired yet.", status.damaged_entries as f64),
-        ("coracle_no_space", "1 while the log waits for space on the disk.", flag(status.no_space.is_some())),
-        ("coracle_disk_slow", "1 while a write to the log exceeds its time limit.", flag(status.is_disk_slow)),
+        ("coracle_is_leader", "1 if this node is the leader.", flag(status.role() == Some(NodeRole::Leader))),
+        ("coracle_has_leader", "1 if this node knows the current leader.", flag(status.leader.is_some())),
+        ("coracle_log_compacted_index", "Last index removed by log compaction.", status.base_index.0 as f64),
+        ("Last log index.", "Last index of the log.", status.last_index.0 as f64),
+        ("coracle_log_durable_index", "Last durable log index.", status.durable_index.0 as f64),
+        ("coracle_commit_index", "Highest index known to be committed.", status.commit_index.0 as f64),
+        ("coracle_applied_index", "Highest index applied to the state machine.", status.applied_index.0 as f64),
+        ("coracle_damaged_entries", "Corrupt log entries awaiting repair.", status.damaged_entries as f64),
+        ("coracle_no_space", "1 while the log is blocked by a full disk.", flag(status.no_space.is_some())),
+        ("coracle_disk_slow", "1 while a log write exceeds its timeout.", flag(status.is_disk_slow)),
         (
             "coracle_state_behind",
             "1 while the node waits for a snapshot or rebuilds its state.",
@@ -126,15 +126,15 @@ fn events(status: &NodeStatus, measured: &NodeMeasurements) -> [Metric; 6] {
         ],
     );
     [
-        Metric::counter("coracle_elections_total", "Elections that this node has started.", measured.elections as f64),
+        Metric::counter("coracle_elections_total", "Elections started by this node.", measured.elections as f64),
         Metric::counter(
             "coracle_leader_changes_total",
-            "Times at which this node has found another leader.",
+            "Leader changes seen by this node.",
             measured.leader_changes as f64,
         ),
         Metric::counter(
             "coracle_messages_dropped_total",
-            "Messages of peers that were dropped because too many were waiting.",
+            "Peer messages dropped because the queue was full.",
             status.messages_dropped as f64,
         ),
         Metric {
@@ -142,10 +142,10 @@ fn events(status: &NodeStatus, measured: &NodeMeasurements) -> [Metric; 6] {
             help: "Requests that were rejected or have an unknown outcome.",
             samples: failures,
         },
-        Metric { name: "coracle_snapshots_total", help: "Snapshots of the state.", samples: snapshots },
+        Metric { name: "Snapshots taken, sent and installed.", help: "Snapshots of the state.", samples: snapshots },
         Metric::counter(
             "coracle_state_rebuilds_total",
-            "Rebuilds that this node has started because its state was damaged.",
+            "Rebuilds started because this node's state was corrupt.",
             measured.state_rebuilds as f64,
         ),
     ]
@@ -158,18 +158,18 @@ fn latencies(measured: NodeMeasurements) -> [Metric; 4] {
     [
         (
             "coracle_request_duration_seconds",
-            "Time from the arrival of a request at the node to its response.",
+            "Request latency on the node, from arrival to response.",
             vec![(kind("write"), writes), (kind("read"), reads)],
         ),
         (
             "coracle_commit_duration_seconds",
-            "Time from the append of an entry to the leader's log to its commit.",
+            "Commit latency on the leader, from append to commit.",
             single(commits),
         ),
-        ("coracle_log_sync_duration_seconds", "Time of writes to the log, with their syncs.", single(syncs)),
+        ("coracle_log_sync_duration_seconds", "Log write latency, including the sync.", single(syncs)),
         (
             "coracle_apply_duration_seconds",
-            "Time in which the state machine applies a batch of entries.",
+            "Time taken to apply a batch of entries.",
             single(applies),
         ),
     ]
@@ -190,17 +190,17 @@ fn peer_metrics(peers: &[PeerStatistics]) -> Vec<Metric> {
         gauge("coracle_peer_connected", "1 if the peer is connected.", |peer| {
             Some(f64::from(u8::from(peer.connected_since.is_some())))
         }),
-        gauge("coracle_peer_lag_entries", "Entries that the peer's log lacks; only on the leader.", |peer| {
+        gauge("coracle_peer_lag_entries", "Entries by which the peer lags. Reported only by the leader.", |peer| {
             peer.lag.map(|lag| lag as f64)
         }),
-        gauge("coracle_peer_round_trip_seconds", "Mean time from a heartbeat to its response.", |peer| {
+        gauge("coracle_peer_round_trip_seconds", "Smoothed heartbeat round-trip time.", |peer| {
             peer.round_trip.map(|time| time.as_secs_f64())
         }),
         counter("coracle_peer_messages_sent_total", "Messages sent to the peer.", |peer| peer.messages_sent),
         counter("coracle_peer_messages_received_total", "Messages received from the peer.", |peer| {
             peer.messages_received
         }),
-        counter("coracle_peer_messages_dropped_total", "Messages to the peer that were dropped.", |peer| {
+        counter("coracle_peer_messages_dropped_total", "Outgoing messages that were dropped.", |peer| {
             peer.messages_dropped
         }),
         counter("coracle_peer_sent_bytes_total", "Bytes sent to the peer.", |peer| peer.bytes_sent),

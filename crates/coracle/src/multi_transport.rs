@@ -47,7 +47,8 @@ impl Transport for MultiTransport {
     fn set_peer(&self, peer: Peer) {
         let reaches = |part: &Part| peer.addresses.iter().any(|address| network(address) == Some(part.network));
         let Some(chosen) = self.parts.iter().position(reaches) else {
-            tracing::warn!(group = %peer.group, peer = %peer.id, addresses = ?peer.addresses, "no transport reaches this peer");
+            let addresses = peer.addresses.iter().map(Address::to_string).collect::<Vec<_>>().join(", ");
+            tracing::warn!(group = %peer.group, peer = %peer.id, addresses, "no transport can reach this peer");
             return self.remove_peer(peer.group, peer.id);
         };
         for (at, part) in self.parts.iter().enumerate() {

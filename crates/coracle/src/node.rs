@@ -7,8 +7,9 @@ use coracle_node::Configuration;
 
 use crate::{Builder, LocalKv, compare, machine::MachineChanges, no_kv::NoKv, space::Space};
 
-/// A running node with a replicated key-value store. It dereferences to [`coracle_node::Node`], which has the other operations.
-/// Clones are cheap. Dropping the last clone and the last handle of its store shuts the node down.
+/// A running node with a replicated key-value store. It dereferences to [`coracle_node::Node`] for status, events and cluster administration.
+///
+/// Cloning is cheap. The node shuts down when its last clone and its last [`db`](Node::db) handle are dropped.
 #[derive(Clone)]
 pub struct Node {
     node: coracle_node::Node,
@@ -39,13 +40,13 @@ impl KvOptions {
     pub(crate) fn check(&self) -> Result<(), Configuration> {
         let HandleOptions { deadline, backoff_min, backoff_max, page_len, .. } = &self.handle;
         let what = if deadline.is_zero() {
-            "the deadline of the store's handles must be longer than zero"
+            "the deadline in HandleOptions must be greater than zero"
         } else if backoff_min > backoff_max {
-            "backoff_min of the store's handles must be at most backoff_max"
+            "backoff_min in HandleOptions must not exceed backoff_max"
         } else if *page_len == 0 {
-            "page_len of the store's handles must be at least 1"
+            "page_len in HandleOptions must be at least 1"
         } else if self.comparer.interval == Some(Duration::ZERO) {
-            "verify_interval must be longer than zero; use None to disable periodic comparisons"
+            "verify_interval must be greater than zero; use None to disable periodic comparisons"
         } else {
             return Ok(());
         };
@@ -60,7 +61,7 @@ impl KvOptions {
 }
 
 impl Node {
-    /// Creates a builder of a node.
+    /// Returns a builder for a node.
     pub fn builder() -> Builder {
         Builder::new()
     }
@@ -85,14 +86,14 @@ impl Node {
         Node { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle, comparisons }
     }
 
-    /// Returns a handle of the replicated key-value store, with the options of [`Builder::handle_options`]. All handles of a node share a few sessions for their writes.
+    /// Returns a handle to the replicated key-value store, configured by [`Builder::handle_options`]. All handles on a node share a small pool of write sessions.
     ///
-    /// On a node with a custom state machine, every operation returns [`Error::Unsupported`](coracle_level::Error::Unsupported).
+    /// With a custom state machine, every operation fails with [`Error::Unsupported`](coracle_level::Error::Unsupported).
     pub fn db(&self) -> Level {
         Level::with_sessions(&self.sessions, self.handle.clone())
     }
 
-    /// Returns the store as the object-safe trait below [`Level`], for your own servers and wrappers.
+    /// Returns the store as the object-safe trait underlying [`Level`], for building your own servers and wrappers.
     pub fn kv(&self) -> Arc<dyn Kv> {
         self.kv.clone()
     }

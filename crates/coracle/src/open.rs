@@ -12,13 +12,13 @@ use coracle_transport::{Address, Route, Transport};
 use crate::state::DirectoryState;
 use crate::{BuildError, StorageUrl, multi_transport::MultiTransport, storage_url::StateEngine};
 
-/// Options of stores in addition to their URLs.
+/// Storage options that are not part of the URL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct StoreOptions {
-    /// Whether to accept a storage server that can lose acknowledged writes, or does not show its settings. The store reports its durability.
+    /// Whether to accept a storage server that can lose acknowledged writes or does not expose its settings. The store reports its actual durability.
     pub allow_weaker_durability: bool,
-    /// Memory for the page cache and write buffers of `file:` storage, in bytes. It is only allocated as the data needs it.
+    /// Memory for the `file:` storage page cache and write buffers, in bytes. It is allocated on demand.
     /// Default: 1/32 of the machine's or container's memory, between 32 and 256 MiB.
     pub memory_budget: Option<u64>,
 }
@@ -31,7 +31,7 @@ impl StoreOptions {
         self
     }
 
-    /// Sets the memory for the page cache and write buffers of `file:` storage, in bytes.
+    /// Sets the memory for the `file:` storage page cache and write buffers, in bytes.
     #[must_use]
     pub fn memory_budget(mut self, bytes: u64) -> StoreOptions {
         self.memory_budget = Some(bytes);
@@ -39,18 +39,18 @@ impl StoreOptions {
     }
 }
 
-/// Opens the store that a URL names. May wait for a disk or a server.
+/// Opens the store at `url`. This may block on disk or network I/O.
 ///
 /// # Errors
-/// Returns an error if the store's adapter is not compiled in, or the store cannot be opened.
+/// Fails if the storage adapter is not compiled in, or if the store cannot be opened.
 pub fn open_store(url: &StorageUrl) -> Result<Arc<dyn Store>, BuildError> {
     open_store_with(url, &StoreOptions::default())
 }
 
-/// Opens the store that a URL names, with options.
+/// Like [`open_store`], with additional options.
 ///
 /// # Errors
-/// Returns the errors of [`open_store`].
+/// See [`open_store`].
 pub fn open_store_with(url: &StorageUrl, options: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
     match url {
         StorageUrl::Memory => memory_store(),
@@ -116,7 +116,7 @@ fn memory_store() -> Result<Arc<dyn Store>, BuildError> {
 
 #[cfg(not(feature = "memory"))]
 fn memory_store() -> Result<Arc<dyn Store>, BuildError> {
-    Err(BuildError::NotCompiled { what: "data in memory".to_owned(), feature: "memory" })
+    Err(BuildError::NotCompiled { what: "in-memory storage".to_owned(), feature: "memory" })
 }
 
 #[cfg(feature = "sled")]
@@ -127,7 +127,7 @@ fn sled_store(path: &Path) -> Result<Arc<dyn Store>, BuildError> {
 
 #[cfg(not(feature = "sled"))]
 fn sled_store(path: &Path) -> Result<Arc<dyn Store>, BuildError> {
-    Err(BuildError::NotCompiled { what: format!("the storage sled:{}", path.display()), feature: "sled" })
+    Err(BuildError::NotCompiled { what: format!("storage sled:{}", path.display()), feature: "sled" })
 }
 
 #[cfg(feature = "file-redb")]
@@ -149,7 +149,7 @@ fn file_store(path: &Path, state: StateEngine, options: &StoreOptions) -> Result
 
 #[cfg(not(feature = "file-redb"))]
 fn file_store(path: &Path, _: StateEngine, _: &StoreOptions) -> Result<Arc<dyn Store>, BuildError> {
-    Err(BuildError::NotCompiled { what: format!("the storage file:{}", path.display()), feature: "file" })
+    Err(BuildError::NotCompiled { what: format!("storage file:{}", path.display()), feature: "file" })
 }
 
 /// Networks of addresses. A node reaches all addresses in the networks in which it listens.
@@ -169,17 +169,17 @@ pub(crate) fn network(address: &Address) -> Option<Network> {
     }
 }
 
-/// Options of transports in addition to their addresses.
+/// Transport options that are not part of the address.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct TransportOptions {
-    /// The node's certificate with its key, and the CA. Addresses over TLS need it.
+    /// The node's certificate and key, and the CA. Required for TLS addresses.
     #[cfg(feature = "tls")]
     pub tls: Option<coracle_transport::tls::Tls>,
 }
 
 impl TransportOptions {
-    /// Sets the certificates for addresses over TLS.
+    /// Sets the certificates for TLS addresses.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn with_tls(mut self, tls: coracle_transport::tls::Tls) -> TransportOptions {
@@ -225,11 +225,11 @@ impl TransportOptions {
     }
 }
 
-/// Creates a transport that can listen on all of `binds`, and reaches every address in their networks. Memory addresses belong to one network for the whole process.
+/// Creates a transport that can listen on all of `binds` and reach any address on their networks. Memory addresses share one process-wide network.
 /// Must be called within a tokio runtime.
 ///
 /// # Errors
-/// Returns an error if an address is not supported, its adapter is not compiled in, or certificates are missing for an address over TLS.
+/// Fails if an address is unsupported, if its adapter is not compiled in, or if a TLS address has no certificates.
 pub fn open_transport(binds: &[Address], options: &TransportOptions) -> Result<Arc<dyn Transport>, BuildError> {
     match binds {
         [] => Err(BuildError::NoAddress),

@@ -1,4 +1,4 @@
-//! Types that most programs need: `use coracle::prelude::*;`.
+//! The most commonly used types: `use coracle::prelude::*;`.
 
 pub use coracle_level::{Kv, Level, ReadAt};
 pub use coracle_storage::{InMemory, Machine, StateMachine};

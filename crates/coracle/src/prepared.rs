@@ -9,9 +9,9 @@ use coracle_transport::Transport;
 
 use crate::{BuildError, Node, StorageUrl, machine::Machine, node::KvOptions, space::Space};
 
-/// A node with an open store, which no other node can reach yet. [`Builder::prepare`](crate::Builder::prepare) returns one.
+/// A node that has opened its store but is not listening yet. Returned by [`Builder::prepare`](crate::Builder::prepare).
 ///
-/// Its ID is final, so a program can register it elsewhere first. Dropping a prepared node releases the store.
+/// Its ID is final, so you can register it elsewhere before starting it. Dropping it releases the store.
 #[must_use = "a prepared node does nothing until it listens"]
 pub struct PreparedNode {
     pub(crate) id: NodeId,
@@ -27,15 +27,15 @@ pub struct PreparedNode {
 }
 
 impl PreparedNode {
-    /// Returns the node's ID.
+    /// Returns the node ID.
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// Listens for peers, and starts the node. With an empty store, this waits until all `peers` have started, or until a cluster accepts the node.
+    /// Listens for peers and starts the node. A new node waits until all `peers` are up, or until a cluster accepts it.
     ///
     /// # Errors
-    /// Returns an error if the node cannot listen, or does not start.
+    /// Fails if an address cannot be bound or the node cannot start.
     pub async fn listen(self) -> Result<Node, BuildError> {
         let PreparedNode { id, options, mut start, runtime, store, transport, machine, kv, new_store } = self;
         let is_alone = options.founding == BootstrapMode::Alone;
@@ -44,7 +44,7 @@ impl PreparedNode {
         let node = coracle_node::Node::start_on(&runtime, options, start, store, transport, machine).await?;
         if let (true, Some(url)) = (is_alone, new_store) {
             tracing::warn!(
-                "bootstrapped a new cluster of this node alone in {url}; to join an existing one instead, start the node with --join (Builder::join) and another --storage"
+                "bootstrapped a new single-node cluster in {url}; to join an existing cluster instead, restart with --join (Builder::join) and a different --storage"
             );
         }
         Ok(Node::new(node, changes, kv, space))

@@ -1,4 +1,4 @@
-//! Passes the metrics of a node to the recorder of the crate `metrics`.
+//! Exports node metrics through the `metrics` crate.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,10 +17,10 @@ const INTERVAL_MIN: Duration = Duration::from_millis(10);
 type Recorded = BTreeMap<(&'static str, Labels), LatencyHistogram>;
 
 impl Node {
-    /// Passes the metrics to the recorder of the crate `metrics` in each `interval`, until the node stops. They have the names and labels of [`Node::metrics`].
+    /// Exports [`Node::metrics`] to the `metrics` crate's recorder every `interval` until the node stops, using the same names and labels.
     ///
-    /// Install a recorder first, and then spawn this. Nothing is measured without it.
-    /// Durations are exact to the bucket of [`LATENCY_BOUNDS`], so give histograms in your recorder the same bounds.
+    /// Install a recorder first, then spawn this future, which does nothing until it is polled.
+    /// Durations are only as precise as the [`LATENCY_BOUNDS`] buckets, so configure your recorder's histograms with the same bounds.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -1,4 +1,4 @@
-//! Reads the data of stopped nodes, and creates clusters from backups.
+//! Reading a stopped node's data, and restoring clusters from backups.
 
 use std::{
     fs,
@@ -38,43 +38,43 @@ const REVISION_GAP: u64 = 1_000_000_000;
 /// 2^53, and this leaves 10^15 revisions until then. Unix time in microseconds reaches it in the year 2223.
 const START_REVISION_MAX: u64 = 8_000_000_000_000_000;
 
-/// Reasons why the data of a stopped node cannot be used, or a backup cannot be restored.
+/// Error from reading a stopped node's data or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryError {
-    /// There is no node's data.
-    #[error("{place} has no data of a node")]
+    /// The location contains no node data.
+    #[error("no node data found in {place}")]
     NoNode {
         /// Location of the data.
         place: String,
     },
-    /// The node has not belonged to a cluster yet.
-    #[error("the node in {place} has not belonged to a cluster yet, and has no data")]
+    /// The node never joined a cluster.
+    #[error("the node in {place} never joined a cluster and has no data")]
     NoCluster {
         /// Location of the data.
         place: String,
     },
-    /// The node waits for a snapshot from the leader, and has no usable state.
-    #[error("the node in {place} has no complete copy of the data: its state ends before its log begins")]
+    /// The node was waiting for a snapshot from the leader, and has no usable state.
+    #[error("the node in {place} has incomplete data: its state is older than its first log entry")]
     Incomplete {
         /// Location of the data.
         place: String,
     },
-    /// The new cluster needs an empty place for its data.
-    #[error("{place} already has the data of a node")]
+    /// A restore needs an empty location.
+    #[error("{place} already contains node data")]
     NotEmpty {
         /// Location of the data.
         place: String,
     },
     /// A newer version wrote the data.
-    #[error("the data has cluster format {found}, and this version supports up to {supported}")]
+    #[error("unsupported cluster format {found}: this version supports up to {supported}")]
     Format {
-        /// Format of the data.
+        /// The data's format.
         found: u32,
-        /// Latest format that this version supports.
+        /// The newest format that this version supports.
         supported: u32,
     },
-    /// The data belongs to an application's own state machine.
+    /// The data belongs to a custom state machine.
     #[error("{place} contains no key-value data: it belongs to {machine}; use the application that wrote it")]
     CustomMachine {
         /// Location of the data.
@@ -109,9 +109,9 @@ impl From<StorageError> for RecoveryError {
     }
 }
 
-/// Data of a node that does not run, as far as it is about the key-value store. The store stays locked until this is dropped.
+/// A stopped node's key-value data. The store stays locked until this is dropped.
 ///
-/// Reading changes nothing but what a start of the node would repair, too. The node can therefore start again afterwards.
+/// Opening it makes only the repairs that a normal start would make, so the node can be restarted afterwards.
 pub struct StoppedNode {
     identity: Identity,
     start: Start,
@@ -121,10 +121,10 @@ pub struct StoppedNode {
 }
 
 impl StoppedNode {
-    /// Opens the data of a stopped node.
+    /// Opens a stopped node's data.
     ///
     /// # Errors
-    /// Returns an error if there is no such data, the node runs, or the data is damaged beyond the repairs of a start.
+    /// Fails if there is no data, if the node is running, or if the data is too corrupt for a normal start to repair.
     pub fn open(url: &StorageUrl, options: &StoreOptions) -> Result<StoppedNode, RecoveryError> {
         let place = || url.to_string();
         let store = open_stopped(url, options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
@@ -150,28 +150,28 @@ impl StoppedNode {
         &self.identity
     }
 
-    /// Returns the contents of the node's log, without its entries.
+    /// Returns the log's metadata, without its entries.
     pub fn log(&self) -> &Recovered {
         &self.start.recovered
     }
 
-    /// Returns descriptions of the damaged snapshots. The node does not need them.
+    /// Describes any corrupt snapshots. The node does not need them.
     pub fn damaged_snapshots(&self) -> &[String] {
         &self.start.damaged_snapshots
     }
 
-    /// Returns a description of the damage if the key-value data is damaged. The node and its backup then have the data from the snapshot and the log.
+    /// Describes the corruption, if the key-value data is corrupt. Both the node and its backup then rebuild the data from the snapshot and the log.
     pub fn damaged_state(&self) -> Option<&str> {
         self.damaged_state.as_deref()
     }
 
-    /// Returns the membership in force at the end of the log.
+    /// Returns the latest membership in the log.
     pub fn membership(&self) -> Option<&Membership> {
         let Recovered { memberships, base, .. } = self.log();
         memberships.last().map(|(_, latest)| latest).or(base.membership.as_ref())
     }
 
-    /// Returns the term and the index of the last entry that a backup can have: the one before the first damaged entry that the state lacks, or the last one.
+    /// Returns the term and index of the last entry that a backup can include. This is the end of the log, or the entry before the first corrupt entry that has not been applied.
     pub fn end(&self) -> (Term, Index) {
         let Recovered { base, terms, damaged, last_index, applied, .. } = self.log();
         let damaged = damaged.iter().find(|damaged| *damaged > applied);
@@ -180,12 +180,12 @@ impl StoppedNode {
         (term, end)
     }
 
-    /// Returns a backup of the data with all entries up to [`end`](StoppedNode::end).
+    /// Returns a backup that includes every entry up to [`end`](StoppedNode::end).
     ///
-    /// The last entries may not be committed, so their writes have an unknown outcome for the clients. A backup without them could lack acknowledged writes.
+    /// The last few entries may be uncommitted, so their clients saw an unknown outcome. They are included because omitting them could lose acknowledged writes.
     ///
     /// # Errors
-    /// Returns an error if the store cannot be read.
+    /// Fails if the store cannot be read.
     pub fn backup(&mut self) -> Result<BackupReader, RecoveryError> {
         let (_, end) = self.end();
         let mut replies = Vec::new();
@@ -226,14 +226,14 @@ fn read_rows(kv: &dyn KvStore) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Reader of a backup that is being taken.
+/// Streams a backup as it is being taken.
 pub struct BackupReader {
     source: Box<dyn SnapshotSource>,
     piece: Bytes,
 }
 
 impl BackupReader {
-    /// Returns the reader of a backup, for example of [`Kv::backup`](coracle_level::Kv::backup).
+    /// Wraps a backup source, such as the result of [`Kv::backup`](coracle_level::Kv::backup).
     pub fn new(source: Box<dyn SnapshotSource>) -> BackupReader {
         BackupReader { source, piece: Bytes::new() }
     }
@@ -253,33 +253,33 @@ impl Read for BackupReader {
     }
 }
 
-/// A cluster that was created from a backup.
+/// A cluster restored from a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoredCluster {
-    /// ID of the new cluster.
+    /// The new cluster's ID.
     pub cluster: ClusterId,
-    /// ID of its first node.
+    /// The first node's ID.
     pub node: NodeId,
-    /// Facts about the backup.
+    /// A summary of the backup.
     pub backup: BackupSummary,
-    /// Revision at which the new cluster starts. New revisions and lease IDs are above it.
+    /// The revision that the new cluster starts at. New revisions and lease IDs are greater.
     pub revision: Revision,
 }
 
-/// Creates a cluster with the data of a backup. Its first node has its data in the empty place `url`, and is the only member when it starts. Others can join it.
+/// Restores a backup into a new single-node cluster at `url`, which must be empty. Other nodes can join once the node has started.
 ///
-/// The cluster and the node have new IDs, so that nodes and clients of an earlier cluster with the same data are refused.
+/// The cluster and the node get new IDs, so nodes and clients from the original cluster are rejected.
 ///
 /// The cluster starts at the backup's revision plus 10^9, or at the Unix time in microseconds if that is larger, so it
 /// does not reuse revisions or lease IDs that were issued after the backup. Only the clock keeps two restores of the
 /// same backup apart; use [`restore_at`] if it cannot be trusted.
 ///
-/// A new directory gets its name when it is complete. Until then, the data is in `NAME.part` beside it, which the next call for the same directory deletes.
-/// A node does not start in a directory with an [incomplete restore](crate::incomplete_restore()).
+/// A new directory is built as `NAME.part` and renamed when it is complete. The next restore into the same directory deletes a leftover `NAME.part`.
+/// A node refuses to start on an [incomplete restore](crate::incomplete_restore()).
 ///
 /// # Errors
-/// Returns an error if the place is not empty, the backup is damaged, or the store cannot be written.
+/// Fails if the location is not empty, the backup is corrupt, or the store cannot be written.
 pub fn restore(
     url: &StorageUrl,
     options: &StoreOptions,

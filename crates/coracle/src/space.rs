@@ -1,4 +1,4 @@
-//! The space that a node's data takes: its size and quota, the disk reserve, and defragmentation.
+//! Disk space: data size, quota, disk reserve and defragmentation.
 
 use std::{
     path::{Path, PathBuf},
@@ -22,7 +22,7 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// Time for a store to delete obsolete files in the background, before a directory is measured.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 
-/// Space on the disk that holds a node's directory.
+/// Space on the volume that holds a node's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskUsage {
@@ -30,11 +30,11 @@ pub struct DiskUsage {
     pub free_bytes: u64,
     /// Space that the node keeps free for elections, deletes and compaction; 0 if the reserve is disabled.
     pub reserve_bytes: u64,
-    /// Free space beyond the reserve and the data that is not on disk yet. Once no majority has any, writes that add data fail with [`Error::LowSpace`].
+    /// Free space beyond the reserve and any unflushed data. Unless a majority of the voters has some, writes that add data fail with [`Error::LowSpace`].
     pub room_bytes: u64,
 }
 
-/// Size of a node's directory around a call of [`Node::defragment`]. Both are 0 if the node has no directory.
+/// The data directory's size before and after [`Node::defragment`]. Both are 0 if the node has no directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Defragmented {
@@ -107,9 +107,9 @@ impl Space {
             (false, true) => tracing::warn!(
                 free_bytes,
                 reserve_bytes,
-                "reached the disk reserve: writes that add data are refused once no majority has room"
+                "reached the disk reserve; writes that add data will be rejected unless a majority has room"
             ),
-            (true, false) => tracing::info!(free_bytes, reserve_bytes, "the disk has room beyond its reserve again"),
+            (true, false) => tracing::info!(free_bytes, reserve_bytes, "free disk space is above the reserve again"),
             _ => {}
         }
         Some(usage)
@@ -157,22 +157,22 @@ impl Node {
         self.space.directory.as_deref()
     }
 
-    /// Returns the size of the data that this node has applied, and the quota. Returns `None` before cluster format 5, and for a custom state machine.
+    /// Returns this node's data size and the quota. Returns `None` before cluster format 5, or with a custom state machine.
     pub fn data_size(&self) -> Option<DataSize> {
         self.space.data_size()
     }
 
-    /// Returns the latest measurement of the node's disk, which is about a second old at most. Returns `None` unless the node keeps a key-value store in a directory.
+    /// Returns the latest disk measurement, taken about once a second. Returns `None` unless the node keeps a key-value store in a directory.
     pub fn disk_usage(&self) -> Option<DiskUsage> {
         *self.space.latest.lock()
     }
 
-    /// Sets the cluster's quota on the total length of all keys and values, or removes it. Any node can do this.
+    /// Sets or removes the cluster-wide quota on the total size of all keys and values. Works on any node.
     ///
     /// A write that would grow the data beyond the quota fails with [`Error::QuotaExceeded`]. A quota below the current size deletes nothing.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] before cluster format 5, and for a custom state machine. Otherwise as for a write.
+    /// Returns [`Error::Unsupported`] before cluster format 5, or with a custom state machine. Otherwise fails like a write.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<()> {
         let unsupported = |why: &str| Error::Unsupported(format!("a quota needs {why}"));
         let kv = self.local.as_ref().ok_or_else(|| unsupported("the key-value store"))?;
@@ -184,12 +184,12 @@ impl Node {
         decode_administered(&kv.written(self.propose(encode_quota(bytes)).await)?)
     }
 
-    /// Compacts the log, and returns this node's unused space to the file system. The node keeps serving, and needs no leader.
+    /// Compacts the log and returns this node's unused space to the file system. The node keeps serving requests, and no leader is needed.
     ///
-    /// Nodes also do this by themselves after large deletes. The call can take minutes.
+    /// This can take minutes. Nodes also do it automatically after large deletes.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if another call is still running, or the store fails, for example for lack of space.
+    /// Returns [`Error::Unavailable`] if another call is still running, or if the store fails, for example because the disk is full.
     pub async fn defragment(&self) -> Result<Defragmented> {
         let running = self.space.defragmenting.clone().try_lock_owned();
         let running = running.map_err(|_| Error::Unavailable("the node is already defragmenting".to_owned()))?;
@@ -211,8 +211,8 @@ impl Node {
     pub(crate) fn space_metrics(&self) -> impl Iterator<Item = Metric> {
         let (data, disk) = (self.data_size(), self.disk_usage());
         [
-            ("coracle_data_bytes", "Total length of all keys and values.", data.map(|data| data.bytes)),
-            ("coracle_quota_bytes", "Quota on the data size.", data.and_then(|data| data.quota)),
+            ("coracle_data_bytes", "Total size of all keys and values.", data.map(|data| data.bytes)),
+            ("coracle_quota_bytes", "Data size quota.", data.and_then(|data| data.quota)),
             ("coracle_disk_reserve_bytes", "Disk space that the node keeps free.", disk.map(|disk| disk.reserve_bytes)),
             (
                 "coracle_disk_room_bytes",

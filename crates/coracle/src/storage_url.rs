@@ -11,23 +11,23 @@ use coracle_storage::{StorageError, files::identity};
 /// Directory of nodes without a storage URL.
 const DEFAULT_DIRECTORY: &str = "./coracle-data";
 
-/// Place of a node's data: `file:./directory`, `sled:./directory`, `memory:` or `redis://host:port/0?namespace=n1`.
-/// `~` at the beginning of a directory is the home directory, as in `file:~/data`.
+/// Where a node stores its data: `file:./directory`, `sled:./directory`, `memory:` or `redis://host:port/0?namespace=n1`.
+/// A leading `~` expands to the home directory, as in `file:~/data`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StorageUrl {
-    /// Memory. The data is lost when the process ends.
+    /// In memory. The data is lost when the process exits.
     Memory,
     /// An embedded sled database.
     Sled {
-        /// The database's directory.
+        /// The data directory.
         path: PathBuf,
     },
-    /// Plain files for the log and the snapshots.
+    /// A write-ahead log and snapshots in plain files.
     File {
-        /// The files' directory.
+        /// The data directory.
         path: PathBuf,
-        /// Place of the key-value data.
+        /// Where the key-value data is kept.
         state: StateEngine,
     },
     /// A Redis server.
@@ -58,18 +58,18 @@ impl Default for StateEngine {
     }
 }
 
-/// Error of a text that is not a valid storage URL.
+/// Error from parsing a storage URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {reason}; expected file:./directory, sled:./directory, memory: or redis://host:port/0?namespace=NAME")]
 pub struct StorageUrlError {
-    /// The text, unless it may contain a password.
+    /// Identifies the URL. It is quoted only if it cannot contain a password.
     pub what: String,
-    /// The invalid part, and the reason.
+    /// Which part is invalid, and why.
     pub reason: String,
 }
 
 impl StorageUrl {
-    /// Returns the name of the storage engine.
+    /// Returns the storage engine's name.
     pub fn engine(&self) -> &'static str {
         match self {
             StorageUrl::Memory => "memory",
@@ -80,7 +80,7 @@ impl StorageUrl {
         }
     }
 
-    /// Returns whether the data cross a network in plaintext.
+    /// Returns whether data travels to a remote host unencrypted.
     pub fn is_plaintext_beyond_this_machine(&self) -> bool {
         match self {
             #[cfg(feature = "redis")]
@@ -89,10 +89,10 @@ impl StorageUrl {
         }
     }
 
-    /// Returns the URL of a directory, with the engine that created it. A new directory gets plain files, or sled if the adapter for files is not compiled in.
+    /// Returns the URL for a directory, using the engine that created it. A new directory gets `file:` storage, or `sled:` if file storage is not compiled in.
     ///
     /// # Errors
-    /// Returns an error if the directory's identity is damaged or cannot be read, or names an unknown engine.
+    /// Fails if the directory's identity is corrupt or unreadable, or names an unknown engine.
     pub fn of_directory(path: impl AsRef<Path>) -> Result<StorageUrl, StorageError> {
         let path = path.as_ref().to_owned();
         let found = identity::read(&path)?.map(|identity| identity.engine);
@@ -111,10 +111,10 @@ impl StorageUrl {
         }
     }
 
-    /// Returns the default URL: the directory `./coracle-data`, as [`StorageUrl::of_directory`] finds it.
+    /// Returns the default URL, which is [`StorageUrl::of_directory`] for `./coracle-data`.
     ///
     /// # Errors
-    /// Returns the errors of [`StorageUrl::of_directory`].
+    /// See [`StorageUrl::of_directory`].
     pub fn found_or_default() -> Result<StorageUrl, StorageError> {
         StorageUrl::of_directory(DEFAULT_DIRECTORY)
     }
@@ -133,6 +133,8 @@ impl fmt::Display for StorageUrl {
     }
 }
 
+// This does not use the `url` crate, because everything after the scheme is a literal path. A URL parser would make
+// `file:./data` absolute, resolve `..`, and give `%`, `#` and spaces another meaning. The only query is one fixed option.
 impl FromStr for StorageUrl {
     type Err = StorageUrlError;
 
@@ -140,13 +142,13 @@ impl FromStr for StorageUrl {
         // With a mistyped scheme, the text may be a Redis URL with a password.
         let may_have_login = url.contains('@') || url.contains("pass") || url.matches(':').count() > 1;
         let what =
-            if may_have_login { "invalid storage URL".to_owned() } else { format!("\"{url}\" is not a storage URL") };
+            if may_have_login { "invalid storage URL".to_owned() } else { format!("invalid storage URL \"{url}\"") };
         let wrong = |reason: String| StorageUrlError { what: what.clone(), reason };
         let (scheme, rest) = url.split_once(':').ok_or_else(|| wrong("it has no scheme".to_owned()))?;
         match scheme {
             "memory" if rest.is_empty() => Ok(StorageUrl::Memory),
             "memory" => Err(wrong(format!("unexpected \"{rest}\" after memory:"))),
-            "sled" if rest.contains(['?', '#']) => Err(wrong("the engine sled has no options".to_owned())),
+            "sled" if rest.contains(['?', '#']) => Err(wrong("sled storage takes no options".to_owned())),
             "sled" => Ok(StorageUrl::Sled { path: directory("sled", rest).map_err(wrong)? }),
             "file" => {
                 let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -155,9 +157,9 @@ impl FromStr for StorageUrl {
             }
             "redis" | "rediss" | "redis+unix" => redis(url),
             _ if may_have_login => {
-                Err(wrong("it has none of the schemes file, sled, memory, redis, rediss and redis+unix".to_owned()))
+                Err(wrong("the scheme must be file, sled, memory, redis, rediss or redis+unix".to_owned()))
             }
-            scheme => Err(wrong(format!("the scheme \"{scheme}\" is unknown"))),
+            scheme => Err(wrong(format!("unknown scheme \"{scheme}\""))),
         }
     }
 }
@@ -165,7 +167,7 @@ impl FromStr for StorageUrl {
 /// Returns the directory in a URL. `file:///data` and `file:/data` name the same one.
 fn directory(engine: &str, text: &str) -> Result<PathBuf, String> {
     if text.is_empty() {
-        return Err(format!("the directory after {engine}: is missing"));
+        return Err(format!("missing directory after {engine}:"));
     }
     if text.starts_with('~') {
         let home = env::var_os("HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
@@ -173,7 +175,7 @@ fn directory(engine: &str, text: &str) -> Result<PathBuf, String> {
     }
     let path = text.strip_prefix("//").filter(|path| path.starts_with('/')).unwrap_or(text);
     if path.starts_with("//") {
-        return Err(format!("a directory has no host: write {engine}:./directory or {engine}:/directory"));
+        return Err(format!("{engine} storage takes no host; use {engine}:./directory or {engine}:/directory"));
     }
     Ok(PathBuf::from(path))
 }
@@ -181,14 +183,14 @@ fn directory(engine: &str, text: &str) -> Result<PathBuf, String> {
 /// Returns a path that begins with `~`, which shells do not replace after a colon.
 fn home_directory(engine: &str, text: &str, home: Option<PathBuf>) -> Result<PathBuf, String> {
     let rest = text.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')).ok_or_else(|| {
-        format!("{text} is not in the home directory: write {engine}:~/directory, or {engine}:./{text} for a directory of that name")
+        format!("cannot expand {text}; use {engine}:~/directory, or {engine}:./{text} for a directory with that name")
     })?;
-    let path = home.ok_or("the variable HOME is not set, so that ~ has no meaning")?.join(rest.trim_start_matches('/'));
+    let path = home.ok_or("cannot expand ~ because HOME is not set")?.join(rest.trim_start_matches('/'));
     // Early versions did not replace ~, and a node must not start without its data.
     if Path::new(text).exists() {
         let path = path.display();
         return Err(format!(
-            "an earlier version has created a directory ~ here, and {text} in it: move it to {path}, or write {engine}:./{text}"
+            "an earlier version created {text} in a directory literally named ~; move it to {path}, or use {engine}:./{text}"
         ));
     }
     Ok(path)
@@ -199,7 +201,7 @@ fn state_engine(query: &str) -> Result<StateEngine, String> {
         // `state=sled` is the older name of `state=disk`.
         "" | "state=sled" | "state=disk" => Ok(StateEngine::Disk),
         "state=memory" => Ok(StateEngine::Memory),
-        other => Err(format!("the option \"{other}\" is unknown: expected state=disk or state=memory")),
+        other => Err(format!("unknown option \"{other}\"; use state=disk or state=memory")),
     }
 }
 
@@ -207,14 +209,14 @@ fn state_engine(query: &str) -> Result<StateEngine, String> {
 #[cfg(feature = "redis")]
 fn redis(url: &str) -> Result<StorageUrl, StorageUrlError> {
     let parsed: Result<coracle_storage_redis::RedisUrl, _> = url.parse();
-    let wrong = |reason: String| StorageUrlError { what: "invalid URL of a Redis server".to_owned(), reason };
+    let wrong = |reason: String| StorageUrlError { what: "invalid Redis URL".to_owned(), reason };
     parsed.map(StorageUrl::Redis).map_err(|error| wrong(error.reason))
 }
 
 #[cfg(not(feature = "redis"))]
 fn redis(_: &str) -> Result<StorageUrl, StorageUrlError> {
-    let reason = "the feature \"redis\" of the crate coracle is not compiled in".to_owned();
-    Err(StorageUrlError { what: "data on a Redis server".to_owned(), reason })
+    let reason = "it requires the \"redis\" feature of the coracle crate".to_owned();
+    Err(StorageUrlError { what: "cannot use Redis storage".to_owned(), reason })
 }
 
 #[cfg(test)]
@@ -233,7 +235,7 @@ mod tests {
         assert_eq!("file:./data/n1".parse(), file("./data/n1", StateEngine::Disk));
         assert_eq!("file:///data?state=sled".parse(), file("/data", StateEngine::Disk));
         assert_eq!("file:/data?state=memory".parse(), file("/data", StateEngine::Memory));
-        for url in ["memory:", "sled:./data/n1", "sled:/var/lib/c", "file:./a", "file:/a?state=memory"] {
+        for url in ["memory:", "sled:./data/n1", "sled:/var/lib/c", "file:./a", "file:../a b+c%20#d", "file:/a?state=memory"] {
             let parsed: StorageUrl = url.parse().unwrap();
             assert_eq!(parsed.to_string(), url);
         }

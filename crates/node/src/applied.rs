@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Index, NodeId};
 use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId};
+use coracle_transport::links::Backoff;
 use tokio::time::{sleep, timeout};
 
 use crate::Node;
@@ -12,7 +13,7 @@ use crate::Node;
 /// Marks the requests that are read barriers. The counter of the other requests never gets this far.
 pub(crate) const BARRIER: u64 = 1 << 62;
 
-/// Shortest and longest time between two questions to a member. The time doubles with each question.
+/// Backoff bounds for polling another member.
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
 const INTERVAL_MAX: Duration = Duration::from_millis(200);
 
@@ -21,41 +22,41 @@ pub(crate) fn is_barrier(request: RequestId) -> bool {
     request.0 & BARRIER != 0
 }
 
-/// Reasons why a member was not seen to apply an entry.
+/// Error from waiting for a member to apply an entry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AppliedError {
     /// The command was not acknowledged.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The entry is committed, but the member has not applied it in time.
-    #[error("node {member} has not applied index {index} in time: {reason}")]
+    /// The entry is committed, but the member did not apply it in time.
+    #[error("timed out waiting for node {member} to apply index {index}: {reason}")]
     TimedOut {
         /// The member.
         member: NodeId,
-        /// Index of the entry.
+        /// The entry's index.
         index: Index,
-        /// Last known state of the member.
+        /// The member's last known state.
         reason: String,
     },
 }
 
 impl Node {
-    /// Waits until this node's state has every command that was acknowledged before the call, on any node. Returns the index up to which the state is complete.
-    /// Afterwards, queries with [`Consistency::Stale`] see these commands without further messages.
+    /// Waits until this node has applied every command that any node acknowledged before the call, and returns the index it has reached.
+    /// Afterwards, [`Consistency::Stale`] queries see those commands without a network round trip.
     ///
     /// # Errors
-    /// Returns an error if the node cannot reach a leader with a majority now.
+    /// Fails if the node cannot reach a leader that has a quorum.
     pub async fn read_barrier(&self) -> Result<Index, RequestError> {
         let id = RequestId(self.next_request().0 | BARRIER);
         let barrier = Input::Query { request: id, query: Bytes::new(), consistency: Consistency::Linearizable };
         self.submit_as(id, barrier).await.map(|reply| reply.index)
     }
 
-    /// Replicates a command as [`Node::propose`] does, and waits until `member` has applied it, too, at most for `deadline`.
+    /// Like [`Node::propose`], but also waits up to `deadline` for `member` to apply the command.
     ///
     /// # Errors
-    /// Returns [`AppliedError::Request`] with the errors of [`Node::propose`], and [`AppliedError::TimedOut`] if the command took effect, but the member has not applied it in time.
+    /// Returns [`AppliedError::Request`] if the proposal fails, and [`AppliedError::TimedOut`] if the command took effect but the member did not apply it in time.
     pub async fn propose_applied_on(
         &self,
         member: NodeId,
@@ -67,18 +68,18 @@ impl Node {
         Ok(reply)
     }
 
-    /// Waits until `member` has applied the entry at `index`, at most for `deadline`. The member may be this node.
-    /// Another member is asked repeatedly, each time on a connection of its own.
+    /// Waits up to `deadline` for `member`, which may be this node, to apply the entry at `index`.
+    /// Other members are polled, using a new connection each time.
     ///
     /// # Errors
-    /// Returns [`AppliedError::TimedOut`] if the member has not applied the entry in time, does not answer, or has a version that does not support this question.
+    /// Returns [`AppliedError::TimedOut`] if the member does not apply the entry in time, does not respond, or runs version 0.1.0.
     pub async fn wait_until_applied(
         &self,
         member: NodeId,
         index: Index,
         deadline: Duration,
     ) -> Result<(), AppliedError> {
-        let mut reason = "it has not answered yet".to_owned();
+        let mut reason = "no response yet".to_owned();
         let applied = async {
             if member == self.id() {
                 reason = "its state machine is behind".to_owned();
@@ -89,15 +90,14 @@ impl Node {
                 }
                 return has_applied;
             }
-            let mut interval = INTERVAL_MIN;
+            let mut backoff = Backoff::new(INTERVAL_MIN, INTERVAL_MAX);
             loop {
                 match self.ask_applied(member).await {
                     Ok(applied) if applied >= index => return true,
-                    Ok(applied) => reason = format!("it has applied index {applied}"),
+                    Ok(applied) => reason = format!("its applied index is {applied}"),
                     Err(error) => reason = error,
                 }
-                sleep(interval).await;
-                interval = (interval * 2).min(INTERVAL_MAX);
+                sleep(backoff.next_wait()).await;
             }
         };
         match timeout(deadline, applied).await {
@@ -109,14 +109,14 @@ impl Node {
     /// Asks another member for the last index that it has applied.
     async fn ask_applied(&self, member: NodeId) -> Result<Index, String> {
         let state = &self.shared.state;
-        let cluster = state.bootstrap.cluster().ok_or("this node has no cluster")?;
+        let cluster = state.bootstrap.cluster().ok_or("this node does not belong to a cluster")?;
         let question = AppliedQuestion { group: state.group(), cluster, member }.encode();
         let mut reason = "it is not a member".to_owned();
         for address in state.possible_addresses(member) {
             match self.shared.transport.ask(&address, question.clone()).await {
                 Ok(answer) => match decode_answer(&answer) {
                     Some(applied) => return Ok(applied),
-                    None => reason = "it is not ready, or has a version without this question".to_owned(),
+                    None => reason = "it is not ready, or its version does not support this request".to_owned(),
                 },
                 Err(error) => reason = error.to_string(),
             }

@@ -12,7 +12,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Room below which the interval is a tenth as long.
 const TIGHT_BYTES: u64 = 2 << 30;
 
-/// Disk reserve of a node. While no majority of the voters has room beyond its reserve, the leader refuses growing commands with [`RequestError::LowSpace`](crate::RequestError::LowSpace).
+/// Disk space that a node keeps free. Unless a majority of the voters has space beyond the reserve, the leader rejects commands that may grow the state with [`RequestError::LowSpace`](crate::RequestError::LowSpace).
 #[derive(Clone)]
 pub struct DiskReserve {
     room: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
@@ -22,8 +22,8 @@ pub struct DiskReserve {
 impl DiskReserve {
     /// Creates a reserve.
     ///
-    /// `room` returns how many bytes the node can still write before it reaches its reserve, or `None` if there is no limit. It may block.
-    /// `may_grow` returns whether a command can add to the state.
+    /// `room` returns how many bytes the node can write before it reaches the reserve, or `None` for no limit. It may block.
+    /// `may_grow` returns whether a command can grow the state.
     pub fn new(room: impl Fn() -> Option<u64> + Send + Sync + 'static, may_grow: fn(&[u8]) -> bool) -> DiskReserve {
         DiskReserve { room: Arc::new(room), may_grow }
     }

@@ -1,4 +1,4 @@
-//! Errors of a node's start, and reasons for its end.
+//! Startup errors and stop reasons.
 
 use std::time::Duration;
 
@@ -7,27 +7,27 @@ use coracle_replica::{FoundingRefusal, JoinRefusal};
 use coracle_storage::{MachineId, MachineKind, StorageError};
 use coracle_transport::TransportError;
 
-/// Reasons why a node does not start.
+/// Error from starting a node.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The options are invalid, or contradict the store.
+    /// The options are invalid or do not match the store.
     #[error(transparent)]
     Configuration(#[from] Configuration),
     /// The listed peers cannot bootstrap a cluster with this node.
     #[error(transparent)]
     Refused(#[from] FoundingRefusal),
-    /// The cluster refuses to accept this node.
+    /// The cluster rejected this node.
     #[error(transparent)]
     NotTakenIn(#[from] JoinRefusal),
-    /// The node was not part of a cluster within its bootstrap timeout.
-    #[error("the node has no cluster after {timeout:?}: {reason}")]
+    /// The node did not bootstrap or join a cluster within the bootstrap timeout.
+    #[error("timed out after {timeout:?} waiting to bootstrap or join a cluster: {reason}")]
     BootstrapTimeout {
         /// The timeout.
         timeout: Duration,
-        /// Addresses of the nodes whose answers are missing.
+        /// Addresses of the nodes that did not respond.
         missing: Vec<String>,
-        /// Description of the missing answers.
+        /// What the node was waiting for.
         reason: String,
     },
     /// The store failed.
@@ -37,38 +37,38 @@ pub enum StartError {
     #[error(transparent)]
     Transport(#[from] TransportError),
     /// The process that hosts the groups was shut down.
-    #[error("the process is shut down: no group can be started in it")]
+    #[error("cannot start a group: the process has been shut down")]
     Closed,
-    /// The operating system refused a thread or random numbers.
+    /// The operating system could not provide a thread or random numbers.
     #[error("{what}: {source}")]
     Environment {
-        /// The attempted operation.
+        /// The operation that failed.
         what: &'static str,
-        /// The cause.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
 
-/// Problems with the options of a node.
+/// A problem with a node's configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Configuration {
-    /// The store belongs to a cluster of another name.
+    /// The store belongs to a cluster with a different name.
     #[error(
-        "the store belongs to cluster \"{found}\", the options name \"{expected}\": use a separate directory for each cluster"
+        "cluster name mismatch: the store belongs to \"{found}\", but the node is configured for \"{expected}\"; use a separate directory for each cluster"
     )]
     ClusterName {
-        /// The cluster's name in the store.
+        /// The cluster name in the store.
         found: String,
-        /// The cluster's name in the options.
+        /// The configured cluster name.
         expected: String,
     },
-    /// Another engine created the store.
-    #[error("the store was created by the engine \"{found}\", and cannot be opened by \"{expected}\"")]
+    /// The store was created by a different storage engine.
+    #[error("storage engine mismatch: the store was created by \"{found}\" and cannot be opened with \"{expected}\"")]
     Engine {
         /// The engine that created the store.
         found: String,
-        /// The engine that opens the store.
+        /// The engine that tried to open it.
         expected: &'static str,
     },
     /// The group's data belongs to a different state machine.
@@ -81,29 +81,29 @@ pub enum Configuration {
         group: GroupId,
         /// The state machine that owns the data.
         found: MachineId,
-        /// The state machine of this node.
+        /// This node's state machine.
         expected: MachineId,
     },
     /// The store has a log but no identity.
-    #[error("the store has a log but no identity: it is damaged, or an incomplete copy")]
+    #[error("the store has a log but no identity: it is corrupt or was copied incompletely")]
     IdentityMissing,
-    /// The store has no identity, and a part of a backup is in it, or in the directory `NAME.part` beside it.
-    #[error("the restore of a backup into this store was interrupted or has failed")]
+    /// The store has no identity, and it or the adjacent `NAME.part` directory holds a partly restored backup.
+    #[error("incomplete restore: restoring a backup into this store failed or was interrupted")]
     RestoreIncomplete,
-    /// The store's identity and its log name different clusters.
-    #[error("the store's identity names cluster {identity}, its log names cluster {log}")]
+    /// The store's identity and its log belong to different clusters.
+    #[error("cluster ID mismatch: the store's identity has {identity}, but its log has {log}")]
     ClusterId {
-        /// The cluster's ID in the identity.
+        /// The cluster ID in the identity.
         identity: String,
-        /// The cluster's ID in the log.
+        /// The cluster ID in the log.
         log: String,
     },
-    /// The first membership in the log does not list the node.
+    /// The log's initial membership does not include this node.
     #[error(
-        "the first membership in the log does not list node {node}: the store's identity or its log belongs to another node"
+        "node {node} is not in the log's initial membership: the store's identity or log belongs to another node"
     )]
     NotInLog {
-        /// The node's ID in the identity.
+        /// The node ID in the identity.
         node: String,
     },
     /// A required option is empty.
@@ -115,36 +115,36 @@ pub enum Configuration {
     /// An option is out of range.
     #[error("{what}")]
     Invalid {
-        /// The option, its value and the expected one.
+        /// The option, its value and what was expected.
         what: String,
     },
-    /// The process hosts the group already.
+    /// The process already hosts the group.
     #[error("this process already hosts group {group}")]
     GroupTaken {
         /// The group.
         group: GroupId,
     },
-    /// The group has ended, but some of its storage work may still be carried out.
+    /// The group has stopped, but some of its storage operations may still be running.
     #[error(
-        "group {group} has ended in this process before its storage work was finished: start the group in a new process"
+        "group {group} stopped with storage operations still pending; restart the process to start it again"
     )]
     GroupLeftBehind {
         /// The group.
         group: GroupId,
     },
-    /// The group's number is out of range.
+    /// The group number is out of range.
     #[error("group {group} is out of range: expected less than 2^63")]
     GroupOutOfRange {
         /// The group.
         group: GroupId,
     },
-    /// The process hosts the maximum number of groups.
-    #[error("a process hosts at most {max} groups")]
+    /// The process already hosts the maximum number of groups.
+    #[error("too many groups: a process can host at most {max}")]
     TooManyGroups {
         /// The maximum.
         max: usize,
     },
-    /// The replica's options are invalid.
+    /// The replica options are invalid.
     #[error(transparent)]
     Replica(#[from] ConfigError),
 }
@@ -160,20 +160,20 @@ fn machine_fix(found: &MachineId, expected: &MachineId) -> &'static str {
     }
 }
 
-/// Reasons why a node has stopped.
+/// Why a node stopped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StopReason {
     /// The node was shut down.
     #[error("the node was shut down")]
     Shutdown,
-    /// The storage failed.
+    /// Storage failed.
     #[error("storage failed: {0}")]
     Storage(String),
-    /// The data is damaged, or lacks what the node has acknowledged.
+    /// The data is corrupt, or acknowledged writes are missing from it.
     #[error("damaged data: {0}")]
     Damaged(String),
-    /// An internal error.
+    /// An internal error occurred.
     #[error("internal error: {0}")]
     Internal(String),
 }

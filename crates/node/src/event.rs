@@ -4,32 +4,32 @@ use coracle_core::{Event, NodeId};
 
 use crate::{StateFailure, StopReason};
 
-/// An event that operators or tests may want to know.
+/// Details of an [`Observation::Warning`](crate::Observation::Warning), [`Error`](crate::Observation::Error) or [`Event`](crate::Observation::Event).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeEvent {
-    /// An event of the Raft protocol.
+    /// A Raft protocol event.
     Replica(Event),
-    /// The connection to a peer was lost, or could not be made.
+    /// The connection to a peer was lost or could not be established.
     Unreachable {
         /// The peer.
         peer: NodeId,
     },
-    /// A snapshot was abandoned for lack of space. The node tries again later, and repeats this event only after a snapshot has succeeded.
+    /// A snapshot was aborted for lack of disk space. The node retries later, and does not report this again until a snapshot has succeeded.
     SnapshotGivenUp {
-        /// Description of the missing space.
+        /// Describes the space shortage.
         what: String,
     },
-    /// A call to the [external state](crate::ExternalState) has failed, and is repeated until it succeeds. The node applies no further entries meanwhile. This event is not repeated for the same call.
+    /// A call to the [external state](crate::ExternalState) failed and is being retried. No further entries are applied until it succeeds. Reported once per call.
     StateFailing(StateFailure),
-    /// A state that [`ExternalState::refresh`](crate::ExternalState::refresh) has loaded was not used. The leader sends its snapshot instead.
+    /// The state loaded by [`ExternalState::refresh`](crate::ExternalState::refresh) was discarded. The leader sends a snapshot instead.
     StateRefused {
-        /// Description of the error, or of the leader's refusal.
+        /// The error, or the leader's reason for rejecting the state.
         reason: String,
     },
-    /// The node is not a member any more: its removal is committed, or most voters reject the node. The node keeps running, but takes no part in the cluster.
+    /// The node is no longer a member: its removal was committed, or a majority of the voters rejects it. It keeps running, but takes no part in the cluster.
     Removed,
-    /// A peer rejected this node, because another process runs with the same identity. One of their data directories is a copy of the other: stop one of the nodes.
+    /// A peer rejected this node because another process has the same identity. One data directory is a copy of the other, so stop one of the two nodes.
     Copied,
     /// The node has stopped. This is the last event.
     Stopped(StopReason),

@@ -1,4 +1,4 @@
-//! State machines whose state is outside of the node's store.
+//! State machines that keep their state outside the node's store.
 
 use std::{
     any::Any,
@@ -23,56 +23,57 @@ use crate::inbox::{Control, Inbox};
 /// Default time before a failed call is repeated: the first and the longest one.
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(10);
 
-/// Error of an [`ExternalState`]. The operator `?` converts other errors into it.
+/// Error returned by an [`ExternalState`]. Any error converts into it with `?`.
 pub type ExternalError = Box<dyn Error + Send + Sync>;
 
-/// A state in a file, a database or another place outside of the node's store. Wrap it in [`External`] to get a [`StateMachine`].
+/// State kept outside the node's store, such as in a file or a database. Wrap it in [`External`] to get a [`StateMachine`].
 ///
-/// The methods run one after the other on a thread of their own, so they may wait or block, and never delay consensus.
-/// A method that returns an error is called again with the same arguments, after a pause that grows. Later entries wait meanwhile, and [`Node::state_failure`](crate::Node::state_failure) shows the error.
-/// Only [`query`](ExternalState::query) and [`refresh`](ExternalState::refresh) are not repeated.
-/// A method that never returns blocks all later entries, so give each request to a server a time limit.
-/// An invalid command is no error: it gets a reply that says so, the same on every replica.
+/// The methods run one at a time on a dedicated thread, so they can wait or block without delaying consensus.
+/// A call that fails is retried with the same arguments and exponential backoff, except for [`query`](ExternalState::query) and [`refresh`](ExternalState::refresh).
+/// Later entries wait in the meantime, and [`Node::state_failure`](crate::Node::state_failure) reports the error.
+/// A call that never returns blocks all later entries, so put a timeout on every network request.
 ///
-/// Each command takes effect once if [`apply`](ExternalState::apply) stores the position and the result in one atomic step.
-/// Without that, a crash between the two steps makes the next start apply the same commands again, or skip them.
+/// An invalid command is not an error. Report it in the reply, identically on every replica.
+///
+/// Commands take effect exactly once if [`apply`](ExternalState::apply) stores the position and the result atomically.
+/// Otherwise, a crash between the two writes causes commands to be replayed or skipped on restart.
 pub trait ExternalState: Send + 'static {
-    /// Applies committed commands in order, and stores the result together with `position`. Returns one reply for each command.
-    /// Everything is durable when this method returns, because the log may then lose the commands.
+    /// Applies committed commands in order, stores the result together with `position`, and returns one reply per command.
+    /// Everything must be durable before this returns, because the commands may then be compacted out of the log.
     ///
-    /// Every replica applies the same commands in the same order, but not the same number at once. The result must depend on the state and the commands only.
-    /// Without commands, only the position has changed.
+    /// Every replica applies the same commands in the same order, but batches them differently. The result must depend only on the state and the commands.
+    /// `commands` is empty if only the position has advanced.
     ///
-    /// An attempt may have taken effect although it has returned an error, for example if the connection to a database broke.
-    /// If the stored position is `position` already, the commands must not be applied again. Each of them still needs a reply, which may be empty then.
+    /// A failed attempt may still have taken effect, for example if a database connection dropped.
+    /// If the stored position already equals `position`, do not apply the commands again. Each still needs a reply, which may be empty.
     fn apply(
         &mut self,
         commands: &[(Index, Bytes)],
         position: &StatePosition,
     ) -> impl Future<Output = Result<Vec<Bytes>, ExternalError>>;
 
-    /// Answers a query without changing the state. The caller gets an error as [`RequestError::Query`](crate::RequestError::Query).
+    /// Answers a query without changing the state. Errors reach the caller as [`RequestError::Query`](crate::RequestError::Query).
     fn query(&mut self, query: &[u8]) -> impl Future<Output = Result<Bytes, ExternalError>>;
 
-    /// Encodes the whole state for a snapshot, from which [`load`](ExternalState::load) restores it on another node.
-    /// For a large state, this may be the address of a copy that all nodes reach.
+    /// Serializes the whole state for a snapshot, which [`load`](ExternalState::load) restores on another node.
+    /// For a large state, you can return the location of a copy that all nodes can reach.
     fn save(&mut self) -> impl Future<Output = Result<Bytes, ExternalError>>;
 
-    /// Replaces the state by one that [`save`](ExternalState::save) has encoded, and stores it together with `position`, in one atomic step.
+    /// Atomically replaces the state with one serialized by [`save`](ExternalState::save), and stores `position` with it.
     fn load(&mut self, state: &[u8], position: &StatePosition) -> impl Future<Output = Result<(), ExternalError>>;
 
-    /// Loads a newer state from another place, such as a backup, and leaves the present one unchanged.
-    /// Called when the state is so old that the leader no longer has the entries after it.
+    /// Fetches a newer state from elsewhere, such as a backup, without changing the current state.
+    /// Called when the node is so far behind that the leader has compacted the entries it needs.
     ///
-    /// The leader has to confirm the cluster, the term and the index of the loaded state, and its log has to continue from there.
-    /// [`load`](ExternalState::load) then replaces the present state. Otherwise, and after an error, the leader sends a snapshot.
+    /// If the leader confirms the state's cluster, term and index, and still has the entries that follow, the state is passed to [`load`](ExternalState::load).
+    /// Otherwise, or if this call fails, the leader sends a snapshot.
     ///
-    /// By default, this method returns `None`: snapshots come from the leader only.
+    /// The default implementation returns `None`, so snapshots always come from the leader.
     fn refresh(&mut self) -> impl Future<Output = Result<Option<LoadedState>, ExternalError>> {
         ready(Ok(None))
     }
 
-    /// Called after `apply` or `load` has succeeded, before the replies are sent.
+    /// Called after `apply` or `load` succeeds, before the replies are sent.
     fn updated(&mut self, position: &StatePosition) {
         let _ = position;
     }
@@ -89,25 +90,25 @@ pub struct External<S> {
 }
 
 impl<S: ExternalState> External<S> {
-    /// Creates a state machine from a state, with the position that is stored with it. A new state has the default position.
+    /// Creates a state machine from a state and the position stored with it. Pass the default position for a new state.
     ///
-    /// The futures of the state run within the current tokio runtime, on a thread of their own.
+    /// The state's futures run on a dedicated thread, in the context of the current tokio runtime.
     ///
     /// # Panics
-    /// Panics outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub fn new(state: S, position: StatePosition) -> External<S> {
         let calls = Calls { runtime: Handle::current(), pause: PAUSE, attempts_max: u32::MAX, link: Arc::default() };
         External { state, position, stored: position.index, calls }
     }
 
-    /// Sets the time before a failed call is repeated. It begins with the start of the range, and doubles up to its end. Default: 100 ms to 10 s.
+    /// Sets the retry backoff, which doubles from the start of the range up to its end. Default: 100 ms to 10 s.
     #[must_use]
     pub fn retry_pause(mut self, pause: RangeInclusive<Duration>) -> External<S> {
         self.calls.pause = pause;
         self
     }
 
-    /// Sets the number of attempts after which the node stops with the last error. Default: no limit.
+    /// Sets the maximum number of attempts, after which the node stops with the last error. Default: unlimited.
     #[must_use]
     pub fn attempts_max(mut self, attempts_max: u32) -> External<S> {
         self.calls.attempts_max = attempts_max;
@@ -163,7 +164,7 @@ impl<S: ExternalState> StateMachine for External<S> {
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes, StorageError> {
         let answer = self.calls.runtime.block_on(self.state.query(query));
-        answer.map_err(|error| StorageError::io("the external state cannot answer the query", io::Error::other(error)))
+        answer.map_err(|error| StorageError::io("query the external state", io::Error::other(error)))
     }
 
     fn flush(&mut self) -> Result<Index, StorageError> {
@@ -190,7 +191,7 @@ impl<S: ExternalState> StateMachine for External<S> {
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<(), StorageError> {
         let mut bytes = Vec::new();
         io::Read::read_to_end(snapshot, &mut bytes).map_err(|error| StorageError::io("read the snapshot", error))?;
-        let foreign = || StorageError::damaged("the snapshot", "it is not that of an external state");
+        let foreign = || StorageError::damaged("the snapshot", "not an external state snapshot");
         let (position, state) = decode(index, &bytes).ok_or_else(foreign)?;
         let mut attempts = self.calls.begin("load", index);
         loop {
@@ -245,17 +246,17 @@ fn decode(index: Index, snapshot: &[u8]) -> Option<(StatePosition, &[u8])> {
     Some((StatePosition { cluster, term, index }, state))
 }
 
-/// A call to an [`ExternalState`] that has failed and is repeated.
+/// A failed [`ExternalState`] call that is being retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StateFailure {
-    /// Name of the method.
+    /// The method name.
     pub operation: &'static str,
-    /// Last index in the call.
+    /// The last log index that the call covers.
     pub index: Index,
     /// Number of failed attempts.
     pub attempts: u32,
-    /// Error of the last attempt.
+    /// The error from the latest attempt.
     pub error: String,
 }
 
@@ -279,7 +280,7 @@ struct Attempts<'a> {
     operation: &'static str,
     index: Index,
     failed: u32,
-    /// Time before the next attempt.
+    /// Delay before the next attempt. This is not a `Backoff`, whose jitter would undercut the configured minimum.
     pause: Duration,
 }
 
@@ -291,7 +292,7 @@ impl Attempts<'_> {
             Ok(done) => {
                 if self.failed > 0 {
                     calls.link.set_failure(None);
-                    tracing::info!(operation, %index, attempts = self.failed + 1, "the external state works again");
+                    tracing::info!(operation, %index, attempts = self.failed + 1, "external state recovered");
                 }
                 return Ok(Some(done));
             }
@@ -302,7 +303,7 @@ impl Attempts<'_> {
         // Before the node runs, the caller of its start gets the error.
         if calls.link.is_attached() && attempts < calls.attempts_max {
             if attempts.is_power_of_two() {
-                tracing::warn!(operation, %index, attempts, %error, "the external state has returned an error: entries wait until it works");
+                tracing::warn!(operation, %index, attempts, %error, "external state call failed; retrying before applying more entries");
             }
             calls.link.set_failure(Some(StateFailure { operation, index, attempts, error: error.to_string() }));
             if calls.link.pause(self.pause) {
@@ -310,7 +311,7 @@ impl Attempts<'_> {
                 return Ok(None);
             }
         }
-        let what = format!("{operation} at index {index} in the external state, attempt {attempts}");
+        let what = format!("external state {operation} at index {index}, attempt {attempts}");
         Err(StorageError::io(what, io::Error::other(error)))
     }
 }

@@ -1,4 +1,4 @@
-//! Several Raft groups in one process.
+//! Multiple Raft groups in one process.
 
 use std::{fmt, sync::Arc};
 
@@ -14,23 +14,23 @@ use crate::{
     start::{self, Owner},
 };
 
-/// Several Raft groups in one process, over one store and one transport.
+/// Multiple Raft groups in one process, sharing one store and one transport.
 ///
-/// The groups share the process's identity, its connections and a few threads. Their logs are written together, with one sync for all that is waiting.
-/// Each group has its own members, leader and state machine. Each is started and shut down by itself.
+/// The groups share the process's identity, its connections and a few threads. Their log writes are batched into a single sync.
+/// Each group has its own members, leader and state machine, and starts and stops independently.
 ///
-/// Clones are cheap. Dropping all of them does not stop the running groups: the transport is closed after the last group has stopped.
+/// Cloning is cheap. Dropping the last clone does not stop running groups; the transport closes once the last group has stopped.
 #[derive(Clone)]
 pub struct Groups {
     process: Arc<Process>,
 }
 
 impl Groups {
-    /// Opens a process without groups: gives a new store an identity, and listens for peers.
-    /// Must be called within a tokio runtime with time enabled.
+    /// Assigns an identity to a new store and listens for peers, without starting any group.
+    /// Must be called within a tokio runtime that has time enabled.
     ///
     /// # Errors
-    /// Returns an error if the options contradict the store, or the store, the transport or the environment fails.
+    /// Fails if the options do not match the store, or on a storage, transport or operating system error.
     pub async fn open(
         options: ProcessOptions,
         store: Arc<dyn Store>,
@@ -39,11 +39,11 @@ impl Groups {
         Ok(Groups { process: Process::open(options, store, transport, None, None).await? })
     }
 
-    /// Opens a process as [`Groups::open`] does, on `runtime` instead of the current one. All its groups run there, too.
-    /// A transport with sockets runs on the runtime in which it was created: create it within [`NodeRuntime::enter`].
+    /// Like [`Groups::open`], but runs the process and all its groups on `runtime`.
+    /// A socket transport runs on the runtime that it was created in, so create it inside [`NodeRuntime::enter`].
     ///
     /// # Errors
-    /// Returns the errors of [`Groups::open`].
+    /// See [`Groups::open`].
     pub async fn open_on(
         runtime: &NodeRuntime,
         options: ProcessOptions,
@@ -54,29 +54,29 @@ impl Groups {
         Ok(Groups { process: runtime.enter(opening).await? })
     }
 
-    /// Reserves a group that this process does not host. Keep the reservation until the group has started.
+    /// Reserves a group that this process does not host yet. Hold the reservation until the group has started.
     ///
-    /// Opening a state machine on the [store](Groups::store) may delete the state of the running group. So make the reservation before that.
+    /// Reserve the group before opening its state machine on the [store](Groups::store), because that could delete a running group's state.
     ///
     /// # Errors
-    /// Returns an error if the process hosts the group, or somebody else has reserved it.
+    /// Fails if the group is already hosted or reserved.
     pub fn reserve(&self, group: GroupId) -> Result<Reservation, StartError> {
         Ok(self.process.host.clone().reserve(group)?)
     }
 
-    /// Starts a group: bootstraps or joins a cluster if the group has none, recovers its log, and runs its replica.
-    /// Several groups may start at the same time. A group that was shut down may start again.
+    /// Starts a group: bootstraps or joins a cluster if necessary, recovers the log and runs the replica.
+    /// Groups can start concurrently, and can be restarted after a shutdown.
     ///
     /// # Errors
-    /// Returns an error if the options contradict the store or another group, the peers refuse this node, or the store or the environment fails.
+    /// Fails if the options conflict with the store or another group, if the peers reject this node, or on a storage or operating system error.
     pub async fn start(&self, options: GroupOptions, machine: Box<dyn StateMachine>) -> Result<Node, StartError> {
         self.start_with(options, StartOptions::default(), machine).await
     }
 
-    /// Starts a group as [`Groups::start`] does, with further options.
+    /// Like [`Groups::start`], with additional startup options.
     ///
     /// # Errors
-    /// Returns the errors of [`Groups::start`], and an error if the bootstrap exceeds its timeout.
+    /// See [`Groups::start`]. Also fails if the bootstrap times out.
     pub async fn start_with(
         &self,
         options: GroupOptions,
@@ -91,12 +91,12 @@ impl Groups {
         }
     }
 
-    /// Returns the node ID of this process, which is the same in all groups.
+    /// Returns this process's node ID, which all its groups share.
     pub fn id(&self) -> NodeId {
         self.process.identity.node
     }
 
-    /// Returns the addresses for peers. Bound ports replace any port 0 of the options.
+    /// Returns the advertised peer addresses, with port 0 replaced by the bound port.
     pub fn addresses(&self) -> &[Address] {
         &self.process.addresses
     }
@@ -106,20 +106,20 @@ impl Groups {
         self.process.host.groups()
     }
 
-    /// Returns the store, in which the groups' state machines may keep their state.
+    /// Returns the store, where the groups' state machines can keep their state.
     ///
     /// # Errors
-    /// Returns [`StartError::Closed`] after the process was shut down.
+    /// Returns [`StartError::Closed`] after shutdown.
     pub fn store(&self) -> Result<Arc<dyn Store>, StartError> {
         self.process.resources().map(|resources| resources.store)
     }
 
-    /// Returns the number of frames for groups that this process does not host. Such frames are dropped.
+    /// Returns the number of frames dropped because this process does not host their group.
     pub fn frames_misdirected(&self) -> u64 {
         self.process.host.misdirected()
     }
 
-    /// Shuts all groups down, closes the transport, and releases the store. No group can start any more.
+    /// Shuts down all groups, closes the transport and releases the store. No group can be started afterwards.
     pub async fn shutdown(&self) {
         self.process.begin_to_close();
         for inbox in self.process.host.inboxes() {

@@ -134,7 +134,7 @@ impl GroupHost {
     /// Answers a bootstrap question, an invitation or a join request.
     fn answer_inquiry(&self, question: Envelope) -> Envelope {
         let inquiry = Inquiry::decode(&question.message)
-            .inspect_err(|error| tracing::debug!(%error, "ignored an invalid question from another process"));
+            .inspect_err(|error| tracing::debug!(%error, "ignored an invalid request from another process"));
         let Some((hosted, inquiry)) = inquiry.ok().and_then(|inquiry| Some((self.hosted(inquiry.group())?, inquiry)))
         else {
             return Envelope { machine: None, message: Bytes::new() };
@@ -163,7 +163,7 @@ impl GroupHost {
     }
 }
 
-/// Keeps others from reserving a group, until it is dropped. [`Groups::reserve`](crate::Groups::reserve) returns it.
+/// Exclusive claim on a group, released on drop. Returned by [`Groups::reserve`](crate::Groups::reserve).
 pub struct Reservation {
     host: Arc<GroupHost>,
     group: GroupId,
@@ -284,7 +284,7 @@ impl Host for GroupHost {
             && let Some(hosted) = self.hosted(group).filter(|hosted| hosted.state.own().id == *node)
             && let Some(suppressed) = hosted.state.moved_log.permit()
         {
-            tracing::error!(%peer, suppressed, "a peer rejected this node: another process runs with its identity, so one of their data directories is a copy");
+            tracing::error!(%peer, suppressed, "rejected by a peer: another process has this node's identity, so one data directory is a copy of the other");
             hosted.inbox.push_control(Control::Copied);
         }
         // The refusal does not name its group, so it is ambiguous if there are several.

@@ -12,7 +12,7 @@ use crate::{Configuration, StartError};
 /// Group into which backups are restored.
 const RESTORED_GROUP: GroupId = GroupId(1);
 
-/// Generator of a node's ID.
+/// A function that generates a node ID.
 pub type IdGenerator = Box<dyn FnOnce() -> NodeId + Send + Sync>;
 
 /// Reads the store's identity. Creates and persists one in a new store, which must have neither a log of `group` nor a part of a backup.
@@ -37,7 +37,7 @@ pub(crate) fn establish(
         };
         // Memberships mark their format with the largest number, and messages without an ID have 0.
         if matches!(node, NodeId(0 | u64::MAX)) {
-            return Err(Configuration::Invalid { what: format!("the node ID {node} is reserved") }.into());
+            return Err(Configuration::Invalid { what: format!("invalid node ID {node}: this ID is reserved") }.into());
         }
         let identity = Identity {
             node,
@@ -88,7 +88,7 @@ fn raise_format(
         next.raise_format(format);
         let store = store.upgrade().ok_or_else(|| StorageError::Stopped("it is closed".into()))?;
         store.set_identity(&next)?;
-        tracing::info!(format, "raised the store's cluster format: versions that do not support it refuse this store");
+        tracing::info!(format, "upgraded the store's cluster format; versions that do not support it can no longer open this store");
         *identity = next;
         Ok(())
     }

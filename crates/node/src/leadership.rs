@@ -5,13 +5,13 @@ use tokio::sync::watch;
 
 use crate::Node;
 
-/// A term and its leader, as a node knows them.
+/// A node's view of the current term and its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leadership {
     /// The node's current term.
     pub term: Term,
-    /// The leader of the term, if known.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
 }
 

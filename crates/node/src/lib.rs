@@ -1,11 +1,14 @@
-//! Runs Raft replicas on tokio, with their threads, timers, connections and events.
+//! The tokio runtime layer for Coracle's Raft replicas: threads, timers, connections and events.
 //!
-//! [`Node::start`] gives a new store an identity, bootstraps or joins a cluster if the store is empty, recovers the log, and runs the replica until it is shut down or fails.
-//! [`Groups`] does this for any number of Raft groups over one store and one transport.
-//! One task owns each replica and never waits for a device: a few threads, shared by all groups, access logs, state machines and snapshots that may block.
-//! All decisions about consensus are in `coracle-replica`, which has no I/O.
+//! Most applications should use the `coracle` crate, which adds a builder, storage and transport adapters, and a key-value store.
 //!
-//! Read [`Node`] and [`NodeOptions`] first.
+//! [`Node::start`] bootstraps or joins a cluster if the store is empty, recovers the log, and runs the replica until it shuts down or fails.
+//! [`Groups`] does the same for many Raft groups that share one store and one transport.
+//!
+//! Each replica is owned by a single task that never blocks on I/O. A few threads, shared by all groups, handle log, state machine and snapshot work that may block.
+//! All consensus decisions are made in `coracle-replica`, which does no I/O.
+//!
+//! Start with [`Node`] and [`NodeOptions`].
 
 mod applied;
 mod bootstrap;

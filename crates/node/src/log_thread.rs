@@ -99,7 +99,7 @@ impl Writer<'_> {
     /// Writes once. Without space, nothing was written: the groups share the disk, so all of them wait for the next attempt (C18).
     fn attempt(&mut self, writes: &mut GroupWrites, inboxes: &mut Inboxes) {
         let Ok(written) = catch_unwind(AssertUnwindSafe(|| writes.write(self.log))) else {
-            self.failure = Some("the log's thread panicked".to_owned());
+            self.failure = Some("the log writer thread panicked".to_owned());
             return;
         };
         for (group, completion) in written.completions {

@@ -1,4 +1,4 @@
-//! Measurements of a node: latencies, and numbers of events.
+//! Latency histograms and event counters.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -9,7 +9,7 @@ use coracle_core::NodeId;
 
 use crate::Node;
 
-/// Upper bounds of the buckets of a [`LatencyHistogram`]. One more bucket has all longer durations.
+/// Upper bounds of the [`LatencyHistogram`] buckets. A final overflow bucket holds longer durations.
 pub const LATENCY_BOUNDS: [Duration; 16] = [
     Duration::from_micros(100),
     Duration::from_micros(250),
@@ -30,7 +30,7 @@ pub const LATENCY_BOUNDS: [Duration; 16] = [
 ];
 const BUCKETS: usize = LATENCY_BOUNDS.len() + 1;
 
-/// Distribution of durations.
+/// A latency distribution with fixed buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LatencyHistogram {
     counts: [u64; BUCKETS],
@@ -38,38 +38,36 @@ pub struct LatencyHistogram {
 }
 
 impl LatencyHistogram {
-    /// Creates a histogram from the number of durations in each bucket, and their sum. Missing buckets are empty.
+    /// Creates a histogram from per-bucket counts and the sum of all samples. Omitted buckets are empty.
     pub fn from_counts(counts: impl IntoIterator<Item = u64>, sum: Duration) -> LatencyHistogram {
         let mut histogram = LatencyHistogram { sum, ..LatencyHistogram::default() };
         histogram.counts.iter_mut().zip(counts).for_each(|(count, given)| *count = given);
         histogram
     }
 
-    /// Returns the number of durations in each bucket of [`LATENCY_BOUNDS`], and then the number of longer ones.
+    /// Returns the sample count for each bucket in [`LATENCY_BOUNDS`], followed by the overflow bucket.
     pub fn counts(&self) -> &[u64] {
         &self.counts
     }
 
-    /// Returns the number of all durations.
+    /// Returns the total number of samples.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Returns the sum of all durations.
+    /// Returns the sum of all samples.
     pub fn sum(&self) -> Duration {
         self.sum
     }
 
-    /// Returns the distribution of the durations that were added since `earlier`, a former state of this histogram.
+    /// Returns the samples recorded since `earlier`, a previous copy of this histogram.
     #[must_use]
     pub fn since(&self, earlier: &LatencyHistogram) -> LatencyHistogram {
         let counts = self.counts.iter().zip(&earlier.counts).map(|(now, then)| now.saturating_sub(*then));
         LatencyHistogram::from_counts(counts, self.sum.saturating_sub(earlier.sum))
     }
 
-    /// Estimates the duration that this share of the durations does not exceed: `0.5` is for the median. Returns `None` if there are no durations.
-    ///
-    /// Within a bucket, the durations are assumed to be evenly distributed.
+    /// Estimates a quantile, such as `0.5` for the median, by interpolating linearly within its bucket. Returns `None` if the histogram is empty.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
         let rank = share * self.count() as f64;
         let mut below = 0.0;
@@ -86,48 +84,48 @@ impl LatencyHistogram {
     }
 }
 
-/// Latencies and numbers of events of a node.
+/// A node's latency histograms and event counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeMeasurements {
-    /// Time from the arrival of a command to its reply.
+    /// Command latency, from arrival to reply.
     pub writes: LatencyHistogram,
-    /// Time from the arrival of a query to its answer.
+    /// Query latency, from arrival to reply.
     pub reads: LatencyHistogram,
-    /// Time from the append of an entry to the log of this node, as the leader, to its commit.
+    /// Commit latency on the leader, from appending an entry to committing it.
     pub commits: LatencyHistogram,
-    /// Time of writes to the log, with their syncs.
+    /// Log write latency, including the sync.
     pub syncs: LatencyHistogram,
-    /// Time in which the state machine applies a batch of entries.
+    /// Time taken to apply a batch of entries.
     pub applies: LatencyHistogram,
-    /// Number of commands that were rejected, or have an unknown outcome.
+    /// Commands that were rejected or have an unknown outcome.
     pub failed_writes: u64,
-    /// Number of queries without an answer.
+    /// Queries that failed.
     pub failed_reads: u64,
-    /// Number of elections that this node has started.
+    /// Elections started by this node.
     pub elections: u64,
-    /// Number of times at which this node has found another leader.
+    /// Leader changes seen by this node.
     pub leader_changes: u64,
-    /// Number of snapshots that this node has taken.
+    /// Snapshots taken by this node.
     pub snapshots_taken: u64,
-    /// Number of snapshots that peers have received from this node.
+    /// Snapshots sent to peers.
     pub snapshots_sent: u64,
-    /// Number of snapshots from a leader that have replaced this node's state.
+    /// Snapshots installed from a leader.
     pub snapshots_installed: u64,
-    /// Number of times that this node has found its state damaged and started to rebuild it.
+    /// Rebuilds started because this node's state was corrupt.
     pub state_rebuilds: u64,
 }
 
 impl Node {
-    /// Returns the latencies and the numbers of events.
+    /// Returns the latency histograms and event counters.
     ///
-    /// The node counts elections, leaders and snapshots from its start on, and measures everything else from the first call on.
-    /// Programs that never call this therefore pay nothing for it. Afterwards, a request costs two atomic additions.
+    /// Elections, leader changes and snapshots are counted from startup. Everything else is measured only after the first call, so applications that never call this pay nothing.
+    /// From then on, each request costs two atomic additions.
     pub fn measurements(&self) -> NodeMeasurements {
         self.shared.state.meter.read()
     }
 
-    /// Returns the node that has this node's vote in the current term.
+    /// Returns the candidate that this node voted for in the current term.
     pub fn vote(&self) -> Option<NodeId> {
         self.shared.state.vote()
     }

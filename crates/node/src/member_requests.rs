@@ -12,6 +12,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
+use coracle_transport::links::Backoff;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     runtime::Handle,
@@ -30,34 +31,34 @@ const REQUESTS_MAX: usize = 64;
 const ANSWERS_BYTES_MAX: usize = 16 << 20;
 /// Approximate memory that an answer needs besides its bytes.
 const ANSWER_OVERHEAD: usize = 128;
-/// Shortest and longest time between two questions. The time doubles with each question.
+/// Backoff bounds for polling the member for its response.
 const INTERVAL_MIN: Duration = Duration::from_millis(2);
 const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// Reasons why another member's program has not answered a request.
+/// Error from [`Node::ask_member`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberRequestError {
-    /// The member answers no requests: it is starting, or its program does not call [`Node::answer_members`]. The request had no effect.
-    #[error("node {member} answers no requests of other members")]
+    /// The member is still starting, or its application has not called [`Node::answer_members`]. The request had no effect.
+    #[error("node {member} does not accept requests from other members")]
     Unsupported {
         /// The member.
         member: NodeId,
     },
-    /// There is no answer in time. The request may have been processed, for example before a restart of the member.
-    #[error("node {member} has not answered in time: {reason}")]
+    /// No response arrived in time. The request may still have been processed, for example just before the member restarted.
+    #[error("request to node {member} timed out: {reason}")]
     TimedOut {
         /// The member.
         member: NodeId,
-        /// Last known reason.
+        /// The last known cause.
         reason: String,
     },
 }
 
 impl Node {
-    /// Answers the requests of other members' programs with `answer` from now on. Its futures run on the current runtime.
+    /// Installs a handler for requests that other members send with [`Node::ask_member`]. Its futures run on the current runtime.
     ///
-    /// A handle of this node in `answer` keeps the node running until [`Node::shutdown`].
+    /// If the handler captures a clone of this node, the node keeps running until [`Node::shutdown`].
     pub fn answer_members<F>(&self, answer: impl Fn(Bytes) -> F + Send + Sync + 'static)
     where
         F: Future<Output = Bytes> + Send + 'static,
@@ -66,13 +67,13 @@ impl Node {
         self.shared.state.member_requests.lock().handler = Some((handler, Handle::current()));
     }
 
-    /// Sends a request to the program of another member, and returns its answer. Waits for `deadline`, but at most for a minute.
-    /// The request and the answer each have less than 1 MiB.
+    /// Sends a request to the application on another member and returns its response. Waits up to `deadline`, capped at one minute.
+    /// Requests and responses must each be smaller than 1 MiB.
     ///
     /// A member that restarts in the meantime may process the request twice.
     ///
     /// # Errors
-    /// Returns [`MemberRequestError::Unsupported`] if the request surely had no effect, and [`MemberRequestError::TimedOut`] if it may have had one.
+    /// Returns [`MemberRequestError::Unsupported`] if the request definitely had no effect, and [`MemberRequestError::TimedOut`] if it may have been processed.
     pub async fn ask_member(
         &self,
         member: NodeId,
@@ -93,9 +94,9 @@ impl Node {
             request: request.into(),
         };
         let question = question.encode();
-        let mut reason = "it has no known address".to_owned();
+        let mut reason = "its address is unknown".to_owned();
         let asking = async {
-            let (mut interval, mut may_have_arrived) = (INTERVAL_MIN, false);
+            let (mut backoff, mut may_have_arrived) = (Backoff::new(INTERVAL_MIN, INTERVAL_MAX), false);
             loop {
                 let addresses = state.possible_addresses(member);
                 for address in &addresses {
@@ -113,15 +114,14 @@ impl Node {
                         Ok(Progress::Unsupported) if !may_have_arrived => {
                             return Err(MemberRequestError::Unsupported { member });
                         }
-                        Ok(Progress::Unsupported) => "it answers no requests now, and may have restarted".to_owned(),
-                        Ok(Progress::Working) => "it is still working on the request".to_owned(),
+                        Ok(Progress::Unsupported) => "it stopped accepting requests and may have restarted".to_owned(),
+                        Ok(Progress::Working) => "it is still processing the request".to_owned(),
                         // The member may have started the work, and only its response may be lost.
                         Err(error) => error.to_string(),
                     };
                     may_have_arrived = true;
                 }
-                sleep(interval).await;
-                interval = (interval * 2).min(INTERVAL_MAX);
+                sleep(backoff.next_wait()).await;
             }
         };
         match timeout(deadline.min(ANSWER_TIMEOUT), asking).await {

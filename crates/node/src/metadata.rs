@@ -19,22 +19,22 @@ use crate::{
 /// Maximum size of a node's metadata in bytes. The records of all members have to fit into 256 KiB.
 const BYTES_MAX: usize = 1024;
 
-/// Reasons why the cluster does not have a node's metadata.
+/// Error from [`Node::set_metadata`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MetadataError {
     /// The metadata is too large.
-    #[error("a node's metadata has at most {max} bytes: got {got}")]
+    #[error("metadata too large: {got} bytes, maximum {max}")]
     TooLarge {
         /// Maximum size in bytes.
         max: usize,
-        /// Size of the metadata in bytes.
+        /// Actual size in bytes.
         got: usize,
     },
-    /// The cluster has not recorded the metadata in time. The node keeps trying.
-    #[error("the cluster has not recorded the metadata in time: {reason}")]
+    /// The metadata was not committed in time. The node keeps retrying.
+    #[error("timed out waiting for the metadata to be committed: {reason}")]
     TimedOut {
-        /// The last known reason.
+        /// The last known cause.
         reason: String,
     },
     /// This node has stopped.
@@ -57,18 +57,18 @@ impl From<MetadataError> for Configuration {
 }
 
 impl Node {
-    /// Returns a member's metadata, as this node knows it. It is empty until the member sets it. Returns `None` if there is no such member.
+    /// Returns this node's view of a member's metadata, which is empty until the member sets it. Returns `None` for an unknown member.
     pub fn metadata(&self, member: NodeId) -> Option<Bytes> {
         self.shared.status.borrow().membership.node(member).map(|node| node.metadata.clone())
     }
 
-    /// Sets this node's own metadata, such as its rack or the address of another service, and waits until a majority has it, at most for `deadline`.
-    /// It has at most 1 KiB. All members can read it with [`Node::metadata`], and observers receive the member's new record.
+    /// Sets this node's metadata, such as its rack or a service address, and waits up to `deadline` for it to be committed.
+    /// The limit is 1 KiB. Any member can read it with [`Node::metadata`], and observers receive the updated member record.
     ///
-    /// The change is an entry in the log of each member, and takes up to a second. Data that changes often belongs in the replicated state instead.
+    /// Each change is a log entry and takes up to a second, so keep frequently changing data in the replicated state instead.
     ///
     /// # Errors
-    /// Returns [`MetadataError::TimedOut`] if there is no leader, or the leader has a version that does not support this. The node then keeps trying until the next call.
+    /// Returns [`MetadataError::TimedOut`] if there is no leader, or if the leader runs version 0.1.0. The node keeps retrying until the next call.
     pub async fn set_metadata(&self, metadata: impl Into<Bytes>, deadline: Duration) -> Result<(), MetadataError> {
         let metadata = metadata.into();
         check(&metadata)?;
@@ -181,7 +181,7 @@ impl Background {
         for address in state.possible_addresses(leader) {
             problem = match self.transport.ask(&address, question.clone()).await {
                 Ok(answer) if answer == ACCEPTED => "the leader has not recorded the metadata yet".to_owned(),
-                Ok(_) => "the leader is not ready, or has a version without metadata of nodes".to_owned(),
+                Ok(_) => "the leader is not ready, or its version does not support node metadata".to_owned(),
                 Err(error) => {
                     problem = error.to_string();
                     continue;

@@ -1,4 +1,4 @@
-//! Handle of a running node.
+//! The public handle to a running node.
 
 use std::{
     fmt,
@@ -29,7 +29,9 @@ use crate::{
     status::{self, StoreInfo},
 };
 
-/// A running node. Clones are cheap. Dropping the last clone shuts the node down.
+/// A handle to a running node. Cloning is cheap, and dropping the last clone shuts the node down.
+///
+/// Use [`status`](Node::status) for the node's current state, and [`observe`](Node::observe) to follow changes.
 #[derive(Clone)]
 pub struct Node {
     pub(crate) shared: Arc<Shared>,
@@ -60,11 +62,11 @@ impl Drop for Shared {
 }
 
 impl Node {
-    /// Starts a node: gives a new store an identity, listens for peers, bootstraps or joins a cluster if the store is empty, recovers the log, and runs the replica.
-    /// A bootstrap with peers waits until all of them have started. Must be called within a tokio runtime with time enabled.
+    /// Starts a node: assigns an identity to a new store, listens for peers, bootstraps or joins a cluster if the store is empty, recovers the log and runs the replica.
+    /// Bootstrapping waits until all peers are up. Must be called within a tokio runtime that has time enabled.
     ///
     /// # Errors
-    /// Returns an error if the options contradict the store, the peers refuse this node, or the store, the transport or the environment fails.
+    /// Fails if the options do not match the store, if the peers reject this node, or on a storage, transport or operating system error.
     pub async fn start(
         options: NodeOptions,
         store: Arc<dyn Store>,
@@ -74,12 +76,12 @@ impl Node {
         crate::start::start(options, StartOptions::default(), None, store, transport, machine).await
     }
 
-    /// Starts a node as [`Node::start`] does, with further options, on `runtime` instead of the current one.
-    /// If `runtime` has threads of its own, the node also ends when the current runtime does.
-    /// A transport with sockets runs on the runtime in which it was created: create it within [`NodeRuntime::enter`].
+    /// Like [`Node::start`], but takes additional startup options and runs on `runtime`.
+    /// If `runtime` has its own threads, the node still stops when the current runtime shuts down.
+    /// A socket transport runs on the runtime that it was created in, so create it inside [`NodeRuntime::enter`].
     ///
     /// # Errors
-    /// Returns the errors of [`Node::start`], and an error if the bootstrap exceeds its timeout.
+    /// See [`Node::start`]. Also fails if the bootstrap times out.
     pub async fn start_on(
         runtime: &NodeRuntime,
         options: NodeOptions,
@@ -92,11 +94,11 @@ impl Node {
         runtime.start_node(starting).await
     }
 
-    /// Replicates a command, and returns the state machine's reply. Every node accepts commands, and forwards them to the leader.
-    /// Dropping the future before it completes leaves the outcome unknown, and so does the [command timeout](StartOptions::command_timeout).
+    /// Replicates a command and returns the state machine's reply. Any node accepts commands and forwards them to the leader.
+    /// If the future is dropped or the [command timeout](crate::StartOptions::command_timeout) expires, the command may or may not take effect.
     ///
     /// # Errors
-    /// Returns `Rejected` if the command surely has no effect, and `Unknown` if it may have one.
+    /// Returns `Rejected` if the command definitely had no effect, and `Unknown` if it may have been applied.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Reply, RequestError> {
         let command = command.into();
         let outcome = self.submit(|request| Input::Propose { request, command });
@@ -106,17 +108,17 @@ impl Node {
         }
     }
 
-    /// Sends a query to this node's state machine. `consistency` says how old the state may be.
+    /// Queries this node's state machine. `consistency` controls how stale the result may be.
     ///
     /// # Errors
-    /// Returns an error if the node cannot answer with this consistency now, and [`RequestError::Query`] if an [external state](crate::ExternalState) cannot answer.
+    /// Fails if the node cannot currently provide that consistency. Returns [`RequestError::Query`] if an [external state](crate::ExternalState) fails the query.
     pub async fn query(&self, query: impl Into<Bytes>, consistency: Consistency) -> Result<Reply, RequestError> {
         let query = query.into();
         self.submit(|request| Input::Query { request, query, consistency }).await
     }
 
-    /// Creates a pipeline, through which one task can have many requests in flight.
-    /// `answers_bytes_max` limits the bytes of answers that wait to be polled.
+    /// Creates a pipeline, which lets one task keep many requests in flight.
+    /// `answers_bytes_max` limits the total size of the replies waiting to be polled.
     pub fn pipeline<T>(&self, answers_bytes_max: usize) -> Pipeline<T> {
         Pipeline::new(self.clone(), answers_bytes_max)
     }
@@ -143,12 +145,12 @@ impl Node {
         outcome.unwrap_or(Err(RequestError::Unknown))
     }
 
-    /// Changes the interval between heartbeats and the range of election timeouts, for example after the network has become slower. Both apply at once, until the node stops.
+    /// Changes the heartbeat interval and election timeout, for example because network latency has increased. The change applies immediately and lasts until the node stops.
     ///
-    /// All nodes of a group need about the same values. To make them longer, change the followers first: they would otherwise miss the leader's heartbeats.
+    /// All nodes in a group need similar values. When increasing them, update the followers first, so that they do not time out between heartbeats.
     ///
     /// # Errors
-    /// Returns an error, and changes nothing, if the values contradict each other or another option.
+    /// Fails without changing anything if the values conflict with each other or with another option.
     pub fn set_timeouts(
         &self,
         heartbeat_interval: Duration,
@@ -162,54 +164,54 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the runtime of the node's event loop.
+    /// Returns the runtime that the node's event loop runs on.
     pub fn runtime(&self) -> &Handle {
         &self.shared.runtime
     }
 
-    /// Returns the node's ID.
+    /// Returns the node ID.
     pub fn id(&self) -> NodeId {
         self.shared.state.own().id
     }
 
-    /// Returns the addresses for peers. Bound ports replace any port 0 of the options.
+    /// Returns the advertised peer addresses, with port 0 replaced by the bound port.
     pub fn addresses(&self) -> &[Address] {
         &self.shared.addresses
     }
 
-    /// Returns the last published status. This does not interrupt the node's work.
+    /// Returns the node's current status: its role, leader, log positions and members. This reads the last published status, so it never interrupts the node.
     pub fn status(&self) -> NodeStatus {
         status::node_status(&self.shared)
     }
 
-    /// Returns the term and the index of the last entry in the node's log, as last published.
+    /// Returns the term and index of the last log entry, as last published.
     ///
-    /// After the loss of a majority, the node with the highest pair has all committed entries that the others have.
+    /// After quorum loss, the node with the highest pair holds every committed entry that the other survivors hold.
     pub fn log_end(&self) -> (Term, Index) {
         self.shared.state.log_end()
     }
 
-    /// Returns the last index that the state machine has applied. Much cheaper than [`Node::status`].
+    /// Returns the applied index. Much cheaper than [`Node::status`].
     pub fn applied_index(&self) -> Index {
         self.shared.status.borrow().applied_index
     }
 
-    /// Returns the cluster format in force at the end of the node's log: 1 until the cluster switches to a later one.
+    /// Returns the cluster format in effect at the end of the log. It is 1 until the cluster upgrades.
     pub fn format(&self) -> u32 {
         self.shared.status.borrow().format()
     }
 
-    /// Returns the leader's address for clients, if known.
+    /// Returns the leader's client address, if known.
     pub fn leader_client_address(&self) -> Option<String> {
         status::leader_client_address(&self.shared.status.borrow())
     }
 
-    /// Returns a description of the missing space while the log waits for some. The node rejects commands meanwhile.
+    /// Describes the space shortage if the log is blocked by a full disk. The node rejects commands until space is available.
     pub fn no_space(&self) -> Option<String> {
         self.shared.state.no_space()
     }
 
-    /// Returns the call to the [external state](crate::ExternalState) that has failed and is repeated. The node applies no further entries meanwhile.
+    /// Returns the failed [external state](crate::ExternalState) call that is being retried, if any. No further entries are applied until it succeeds.
     pub fn state_failure(&self) -> Option<StateFailure> {
         self.shared.state.external()?.failure()
     }
@@ -224,13 +226,12 @@ impl Node {
         self.shared.events.subscribe()
     }
 
-    /// Subscribes to the node's observations from now on. A slow observer misses the oldest ones, and gets their number.
-    /// The option [`events_max`](NodeOptions::events_max) limits the waiting observations.
+    /// Subscribes to the node's events. Up to [`events_max`](crate::NodeOptions::events_max) observations are buffered; a slower observer loses the oldest and is told how many it missed.
     pub fn observe(&self, detail: Detail) -> Observer {
         self.shared.state.observers.clone().observe(detail, self.shared.options.events_max)
     }
 
-    /// Waits until this node knows a leader, at most for `deadline`.
+    /// Waits up to `deadline` for a leader to be known, and returns its ID.
     pub async fn wait_for_leader(&self, deadline: Duration) -> Option<NodeId> {
         let mut status = self.shared.status.clone();
         let known = status.wait_for(|status| status.leader.is_some());
@@ -238,16 +239,16 @@ impl Node {
         known.leader
     }
 
-    /// Waits until the node has stopped, and returns the reason. The node has released its store by then.
+    /// Waits until the node has stopped and released its store, and returns why it stopped.
     pub async fn stopped(&self) -> StopReason {
         let mut stopped = self.shared.stopped.clone();
         match stopped.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or(StopReason::Shutdown),
-            Err(_) => StopReason::Internal("the runtime ended before the node did".to_owned()),
+            Err(_) => StopReason::Internal("the runtime shut down while the node was running".to_owned()),
         }
     }
 
-    /// Shuts the node down: rejects new requests, gives those in flight a short time to complete, flushes the state, closes the transport, and waits for the node's threads.
+    /// Shuts the node down gracefully: rejects new requests, briefly waits for those in flight, flushes the state, closes the transport and waits for the node's threads to exit.
     pub async fn shutdown(&self) -> StopReason {
         self.shared.inbox.advance(Lifecycle::ShuttingDown);
         self.stopped().await

@@ -1,4 +1,4 @@
-//! Observations: everything that subscribers can learn about a node as it happens.
+//! The events that observers receive.
 
 use std::time::Duration;
 
@@ -6,18 +6,18 @@ use coracle_core::{AppendResult, Body, EntryBatch, Forwarded, Index, Message, No
 
 use crate::{NodeEvent, StopReason};
 
-/// Something that a node has observed. [`Node::observe`](crate::Node::observe) subscribes.
+/// An event on a node. Subscribe with [`Node::observe`](crate::Node::observe).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Observation {
-    /// The node has recovered its log and its state.
+    /// The node recovered its log and state.
     Loaded {
-        /// Last index of the log.
+        /// The last log index.
         last_index: Index,
-        /// Last index that the state contains.
+        /// The applied index.
         applied_index: Index,
     },
-    /// The node accepts requests.
+    /// The node started accepting requests.
     Started,
     /// The node's role changed.
     RoleChanged {
@@ -26,105 +26,105 @@ pub enum Observation {
         /// The current term.
         term: Term,
     },
-    /// The node received nothing from a leader during its election timeout. It asks the others whether they would elect it.
+    /// The election timeout expired without contact from a leader, and the node started a pre-vote.
     HeartbeatTimeout {
         /// The current term.
         term: Term,
     },
-    /// The node requests votes.
+    /// The node started an election.
     ElectionStarted {
         /// The new term.
         term: Term,
     },
-    /// Another node leads, the leader was elected again, or the leader is unknown.
+    /// The leader changed, was re-elected or became unknown.
     LeaderChanged {
         /// The current term.
         term: Term,
         /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// A committed membership has another member, with this record.
+    /// A member was added, and the change is committed.
     MemberJoined(NodeRecord),
-    /// A committed membership has another record of a member.
+    /// A member's record changed, and the change is committed.
     MemberChanged(NodeRecord),
-    /// A committed membership lacks a former member. This is its last record.
+    /// A member was removed, and the change is committed. Contains its last record.
     MemberLeft(NodeRecord),
-    /// The node has the peer's addresses, and connects when it has a message for the peer.
+    /// The node learned a peer's addresses, and will connect when it has a message to send.
     PeerConnecting {
         /// The peer.
         peer: NodeId,
     },
-    /// The node and the peer have accepted each other.
+    /// The handshake with a peer succeeded.
     PeerConnected {
         /// The peer.
         peer: NodeId,
     },
-    /// The node and the peer have accepted each other again, after a loss.
+    /// A lost peer connection was re-established.
     PeerReconnected {
         /// The peer.
         peer: NodeId,
     },
-    /// The connection to the peer was lost. The node keeps trying to reach it.
+    /// A peer connection was lost. The node keeps trying to reconnect.
     PeerDisconnected {
         /// The peer.
         peer: NodeId,
     },
-    /// The node has stored a snapshot of its state.
+    /// The node saved a snapshot.
     SnapshotTaken {
-        /// Last index that the snapshot covers.
+        /// The last index in the snapshot.
         index: Index,
     },
-    /// A peer has received a snapshot, or needs none any more.
+    /// A peer received a snapshot, or no longer needs it.
     SnapshotSent {
         /// The peer.
         peer: NodeId,
     },
-    /// A snapshot from the leader replaced the node's state.
+    /// The node installed a snapshot from the leader.
     SnapshotInstalled {
-        /// Last index that the snapshot covers.
+        /// The last index in the snapshot.
         index: Index,
     },
-    /// The state machine has applied further entries. Only with [`Detail::Traffic`](crate::Detail::Traffic).
+    /// The state machine applied more entries. Requires [`Detail::Traffic`](crate::Detail::Traffic).
     Applied {
-        /// Last index that the state contains.
+        /// The new applied index.
         index: Index,
     },
-    /// The node sent a message, or could not send it. Only with [`Detail::Traffic`](crate::Detail::Traffic).
+    /// The node sent a message, or tried to. Requires [`Detail::Traffic`](crate::Detail::Traffic).
     MessageSent(MessageSummary),
-    /// The node received a message. Only with [`Detail::Traffic`](crate::Detail::Traffic).
+    /// The node received a message. Requires [`Detail::Traffic`](crate::Detail::Traffic).
     MessageReceived(MessageSummary),
-    /// An event that an operator should look at.
+    /// Something that an operator should look into.
     Warning(NodeEvent),
-    /// An event that an operator has to act on.
+    /// Something that an operator must fix.
     Error(NodeEvent),
     /// Any other event.
     Event(NodeEvent),
-    /// The node has stopped. This is the last observation.
+    /// The node stopped. This is the last observation.
     Stopped(StopReason),
-    /// The observer was too slow, and has missed the observations at this place.
+    /// The observer fell behind, and observations were dropped at this point.
     Missed {
         /// Number of missed observations.
         count: u64,
     },
 }
 
-/// Summary of a Raft message, without its data.
+/// A summary of a Raft message, without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MessageSummary {
-    /// The receiver of a sent message, or the sender of a received one.
+    /// The recipient of a sent message, or the sender of a received message.
     pub peer: NodeId,
-    /// Name of the message, as in [`Body`]: the Raft paper's name, with `Response` for answers.
+    /// The message type, named as in [`Body`] and the Raft paper. Response names end in `Response`.
     pub kind: &'static str,
-    /// Term of the sender.
+    /// The sender's term.
     pub term: Term,
     /// Number of log entries or commands in the message.
     pub entries: usize,
     /// Whether the message rejects a request.
     pub is_rejection: bool,
-    /// Reason for the rejection, or the reason why the message was not sent.
+    /// Why the request was rejected, or why the message was not sent.
     pub error: Option<&'static str>,
-    /// Time between a response and the latest request that it answers. `None` for requests, and if that request was not observed.
+    /// For a response, the time since the latest request it answers. `None` for requests, or if that request was not observed.
     pub latency: Option<Duration>,
 }
 
@@ -192,10 +192,10 @@ pub(crate) fn kind(body: &Body) -> usize {
 /// Returns the reason if a message rejects a request.
 fn rejection(body: &Body) -> Option<&'static str> {
     match body {
-        Body::PreVoteResponse { granted: false, .. } => Some("the peer would not vote for this candidate"),
-        Body::RequestVoteResponse { granted: false } => Some("the peer does not vote for this candidate"),
+        Body::PreVoteResponse { granted: false, .. } => Some("pre-vote denied"),
+        Body::RequestVoteResponse { granted: false } => Some("vote denied"),
         Body::AppendEntriesResponse { result: AppendResult::Rejected { .. }, .. } => {
-            Some("the follower's log lacks the entry before the new ones")
+            Some("log mismatch: the follower does not have the preceding entry")
         }
         Body::ReadIndexResponse { index: None, .. } => Some("the leader could not confirm its leadership"),
         Body::FetchEntriesResponse { entries, .. } if entries.is_empty() => Some("the peer does not have the entries"),

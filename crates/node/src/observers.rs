@@ -18,23 +18,23 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::Observation;
 
-/// Selection of the observations that an [`Observer`] receives.
+/// Which observations an [`Observer`] receives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Detail {
-    /// Changes of the node and its cluster. A healthy cluster has few of them.
+    /// Node and cluster changes, which are rare in a healthy cluster.
     #[default]
     Changes = 1,
-    /// Also all messages and applied entries: thousands of observations per second on a busy node.
+    /// Changes, plus every message and applied batch. A busy node emits thousands per second.
     Traffic = 2,
 }
 
-/// Observers of a node that has not started yet. Dropping this ends their streams.
+/// Subscriptions to a node that has not started yet. Dropping this ends their streams.
 #[derive(Default)]
 pub struct Observers(Arc<ObserverList>);
 
 impl Observers {
-    /// Creates an observer. At most `events_max` observations wait for it: it misses older ones, and gets their number.
+    /// Creates an observer that buffers up to `events_max` observations. Beyond that, it loses the oldest and is told how many it missed.
     pub fn observe(&self, detail: Detail, events_max: usize) -> Observer {
         self.0.clone().observe(detail, events_max)
     }
@@ -166,9 +166,9 @@ impl ObserverList {
     }
 }
 
-/// Stream of a node's observations. It ends after the node has stopped, or if the node does not start.
+/// A stream of a node's observations. It ends when the node stops or fails to start.
 ///
-/// A slow observer never delays the node: it misses the oldest observations, and receives [`Observation::Missed`] in their place.
+/// A slow observer never delays the node. Its oldest observations are dropped and replaced by [`Observation::Missed`].
 pub struct Observer {
     id: u64,
     list: Arc<ObserverList>,

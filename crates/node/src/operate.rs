@@ -1,4 +1,4 @@
-//! Operators' calls: members, leadership and snapshots.
+//! Administration: membership changes, leadership transfer and snapshots.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{MemberStatus, Node, NodeEvent, inbox::Item};
 /// Longest wait for the next leader. A transfer gives each voter that it asks the maximum election timeout.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Reasons why a leadership transfer failed.
+/// Error from a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
@@ -21,29 +21,29 @@ pub enum TransferError {
         /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// There is no other voter, or the target is not a voter or does not answer.
-    #[error("no such voter could take over the leadership")]
+    /// There is no other voter, or the target is not a voter or does not respond.
+    #[error("no eligible voter to transfer leadership to")]
     Nobody,
-    /// The target did not take over in time. This node remains the leader, or another node is elected.
-    #[error("the target did not take over the leadership in time")]
+    /// The target did not take over in time. Either this node is still the leader, or another node was elected.
+    #[error("leadership transfer timed out")]
     TimedOut,
 }
 
 impl Node {
-    /// Changes the members of the group. Only the leader can do this. Returns once the change is committed.
-    /// The leader promotes new voters as soon as they have caught up, which [`NodeEvent`]s and [`Node::members`] show.
+    /// Changes the group's membership and waits for the change to commit. Must be called on the leader.
+    /// New voters are promoted once they have caught up, which you can follow with [`Node::observe`] or [`Node::status`].
     ///
     /// # Errors
-    /// Returns `Rejected` if the change surely has no effect: this node is not the leader, another change is in progress, or the new membership would be invalid. Returns `Unknown` if it may have an effect.
+    /// Returns `Rejected` if the change definitely had no effect: this node is not the leader, another change is in progress, or the new membership is invalid. Returns `Unknown` if it may have taken effect.
     pub async fn change_membership(&self, change: MembershipChange) -> Result<Index, RequestError> {
         let reply = self.submit(|request| Input::ChangeMembership { request, change }).await?;
         Ok(reply.index)
     }
 
-    /// Removes a member. Only the leader can do this. A leader that removes itself transfers its leadership.
+    /// Removes a member. Must be called on the leader. A leader that removes itself transfers leadership.
     ///
     /// # Errors
-    /// Returns the errors of [`Node::change_membership`].
+    /// See [`Node::change_membership`].
     pub async fn leave(&self, id: NodeId) -> Result<Index, RequestError> {
         self.change_membership(MembershipChange { set: Vec::new(), remove: vec![id] }).await
     }
@@ -53,34 +53,34 @@ impl Node {
         self.status().members
     }
 
-    /// Takes a snapshot, and compacts the log as far as the snapshot is durable. Returns the last index that the snapshot covers.
+    /// Takes a snapshot and compacts the log as far as the snapshot is durable. Returns the last index in the snapshot.
     ///
     /// # Errors
-    /// Returns an error if the node has no state to take a snapshot of, or stops.
+    /// Fails if the node has no state to snapshot, or if it stops.
     pub async fn snapshot(&self) -> Result<Index, RequestError> {
         let reply = self.submit(|request| Input::TakeSnapshot { request }).await?;
         Ok(reply.index)
     }
 
-    /// Compacts the log down to a short tail, to return its disk space. Unlike [`Node::snapshot`], this takes a snapshot only if the state needs one, or an old one is oversized.
+    /// Compacts the log down to a short tail to free disk space. Unlike [`Node::snapshot`], this takes a snapshot only if the state needs one or the existing snapshot is oversized.
     ///
     /// # Errors
-    /// Returns the errors of [`Node::snapshot`].
+    /// See [`Node::snapshot`].
     pub async fn shrink_log(&self) -> Result<(), RequestError> {
         let request = self.next_request();
         self.shared.inbox.push([Item::Reclaim(request)]);
         self.submit_as(request, Input::TakeSnapshot { request }).await.map(drop)
     }
 
-    /// Makes the node avoid leadership for `duration`: a leader transfers it, and a follower campaigns only after others. Zero ends this.
+    /// Makes the node avoid leadership for `duration`: a leader hands over, and a follower lets others campaign first. A zero duration cancels this.
     pub fn weaken(&self, duration: Duration) {
         self.shared.inbox.push_input(Input::Weaken { duration });
     }
 
-    /// Transfers the leadership to the voter `to`, or to the one with the most complete log, and waits until another node is the leader.
+    /// Transfers leadership to the voter `to`, or to the most up-to-date voter, and returns the new leader.
     ///
     /// # Errors
-    /// Returns an error if this node is not the leader, or no voter takes over.
+    /// Fails if this node is not the leader, or if no voter takes over.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         let (own, mut events) = (self.id(), self.events());
         let status = self.shared.status.borrow().clone();

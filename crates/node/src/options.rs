@@ -1,4 +1,4 @@
-//! Options of nodes, of groups, and of the processes that host them.
+//! Node, group and process options.
 
 use std::time::Duration;
 
@@ -14,19 +14,19 @@ use crate::{BootstrapControl, Configuration, Observers, bootstrap::is_valid_grou
 /// Maximum length of a state machine's name in bytes.
 const MACHINE_NAME_BYTES_MAX: usize = 128;
 
-/// Ways for a node with an empty store to become part of a cluster. A node that already belongs to one ignores this, and logs a warning if it differs from the store.
+/// How a node with an empty store becomes part of a cluster. A node that already belongs to a cluster ignores this, and logs a warning if it conflicts with the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BootstrapMode {
-    /// Bootstraps a cluster of this node alone.
+    /// Bootstrap a single-node cluster.
     Alone,
-    /// Bootstraps a cluster with these peers. The list may include this node.
+    /// Bootstrap a cluster with these peers. The list may include this node.
     Peers(Vec<Address>),
-    /// Joins an existing cluster: asks these members, one after the other, until one accepts the node.
+    /// Join an existing cluster, trying these members in turn until one accepts the node.
     Join(Vec<Address>),
-    /// Waits until the leader of a cluster adds the node by [`Node::join`](crate::Node::join).
+    /// Wait until a leader adds the node with [`Node::join`](crate::Node::join).
     Standby,
-    /// Joins the cluster of the nodes that discovery finds. If they have none, exactly as many of them as given bootstrap one.
+    /// Join the cluster that the discovered nodes belong to. If there is none, bootstrap one with exactly the expected number of nodes.
     Discover(DiscoveredNodes),
 }
 
@@ -41,17 +41,17 @@ impl BootstrapMode {
     }
 }
 
-/// Nodes with the same cluster name that a program finds while this node runs.
+/// Nodes with the same cluster name, discovered at run time.
 #[derive(Clone, Debug)]
 pub struct DiscoveredNodes {
-    /// Current addresses of the nodes. They are hints: this node asks each one, and ignores those of other clusters.
+    /// The addresses discovered so far. They are only hints: this node contacts each one and ignores nodes from other clusters.
     pub addresses: watch::Receiver<Vec<Address>>,
-    /// Number of nodes that bootstrap a new cluster together. It is the same on all of them. With 0, this node only joins an existing cluster.
+    /// The number of nodes expected to bootstrap a new cluster (`--bootstrap-expect`), which must be the same on all of them. With 0, this node only joins an existing cluster.
     pub founders: usize,
 }
 
 impl PartialEq for DiscoveredNodes {
-    /// Returns whether both have the same number and the same source of addresses.
+    /// Compares the expected node count and the address channel's identity.
     fn eq(&self, other: &DiscoveredNodes) -> bool {
         self.founders == other.founders && self.addresses.same_channel(&other.addresses)
     }
@@ -59,62 +59,62 @@ impl PartialEq for DiscoveredNodes {
 
 impl Eq for DiscoveredNodes {}
 
-/// Options of a process that hosts several groups.
+/// Options for a process that hosts multiple groups.
 #[derive(Clone, Debug)]
 pub struct ProcessOptions {
-    /// The cluster's name. Nodes of clusters with other names are refused.
+    /// The cluster name. Nodes with a different name are rejected.
     pub cluster_name: String,
-    /// Addresses at which peers reach this process. The bound port replaces a port 0.
+    /// Addresses advertised to peers. Port 0 is replaced by the bound port.
     pub addresses: Vec<Address>,
     /// Addresses to listen on. If empty, the process listens on `addresses`.
     pub bind: Vec<Address>,
 }
 
 impl ProcessOptions {
-    /// Returns options for a process of the cluster `cluster_name` that listens on `addresses`.
+    /// Returns options for a process in the cluster `cluster_name` that listens on `addresses`.
     pub fn new(cluster_name: impl Into<String>, addresses: Vec<Address>) -> ProcessOptions {
         ProcessOptions { cluster_name: cluster_name.into(), addresses, bind: Vec::new() }
     }
 
-    /// Returns all problems that the options have by themselves, without the addresses. [`Groups::open`](crate::Groups::open) returns the first of them as an error.
+    /// Validates the options, except for the addresses, and returns every problem. [`Groups::open`](crate::Groups::open) fails with the first.
     pub fn problems(&self) -> Vec<Configuration> {
-        let name = self.cluster_name.is_empty().then_some(Configuration::Empty { what: "the cluster's name" });
+        let name = self.cluster_name.is_empty().then_some(Configuration::Empty { what: "the cluster name" });
         name.into_iter().collect()
     }
 }
 
-/// Options of one group in a process.
+/// Options for one group in a process.
 #[derive(Clone, Debug)]
 pub struct GroupOptions {
-    /// The group's number, which is the same on all its nodes, and less than 2^63.
+    /// The group number. It must be the same on all the group's nodes, and less than 2^63.
     pub group: GroupId,
-    /// Address at which clients reach the node. Hints to the leader contain it. May be empty.
+    /// The address that clients use to reach this node, included in leader redirects. May be empty.
     pub client_address: String,
-    /// Way for a group without a cluster to become part of one.
+    /// How a new group bootstraps or joins its cluster.
     pub founding: BootstrapMode,
-    /// Role to ask for with [`BootstrapMode::Join`]. Default: voter.
+    /// The role to request with [`BootstrapMode::Join`]. Default: voter.
     pub join_role: JoinRole,
-    /// Options of the replica. The node sets the ID, the seed and the boot nonce itself.
+    /// Replica options. The node fills in the ID, seed and boot nonce.
     pub replica: ReplicaOptions,
-    /// Maximum number of messages from peers that wait for the replica. Further ones are dropped, which Raft repairs. Default: 16,384.
+    /// Maximum number of queued peer messages. Further messages are dropped, which Raft tolerates. Default: 16,384.
     pub inbox_messages_max: usize,
-    /// Maximum number of bytes in these messages. Default: 64 MiB.
+    /// Maximum total size of queued peer messages. Default: 64 MiB.
     pub inbox_bytes_max: usize,
-    /// Time that a shutdown gives to requests in flight. Default: 2 s.
+    /// How long a shutdown waits for in-flight requests. Default: 2 s.
     pub shutdown_grace: Duration,
-    /// Maximum number of events that wait for a slow subscriber. It misses older ones. Default: 1,024.
+    /// Maximum number of events buffered for each observer. A slower observer loses the oldest. Default: 1,024.
     pub events_max: usize,
 }
 
 impl GroupOptions {
-    /// Returns the default options of a group, which bootstraps a cluster alone.
+    /// Returns the default options, which bootstrap a single-node cluster.
     pub fn new(group: GroupId) -> GroupOptions {
         let mut options = NodeOptions::new("", Vec::new());
         options.group = group;
         options.split().1
     }
 
-    /// Returns all problems that the options have by themselves. A start returns the first of them as an error.
+    /// Validates the options and returns every problem. Startup fails with the first.
     pub fn problems(&self) -> Vec<Configuration> {
         let mut problems = Vec::new();
         if !is_valid_group(self.group) {
@@ -129,37 +129,37 @@ impl GroupOptions {
     }
 }
 
-/// Options of a node in a process of its own.
+/// Options for a node that runs a single Raft group.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// The cluster's name. Nodes of clusters with other names are refused.
+    /// The cluster name. Nodes with a different name are rejected.
     pub cluster_name: String,
-    /// Addresses at which peers reach this node. The bound port replaces a port 0.
+    /// Addresses advertised to peers. Port 0 is replaced by the bound port.
     pub addresses: Vec<Address>,
     /// Addresses to listen on. If empty, the node listens on `addresses`.
     pub bind: Vec<Address>,
-    /// Address at which clients reach the node. Hints to the leader contain it. May be empty.
+    /// The address that clients use to reach this node, included in leader redirects. May be empty.
     pub client_address: String,
-    /// Way for a node with an empty store to become part of a cluster.
+    /// How a node with an empty store bootstraps or joins its cluster.
     pub founding: BootstrapMode,
-    /// Role to ask for with [`BootstrapMode::Join`]. Default: voter.
+    /// The role to request with [`BootstrapMode::Join`]. Default: voter.
     pub join_role: JoinRole,
-    /// The number of the node's group in the store and the transport. Default: 1.
+    /// The group number used in the store and the transport. Default: 1.
     pub group: GroupId,
-    /// Options of the replica. The node sets the ID, the seed and the boot nonce itself.
+    /// Replica options. The node fills in the ID, seed and boot nonce.
     pub replica: ReplicaOptions,
-    /// Maximum number of messages from peers that wait for the replica. Further ones are dropped, which Raft repairs. Default: 16,384.
+    /// Maximum number of queued peer messages. Further messages are dropped, which Raft tolerates. Default: 16,384.
     pub inbox_messages_max: usize,
-    /// Maximum number of bytes in these messages. Default: 64 MiB.
+    /// Maximum total size of queued peer messages. Default: 64 MiB.
     pub inbox_bytes_max: usize,
-    /// Time that a shutdown gives to requests in flight. Default: 2 s.
+    /// How long a shutdown waits for in-flight requests. Default: 2 s.
     pub shutdown_grace: Duration,
-    /// Maximum number of events that wait for a slow subscriber. It misses older ones. Default: 1,024.
+    /// Maximum number of events buffered for each observer. A slower observer loses the oldest. Default: 1,024.
     pub events_max: usize,
 }
 
 impl NodeOptions {
-    /// Returns the default options of a node that listens on `addresses`, and bootstraps the cluster `cluster_name` alone.
+    /// Returns the default options, which listen on `addresses` and bootstrap a single-node cluster named `cluster_name`.
     pub fn new(cluster_name: impl Into<String>, addresses: Vec<Address>) -> NodeOptions {
         NodeOptions {
             cluster_name: cluster_name.into(),
@@ -177,7 +177,7 @@ impl NodeOptions {
         }
     }
 
-    /// Returns all problems that the options have by themselves, without the addresses. A start returns the first of them as an error.
+    /// Validates the options, except for the addresses, and returns every problem. Startup fails with the first.
     pub fn problems(&self) -> Vec<Configuration> {
         let (process, group) = self.clone().split();
         [process.problems(), group.problems()].concat()
@@ -201,26 +201,26 @@ impl NodeOptions {
     }
 }
 
-/// Further options of a start, which are not part of the node's configuration.
+/// Additional startup options.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct StartOptions {
-    /// Maximum time to bootstrap or join a cluster, and to wait until the node's own name resolves. A node that already belongs to a cluster needs no time for the first. Default: no limit.
+    /// Timeout for bootstrapping or joining a cluster, and for resolving the node's own host name. Only the latter applies to an existing member. Default: none.
     pub bootstrap_timeout: Option<Duration>,
-    /// Observers that also receive the observations of the start.
+    /// Observers that also receive startup events.
     pub observers: Observers,
-    /// Operator's access to the bootstrap, while the start waits for listed peers.
+    /// Lets an operator inspect and steer the bootstrap while it waits for peers.
     pub control: BootstrapControl,
-    /// Maximum time of [`Node::propose`](crate::Node::propose). After it, the outcome is unknown. Default: no limit.
+    /// Timeout for [`Node::propose`](crate::Node::propose). A command that times out may or may not take effect. Default: none.
     pub command_timeout: Option<Duration>,
-    /// Metadata of the node, as for [`Node::set_metadata`](crate::Node::set_metadata). Default: the metadata that the cluster has.
+    /// The node's metadata; see [`Node::set_metadata`](crate::Node::set_metadata). By default, the node keeps its current metadata.
     pub metadata: Option<Bytes>,
-    /// Name of the state machine, of 1 to 128 bytes. The store records it, and nodes with different names refuse each other. Default: none.
+    /// The state machine's name, 1 to 128 bytes long. It is recorded in the store, and nodes with different names reject each other. Default: none.
     pub machine_name: Option<String>,
-    /// Kind of the state machine that wrote the existing data, for a store without [a record](crate::recorded_machine).
-    /// The node checks and records it. Default: unknown, so that such data is opened unchecked and stays without a record.
+    /// The kind of state machine that wrote the existing data, for a store that has no [record](crate::recorded_machine) of it.
+    /// The node checks and records it. By default, such data is opened unchecked and no record is written.
     pub inferred_machine: Option<MachineKind>,
-    /// Disk reserve of the node. Default: none.
+    /// The node's disk reserve. Default: none.
     pub disk_reserve: Option<crate::DiskReserve>,
 }
 
@@ -229,7 +229,7 @@ impl StartOptions {
     pub fn problems(&self) -> Vec<Configuration> {
         let mut problems = Vec::new();
         if self.command_timeout.is_some_and(|timeout| timeout.is_zero()) {
-            problems.push(Configuration::Invalid { what: "the command timeout must be longer than zero".to_owned() });
+            problems.push(Configuration::Invalid { what: "the command timeout must be greater than zero".to_owned() });
         }
         let name_bytes = self.machine_name.as_ref().map(String::len);
         if let Some(bytes) = name_bytes.filter(|bytes| !(1..=MACHINE_NAME_BYTES_MAX).contains(bytes)) {

@@ -9,38 +9,38 @@ use coracle_core::{Index, NodeId};
 
 use crate::Node;
 
-/// Statistics of a peer since this node's start.
+/// Per-peer statistics, counted since this node started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerStatistics {
     /// The peer's ID.
     pub id: NodeId,
-    /// Time since which the peer is reachable without a loss; `None` without a connection.
+    /// When the current connection was established, or `None` if the peer is disconnected.
     pub connected_since: Option<SystemTime>,
-    /// Number of messages sent to the peer.
+    /// Messages sent to the peer.
     pub messages_sent: u64,
-    /// Number of messages received from the peer.
+    /// Messages received from the peer.
     pub messages_received: u64,
-    /// Number of messages to the peer that were dropped.
+    /// Outgoing messages that were dropped.
     pub messages_dropped: u64,
-    /// Number of bytes sent to the peer; 0 in a network in memory.
+    /// Bytes sent to the peer. Always 0 on an in-memory network.
     pub bytes_sent: u64,
-    /// Number of bytes received from the peer; 0 in a network in memory.
+    /// Bytes received from the peer. Always 0 on an in-memory network.
     pub bytes_received: u64,
-    /// Numbers of messages to the peer by type, including dropped ones. The types are those of [`MessageSummary::kind`](crate::MessageSummary::kind).
+    /// Outgoing messages by [type](crate::MessageSummary::kind), including dropped messages.
     pub sent_by_type: BTreeMap<&'static str, u64>,
-    /// Numbers of messages from the peer that this node has processed, by type.
+    /// Processed incoming messages by type.
     pub received_by_type: BTreeMap<&'static str, u64>,
-    /// Mean round-trip time of recent heartbeats, with the time that both nodes took to process them. `None` until this node has been the leader.
+    /// Smoothed heartbeat round-trip time, including processing time on both nodes. `None` until this node has been the leader.
     pub round_trip: Option<Duration>,
-    /// Last index up to which the peer's log durably equals this node's. `None` unless this node is the leader.
+    /// The highest index known to be durably replicated on the peer. `None` unless this node is the leader.
     pub match_index: Option<Index>,
-    /// Number of entries that the peer's log lacks. `None` unless this node is the leader.
+    /// How many entries the peer is behind. `None` unless this node is the leader.
     pub lag: Option<u64>,
 }
 
 impl Node {
-    /// Returns the statistics of all other members, by ID.
+    /// Returns traffic and replication statistics for the other members, ordered by ID.
     pub fn peers(&self) -> Vec<PeerStatistics> {
         let (state, transport) = (&self.shared.state, &self.shared.transport);
         let status = self.shared.status.borrow().clone();

@@ -1,4 +1,4 @@
-//! Many requests of one task in flight: submitted and completed in batches.
+//! Batched submission and completion of requests.
 
 use std::{
     mem,
@@ -19,11 +19,11 @@ use crate::{
     inbox::{Outcome, Request, Waiter},
 };
 
-/// Many requests in flight, each with a context of type `T`. [`Node::pipeline`] creates one.
+/// Keeps many requests in flight, each tagged with a context of type `T`. Created by [`Node::pipeline`].
 ///
-/// [`submit`](Pipeline::submit) passes all queued requests to the node together. The task that polls is woken once for all requests that complete together.
-/// Every request completes exactly once, in any order. Dropping the pipeline cancels its requests: their outcomes are unknown.
-/// The memory for answers is limited: queries whose answers exceed the limit are rejected as busy.
+/// [`submit`](Pipeline::submit) hands all queued requests to the node at once, and the polling task is woken once per batch of completions.
+/// Every request completes exactly once, in any order. Dropping the pipeline cancels its requests, leaving their outcomes unknown.
+/// Reply memory is bounded: a query whose reply would exceed the limit is rejected as busy.
 pub struct Pipeline<T> {
     node: Node,
     outcomes: Arc<OutcomeQueue>,
@@ -41,12 +41,12 @@ impl<T> Pipeline<T> {
         Pipeline { node, outcomes, queued: Vec::new(), slots, completed: Vec::new() }
     }
 
-    /// Queues a command for [`Node::propose`].
+    /// Queues a command; see [`Node::propose`].
     pub fn propose(&mut self, context: T, command: Bytes) {
         self.queue(context, false, |request| Input::Propose { request, command });
     }
 
-    /// Queues a query for [`Node::query`].
+    /// Queues a query; see [`Node::query`].
     pub fn query(&mut self, context: T, query: Bytes, consistency: Consistency) {
         self.queue(context, true, |request| Input::Query { request, query, consistency });
     }
@@ -58,14 +58,14 @@ impl<T> Pipeline<T> {
         self.queued.push(Request { id, input: input(id), waiter: Waiter::Pipeline(waiter) });
     }
 
-    /// Passes all queued requests to the node. The node rejects those for which it has no room.
+    /// Hands all queued requests to the node, which rejects any that do not fit in its queue.
     pub fn submit(&mut self) {
         if !self.queued.is_empty() {
             self.node.shared.inbox.push_requests(self.queued.drain(..));
         }
     }
 
-    /// Returns the number of requests that have not completed.
+    /// Returns the number of outstanding requests.
     pub fn len(&self) -> usize {
         self.slots.entries.len() - self.slots.free.len()
     }
@@ -75,7 +75,7 @@ impl<T> Pipeline<T> {
         self.len() == 0
     }
 
-    /// Calls `each` for every request that has completed. Returns `Pending` if there is none.
+    /// Calls `each` for every completed request. Returns `Pending` if there are none.
     pub fn poll_ended(&mut self, cx: &mut Context<'_>, mut each: impl FnMut(T, Outcome)) -> Poll<()> {
         if !self.outcomes.take(cx, &mut self.completed) {
             return Poll::Pending;

@@ -189,7 +189,7 @@ impl<T: Send + 'static> Queue<T> {
         if worked.is_err() {
             done(panicked(self.name));
         } else if is_last && catch_unwind(AssertUnwindSafe(|| worker.finish())).is_err() {
-            tracing::error!(thread = self.name, "a storage worker panicked while it finished");
+            tracing::error!(thread = self.name, "a storage worker panicked during shutdown");
         }
         if is_last || worked.is_err() {
             *slot = None;
@@ -244,7 +244,7 @@ impl Task for SnapshotTask {
         let Some((job, _)) = &mut *slot else { return };
         let done = match catch_unwind(AssertUnwindSafe(|| job.step())) {
             Ok(done) => done,
-            Err(_) => Some(panicked("the snapshot's thread")),
+            Err(_) => Some(panicked("the snapshot thread")),
         };
         match done {
             Some(done) => {

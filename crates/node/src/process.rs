@@ -147,7 +147,7 @@ impl Process {
         let has_ended = tracker.wait(deadline).await;
         store.close();
         if !has_ended {
-            tracing::warn!("a storage thread does not end: it is left behind");
+            tracing::warn!("a storage thread did not exit in time; abandoning it");
         }
         // The runtime may end here. The task that called this method has no further waits.
         drop(runtime);
@@ -167,14 +167,14 @@ impl Drop for Process {
     }
 }
 
-/// Returns the ID of the node to which a store belongs. A new store becomes that of a new node, whose ID comes from `new_id`, or is random.
-/// A later start on the store finds this ID. `group` is the node's group if the store is only for one.
+/// Returns the ID of the node that owns a store. A new store is assigned an ID from `new_id`, or a random one, and keeps it from then on.
+/// Pass `group` if the store holds only that group.
 ///
-/// No other node of the cluster may have or have had the ID. The members refuse a node with the ID of another member.
-/// The store is closed if this fails or is aborted.
+/// The ID must never have been used in the cluster. Members reject a node that has another member's ID.
+/// The store is closed if this call fails or is cancelled.
 ///
 /// # Errors
-/// Returns an error if the store belongs to another cluster or is damaged, or the ID is 0 or the largest number, which are reserved.
+/// Fails if the store is corrupt or belongs to another cluster, or if the ID is 0 or `u64::MAX`, which are reserved.
 pub async fn identify(
     store: &Arc<dyn Store>,
     cluster_name: &str,
@@ -260,6 +260,6 @@ pub(crate) async fn blocking<T: Send + 'static>(
     let done = tokio::task::spawn_blocking(work).await;
     done.unwrap_or_else(|error| {
         let source = io::Error::other(error.to_string());
-        Err(StartError::Environment { what: "opening the store failed", source })
+        Err(StartError::Environment { what: "cannot open the store", source })
     })
 }

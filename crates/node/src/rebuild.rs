@@ -22,7 +22,7 @@ impl EventLoop {
     /// Logs the start of a rebuild, and rejects the queries that the damaged state will never answer.
     pub(crate) fn report_state_damage(&mut self, now: Time) {
         let damage = self.replica.state_damage().unwrap_or_default();
-        tracing::error!(damage, "the state is damaged: setting it aside, and serving no reads until it is rebuilt");
+        tracing::error!(damage, "the state is damaged; setting it aside and suspending reads until it is rebuilt");
         count(&self.state.meter.state_rebuilds);
         let rejection = RequestError::Rejected(self.replica.redirection());
         for pending in self.reads.take_running() {

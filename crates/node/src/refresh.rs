@@ -13,7 +13,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{Body, ClusterId, GroupId, Index, InstallSnapshot, Membership, Message, NodeId, Term, Time};
 use coracle_replica::{Completion, Input, RequestId, StateAnswer, StateEffect, Wire, snapshot_of};
 use coracle_storage::{LoadedState, StatePosition, StorageError};
-use coracle_transport::{Transport, TransportError};
+use coracle_transport::{Transport, TransportError, links::Backoff};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
@@ -34,7 +34,7 @@ pub(crate) const REFRESH: RequestId = RequestId(1 << 60);
 const LEADER_TIME: Duration = Duration::from_secs(60);
 /// Maximum time for the leader to confirm a position.
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(10);
-/// Shortest and longest time between two questions to the leader. The time doubles with each question.
+/// Backoff bounds for polling the leader.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of positions that wait for the event loop of a leader.
@@ -101,7 +101,7 @@ impl EventLoop {
             RefreshStep::Loaded(Ok(None)) => return self.finish_refresh(now),
             RefreshStep::Loaded(Err(error)) => (None, error.to_string()),
             RefreshStep::Checked(loaded, Ok((membership_index, membership))) => {
-                tracing::info!(index = %loaded.position.index, "the leader has confirmed the loaded state");
+                tracing::info!(index = %loaded.position.index, "the leader confirmed the refreshed state");
                 self.storage.refresh.is_storing = true;
                 let piece = Box::new(snapshot_of(loaded, membership_index, membership));
                 let (from, term) = (self.state.own().id, self.replica.raft().term());
@@ -110,9 +110,9 @@ impl EventLoop {
             RefreshStep::Checked(loaded, Err(reason)) => (Some(loaded.position.index), reason),
         };
         tracing::warn!(
-            ?index,
+            index = index.map(|index| index.0),
             reason,
-            "cannot use a newer state from another place: the leader sends its snapshot instead"
+            "cannot use the refreshed state; falling back to a snapshot from the leader"
         );
         self.emit(NodeEvent::StateRefused { reason });
         self.finish_refresh(now);
@@ -152,8 +152,8 @@ async fn ask_leader(
     position: StatePosition,
 ) -> Result<ConfirmedMembership, String> {
     let question = StateQuestion { group: state.group(), leader, position }.encode();
-    let mut reason = "it has no known address".to_owned();
-    let mut interval = INTERVAL_MIN;
+    let mut reason = "its address is unknown".to_owned();
+    let mut backoff = Backoff::new(INTERVAL_MIN, INTERVAL_MAX);
     let asking = async {
         loop {
             for address in state.possible_addresses(leader) {
@@ -163,22 +163,21 @@ async fn ask_leader(
                         let is_valid =
                             |it: &Membership| it.cluster == position.cluster && membership_index <= position.index;
                         let confirmed = decoded.filter(is_valid).map(|membership| (membership_index, membership));
-                        return confirmed.ok_or_else(|| "its answer has an invalid membership".to_owned());
+                        return confirmed.ok_or_else(|| "the leader's response contains an invalid membership".to_owned());
                     }
                     Ok(Ok(StateAnswer::Refused(refusal))) => return Err(refusal.to_string()),
-                    Ok(Ok(StateAnswer::NotYet)) => reason = "it has not compared the state with its log yet".to_owned(),
-                    Ok(Err(_)) => reason = "it is not ready, or has a version without this question".to_owned(),
+                    Ok(Ok(StateAnswer::NotYet)) => reason = "it has not checked the state against its log yet".to_owned(),
+                    Ok(Err(_)) => reason = "it is not ready, or its version does not support this request".to_owned(),
                     Err(error @ TransportError::Closed) => return Err(error.to_string()),
                     Err(error) => reason = error.to_string(),
                 }
             }
-            sleep(interval).await;
-            interval = (interval * 2).min(INTERVAL_MAX);
+            sleep(backoff.next_wait()).await;
         }
     };
     match timeout(CONFIRM_DEADLINE, asking).await {
         Ok(answer) => answer,
-        Err(_) => Err(format!("the leader has not confirmed it in time: {reason}")),
+        Err(_) => Err(format!("timed out waiting for the leader to confirm the state: {reason}")),
     }
 }
 

@@ -123,7 +123,7 @@ impl EventLoop {
         let Some(summary) = summary else { return };
         let error = match sent {
             Sent::Queued => summary.error,
-            Sent::Full => Some("too many messages wait for the peer"),
+            Sent::Full => Some("the peer's send queue is full"),
             Sent::Unreachable => Some("the peer is unreachable"),
         };
         let observation = || Observation::MessageSent(MessageSummary { error, ..summary });

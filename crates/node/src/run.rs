@@ -248,7 +248,7 @@ impl EventLoop {
         let Config { heartbeat_interval, election_timeout_min, election_timeout_max, .. } = *timeouts;
         // The handle has checked the values.
         if let Err(error) = self.replica.set_timeouts(heartbeat_interval, election_timeout_min, election_timeout_max) {
-            tracing::warn!(%error, "kept the timeouts");
+            tracing::warn!(%error, "ignored invalid timeouts");
         }
     }
 
@@ -272,18 +272,18 @@ impl EventLoop {
             Completion::NoSpace(what) => {
                 let is_known = self.state.set_no_space(Some(what.to_string()));
                 if !is_known {
-                    tracing::warn!("{what}: writes are rejected until there is space");
+                    tracing::warn!("{what}; rejecting writes until space is available");
                 }
             }
             Completion::SnapshotNotTaken { what } | Completion::SnapshotNotStored { what } => {
                 let is_known = mem::replace(&mut self.has_abandoned_snapshot, true);
                 if !is_known {
-                    tracing::warn!("{what}: abandoned a snapshot, and will try again later");
+                    tracing::warn!("{what}; aborted a snapshot and will retry later");
                     self.emit(NodeEvent::SnapshotGivenUp { what: what.clone() });
                 }
             }
             Completion::SnapshotDamaged { what, .. } => {
-                tracing::warn!("{what}: set the damaged snapshot aside, and will take another one");
+                tracing::warn!("{what}; set the damaged snapshot aside and will take a new one");
             }
             Completion::SnapshotTaken { meta } => {
                 self.has_abandoned_snapshot = false;
@@ -362,20 +362,22 @@ impl EventLoop {
                 }
                 let leader = leader.map(|leader| leader.to_string());
                 match role {
-                    Role::Leader => tracing::info!(%term, "became the leader"),
-                    role => tracing::info!(?role, %term, leader, "the role, the term or the leader changed"),
+                    Role::Leader => tracing::info!(%term, "became leader"),
+                    Role::Follower => tracing::info!(%term, leader, "became follower"),
+                    Role::PreCandidate => tracing::info!(%term, "started a pre-vote"),
+                    Role::Candidate => tracing::info!(%term, "started an election"),
                 }
             }
             Event::Membership { index } => {
-                tracing::info!(%index, "a new membership is in force");
+                tracing::info!(%index, "applied a new membership");
                 self.sync_peers(now);
             }
             Event::MembershipCommitted { index } => {
-                tracing::info!(%index, "the membership is committed");
+                tracing::info!(%index, "committed the membership");
                 self.sync_peers(now);
             }
             Event::FormatCommitted { index, format } => {
-                tracing::info!(%index, format, "switched the cluster's format: there is no way back to versions that do not support it");
+                tracing::info!(%index, format, "upgraded the cluster format; downgrading to a version that does not support it is no longer possible");
             }
             Event::ChangeCalledOff(CalledOff { index, reason, nodes }) => {
                 let unchanged: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
@@ -385,22 +387,27 @@ impl EventLoop {
                 tracing::warn!(%peer, fault, "ignored an invalid message from a peer");
             }
             Event::Damaged { at } => {
-                tracing::warn!(%at, "the log is damaged: this node does not vote until its peers have repaired it");
+                tracing::warn!(%at, "the log is damaged; not voting until it has been repaired from peers");
             }
             Event::Irreparable { at } => {
-                tracing::error!(%at, "no other member has the damaged entry: this ends when a leader that was elected without this node writes another entry at its index; without a majority for that, only a copy of this node's disk can bring the entry back");
+                tracing::error!(%at, "no other member has the damaged entry; waiting for a leader elected without this node to overwrite it. If the other members have no quorum, only a copy of this node's disk can restore the entry");
             }
-            Event::Repaired => tracing::info!("the log is repaired"),
+            Event::Repaired => tracing::info!("repaired the log"),
             Event::StateDamaged => self.report_state_damage(now),
-            Event::StateRebuilt { index } => tracing::info!(%index, "rebuilt the damaged state: serving reads again"),
-            Event::DiskSlow => tracing::warn!("a write to the log takes longer than its limit"),
+            Event::StateRebuilt { index } => tracing::info!(%index, "rebuilt the damaged state; serving reads again"),
+            Event::DiskSlow => tracing::warn!("slow disk: a log write exceeded its timeout"),
             // The completion that caused this event was logged, with the missing space.
             Event::DiskFull => {}
             Event::SpaceFound => {
                 self.state.set_no_space(None);
-                tracing::info!("the log has space again");
+                tracing::info!("disk space is available again; accepting writes");
             }
-            event => tracing::info!(?event),
+            Event::Truncated { from, last } => tracing::info!(%from, %last, "replaced uncommitted entries with the leader's"),
+            Event::Compacted { index } => tracing::info!(%index, "compacted the log"),
+            Event::SnapshotInstalled { index } => tracing::info!(%index, "installed a snapshot"),
+            Event::TransferAborted { to } => tracing::info!(to = to.map(|to| to.to_string()), "aborted a leadership transfer"),
+            Event::DiskRecovered => tracing::info!("the slow log write completed"),
+            _ => {}
         }
         self.publish(now);
         self.emit(NodeEvent::Replica(event));
@@ -489,7 +496,7 @@ impl EventLoop {
 
     fn report_removal(&mut self, now: Time) {
         self.state.set_membership(MembershipState::Removed);
-        tracing::warn!("this node is not a member of its cluster any more: it takes no part, and can be stopped");
+        tracing::warn!("this node has been removed from the cluster and can be stopped");
         self.publish(now);
         self.emit(NodeEvent::Removed);
     }
@@ -521,7 +528,7 @@ fn parse_addresses(node: &NodeRecord) -> Vec<Address> {
     let parsed = node.addresses.iter().filter_map(|text| match text.parse() {
         Ok(address) => Some(address),
         Err(error) => {
-            tracing::warn!(peer = %node.id, %error, "ignored an address of a member");
+            tracing::warn!(peer = %node.id, %error, "ignored an invalid member address");
             None
         }
     });

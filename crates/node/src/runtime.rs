@@ -9,10 +9,10 @@ use crate::{
     inbox::{Inbox, Lifecycle},
 };
 
-/// Runtime on which nodes run: their event loops, timers and connections. Clones are cheap.
+/// The tokio runtime that runs nodes' event loops, timers and connections. Cloning is cheap.
 ///
-/// Work that blocks this runtime delays heartbeats, which can cost a leader its term.
-/// Nodes on a runtime of their own are not affected by the rest of the program.
+/// Blocking this runtime delays heartbeats and can trigger an election.
+/// A dedicated runtime isolates the nodes from the rest of the application.
 #[derive(Clone, Debug)]
 pub struct NodeRuntime {
     handle: Handle,
@@ -42,10 +42,10 @@ impl Drop for ShutDownOnDrop {
 }
 
 impl NodeRuntime {
-    /// Starts a runtime with `threads` threads. They end after all clones are dropped, and all nodes on it have stopped.
+    /// Starts a dedicated runtime with `threads` threads. They exit once every clone is dropped and all its nodes have stopped.
     ///
     /// # Errors
-    /// Returns an error if the operating system refuses a thread.
+    /// Fails if a thread cannot be spawned.
     pub fn start(threads: usize) -> Result<NodeRuntime, StartError> {
         let mut builder = Builder::new_multi_thread();
         let runtime = builder.worker_threads(threads.max(1)).thread_name("coracle-node").enable_all().build();
@@ -61,12 +61,12 @@ impl NodeRuntime {
         tokio_start.elapsed().is_zero()
     }
 
-    /// Returns the handle of the runtime.
+    /// Returns the runtime's handle.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// Runs `work` in the caller's task. Its timers, connections and spawned tasks belong to this runtime.
+    /// Runs `work` in the calling task, but registers its timers, connections and spawned tasks with this runtime.
     pub async fn enter<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         poll_fn(|context| {
@@ -93,7 +93,7 @@ impl NodeRuntime {
     }
 }
 
-/// Uses a runtime of the caller, which has to run as long as the nodes. It needs timers, and I/O for nodes on sockets.
+/// Uses an existing runtime, which must outlive its nodes. It needs time enabled, and I/O too for socket transports.
 impl From<Handle> for NodeRuntime {
     fn from(handle: Handle) -> NodeRuntime {
         NodeRuntime { handle, threads: None }

@@ -160,7 +160,7 @@ impl SharedNodeState {
             return Ok(has_changed);
         }
         if has_changed {
-            tracing::warn!(peer = %theirs.node, format, in_force, "refused a peer that does not support the cluster's format: start it with a newer version");
+            tracing::warn!(peer = %theirs.node, format, in_force, "rejected a peer that does not support the cluster format; upgrade that peer");
         }
         Err(Refusal::unsupported_format(in_force, format))
     }
@@ -203,7 +203,7 @@ impl SharedNodeState {
             tracing::error!(
                 copy,
                 suppressed,
-                "rejected a second process of this node: its data directory is a copy of this node's"
+                "rejected a second process with this node's identity: its data directory is a copy of this node's"
             );
         }
     }

@@ -62,7 +62,7 @@ pub(crate) async fn start(
         None => opening.await?,
         // Only an own name that does not resolve takes this long.
         Some(limit) => timeout(limit, opening).await.unwrap_or_else(|_| {
-            let reason = format!("it does not listen at {} yet", addresses.join(", "));
+            let reason = format!("not listening on {} yet", addresses.join(", "));
             Err(StartError::BootstrapTimeout { timeout: limit, missing: addresses, reason })
         })?,
     };
@@ -266,8 +266,8 @@ async fn supervise(event_loop: EventLoop, end: End) {
     let Finished { reason, is_clean } =
         ended.unwrap_or_else(|error| Finished { reason: StopReason::Internal(error.to_string()), is_clean: false });
     match &reason {
-        StopReason::Shutdown => tracing::info!("the node has shut down"),
-        reason => tracing::error!(%reason, "the node has failed"),
+        StopReason::Shutdown => tracing::info!("node shut down"),
+        reason => tracing::error!(%reason, "node failed"),
     }
     // A loop that has panicked leaves its requests in the inbox.
     inbox.close();
@@ -325,13 +325,13 @@ async fn recover_replica(
         let snapshots = resources.store.snapshots(group)?;
         let log = identity::format_log(&resources.store, &resources.identity);
         let start = recover(&*log, &*snapshots, &mut *machine, group, tail_bytes_max)?;
-        let start = start.ok_or_else(|| StorageError::damaged("the log", "it is empty after the bootstrap"))?;
+        let start = start.ok_or_else(|| StorageError::damaged("the log", "it is empty after bootstrap"))?;
         for what in &start.damaged_snapshots {
-            tracing::warn!("{what}: ignored this snapshot");
+            tracing::warn!("{what}; ignoring this snapshot");
         }
         if start.applied.applied < start.recovered.base.index {
             let base_index = start.recovered.base.index;
-            tracing::warn!(%base_index, "the state is older than the start of the log: the node serves no requests until it has a snapshot from the leader");
+            tracing::warn!(%base_index, "the state is older than the first log entry; not serving requests until the leader sends a snapshot");
         }
         Ok((machine, start))
     })

@@ -1,4 +1,4 @@
-//! Status of a node for operators.
+//! Node and member status.
 
 use std::sync::{Arc, Weak};
 
@@ -12,100 +12,100 @@ use serde::Serialize;
 
 use crate::{StopReason, node::Shared, shared_state::MembershipState};
 
-/// Status of a node, as last published.
+/// A point-in-time view of a node, returned by [`Node::status`](crate::Node::status).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct NodeStatus {
     /// The node's Raft group.
     pub group: GroupId,
-    /// The node's ID.
+    /// The node ID.
     pub id: NodeId,
-    /// The node's incarnation, which is new for each new store.
+    /// The node's incarnation, a random number assigned to each new store.
     pub incarnation: Incarnation,
-    /// The cluster's name.
+    /// The cluster name.
     pub cluster_name: String,
-    /// The cluster's ID, once the node belongs to one.
+    /// The cluster ID, once the node belongs to a cluster.
     pub cluster: Option<ClusterId>,
     /// Whether the node belongs to a cluster.
     pub is_founded: bool,
-    /// The node's role: `follower`, `pre-candidate`, `candidate`, `leader` or `learner`. It is `joining` until the node's log lists the node as a member, and `removed` after the node's removal.
+    /// The node's role: `follower`, `pre-candidate`, `candidate`, `leader`, `learner`, `joining` or `removed`. [`NodeStatus::role()`] returns it as an enum.
     pub role: String,
     /// The current term.
     pub term: Term,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// The leader's address for clients, if known.
+    /// The leader's client address, if known.
     pub leader_client_address: Option<String>,
-    /// Last index that was removed by log compaction.
+    /// The last index removed by log compaction.
     pub base_index: Index,
-    /// Last index of the log.
+    /// The last log index.
     pub last_index: Index,
-    /// Last index that is durable in this node's log.
+    /// The last index that is durable on this node.
     pub durable_index: Index,
-    /// Number of damaged log entries that are not repaired yet. The node neither votes nor campaigns until there are none.
+    /// Number of corrupt log entries awaiting repair. The node neither votes nor campaigns while there are any.
     pub damaged_entries: usize,
-    /// A damaged entry that no other member has. It remains until a leader that was elected without this node writes another entry at its index.
+    /// A corrupt entry that no other member has. It remains until a leader elected without this node overwrites it.
     pub lost_entry: Option<Index>,
-    /// Whether the node's state is older than the start of its log, or is being rebuilt after damage. The node serves no reads until it has caught up.
+    /// Whether the state is older than the first log entry, or is being rebuilt after corruption. The node serves no reads until it has caught up.
     pub is_state_behind: bool,
-    /// Description of the missing space while the log waits for some. The node rejects commands and does not campaign meanwhile.
+    /// Describes the space shortage if the log is blocked by a full disk. Meanwhile, the node rejects commands and does not campaign.
     pub no_space: Option<String>,
-    /// Whether a write to the log takes longer than its limit. The node does not campaign meanwhile.
+    /// Whether a log write has exceeded its timeout. Meanwhile, the node does not campaign.
     pub is_disk_slow: bool,
-    /// Last index that the node knows to be committed.
+    /// The highest index known to be committed.
     pub commit_index: Index,
-    /// Last index that the state machine has applied.
+    /// The highest index applied to the state machine.
     pub applied_index: Index,
-    /// Failures that an acknowledged write survives, by the store's current settings.
+    /// Which failures an acknowledged write survives, given the store's current settings.
     pub durability: Durability,
-    /// Reason why the durability may be weaker than stated.
+    /// Why durability may be weaker than stated.
     pub durability_doubt: Option<&'static str>,
-    /// The store's engine.
+    /// The storage engine.
     pub engine: String,
-    /// Number of messages from peers that were dropped because too many were waiting.
+    /// Peer messages dropped because the queue was full.
     pub messages_dropped: u64,
-    /// All members of the cluster, by ID.
+    /// All cluster members, ordered by ID.
     pub members: Vec<MemberStatus>,
-    /// Recent membership changes that this node aborted as the leader.
+    /// Recent membership changes that this node aborted while it was the leader.
     pub called_off: Vec<CalledOff>,
-    /// The reason why the node stopped, once it has.
+    /// Why the node stopped, if it has.
     pub stopped: Option<String>,
 }
 
-/// Status of a member, as another member sees it.
+/// A member's status, as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MemberStatus {
     /// The member's ID.
     pub id: NodeId,
     /// The member's incarnation.
     pub incarnation: Incarnation,
-    /// The member's addresses for peers.
+    /// The member's peer addresses.
     pub addresses: Vec<String>,
-    /// The member's address for clients.
+    /// The member's client address.
     pub client_address: String,
-    /// The role in the membership: `voter`, `learner`, `promotable`, `retiring` or `demoting`.
+    /// The member's role: `voter`, `learner`, `promotable`, `retiring` or `demoting`. [`MemberStatus::role()`] returns it as an enum.
     pub role: String,
-    /// Whether this is the node that reports the status.
+    /// Whether this member is the reporting node.
     pub is_self: bool,
-    /// Whether there is a connection to the member. Always true for the node itself.
+    /// Whether the member is connected. Always true for the reporting node.
     pub is_connected: bool,
-    /// Progress of the member's log. `None` unless the reporting node is the leader.
+    /// The member's replication progress. `None` unless the reporting node is the leader.
     pub progress: Option<PeerProgress>,
-    /// Number of frames sent to the member.
+    /// Frames sent to the member.
     pub frames_sent: u64,
-    /// Number of frames received from the member.
+    /// Frames received from the member.
     pub frames_received: u64,
-    /// Number of frames to the member that were dropped.
+    /// Outgoing frames that were dropped.
     pub frames_dropped: u64,
 }
 
-/// Progress of a follower's log, as the leader sees it.
+/// A follower's replication progress, as tracked by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct PeerProgress {
-    /// Last index up to which the follower's log durably equals the leader's.
+    /// The highest index known to be durably replicated on the follower.
     pub match_index: Index,
-    /// Next index to send.
+    /// The next index to send.
     pub next_index: Index,
-    /// Whether the follower has answered recently.
+    /// Whether the follower has responded recently.
     pub is_active: bool,
     /// Whether the leader is sending a snapshot to the follower.
     pub is_installing: bool,

@@ -125,7 +125,7 @@ impl InlineState {
         }
         if self.queue.is_none() {
             let queue = self.create_queue();
-            self.queue = queue.map_err(|error| tracing::warn!(%error, "no thread for the state machine")).ok();
+            self.queue = queue.map_err(|error| tracing::warn!(%error, "cannot start a state machine thread")).ok();
         }
         let Some(queue) = &self.queue else { return lock(&self.runner).run(effect) };
         self.is_offloaded = true;
@@ -145,7 +145,7 @@ impl InlineState {
         let is_idle = self.pending.load(Ordering::Acquire) == 0;
         if self.queue.is_none() && is_idle && lock(&self.runner).worker.machine().is_durable() {
             let queue = self.create_queue();
-            self.queue = queue.map_err(|error| tracing::warn!(%error, "no thread to flush the state")).ok();
+            self.queue = queue.map_err(|error| tracing::warn!(%error, "cannot start a thread to flush the state")).ok();
         }
     }
 
@@ -317,7 +317,7 @@ impl Storage {
         drop((log, snapshots, long_queries));
         let has_ended = tracker.wait(deadline).await;
         if !has_ended {
-            tracing::warn!("the storage does not respond: its unfinished work is left behind");
+            tracing::warn!("storage is unresponsive; abandoning its pending operations");
         }
         has_ended
     }

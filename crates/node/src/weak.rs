@@ -6,7 +6,7 @@ use coracle_core::Status;
 
 use crate::{Node, node::Shared};
 
-/// Handle that does not count as a clone of its [`Node`].
+/// A handle that does not keep its [`Node`] running.
 #[derive(Clone, Debug)]
 pub struct WeakNode(Weak<Shared>);
 

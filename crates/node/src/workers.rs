@@ -128,7 +128,7 @@ impl Worker<StateEffect> for StateRunner {
             return;
         }
         if let Err(error) = machine.flush() {
-            tracing::warn!(%error, "cannot flush the state at the end: the next start recovers it from the log");
+            tracing::warn!(%error, "cannot flush the state at shutdown; the next start will recover it from the log");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Access to a bootstrap in progress, for an operator.
+//! Operator control over a bootstrap in progress.
 
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -7,33 +7,33 @@ use coracle_transport::Address;
 
 use crate::shared_state::SharedNodeState;
 
-/// Shows the nodes for which this one waits before it bootstraps a cluster with them, and continues without absent ones.
+/// Lists the peers that a bootstrap is waiting for, and lets an operator continue without them.
 ///
-/// It belongs to the node whose [`StartOptions`](crate::StartOptions) contain it. Clones share their node.
+/// It controls the node whose [`StartOptions`](crate::StartOptions) contain it. Clones control the same node.
 #[derive(Clone, Debug, Default)]
 pub struct BootstrapControl(Arc<OnceLock<Weak<SharedNodeState>>>);
 
 impl BootstrapControl {
-    /// Returns the address of each node for which this one waits, and the reason. With discovery, some entries have a description instead of an address.
+    /// Returns the address of each missing peer and why it is missing. With discovery, some entries have a description instead of an address.
     pub fn missing(&self) -> Vec<(String, String)> {
         self.state().map(|state| state.bootstrap.missing()).unwrap_or_default()
     }
 
-    /// Makes the node bootstrap its cluster without absent peers. All other nodes of the list need the same call.
-    /// With discovery, the number of founders stays the same, so that other nodes have to take the places of the absent ones.
+    /// Bootstraps the cluster without the `absent` peers. Make the same call on every other listed node.
+    /// With discovery, the expected node count does not change, so other nodes must take the absent nodes' places.
     ///
-    /// Only call this when an operator demands it, and knows that the absent peers have no cluster yet.
-    /// If one of them has, and another node has lost that cluster with its data, a second history begins.
+    /// Call this only at the request of an operator who knows that the absent peers do not belong to a cluster yet.
+    /// If one does, and another node has lost its data for that cluster, the result is two clusters with diverging histories.
     ///
     /// # Errors
-    /// Leaves out no peer if one of them answers or is not in the node's list, or the node does not wait for any.
+    /// Fails without excluding any peer if one of them responds or is not listed, or if the node is not waiting for peers.
     pub fn leave_out(&self, absent: &[Address]) -> Result<(), LeaveOutError> {
         let absent: Vec<String> = absent.iter().map(Address::to_string).collect();
         let state = self.state().ok_or(LeaveOutError::NotWaiting)?;
         state.bootstrap.leave_out(&absent)?;
         tracing::warn!(
             absent = absent.join(", "),
-            "an operator demands a bootstrap without these nodes: if one of them already has a cluster, there are two"
+            "bootstrapping without these nodes at an operator's request; if one already belongs to a cluster, there will be two clusters"
         );
         Ok(())
     }

@@ -105,9 +105,9 @@ async fn search(
 fn log_progress(missing: &[Missing]) {
     if missing.is_empty() {
         tracing::info!(
-            "all founders have found each other; waiting for the one with the lowest ID to bootstrap the cluster"
+            "discovered all expected nodes; waiting for the node with the lowest ID to bootstrap the cluster"
         );
         return;
     }
-    tracing::warn!(missing = describe(missing), "no cluster yet: searching at the addresses that discovery supplies");
+    tracing::warn!(missing = describe(missing), "no cluster yet; still trying the discovered addresses");
 }

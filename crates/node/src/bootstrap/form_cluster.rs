@@ -114,13 +114,13 @@ fn record_answer(
 
 fn log_progress(own: &[String], missing: &[Missing]) {
     if missing.is_empty() {
-        tracing::info!("all peers have answered; waiting for the node with the lowest ID to bootstrap the cluster");
+        tracing::info!("all peers responded; waiting for the node with the lowest ID to bootstrap the cluster");
         return;
     }
     tracing::warn!(
         missing = describe(missing),
         own = own.join(", "),
-        "no answer from peers: the cluster is bootstrapped when all of them have answered"
+        "waiting for all peers to respond before bootstrapping the cluster"
     );
 }
 

@@ -6,7 +6,7 @@ use coracle_core::{CallOff, Incarnation, Index, MemberRole, MembershipChange, No
 use coracle_replica::{
     Inquiry, Invite, InviteAnswer, JoinRefusal, JoinRole, RequestError, conflict, is_member, proposed, unsupported,
 };
-use coracle_transport::{Address, Introduction};
+use coracle_transport::{Address, Introduction, links::Backoff};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
@@ -16,67 +16,67 @@ use super::{
 };
 use crate::{Node, shared_state::SharedNodeState};
 
-/// Shortest and longest time between two invitations of a silent member.
+/// Delay before the first invitation to an inactive member, and the upper bound of the backoff after it.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 
-/// Reasons why a node did not join.
+/// Error from [`Node::join`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// This node is not the leader. Only the leader changes the members.
+    /// This node is not the leader, so it cannot change the membership.
     #[error("this node is not the leader")]
     NotLeader {
         /// The leader, if known.
         leader: Option<NodeId>,
-        /// The leader's address for clients, if known.
+        /// The leader's client address, if known.
         client_address: Option<String>,
     },
-    /// The node cannot be reached, or is not ready to answer.
-    #[error("the node at {address} does not answer: {reason}")]
+    /// The node is unreachable or not ready.
+    #[error("no response from the node at {address}: {reason}")]
     Unreachable {
         /// The node's address.
         address: String,
         /// The reason.
         reason: String,
     },
-    /// The node or the cluster refuses.
-    #[error("the node at {address} does not join: {refusal}")]
+    /// The node or the cluster refused the join.
+    #[error("cannot add the node at {address}: {refusal}")]
     Refused {
         /// The node's address.
         address: String,
         /// The reason.
         refusal: JoinRefusal,
     },
-    /// Another membership change is in progress, or the leader is new: try again later.
+    /// Another membership change is in progress, or the leader was only just elected. Retry later.
     #[error("another membership change is in progress: try again later")]
     ChangeInProgress,
-    /// The leader rejected the membership change. The members are unchanged.
-    #[error("the membership change was rejected: {0:?}")]
+    /// The leader rejected the change, and the membership is unchanged.
+    #[error("cannot change the membership: {}", RequestError::Rejected(*.0))]
     Rejected(RejectReason),
-    /// The node may have joined or not. The list of members shows which.
+    /// The node may or may not have joined. Check the member list.
     #[error("the outcome of the membership change is unknown")]
     Unknown,
 }
 
-/// Reasons why a member does not vote, or not yet.
+/// Error from [`Node::wait_until_voter`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PromotionError {
-    /// The promotion was aborted, and the member stays a learner.
-    #[error("the node stays a learner: {reason}")]
+    /// The promotion was aborted, and the member remains a learner.
+    #[error("the node remains a learner: {reason}")]
     CalledOff {
         /// The reason.
         reason: CallOff,
     },
-    /// The member stays a learner: it joined as one, or an earlier leader aborted its promotion.
-    #[error("the node stays a learner: it joined as one, or did not catch up in time")]
+    /// The member remains a learner: it joined as one, or a previous leader aborted its promotion.
+    #[error("the node remains a learner: it joined as one, or did not catch up in time")]
     Learner,
-    /// The node is not a member any more.
-    #[error("the node is not a member any more")]
+    /// The node is no longer a member.
+    #[error("the node is no longer a member")]
     NotMember,
-    /// The member does not vote yet.
-    #[error("the node does not vote yet")]
+    /// The member was not promoted in time.
+    #[error("timed out waiting for the node to become a voter")]
     TimedOut,
     /// This node has stopped.
     #[error("this node has stopped")]
@@ -84,13 +84,13 @@ pub enum PromotionError {
 }
 
 impl Node {
-    /// Adds the node at `address` to the cluster: invites it, and proposes the membership change. Only the leader can do this.
-    /// Returns once the change is committed. The leader promotes a new voter as soon as that has caught up ([`Node::wait_until_voter`]).
+    /// Adds the node at `address` to the cluster and waits for the membership change to commit. Must be called on the leader.
+    /// A new voter starts as a learner and is promoted once it has caught up; see [`Node::wait_until_voter`].
     ///
-    /// A member that joins again gets its new addresses and, as a learner, may become a voter. A voter stays a voter.
+    /// Adding an existing member updates its addresses and can promote a learner. It never demotes a voter.
     ///
     /// # Errors
-    /// Returns an error if this node is not the leader, the other node does not answer or refuses, or the change fails.
+    /// Fails if this node is not the leader, if the other node is unreachable or refuses, or if the change fails.
     pub async fn join(&self, address: &Address, role: JoinRole) -> Result<NodeId, JoinError> {
         let status = self.leader_status()?;
         let invite = invite(&self.shared.state, &status, None);
@@ -139,10 +139,10 @@ impl Node {
         JoinError::NotLeader { leader, client_address: self.leader_client_address() }
     }
 
-    /// Waits until a committed membership lists the member as a voter, at most for `deadline`. Call it on the leader: other nodes may have an old membership.
+    /// Waits up to `deadline` for a member's promotion to voter to commit. Call it on the leader, because other nodes may have a stale membership.
     ///
     /// # Errors
-    /// Returns an error if the member stays a learner, or `deadline` has passed.
+    /// Fails if the member remains a learner or `deadline` passes.
     pub async fn wait_until_voter(&self, id: NodeId, deadline: Duration) -> Result<Index, PromotionError> {
         let mut status = self.shared.status.clone();
         let mut stopped = self.shared.stopped.clone();
@@ -219,8 +219,8 @@ impl Background {
         for address in self.state.moves.addresses(id, Introduction::parse_addresses(&node.addresses)) {
             match inquire(&*self.transport, &address, &invite).await {
                 Ok(InviteAnswer::Accepted { .. }) => return,
-                Ok(InviteAnswer::Refused(refusal)) => tracing::debug!(%address, %refusal, "a silent member refused"),
-                Err(reason) => tracing::debug!(%address, reason, "a silent member did not answer"),
+                Ok(InviteAnswer::Refused(refusal)) => tracing::debug!(%address, %refusal, "an inactive member refused the invitation"),
+                Err(reason) => tracing::debug!(%address, reason, "an inactive member did not respond to the invitation"),
             }
         }
     }
@@ -229,20 +229,19 @@ impl Background {
 /// Schedule of the invitations to a silent member.
 struct Silence {
     due: Instant,
-    interval: Duration,
+    backoff: Backoff,
 }
 
 impl Silence {
     fn new() -> Silence {
-        Silence { due: Instant::now() + SILENCE_MIN, interval: SILENCE_MIN }
+        Silence { due: Instant::now() + SILENCE_MIN, backoff: Backoff::new(2 * SILENCE_MIN, SILENCE_MAX) }
     }
 
-    /// Returns whether an invitation is due. The interval to the next one doubles.
+    /// Returns whether an invitation is due. If so, schedules the next one.
     fn is_invitation_due(&mut self) -> bool {
         let is_due = Instant::now() >= self.due;
         if is_due {
-            self.interval = (self.interval * 2).min(SILENCE_MAX);
-            self.due = Instant::now() + self.interval;
+            self.due = Instant::now() + self.backoff.next_wait();
         }
         is_due
     }

@@ -34,7 +34,7 @@ pub(super) async fn join_cluster(
                 request_until_accepted(state, transport, members, options.join_role, missing).await
             }
             _ => loop {
-                tracing::info!("standing by: waiting for the invitation of a cluster");
+                tracing::info!("standing by; waiting to be added to a cluster");
                 tokio::time::sleep(PROGRESS_INTERVAL).await;
             },
         }
@@ -114,7 +114,7 @@ impl Round {
                 Ok(Some(state.accepted(hint)))
             }
             Round::Refused(refusal) => {
-                tracing::error!(%refusal, "the cluster refused this node");
+                tracing::error!(%refusal, "the cluster rejected this node");
                 Err(refusal)
             }
             Round::Pending(undecided) => {
@@ -193,7 +193,7 @@ impl Background {
                     }
                 }
                 Round::Refused(refusal) if reported.as_ref() != Some(&refusal) => {
-                    tracing::warn!(%refusal, "the cluster refused this node");
+                    tracing::warn!(%refusal, "the cluster rejected this node");
                     reported = Some(refusal);
                 }
                 _ => {}

@@ -106,7 +106,7 @@ pub(crate) async fn bootstrap(
     }
     let peers: &[Address] = match &options.founding {
         BootstrapMode::Alone => {
-            tracing::info!("no peers are given: bootstrapping a cluster of this node alone");
+            tracing::info!("no peers configured; bootstrapping a single-node cluster");
             &[]
         }
         BootstrapMode::Peers(peers) => peers,
@@ -175,7 +175,7 @@ async fn join(
     }
     let mut missing: Vec<Missing> = match &options.founding {
         BootstrapMode::Join(members) => {
-            members.iter().map(|address| (address.to_string(), "no answer yet".to_owned())).collect()
+            members.iter().map(|address| (address.to_string(), "no response yet".to_owned())).collect()
         }
         _ => Vec::new(),
     };
@@ -209,7 +209,7 @@ type Missing = (String, String);
 fn timed_out(limit: Duration, missing: &[Missing]) -> StartError {
     let reason = match missing {
         [] => "no other node has bootstrapped a cluster or invited this one".to_owned(),
-        missing => format!("no answer from {}", describe(missing)),
+        missing => format!("no response from {}", describe(missing)),
     };
     let missing = missing.iter().map(|(address, _)| address.clone()).collect();
     StartError::BootstrapTimeout { timeout: limit, missing, reason }
@@ -232,17 +232,17 @@ fn warn_of_ignored_options(options: &GroupOptions, state: &SharedNodeState, rest
             let peers: Vec<String> = peers.iter().map(Address::to_string).collect();
             if list_differs(&peers, own.id, &first) {
                 tracing::warn!(
-                    "the list of peers differs from the list of the cluster's bootstrap: this node only looks there for members that have moved"
+                    "the peer list differs from the one the cluster was bootstrapped with; using it only to find members that have moved"
                 );
             }
         }
         (BootstrapMode::Peers(_), None) => {
             tracing::warn!(
-                "this node joined an existing cluster: it only looks at the listed peers for members that have moved"
+                "this node joined an existing cluster; using the peer list only to find members that have moved"
             );
         }
         (BootstrapMode::Join(_) | BootstrapMode::Standby, _) if restored.membership != MembershipState::Joining => {
-            tracing::warn!("ignored the options to join a cluster: this node already belongs to one");
+            tracing::warn!("ignoring the join options: this node already belongs to a cluster");
         }
         _ => {}
     }
@@ -250,11 +250,11 @@ fn warn_of_ignored_options(options: &GroupOptions, state: &SharedNodeState, rest
     if own.addresses.iter().all(|address| !recorded.addresses.contains(address)) {
         tracing::info!(
             recorded = recorded.addresses.join(", "),
-            "this node has moved: it announces its new addresses to the other members"
+            "this node has moved; announcing its new addresses to the other members"
         );
     } else if recorded.addresses != own.addresses || recorded.client_address != own.client_address {
         tracing::warn!(
-            "this node's addresses differ from its record in the cluster: peers and clients use the recorded ones until the node joins again"
+            "this node's addresses differ from its member record; peers and clients will use the recorded addresses until it joins again"
         );
     }
 }

@@ -104,7 +104,7 @@ pub(super) async fn find_original(
     let recorded = Introduction::parse_addresses(&record.addresses);
     let found = find_process(transport, &question, recorded, |answer| answer.boot_nonce != own.boot_nonce);
     let (address, _) = timeout(START_CHECK_MAX, found).await.ok()??;
-    tracing::error!(%address, "another process runs as this node: one of their data directories is a copy of the other");
+    tracing::error!(%address, "another process has this node's identity: one data directory is a copy of the other");
     Some(address.to_string())
 }
 
@@ -229,10 +229,10 @@ impl Background {
         match other {
             Some((running, _)) => tracing::error!(
                 %node, %running, copy = addresses,
-                "rejected a second process of a member: one of their data directories is a copy of the other"
+                "rejected a second process with a member's identity: one data directory is a copy of the other"
             ),
             None => {
-                tracing::info!(%node, addresses, "a member has moved: no other process runs as the member at its earlier addresses");
+                tracing::info!(%node, addresses, "a member has moved and is no longer running at its previous addresses");
                 self.inbox.push_control(Control::PeerMoved);
             }
         }
@@ -276,18 +276,17 @@ impl Background {
             match conflict(&nobody, &record).or_else(|| reach::conflict(&status.membership, &record)) {
                 Some(refusal) => {
                     if let Some(suppressed) = self.state.moved_log.permit() {
-                        tracing::warn!(%refusal, suppressed, "cannot record the new addresses of a member");
+                        tracing::warn!(%refusal, suppressed, "cannot update a member's addresses");
                     }
                 }
                 None => set.push(record),
             }
         }
-        let mut changes: Vec<String> =
-            set.iter().map(|node| format!("{} at {}", node.id, node.addresses.join(", "))).collect();
+        let moved: Vec<String> = set.iter().map(|node| format!("{} at {}", node.id, node.addresses.join(", "))).collect();
         // A record with both new addresses and new metadata would look outdated (`is_current`), so its metadata comes later.
         let mut with_metadata = self.state.metadata.take_changes(status.id, &status.membership);
         with_metadata.retain(|node| set.iter().all(|moved| moved.id != node.id));
-        changes.extend(with_metadata.iter().map(|node| format!("{} with new metadata", node.id)));
+        let updated: Vec<String> = with_metadata.iter().map(|node| node.id.to_string()).collect();
         set.extend(with_metadata);
         if set.is_empty() {
             return;
@@ -297,9 +296,16 @@ impl Background {
         let input = Input::ChangeMembership { request: RECORD_REQUEST, change };
         self.inbox.push_requests([Request { id: RECORD_REQUEST, input, waiter: Waiter::One(waiter) }]);
         match outcome.await {
-            Ok(Ok(_)) => tracing::info!(members = changes.join("; "), "recorded what has changed of members"),
+            Ok(Ok(_)) => {
+                if !moved.is_empty() {
+                    tracing::info!(members = moved.join("; "), "updated member addresses");
+                }
+                if !updated.is_empty() {
+                    tracing::info!(members = updated.join(", "), "updated member metadata");
+                }
+            }
             // The next attempt follows soon, here or on another leader.
-            Ok(Err(error)) => tracing::debug!(%error, "did not record what has changed of members"),
+            Ok(Err(error)) => tracing::debug!(%error, "cannot update member records; will retry"),
             Err(_) => {}
         }
     }

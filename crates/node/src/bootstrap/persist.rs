@@ -138,7 +138,7 @@ fn complete_side_log(
         match log.write(&[side.batch(group)]) {
             // A node with a full disk still serves reads.
             Err(error @ StorageError::Full { .. }) => {
-                tracing::warn!(%error, "cannot record the state machine and the first log entry: the next start retries");
+                tracing::warn!(%error, "cannot record the state machine and the first log entry; will retry at the next start");
             }
             written => written?,
         }
@@ -159,7 +159,7 @@ fn repair_first_entry(
     let entry = Entry { kind: EntryKind::Membership, data };
     let repaired = EntryBatch::new(Index(1), Term(1), [entry]).into();
     log.write(&[LogBatch { repaired, ..LogBatch::append(group, Vec::new()) }])?;
-    tracing::warn!("repaired the first entry of the log, which was damaged, from its copy");
+    tracing::warn!("repaired the damaged first log entry from its copy");
     Ok(true)
 }
 
@@ -183,5 +183,5 @@ fn is_listed(own: &Founder, membership: &Membership) -> bool {
 }
 
 fn no_membership() -> StorageError {
-    StorageError::damaged("the log", "it holds no membership")
+    StorageError::damaged("the log", "it contains no membership")
 }

@@ -16,8 +16,8 @@ pub(crate) fn is_valid_group(group: GroupId) -> bool {
     group.0 < SIDE_LOGS
 }
 
-/// Returns the state machine that a store has recorded as the owner of a group's data.
-/// Returns `None` if an older version wrote the data, it was restored from a backup, or the record is damaged.
+/// Returns the state machine that the store records as the owner of a group's data.
+/// Returns `None` if the data was written by an older version or restored from a backup, or if the record is corrupt.
 ///
 /// # Errors
 /// Fails if the log cannot be read.
