@@ -1,6 +1,6 @@
-//! Several nodes in each process, on one port: three processes host two Raft groups.
+//! Three processes that each host two Raft groups on a single port.
 //!
-//! Each group has its own leader, log and data. The groups of a process share its port, its connections and its disk.
+//! Each group has its own leader, log and data. Groups in the same process share its port, connections and disk.
 
 use coracle::{BuildError, prelude::*, transport::Address};
 
@@ -9,7 +9,7 @@ const ORDERS: u64 = 2;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    // Here, the system chooses the ports. A process on its own machine has an address like "/ip4/10.0.0.1/tcp/9490".
+    // Port 0 picks a free port. In production, use an address like "/ip4/10.0.0.1/tcp/9490".
     let mut processes = Vec::new();
     for _ in 0..3 {
         processes.push(Groups::builder().address("/ip4/127.0.0.1/tcp/0").storage("memory:").open().await?);
@@ -18,7 +18,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let orders = start_group(&processes, ORDERS).await?;
     assert_eq!(users[0].addresses(), orders[0].addresses());
 
-    // The same key has another value in each group.
+    // The same key has a different value in each group.
     users[0].db().put("1", "Ada").await?;
     orders[0].db().put("1", "a coracle").await?;
     assert_eq!(users[1].db().get("1").await?.as_deref(), Some(&b"Ada"[..]));
@@ -30,7 +30,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     Ok(())
 }
 
-/// Starts a group on all processes at once, as its first start waits for all of them.
+/// Starts a group on all processes at once, because bootstrapping waits for all of them.
 async fn start_group(processes: &[Groups], number: u64) -> Result<[Node; 3], BuildError> {
     let addresses: Vec<&Address> = processes.iter().flat_map(Groups::addresses).collect();
     let start = |process: &Groups| process.group(number).peers(&addresses).start();

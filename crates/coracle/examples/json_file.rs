@@ -1,4 +1,4 @@
-//! Votes in a JSON file, which people and other programs can read. Each of three nodes has its own file.
+//! External state: three nodes that each keep a vote count in their own human-readable JSON file.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Contents {
-    /// Position of the last vote. It is written together with the votes, so each vote counts once, also after a crash.
+    /// The last vote's log position. Storing it with the votes makes each vote count exactly once, even after a crash.
     position: StatePosition,
     votes: BTreeMap<String, u64>,
 }
@@ -38,7 +38,7 @@ fn read(path: &Path) -> Result<Option<Contents>, ExternalError> {
 }
 
 impl JsonFile {
-    /// Replaces the file. After a crash, it has either all of the old contents or all of the new ones.
+    /// Replaces the file atomically, so a crash leaves either the old or the new contents.
     fn write(&mut self, contents: Contents) -> Result<(), ExternalError> {
         let new = self.folder.join("votes.json.new");
         let mut file = File::create(&new)?;
@@ -52,7 +52,7 @@ impl JsonFile {
 }
 
 impl ExternalState for JsonFile {
-    /// After an error, this method is called again with the same votes. A failed attempt therefore leaves `self.contents` unchanged.
+    /// A failed call is retried with the same votes, so it must leave `self.contents` unchanged.
     async fn apply(&mut self, votes: &[(Index, Bytes)], position: &StatePosition) -> Result<Vec<Bytes>, ExternalError> {
         let mut contents = Contents { position: *position, ..self.contents.clone() };
         let mut replies = Vec::new();
@@ -100,7 +100,7 @@ async fn start(folder: &Path, number: u64) -> Result<Node, ExternalError> {
 async fn main() -> Result<(), ExternalError> {
     let folder = tempfile::tempdir()?;
     let path = folder.path();
-    // The nodes of the second round continue with the files of the first one.
+    // The second round restarts the nodes on the files from the first.
     for total in ["2", "4"] {
         let (first, second, third) = tokio::try_join!(start(path, 51), start(path, 52), start(path, 53))?;
         first.wait_for_leader(Duration::from_secs(60)).await.ok_or("there is no leader")?;

@@ -9,23 +9,22 @@ const ADDRESSES: [&str; 3] = ["/memory/41", "/memory/42", "/memory/43"];
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    // An error names the nodes that do not answer within the timeout.
+    // If the bootstrap times out, the error lists the nodes that did not respond.
     let timeout = Duration::from_secs(60);
     let builder =
         |address| Node::builder().address(address).peers(ADDRESSES).storage("memory:").bootstrap_timeout(timeout);
 
-    // An observer of the builder also sees the start. `Node::observe` creates one later.
+    // Subscribing on the builder includes startup events. Use `Node::observe` to subscribe later.
     let observed = builder(ADDRESSES[0]);
     let mut observer = observed.observe(Detail::Changes);
     let (first, second, third) =
         tokio::try_join!(observed.build(), builder(ADDRESSES[1]).build(), builder(ADDRESSES[2]).build())?;
 
-    // The channel always has the current leader, and wakes a task that waits for another one.
-    let mut leadership = first.leadership();
-    let leader = leadership.wait_for(|current| current.leader.is_some()).await?.leader;
-    println!("the leader is {leader:?}");
+    let leader = first.wait_for_leader(timeout).await.ok_or("no leader was elected")?;
+    let status = first.status();
+    println!("the leader is {leader}; this node is a {} in term {}", status.role, status.term);
 
-    // After a read barrier, a node has all acknowledged writes, and can answer without asking the others.
+    // After a read barrier, a node has applied every acknowledged write and can serve reads locally.
     first.db().put("boat", "coracle").await?;
     third.read_barrier().await?;
     let boat = third.db().get_with(ReadAt::Stale, "boat").await?.value;
@@ -36,7 +35,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     }
 
     tokio::join!(first.shutdown(), second.shutdown(), third.shutdown());
-    // The stream ends with the node.
+    // The stream ends when the node stops.
     while let Some(observation) = observer.next().await {
         match observation {
             Observation::LeaderChanged { term, leader } => println!("term {term}: the leader is {leader:?}"),

@@ -1,4 +1,4 @@
-//! Serve the metrics of a node and of the program for Prometheus.
+//! Expose node and application metrics to Prometheus.
 #![allow(clippy::print_stdout, reason = "the program prints its address")]
 
 use std::sync::{
@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    // On three machines, each process runs one node, and serves the metrics of that node.
+    // In production, each process runs one node and serves that node's metrics.
     let addresses = ["/memory/61", "/memory/62", "/memory/63"];
     let start = |address| Node::builder().address(address).peers(addresses).storage("memory:").build();
     let (node, _second, _third) = tokio::try_join!(start(addresses[0]), start(addresses[1]), start(addresses[2]))?;
@@ -25,11 +25,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     Ok(())
 }
 
-/// Returns all metrics in the text format of Prometheus.
+/// Returns all metrics in the Prometheus text format.
 async fn metrics(State((node, scrapes)): State<(Node, Arc<AtomicU64>)>) -> impl IntoResponse {
     let mut metrics = node.metrics();
-    // The program adds a metric of its own.
+    // Add an application metric.
     let count = (scrapes.fetch_add(1, Ordering::Relaxed) + 1) as f64;
-    metrics.0.push(Metric::counter("shop_scrapes_total", "Requests for the metrics.", count));
+    metrics.0.push(Metric::counter("shop_scrapes_total", "Metrics scrapes.", count));
     ([(CONTENT_TYPE, "text/plain; version=0.0.4")], metrics.to_string())
 }

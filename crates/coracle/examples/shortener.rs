@@ -1,6 +1,6 @@
-//! A URL shortener on three replicas. Each replica has a web server, and all of them have the same links and visits.
+//! A URL shortener on three replicas. Each runs a web server, and all share the same links and visit counts.
 //!
-//! A link is two keys that expire together: `link/CODE` has the URL, and `visits/CODE` the number of visits.
+//! A link is two keys that expire together: `link/CODE` holds the URL, and `visits/CODE` the visit count.
 #![allow(clippy::print_stdout, reason = "the program prints its addresses")]
 
 use std::time::Duration;
@@ -35,7 +35,7 @@ const PAGE: &str = r#"<!doctype html>
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    // On three machines, each runs one replica, with an address like "/ip4/10.0.0.1/tcp/9490" and a storage like "file:./data".
+    // In production, each machine runs one replica, with an address like "/ip4/10.0.0.1/tcp/9490" and storage like "file:./data".
     let addresses = ["/memory/41", "/memory/42", "/memory/43"];
     let start = |address| Node::builder().address(address).peers(addresses).storage("memory:").build();
     let (first, second, third) = tokio::try_join!(start(addresses[0]), start(addresses[1]), start(addresses[2]))?;
@@ -60,7 +60,7 @@ fn app(db: Level) -> Router {
     links.route("/", get(Html(PAGE))).route("/visits/live", get(visits)).with_state(db)
 }
 
-/// Creates a link that expires. Of many requests for the same code, one succeeds, whichever replicas receive them.
+/// Creates a link with a TTL. If several requests race for the same code, only one succeeds, even across replicas.
 async fn create(
     State(db): State<Level>,
     Path((code, seconds)): Path<(String, u64)>,
@@ -86,12 +86,12 @@ async fn follow(State(db): State<Level>, Path(code): Path<String>) -> Result<Res
     };
     let mut visit = db.batch();
     visit.increment(format!("visits/{code}"), 1);
-    // The link may have expired since, and its counter with it. The condition keeps this visit from creating another one.
+    // The link and its counter may have just expired. The condition stops this visit from recreating the counter.
     db.write_if([Condition::exists(link)], visit).await.map_err(failure)?;
     Ok(Redirect::temporary(&String::from_utf8_lossy(&url)).into_response())
 }
 
-/// Sends the visits of all links, then each change. The changes come from all replicas.
+/// Streams the current visit counts, followed by every change made on any replica.
 async fn visits(
     State(db): State<Level>,
 ) -> Result<Sse<impl Stream<Item = Result<sse::Event, Error>>>, (StatusCode, String)> {
@@ -100,7 +100,7 @@ async fn visits(
     };
     let snapshot = db.snapshot().await.map_err(failure)?;
     let present = snapshot.prefix("visits/").map_ok(move |(key, visits)| event(&key, &visits));
-    // The watch begins at the revision of the snapshot, so no visit is lost in between.
+    // The watch starts at the snapshot's revision, so no visit is missed.
     let watch = db.watch_after(Prefix("visits/"), snapshot.revision()).await.map_err(failure)?;
     let later = watch.map_ok(move |entry| {
         stream::iter(entry.changes).map(move |change| match change {
@@ -111,7 +111,7 @@ async fn visits(
     Ok(Sse::new(present.chain(later.try_flatten())).keep_alive(sse::KeepAlive::default()))
 }
 
-/// Returns the response for an error of the store.
+/// Converts a store error into an HTTP response.
 fn failure(error: Error) -> (StatusCode, String) {
     let is_invalid = matches!(error, Error::LimitExceeded { .. });
     (if is_invalid { StatusCode::BAD_REQUEST } else { StatusCode::SERVICE_UNAVAILABLE }, format!("{error}\n"))

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use coracle::prelude::*;
 
-/// Adds up all numbers that are proposed.
+/// Sums the proposed numbers.
 #[derive(Default)]
 struct Sum(i64);
 
 impl Machine for Sum {
-    /// Runs every committed command, in the same order on every node. The result must depend only on the state and the command.
+    /// Applies each committed command, in the same order on every node. The result must depend only on the state and the command.
     fn apply(&mut self, command: &[u8]) -> Bytes {
         match parse(command) {
             Ok(number) => {

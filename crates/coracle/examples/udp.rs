@@ -1,4 +1,4 @@
-//! A cluster whose nodes send UDP datagrams, with a transport of your own.
+//! A custom transport: a cluster whose nodes communicate over UDP.
 //!
 //! Start three processes, each with its own address first:
 //! `cargo run -p coracle --example udp 127.0.0.1:7001 127.0.0.1:7002 127.0.0.1:7003`
@@ -14,7 +14,7 @@ use tokio::net::UdpSocket;
 
 struct Udp(UdpSocket);
 
-/// Lost, repeated and reordered datagrams do no harm, so these two functions are the whole transport.
+/// Lost, duplicated and reordered datagrams are harmless, so these two functions are the whole transport.
 impl Datagrams for Udp {
     async fn send(&self, to: &str, datagram: &[u8]) -> io::Result<()> {
         self.0.send_to(datagram, to).await.map(drop)
@@ -34,7 +34,7 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let own = addresses.first().ok_or("usage: udp OWN_ADDRESS OTHER_ADDRESS…")?;
     let transport = DatagramTransport::new(Udp(UdpSocket::bind(own).await?));
 
-    // After `custom:`, an address has any form that the transport understands.
+    // After `custom:`, an address can take any form that the transport understands.
     let node = Node::builder()
         .address(format!("custom:{own}"))
         .peers(addresses.iter().map(|address| format!("custom:{address}")))

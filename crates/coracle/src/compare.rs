@@ -137,7 +137,11 @@ impl Node {
         let (revision, suspects) = self.last_comparison().map_or((0, 0), |last| (last.revision.0, last.suspects.len()));
         [
             Metric::gauge("coracle_compared_index", "Log index of the last replica comparison.", revision as f64),
-            Metric::gauge("coracle_diverged_replicas", "Members whose state differs from the other replicas.", suspects as f64),
+            Metric::gauge(
+                "coracle_diverged_replicas",
+                "Members whose state differs from the other replicas.",
+                suspects as f64,
+            ),
         ]
     }
 

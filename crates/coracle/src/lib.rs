@@ -1,9 +1,10 @@
-//! A Raft toolkit, and a replicated key-value store to embed.
+//! An embeddable, replicated key-value store, and a Raft toolkit for your own state machines.
 //!
-//! [`Node::builder`] creates a node from addresses and a storage URL. [`Node::db`] returns its replicated, linearizable, ordered key-value store.
-//! [`Groups`] runs several Raft groups in one process.
-//! [`Builder::state_machine`] replicates your own state machine instead, also with its state in a file or a database of your own ([`ExternalState`]). [`Builder::store`] and [`Builder::transport`] accept your own storage and transport.
-//! This crate only combines the layers `coracle-node`, `coracle-replica`, `coracle-core` and `coracle-level` with the adapters for storage and transport.
+//! Coracle runs inside your tokio application and keeps its data consistent across a cluster. It handles leader election, the write-ahead log, snapshots and membership changes, and stays available as long as a majority of the nodes is up.
+//!
+//! # Getting started
+//!
+//! This starts a single in-memory node:
 //!
 //! ```
 //! use coracle::Node;
@@ -18,6 +19,51 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! For a durable three-node cluster, run this on each machine with its own address. Any node accepts reads and writes.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let peers = ["/ip4/10.0.0.1/tcp/9490", "/ip4/10.0.0.2/tcp/9490", "/ip4/10.0.0.3/tcp/9490"];
+//! let node = coracle::Node::builder().address(peers[0]).peers(peers).storage("file:./data").build().await?;
+//! let visits = node.db().increment("visits", 1).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Where to go next
+//!
+//! | To | Use |
+//! |---|---|
+//! | Configure and start a node | [`Builder`] |
+//! | Read, write, scan and watch keys, with transactions, TTLs and leases | [`Node::db`] and the [`level`] module |
+//! | Check a node's state, or follow its events | [`status`](coracle_node::Node::status), [`observe`](coracle_node::Node::observe) and [`Node::metrics`] |
+//! | Add and remove members | [`Builder::join`], [`join`](coracle_node::Node::join) and [`leave`](coracle_node::Node::leave) |
+//! | Replicate your own state machine | [`Builder::state_machine`], and [`ExternalState`] to keep it in your own file or database |
+//! | Run many Raft groups in one process | [`Groups`] |
+//! | Plug in your own storage or transport | [`Builder::store`] and [`Builder::transport`] |
+//! | Recover from a backup | [`restore`] and [`StoppedNode`] |
+//!
+//! # Serving clients
+//!
+//! An embedded node listens only for its peers. To also serve gRPC, the Redis protocol, or HTTP metrics and the dashboard from it, add the `coracle-service` crate. The `coracle` CLI, `redis-cli` and remote clients can then connect to your application.
+//!
+//! # Cargo features
+//!
+//! | Feature | Default | Enables |
+//! |---|---|---|
+//! | `memory` | yes | In-memory storage (`memory:` and `?state=memory`) and networking (`/memory/…`), mainly for tests |
+//! | `file` | yes | `file-redb` and `sled`, so that data directories from version 0.1.0 are migrated automatically |
+//! | `file-redb` | yes | `file:` storage without sled: a write-ahead log in plain files, and key-value data in redb |
+//! | `sled` | yes | `sled:` storage |
+//! | `tcp` | yes | Peer connections over TCP and Unix sockets |
+//! | `redis` | no | `redis:` storage on a Redis server |
+//! | `grpc` | no | Peer connections over gRPC |
+//! | `tls` | no | TLS for peer and client connections |
+//! | `client` | no | The `client` module, a gRPC client for a remote cluster |
+//! | `metrics` | no | `Node::record_metrics`, which exports to the `metrics` crate |
+//!
+//! To leave sled out of your build, set `default-features = false` and enable `file-redb` and `tcp`. Such a build refuses to open a directory that still holds sled data, and leaves it untouched.
 
 mod builder;
 mod compare;
@@ -75,9 +121,9 @@ pub use coracle_core as core;
 pub use coracle_level as level;
 pub use coracle_node::{
     AppliedError, BootstrapControl, BootstrapMode, Configuration, Detail, FoundingRefusal, GroupOptions, JoinError,
-    JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MessageSummary, MetadataError,
-    NodeEvent, NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, PromotionError,
-    StartError, StopReason, TransferError,
+    JoinRefusal, JoinRole, LeaveOutError, MemberRequestError, MemberStatus, MessageSummary, MetadataError, NodeEvent,
+    NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, PromotionError, StartError,
+    StopReason, TransferError,
 };
 pub use coracle_node::{External, ExternalError, ExternalState, StateFailure};
 pub use coracle_node::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements};

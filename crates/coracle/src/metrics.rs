@@ -161,17 +161,9 @@ fn latencies(measured: NodeMeasurements) -> [Metric; 4] {
             "Request latency on the node, from arrival to response.",
             vec![(kind("write"), writes), (kind("read"), reads)],
         ),
-        (
-            "coracle_commit_duration_seconds",
-            "Commit latency on the leader, from append to commit.",
-            single(commits),
-        ),
+        ("coracle_commit_duration_seconds", "Commit latency on the leader, from append to commit.", single(commits)),
         ("coracle_log_sync_duration_seconds", "Log write latency, including the sync.", single(syncs)),
-        (
-            "coracle_apply_duration_seconds",
-            "Time taken to apply a batch of entries.",
-            single(applies),
-        ),
+        ("coracle_apply_duration_seconds", "Time taken to apply a batch of entries.", single(applies)),
     ]
     .map(|(name, help, samples)| Metric { name, help, samples: Samples::Histogram(samples) })
 }

@@ -235,7 +235,9 @@ mod tests {
         assert_eq!("file:./data/n1".parse(), file("./data/n1", StateEngine::Disk));
         assert_eq!("file:///data?state=sled".parse(), file("/data", StateEngine::Disk));
         assert_eq!("file:/data?state=memory".parse(), file("/data", StateEngine::Memory));
-        for url in ["memory:", "sled:./data/n1", "sled:/var/lib/c", "file:./a", "file:../a b+c%20#d", "file:/a?state=memory"] {
+        for url in
+            ["memory:", "sled:./data/n1", "sled:/var/lib/c", "file:./a", "file:../a b+c%20#d", "file:/a?state=memory"]
+        {
             let parsed: StorageUrl = url.parse().unwrap();
             assert_eq!(parsed.to_string(), url);
         }

@@ -24,7 +24,7 @@ async fn start(port: u16) -> Result<(Discovery, Node)> {
 #[tokio::main]
 async fn main() -> Result<()> {
     let (first, second, third) = tokio::try_join!(start(9490), start(9491), start(9492))?;
-    assert_eq!(first.1.members().len(), 3);
+    assert_eq!(first.1.status().members.len(), 3);
     first.1.db().put("boat", "coracle").await?;
     assert_eq!(third.1.db().get("boat").await?.as_deref(), Some(&b"coracle"[..]));
     for (discovery, node) in [first, second, third] {

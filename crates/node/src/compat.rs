@@ -1,5 +1,34 @@
-//! Names from earlier releases. They are re-exports, because a type alias cannot construct or match every type.
+//! Names from earlier releases. Types are re-exported, because an alias cannot construct or match every type.
+
+use tokio::sync::{broadcast, watch};
 
 #[doc(hidden)]
+#[deprecated(since = "0.1.2", note = "use `Node::status` or `Observation::LeaderChanged`")]
+pub use crate::observe::status::Leadership;
+#[doc(hidden)]
 #[deprecated(since = "0.1.2", note = "renamed to `BootstrapMode`")]
-pub use crate::BootstrapMode as FoundingMode;
+pub use crate::options::BootstrapMode as FoundingMode;
+use crate::{
+    handle::Node,
+    observe::{event::NodeEvent, status::MemberStatus},
+};
+
+impl Node {
+    #[doc(hidden)]
+    #[deprecated(since = "0.1.2", note = "use `Node::observe`")]
+    pub fn events(&self) -> broadcast::Receiver<NodeEvent> {
+        self.shared.events.subscribe()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.1.2", note = "use `Node::status`, `Node::wait_for_leader` or `Observation::LeaderChanged`")]
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.shared.leadership.clone()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.1.2", note = "use `node.status().members`")]
+    pub fn members(&self) -> Vec<MemberStatus> {
+        self.status().members
+    }
+}

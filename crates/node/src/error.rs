@@ -99,9 +99,7 @@ pub enum Configuration {
         log: String,
     },
     /// The log's initial membership does not include this node.
-    #[error(
-        "node {node} is not in the log's initial membership: the store's identity or log belongs to another node"
-    )]
+    #[error("node {node} is not in the log's initial membership: the store's identity or log belongs to another node")]
     NotInLog {
         /// The node ID in the identity.
         node: String,
@@ -125,9 +123,7 @@ pub enum Configuration {
         group: GroupId,
     },
     /// The group has stopped, but some of its storage operations may still be running.
-    #[error(
-        "group {group} stopped with storage operations still pending; restart the process to start it again"
-    )]
+    #[error("group {group} stopped with storage operations still pending; restart the process to start it again")]
     GroupLeftBehind {
         /// The group.
         group: GroupId,

@@ -8,10 +8,14 @@ use coracle_transport::{Address, Transport};
 use tracing::Instrument;
 
 use crate::{
-    GroupOptions, Node, NodeRuntime, ProcessOptions, Reservation, StartError, StartOptions,
+    error::StartError,
+    handle::Node,
+    host::Reservation,
     inbox::Lifecycle,
+    options::{GroupOptions, ProcessOptions, StartOptions},
     process::Process,
-    start::{self, Owner},
+    runtime::NodeRuntime,
+    start::{Owner, run_on, start_group},
 };
 
 /// Multiple Raft groups in one process, sharing one store and one transport.
@@ -84,9 +88,9 @@ impl Groups {
         machine: Box<dyn StateMachine>,
     ) -> Result<Node, StartError> {
         let span = tracing::info_span!("node", id = %self.id(), group = %options.group);
-        let starting = start::start_group(self.process.clone(), options, start, machine, Owner::Groups);
+        let starting = start_group(self.process.clone(), options, start, machine, Owner::Groups);
         match self.process.runtime() {
-            Some(runtime) => runtime.start_node(starting.instrument(span)).await,
+            Some(runtime) => run_on(&runtime, starting.instrument(span)).await,
             None => starting.instrument(span).await,
         }
     }

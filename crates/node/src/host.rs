@@ -18,15 +18,17 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use crate::{
-    Configuration,
-    applied::{AppliedQuestion, encode_answer},
-    bootstrap::JoinRequests,
+    bootstrap::join_requests::JoinRequests,
+    cluster::{
+        applied::{AppliedQuestion, encode_answer},
+        member_requests::MemberRequest,
+        metadata::{ACCEPTED, Announcement},
+        moves::Announced,
+        shared_state::SharedNodeState,
+        state_questions::StateQuestion,
+    },
+    error::Configuration,
     inbox::{Control, Inbox},
-    member_requests::MemberRequest,
-    metadata::{ACCEPTED, Announcement},
-    moves::Announced,
-    refresh::StateQuestion,
-    shared_state::SharedNodeState,
 };
 
 /// Maximum number of groups in a process: one hello has to hold all of them.
@@ -185,14 +187,8 @@ impl Drop for Reservation {
 pub(crate) struct Registration {
     host: Arc<GroupHost>,
     group: GroupId,
-    is_unfinished: bool,
-}
-
-impl Registration {
-    /// Records that some of the group's storage work may still be carried out. The group cannot start again in this process.
-    pub(crate) fn set_unfinished(&mut self) {
-        self.is_unfinished = true;
-    }
+    /// Whether some of the group's storage work may still be running. If so, the group cannot restart in this process.
+    pub(crate) is_unfinished: bool,
 }
 
 impl Drop for Registration {

@@ -3,68 +3,15 @@
 use std::{
     collections::BTreeSet,
     mem,
-    sync::Arc,
     task::{Context, Poll, Waker},
 };
 
-use coracle_core::{Body, Config, Message, NodeId, RejectReason};
-use coracle_replica::{Input, Reply, RequestError, RequestId};
+use coracle_core::{Body, Config, Index, Membership, Message, NodeId, RejectReason};
+use coracle_replica::{Completion, Input, LongQuery, RequestError, RequestId};
+use coracle_storage::{LoadedState, StorageError};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::oneshot;
 
-use crate::{
-    long_queries::QueryStep,
-    pipeline::{OutcomeQueue, PipelineWaiter},
-    refresh::RefreshStep,
-};
-
-/// Result of a request.
-pub(crate) type Outcome = Result<Reply, RequestError>;
-
-/// Receiver of a request's outcome.
-pub(crate) enum Waiter {
-    /// A future that waits for this request only.
-    One(oneshot::Sender<Outcome>),
-    Pipeline(PipelineWaiter),
-}
-
-impl Waiter {
-    /// Returns whether nothing waits for the outcome any more.
-    pub(crate) fn is_abandoned(&self) -> bool {
-        match self {
-            Waiter::One(waiter) => waiter.is_closed(),
-            Waiter::Pipeline(waiter) => waiter.is_abandoned(),
-        }
-    }
-
-    /// Delivers the outcome. Returns a pipeline that the caller has to wake, once for all outcomes that it delivers together.
-    #[must_use]
-    pub(crate) fn complete_deferred(self, outcome: Outcome) -> Option<Arc<OutcomeQueue>> {
-        match self {
-            Waiter::One(waiter) => {
-                // The future may have been dropped.
-                let _ = waiter.send(outcome);
-                None
-            }
-            Waiter::Pipeline(waiter) => waiter.complete(outcome),
-        }
-    }
-
-    /// Delivers the outcome, and wakes its receiver.
-    pub(crate) fn complete(self, outcome: Outcome) {
-        if let Some(pipeline) = self.complete_deferred(outcome) {
-            pipeline.wake();
-        }
-    }
-}
-
-/// A client's request.
-pub(crate) struct Request {
-    pub(crate) id: RequestId,
-    /// Input that names `id`, and that the replica answers by a reply.
-    pub(crate) input: Input,
-    pub(crate) waiter: Waiter,
-}
+use crate::request::Request;
 
 /// A signal that shared state has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,10 +156,6 @@ impl Inbox {
         self.push([Item::Control(control)]);
     }
 
-    pub(crate) fn push_timeouts(&self, timeouts: Config) {
-        self.push([Item::Timeouts(Box::new(timeouts))]);
-    }
-
     /// Adds an input that has no limit: the completion of storage work, or an operator's command.
     pub(crate) fn push_input(&self, input: Input) {
         self.push([Item::Input(input)]);
@@ -340,16 +283,40 @@ fn message_size(body: &Body) -> usize {
         }
 }
 
+/// Progress of a long query, as reported to the event loop.
+pub(crate) enum QueryStep {
+    Begun(LongQuery),
+    Paused(LongQuery),
+    /// The query comes along, because its state must not be rebuilt before the replica has seen a failure (C31).
+    Ended(Completion, Option<LongQuery>),
+}
+
+/// Result of a step, for the event loop.
+pub(crate) enum RefreshStep {
+    /// The state machine has looked for a newer state.
+    Loaded(Result<Option<LoadedState>, StorageError>),
+    /// The leader has confirmed the state, or refused it for a reason.
+    Checked(LoadedState, Result<ConfirmedMembership, String>),
+}
+
+/// Membership in force at a confirmed position, and the index of its entry.
+pub(crate) type ConfirmedMembership = (Index, Membership);
+
 #[cfg(test)]
 mod tests {
     use std::{
-        sync::atomic::{AtomicUsize, Ordering},
+        sync::{
+            Arc,
+            atomic::{AtomicUsize, Ordering},
+        },
         task::Wake,
     };
 
     use coracle_core::Term;
+    use tokio::sync::oneshot;
 
     use super::*;
+    use crate::request::{Outcome, Waiter};
 
     const LIMITS: InboxLimits =
         InboxLimits { messages_max: 2, message_bytes_max: 1000, requests_max: 2, request_bytes_max: 100 };

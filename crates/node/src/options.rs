@@ -9,8 +9,15 @@ use coracle_storage::MachineKind;
 use coracle_transport::Address;
 use tokio::sync::watch;
 
-use crate::{BootstrapControl, Configuration, Observers, bootstrap::is_valid_group, metadata};
+use crate::{
+    cluster::{bootstrap_control::BootstrapControl, metadata},
+    error::Configuration,
+    io::disk_reserve::DiskReserve,
+    observe::observers::Observers,
+};
 
+/// First group number that applications cannot use: the side log of group `g` is the log of group `g + SIDE_LOGS`.
+pub(crate) const SIDE_LOGS: u64 = 1 << 63;
 /// Maximum length of a state machine's name in bytes.
 const MACHINE_NAME_BYTES_MAX: usize = 128;
 
@@ -117,7 +124,7 @@ impl GroupOptions {
     /// Validates the options and returns every problem. Startup fails with the first.
     pub fn problems(&self) -> Vec<Configuration> {
         let mut problems = Vec::new();
-        if !is_valid_group(self.group) {
+        if self.group.0 >= SIDE_LOGS {
             problems.push(Configuration::GroupOutOfRange { group: self.group });
         }
         if self.founding == BootstrapMode::Join(Vec::new()) {
@@ -221,7 +228,7 @@ pub struct StartOptions {
     /// The node checks and records it. By default, such data is opened unchecked and no record is written.
     pub inferred_machine: Option<MachineKind>,
     /// The node's disk reserve. Default: none.
-    pub disk_reserve: Option<crate::DiskReserve>,
+    pub disk_reserve: Option<DiskReserve>,
 }
 
 impl StartOptions {

@@ -1,19 +1,25 @@
 //! The parts of a process that all its groups share: the store with its identity, the transport, and the threads.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use coracle_core::{GroupId, NodeId};
 use coracle_storage::{Identity, Store};
 use coracle_transport::{Address, Route, Transport};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::{
-    runtime::Handle,
-    sync::{OnceCell, watch},
-};
+use tokio::{runtime::Handle, sync::watch, time::timeout};
+use tokio_util::task::TaskTracker;
 
 use crate::{
-    Configuration, IdGenerator, NodeRuntime, ProcessOptions, StartError, clock::Clock, host::GroupHost, identity,
-    pool::TaskTracker, run::CLOSE_DEADLINE, status::StoreInfo, storage::StorageThreads,
+    clock::Clock,
+    error::{Configuration, StartError},
+    host::GroupHost,
+    io::{
+        identity::{self, IdGenerator},
+        resources::{Resources, StoreInfo, blocking},
+        storage::{CLOSE_DEADLINE, StorageThreads},
+    },
+    options::ProcessOptions,
+    runtime::NodeRuntime,
 };
 
 /// Time for threads to end after the store that they waited for was closed.
@@ -33,24 +39,6 @@ pub(crate) struct Process {
     /// `None` after the process has closed.
     open: Mutex<Option<Open>>,
     closing: watch::Sender<bool>,
-}
-
-/// The store and the threads, for the groups.
-#[derive(Clone)]
-pub(crate) struct Resources {
-    pub(crate) store: Arc<dyn Store>,
-    /// Copy of the store's identity. It is locked during writes to the store, so async tasks must not lock it.
-    pub(crate) identity: Arc<Mutex<Identity>>,
-    pub(crate) threads: Arc<StorageThreads>,
-    /// Address of another process that runs as this node, if there is one. The first group to start looks for it.
-    pub(crate) original: Arc<OnceCell<Option<String>>>,
-}
-
-impl Resources {
-    pub(crate) fn identity(&self) -> MutexGuard<'_, Identity> {
-        // After a panic, the copy lacks at most one write to the store, which the next bootstrap repeats.
-        self.identity.lock()
-    }
 }
 
 struct Open {
@@ -144,7 +132,8 @@ impl Process {
             store.close();
         }
         let deadline = if is_clean { CLOSE_DEADLINE } else { CLOSED_DEADLINE };
-        let has_ended = tracker.wait(deadline).await;
+        tracker.close();
+        let has_ended = timeout(deadline, tracker.wait()).await.is_ok();
         store.close();
         if !has_ended {
             tracing::warn!("a storage thread did not exit in time; abandoning it");
@@ -251,15 +240,4 @@ fn port_of(address: &Address) -> Option<u16> {
         Route::Tcp { port, .. } | Route::Grpc { port, .. } => Some(*port),
         _ => None,
     }
-}
-
-/// Runs work that may wait for a device on a thread for blocking calls.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
-) -> Result<T, StartError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| {
-        let source = io::Error::other(error.to_string());
-        Err(StartError::Environment { what: "cannot open the store", source })
-    })
 }

@@ -4,10 +4,7 @@ use std::{future::poll_fn, pin::pin, sync::Arc};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::{
-    Node, StartError,
-    inbox::{Inbox, Lifecycle},
-};
+use crate::error::StartError;
 
 /// The tokio runtime that runs nodes' event loops, timers and connections. Cloning is cheap.
 ///
@@ -32,15 +29,6 @@ impl Drop for Threads {
     }
 }
 
-/// Shuts a node down when it is dropped.
-struct ShutDownOnDrop(Arc<Inbox>);
-
-impl Drop for ShutDownOnDrop {
-    fn drop(&mut self) {
-        self.0.advance(Lifecycle::ShuttingDown);
-    }
-}
-
 impl NodeRuntime {
     /// Starts a dedicated runtime with `threads` threads. They exit once every clone is dropped and all its nodes have stopped.
     ///
@@ -61,6 +49,11 @@ impl NodeRuntime {
         tokio_start.elapsed().is_zero()
     }
 
+    /// Returns whether the runtime has its own threads.
+    pub(crate) fn is_dedicated(&self) -> bool {
+        self.threads.is_some()
+    }
+
     /// Returns the runtime's handle.
     pub fn handle(&self) -> &Handle {
         &self.handle
@@ -74,22 +67,6 @@ impl NodeRuntime {
             work.as_mut().poll(context)
         })
         .await
-    }
-
-    /// Starts a node on this runtime. If the runtime has threads of its own, the node also ends with the caller's runtime: a remaining handle would otherwise keep its port and its store open.
-    pub(crate) async fn start_node(
-        &self,
-        starting: impl Future<Output = Result<Node, StartError>>,
-    ) -> Result<Node, StartError> {
-        let node = self.enter(starting).await?;
-        if self.threads.is_some() {
-            let (end, mut stopped) = (ShutDownOnDrop(node.shared.inbox.clone()), node.shared.stopped.clone());
-            tokio::spawn(async move {
-                let _ = stopped.wait_for(Option::is_some).await;
-                drop(end);
-            });
-        }
-        Ok(node)
     }
 }
 

@@ -1,13 +1,12 @@
 //! Start of a group: registration, bootstrap, recovery, and then the event loop.
 
 use std::{
-    collections::BTreeSet,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
-use coracle_core::{ConfigError, GroupId, Time};
-use coracle_replica::{Founder, Replica, RequestMap, Start, recover};
+use coracle_core::ConfigError;
+use coracle_replica::{Founder, Replica, Start, recover};
 use coracle_storage::{MachineId, StateMachine, StorageError, Store};
 use coracle_transport::Transport;
 use tokio::{
@@ -18,22 +17,26 @@ use tokio::{
 use tracing::Instrument;
 
 use crate::{
-    Configuration, Detail, GroupOptions, Leadership, Node, NodeEvent, NodeOptions, NodeRuntime, Observation, Observers,
-    StartError, StartOptions, StopReason,
-    bootstrap::{Background, bootstrap},
+    bootstrap::bootstrap,
+    cluster::{background::Background, moves::texts, shared_state::SharedNodeState},
+    error::{Configuration, StartError, StopReason},
+    event_loop::{EventLoop, Finished},
+    handle::{Node, Shared},
     host::Registration,
-    identity,
     inbox::{Inbox, InboxLimits, Lifecycle},
-    known_peers::KnownPeers,
-    moves::texts,
-    node::Shared,
-    process::{Process, Resources, blocking},
-    reads::SharedReads,
-    report::Reported,
-    run::{EventLoop, Finished},
-    shared_state::SharedNodeState,
-    stopwatch::Stopwatch,
-    storage::Storage,
+    io::{
+        identity,
+        resources::{Resources, blocking},
+        storage::Storage,
+    },
+    observe::{
+        event::NodeEvent,
+        observation::Observation,
+        observers::{Detail, Observers},
+    },
+    options::{GroupOptions, NodeOptions, StartOptions},
+    process::Process,
+    runtime::NodeRuntime,
 };
 
 /// Owner of a group's process.
@@ -45,8 +48,42 @@ pub(crate) enum Owner {
     Groups,
 }
 
+impl Node {
+    /// Starts a node: assigns an identity to a new store, listens for peers, bootstraps or joins a cluster if the store is empty, recovers the log and runs the replica.
+    /// Bootstrapping waits until all peers are up. Must be called within a tokio runtime that has time enabled.
+    ///
+    /// # Errors
+    /// Fails if the options do not match the store, if the peers reject this node, or on a storage, transport or operating system error.
+    pub async fn start(
+        options: NodeOptions,
+        store: Arc<dyn Store>,
+        transport: Arc<dyn Transport>,
+        machine: Box<dyn StateMachine>,
+    ) -> Result<Node, StartError> {
+        start_single(options, StartOptions::default(), None, store, transport, machine).await
+    }
+
+    /// Like [`Node::start`], but takes additional startup options and runs on `runtime`.
+    /// If `runtime` has its own threads, the node still stops when the current runtime shuts down.
+    /// A socket transport runs on the runtime that it was created in, so create it inside [`NodeRuntime::enter`].
+    ///
+    /// # Errors
+    /// See [`Node::start`]. Also fails if the bootstrap times out.
+    pub async fn start_on(
+        runtime: &NodeRuntime,
+        options: NodeOptions,
+        start: StartOptions,
+        store: Arc<dyn Store>,
+        transport: Arc<dyn Transport>,
+        machine: Box<dyn StateMachine>,
+    ) -> Result<Node, StartError> {
+        let starting = start_single(options, start, Some(runtime.clone()), store, transport, machine);
+        run_on(runtime, starting).await
+    }
+}
+
 /// Starts a node in a process of its own. Closes the process if the start fails or is aborted.
-pub(crate) async fn start(
+async fn start_single(
     options: NodeOptions,
     start: StartOptions,
     runtime: Option<NodeRuntime>,
@@ -140,7 +177,8 @@ impl Starting {
     ) -> Result<(Replica, Storage), StartError> {
         let Starting { options, process, resources, state, inbox, .. } = self;
         let (clock, boot_nonce) = (process.clock, process.boot_nonce);
-        let seed = seed(boot_nonce, options.group);
+        // With equal seeds, one process would campaign first in all groups. The factor, 2^64 divided by the golden ratio, spreads consecutive group numbers.
+        let seed = boot_nonce.wrapping_add(options.group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         options.replica.boot_nonce = boot_nonce;
         options.replica.raft.id = process.identity.node;
         options.replica.raft.seed = seed;
@@ -159,7 +197,7 @@ impl Starting {
         if storage.log_blocks() {
             replica.start_scrub();
         }
-        state.set_external(storage.refresh.external.clone());
+        state.set_external(storage.external.clone());
         Ok((replica, storage))
     }
 
@@ -167,47 +205,11 @@ impl Starting {
     fn run(mut self, machine: Box<dyn StateMachine>, recovered: Start) -> Result<Node, StartError> {
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
-        let (clock, transport, own) = (process.clock, process.transport.clone(), process.identity.node);
-        let known_peers = KnownPeers::new(own, options.replica.raft.election_timeout_max.saturating_mul(2));
-        let status = replica.status();
-        let reported = Reported::new(&status);
-        let (last_index, applied_index) = (status.last_index, status.applied_index);
-        state.observers.publish(Detail::Changes, || Observation::Loaded { last_index, applied_index });
-        let (leadership, watched_leadership) = watch::channel(Leadership { term: status.term, leader: status.leader });
-        let (published, status) = watch::channel(Arc::new(status));
-        let (events, _) = broadcast::channel(options.events_max.max(1));
+        let transport = process.transport.clone();
+        // The other resources are dropped with this function. Only the process may hold the threads: they end when it closes.
+        let event_loop = EventLoop::new(replica, storage, resources.store, &process, &state, &inbox, &options);
+        let (status, events) = (event_loop.published.subscribe(), event_loop.events.clone());
         let (stop, stopped) = watch::channel(None);
-        let mut event_loop = EventLoop {
-            replica,
-            known_peers,
-            // The other resources are dropped with this function. Only the process may hold the threads: they end when it closes.
-            store: resources.store,
-            is_silent: false,
-            storage,
-            transport: transport.clone(),
-            state: state.clone(),
-            inbox: inbox.clone(),
-            clock,
-            published,
-            leadership,
-            events: events.clone(),
-            reported,
-            shutdown_grace: options.shutdown_grace,
-            pending: RequestMap::default(),
-            reads: SharedReads::new(options.replica.requests_max, options.replica.request_bytes_max),
-            completed_together: 0,
-            stopwatch: Stopwatch::default(),
-            to_wake: Vec::new(),
-            unreachable: BTreeSet::new(),
-            published_at: Time::ZERO,
-            is_changed: true,
-            state_checked_at: Time::ZERO,
-            failure: None,
-            has_abandoned_snapshot: false,
-            fatal: None,
-        };
-        event_loop.sync_peers(clock.now());
-        event_loop.update_peer_formats();
         inbox.advance(Lifecycle::Running);
         state.observers.publish(Detail::Changes, || Observation::Started);
         state.set_status(status.clone());
@@ -225,7 +227,7 @@ impl Starting {
             store: process.store.clone(),
             addresses: process.addresses.clone(),
             status,
-            leadership: watched_leadership,
+            leadership: event_loop.leadership.subscribe(),
             events: events.clone(),
             options,
             stopped,
@@ -237,13 +239,6 @@ impl Starting {
         tokio::spawn(supervise(event_loop, end).in_current_span());
         Ok(Node { shared: Arc::new(shared) })
     }
-}
-
-/// Returns the replica's seed. It differs between the groups: with equal seeds, one process would campaign first in all of them.
-fn seed(boot_nonce: u64, group: GroupId) -> u64 {
-    /// 2^64 divided by the golden ratio, which spreads consecutive numbers.
-    const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
-    boot_nonce.wrapping_add(group.0.wrapping_mul(SPREAD))
 }
 
 /// Parts of a node that are closed or notified after its event loop.
@@ -271,9 +266,7 @@ async fn supervise(event_loop: EventLoop, end: End) {
     }
     // A loop that has panicked leaves its requests in the inbox.
     inbox.close();
-    if !is_clean {
-        registration.set_unfinished();
-    }
+    registration.is_unfinished = !is_clean;
     match owner {
         Owner::Node => process.close(is_clean).await,
         Owner::Groups => state.remove_peers(&*process.transport),
@@ -336,4 +329,29 @@ async fn recover_replica(
         Ok((machine, start))
     })
     .await
+}
+
+/// Starts a node on `runtime`. If the runtime has threads of its own, the node also ends with the caller's runtime: a remaining handle would otherwise keep its port and its store open.
+pub(crate) async fn run_on(
+    runtime: &NodeRuntime,
+    starting: impl Future<Output = Result<Node, StartError>>,
+) -> Result<Node, StartError> {
+    let node = runtime.enter(starting).await?;
+    if runtime.is_dedicated() {
+        let (end, mut stopped) = (ShutDownOnDrop(node.shared.inbox.clone()), node.shared.stopped.clone());
+        tokio::spawn(async move {
+            let _ = stopped.wait_for(Option::is_some).await;
+            drop(end);
+        });
+    }
+    Ok(node)
+}
+
+/// Shuts a node down when it is dropped.
+struct ShutDownOnDrop(Arc<Inbox>);
+
+impl Drop for ShutDownOnDrop {
+    fn drop(&mut self) {
+        self.0.advance(Lifecycle::ShuttingDown);
+    }
 }

@@ -8,8 +8,8 @@ use coracle_replica::Founder;
 use coracle_storage::{MachineId, MachineKind};
 
 use crate::{
+    cluster::shared_state::SharedNodeState,
     inbox::{Inbox, InboxLimits, Lifecycle},
-    shared_state::SharedNodeState,
 };
 
 /// Returns an inbox of a running node, with room for a few items.

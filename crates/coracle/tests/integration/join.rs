@@ -52,7 +52,7 @@ async fn invite(nodes: &[Node], address: &str) -> Result<NodeId, JoinError> {
 
 async fn leave(nodes: &[Node], id: NodeId) {
     on_leader(nodes, "leaving", |leader| async move {
-        if leader.members().iter().all(|member| member.id != id) {
+        if leader.status().members.iter().all(|member| member.id != id) {
             return Some(());
         }
         match leader.leave(id).await {

@@ -296,11 +296,11 @@ async fn c28_node_with_a_different_state_machine_neither_joins_nor_is_invited() 
         "{invited:?}"
     );
     standby.abort();
-    assert_eq!(leader.members().len(), 1);
+    assert_eq!(leader.status().members.len(), 1);
 
     let store = open_store(&StorageUrl::Memory).unwrap();
     let unnamed = start(custom(member(&network, 6)).store(store.clone()).join(["/memory/1"])).await;
-    wait_until("the unnamed node is a member", || leader.members().len() == 2).await;
+    wait_until("the unnamed node is a member", || leader.status().members.len() == 2).await;
     unnamed.shutdown().await;
     let record = recorded_machine(&*store.log(), GROUP).unwrap();
     assert_eq!(record, Some(MachineId::new(MachineKind::Custom, None)));

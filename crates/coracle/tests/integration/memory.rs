@@ -13,8 +13,9 @@ use std::{
 
 use crate::common::{DEADLINE, build_all, get, leader, wait_until};
 use coracle::{
-    BuildError, Builder, FoundingRefusal, MemoryNetwork, Node, NodeEvent, RequestError, StartError, StopReason,
-    core::{Event, RejectReason, Role},
+    BuildError, Builder, Detail, FoundingRefusal, MemoryNetwork, Node, NodeEvent, Observation, RequestError,
+    StartError, StopReason,
+    core::{RejectReason, Role},
     level::{Answer, Call, Error, Op, Pipeline, ReadAt, ScanSpec, Txn},
     prelude::*,
     storage::Store,
@@ -184,14 +185,16 @@ async fn c14_a_leader_transfers_its_leadership_at_shutdown() {
     let first = leader(&nodes).await;
     let others: Vec<Node> = nodes.iter().enumerate().filter(|(at, _)| *at != first).map(|(_, n)| n.clone()).collect();
     others[0].db().put("before", "1").await.unwrap();
-    let mut events: Vec<_> = others.iter().map(|node| node.events()).collect();
+    let mut events: Vec<_> = others.iter().map(|node| node.observe(Detail::Changes)).collect();
     let term = nodes[first].status().term;
     nodes[first].shutdown().await;
     wait_until("another node is the leader", || others.iter().any(|node| node.status().role == "leader")).await;
     let next = others.iter().position(|node| node.status().role == "leader").unwrap();
     let mut roles = Vec::new();
-    while let Ok(event) = events[next].try_recv() {
-        if let NodeEvent::Replica(Event::Role { role, term: at, .. }) = event {
+    while roles.len() < 2
+        && let Some(event) = events[next].next().await
+    {
+        if let Observation::RoleChanged { role, term: at } = event {
             roles.push((role, at));
         }
     }
@@ -312,6 +315,7 @@ async fn the_status_lists_the_members_and_the_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_event_is_the_nodes_end() {
     let nodes = cluster(&MemoryNetwork::new(), &stores(1)).await;
+    #[expect(deprecated, reason = "released programs use this channel")]
     let mut events = nodes[0].events();
     nodes[0].shutdown().await;
     let mut last = None;
@@ -396,9 +400,9 @@ async fn a_node_shuts_down_when_its_last_handle_is_dropped() {
     let network = MemoryNetwork::new();
     let stores = stores(1);
     let nodes = cluster(&network, &stores).await;
-    let mut events = nodes[0].events();
+    let mut observer = nodes[0].observe(Detail::Changes);
     drop(nodes);
-    let stopped = async { while !matches!(events.recv().await, Ok(NodeEvent::Stopped(_)) | Err(_)) {} };
+    let stopped = async { while observer.next().await.is_some() {} };
     tokio::time::timeout(DEADLINE, stopped).await.expect("the node stops");
 }
 

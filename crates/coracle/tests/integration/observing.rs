@@ -40,14 +40,14 @@ async fn keeps_its_term() -> bool {
     let leading = leader(&nodes).await;
     let term = nodes[leading].status().term;
     wait_until("all nodes follow the leader", || {
-        nodes.iter().all(|node| node.leadership().borrow().leader == Some(nodes[leading].id()))
+        nodes.iter().all(|node| node.status().leader == Some(nodes[leading].id()))
     })
     .await;
     let count = write_for_three_seconds(nodes[leading].db());
     assert_eq!(get(&nodes[leading].db(), "count").await, Some(count.to_string()));
     nodes.iter().all(|node| {
-        let leadership = *node.leadership().borrow();
-        (leadership.term, leadership.leader) == (term, Some(nodes[leading].id()))
+        let status = node.status();
+        (status.term, status.leader) == (term, Some(nodes[leading].id()))
     })
 }
 

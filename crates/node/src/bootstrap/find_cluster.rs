@@ -8,12 +8,18 @@ use coracle_replica::{JoinRole, Search, SearchStep};
 use coracle_transport::{Address, Transport};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{
-    BootstrapState, Missing, PROGRESS_INTERVAL, describe,
-    form_cluster::{Answered, ask, first_entry},
-    join_cluster::{REQUEST_INTERVAL, request_round},
+use crate::{
+    bootstrap::{
+        Missing, PROGRESS_INTERVAL, describe,
+        form_cluster::{Answered, ask, first_entry},
+        join_cluster::{REQUEST_INTERVAL, request_round},
+    },
+    clock::Clock,
+    cluster::bootstrap_state::BootstrapState,
+    error::StartError,
+    io::identity,
+    options::DiscoveredNodes,
 };
-use crate::{DiscoveredNodes, StartError, clock::Clock, identity};
 
 /// Longest wait before the next look at the search: discovery may have supplied other addresses.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -8,8 +8,13 @@ use coracle_replica::{Answer, Founding, FoundingRefusal, Inquiry, Question, Step
 use coracle_transport::{Address, Transport};
 use tokio::task::{JoinError, JoinSet};
 
-use super::{BootstrapState, Missing, PROGRESS_INTERVAL, describe, inquire_as};
-use crate::{StartError, clock::Clock, identity};
+use crate::{
+    bootstrap::{Missing, PROGRESS_INTERVAL, describe, inquire_as},
+    clock::Clock,
+    cluster::bootstrap_state::BootstrapState,
+    error::StartError,
+    io::identity,
+};
 
 /// Longest wait before the next look at the founding: questions from peers may have changed its state.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -9,12 +9,15 @@ use coracle_replica::{
 use coracle_transport::{Address, Introduction, links::Backoff};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{
-    Background, inquire, inquire_as,
-    moved::{MovedMembers, find_copy},
-    reach,
+use crate::{
+    bootstrap::{
+        inquire, inquire_as,
+        moved::{MovedMembers, find_copy},
+        reach,
+    },
+    cluster::{background::Background, shared_state::SharedNodeState},
+    handle::Node,
 };
-use crate::{Node, shared_state::SharedNodeState};
 
 /// Delay before the first invitation to an inactive member, and the upper bound of the backoff after it.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
@@ -219,8 +222,12 @@ impl Background {
         for address in self.state.moves.addresses(id, Introduction::parse_addresses(&node.addresses)) {
             match inquire(&*self.transport, &address, &invite).await {
                 Ok(InviteAnswer::Accepted { .. }) => return,
-                Ok(InviteAnswer::Refused(refusal)) => tracing::debug!(%address, %refusal, "an inactive member refused the invitation"),
-                Err(reason) => tracing::debug!(%address, reason, "an inactive member did not respond to the invitation"),
+                Ok(InviteAnswer::Refused(refusal)) => {
+                    tracing::debug!(%address, %refusal, "an inactive member refused the invitation")
+                }
+                Err(reason) => {
+                    tracing::debug!(%address, reason, "an inactive member did not respond to the invitation")
+                }
             }
         }
     }

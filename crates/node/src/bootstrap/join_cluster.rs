@@ -7,12 +7,19 @@ use coracle_replica::{Founder, Inquiry, JoinAnswer, JoinRefusal, JoinRequest, Jo
 use coracle_transport::{Address, Transport};
 use tokio::time::{Instant, timeout_at};
 
-use super::{
-    Background, BootstrapState, Missing, PROGRESS_INTERVAL, describe, inquire_as,
-    moved::{START_CHECK_MAX, ask_all, question_for},
-    persist::Restored,
+use crate::{
+    bootstrap::{
+        Missing, PROGRESS_INTERVAL, describe, inquire_as,
+        moved::{START_CHECK_MAX, ask_all, question_for},
+        persist::Restored,
+    },
+    cluster::{
+        background::Background, bootstrap_state::BootstrapState, known_peers::MembershipHint,
+        shared_state::MembershipState,
+    },
+    inbox::Control,
+    options::{BootstrapMode, GroupOptions},
 };
-use crate::{BootstrapMode, GroupOptions, inbox::Control, known_peers::MembershipHint, shared_state::MembershipState};
 
 /// Time between two rounds of requests.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
@@ -177,12 +184,12 @@ pub(super) async fn request_round(
 
 impl Background {
     /// Repeats the request until this node is a member: the leader that accepted it may have lost its leadership.
-    pub(super) async fn keep_joining(mut self, founding: BootstrapMode, role: JoinRole) {
+    pub(super) async fn keep_joining(mut self, mode: BootstrapMode, role: JoinRole) {
         let mut reported = None;
         while self.state.membership() == MembershipState::Joining && self.wait(REQUEST_INTERVAL).await {
             let membership = self.status.borrow().membership.clone();
             let known = membership.nodes.iter().flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok());
-            let mut addresses = founding.addresses();
+            let mut addresses = mode.addresses();
             let others: Vec<Address> = known.filter(|address| !addresses.contains(address)).collect();
             addresses.extend(others);
             match request_round(&self.state.bootstrap, &*self.transport, &addresses, role).await {

@@ -12,10 +12,11 @@ use tokio::{
     time::Instant,
 };
 
-use super::reach;
 use crate::{
-    inbox::{Inbox, Outcome, Request, Waiter},
-    shared_state::SharedNodeState,
+    bootstrap::reach,
+    cluster::shared_state::SharedNodeState,
+    inbox::Inbox,
+    request::{Outcome, Request, Waiter},
 };
 
 /// Most changes that are in progress at a time.

@@ -22,49 +22,42 @@
 //!
 //! Each later start restores the state from the log (`persist`), and ignores the options for the bootstrap.
 //! A node that bootstrapped its cluster does not start if it is to join another one.
-//! `state` holds the progress, and answers other nodes meanwhile.
+//! `cluster::bootstrap_state` holds the progress, and answers other nodes meanwhile.
 //! On the members' side, `invite` has the operator's calls and the leader's messages to silent members, and `join_requests` handles the nodes that ask.
-//! `moved` has the nodes that return with their data and new addresses, and `control` the operator's access to a node that waits for listed peers.
+//! `moved` has the nodes that return with their data and new addresses.
 
-mod control;
 mod find_cluster;
 mod form_cluster;
-mod invite;
+pub(crate) mod invite;
 mod join_cluster;
-mod join_requests;
+pub(crate) mod join_requests;
 mod moved;
 mod persist;
 mod reach;
-mod side_log;
-mod state;
+pub(crate) mod side_log;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{ClusterId, GroupId, Membership, NodeId, NodeRecord, Status};
+use coracle_core::{ClusterId, GroupId, Membership, NodeId, NodeRecord};
 use coracle_replica::{Envelope, FoundingRefusal, Inquiry, Wire, list_differs};
 use coracle_storage::{MachineId, StorageError};
 use coracle_transport::{Address, Transport};
-use tokio::{sync::watch, time::timeout};
+use tokio::time::timeout;
 use tracing::Instrument;
 
-pub use self::{
-    control::BootstrapControl,
-    invite::{JoinError, PromotionError},
-    side_log::recorded_machine,
-};
-use self::{find_cluster::Found, moved::MovedMembers, persist::Restored};
-pub(crate) use self::{
-    join_requests::JoinRequests,
-    moved::{RECORD_REQUEST, is_current, same_role},
-    side_log::is_valid_group,
-    state::BootstrapState,
-};
 use crate::{
-    BootstrapMode, Configuration, DiscoveredNodes, GroupOptions, StartError,
-    inbox::Inbox,
-    process::{Resources, blocking},
-    shared_state::{MembershipState, SharedNodeState},
+    bootstrap::{find_cluster::Found, moved::MovedMembers, persist::Restored},
+    cluster::{
+        background::Background,
+        shared_state::{MembershipState, SharedNodeState},
+    },
+    error::{Configuration, StartError},
+    io::{
+        disk_reserve::DiskReserve,
+        resources::{Resources, blocking},
+    },
+    options::{BootstrapMode, DiscoveredNodes, GroupOptions},
 };
 
 /// Time between two log lines about a bootstrap that waits for other nodes.
@@ -289,31 +282,15 @@ fn decode_answer<A: Wire>(answer: &[u8]) -> Result<A, String> {
     A::decode(answer).map_err(|error| error.to_string())
 }
 
-/// Context of the tasks that run beside a node's event loop, and end with it.
-#[derive(Clone)]
-pub(crate) struct Background {
-    pub(crate) state: Arc<SharedNodeState>,
-    pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) inbox: Arc<Inbox>,
-    /// Closed when the event loop ends.
-    pub(crate) status: watch::Receiver<Arc<Status>>,
-}
-
 impl Background {
-    pub(crate) fn spawn_tasks(self, options: &GroupOptions, reserve: Option<crate::DiskReserve>) {
+    pub(crate) fn spawn_tasks(self, options: &GroupOptions, reserve: Option<DiskReserve>) {
         if let Some(reserve) = reserve {
             tokio::spawn(self.clone().measure_disk(reserve).in_current_span());
         }
-        let founding = &options.founding;
-        if let BootstrapMode::Join(_) | BootstrapMode::Discover(_) = founding {
-            tokio::spawn(self.clone().keep_joining(founding.clone(), options.join_role).in_current_span());
+        let mode = &options.founding;
+        if let BootstrapMode::Join(_) | BootstrapMode::Discover(_) = mode {
+            tokio::spawn(self.clone().keep_joining(mode.clone(), options.join_role).in_current_span());
         }
-        tokio::spawn(self.look_after_members(MovedMembers::new(founding.clone())).in_current_span());
-    }
-
-    /// Waits for `duration`. Returns false as soon as the event loop has ended.
-    pub(crate) async fn wait(&mut self, duration: Duration) -> bool {
-        let ended = async { while self.status.changed().await.is_ok() {} };
-        tokio::time::timeout(duration, ended).await.is_err()
+        tokio::spawn(self.look_after_members(MovedMembers::new(mode.clone())).in_current_span());
     }
 }

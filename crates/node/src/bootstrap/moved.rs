@@ -16,8 +16,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use coracle_core::{Index, MemberRole, Membership, MembershipChange, NodeRecord, Status};
-use coracle_replica::{Answer, Founder, Input, Inquiry, JoinRefusal, Question, RequestId, conflict};
+use coracle_core::{Index, Membership, MembershipChange, NodeRecord, Status};
+use coracle_replica::{Answer, Founder, Input, Inquiry, JoinRefusal, Question, conflict};
 use coracle_transport::{Address, Introduction, Transport};
 use tokio::{
     sync::oneshot,
@@ -26,20 +26,22 @@ use tokio::{
 };
 use tracing::Instrument;
 
-use super::{Background, inquire, reach};
 use crate::{
-    BootstrapMode,
-    inbox::{Control, Request, Waiter},
-    moves::{Announced, Claim, texts},
-    shared_state::SharedNodeState,
+    bootstrap::{inquire, reach},
+    cluster::{
+        background::Background,
+        moves::{Announced, Claim, same_role, texts},
+        shared_state::SharedNodeState,
+    },
+    inbox::Control,
+    options::BootstrapMode,
+    request::{RECORD_REQUEST, Request, Waiter},
 };
 
 /// Longest delay of a start by addresses that do not answer.
 pub(super) const START_CHECK_MAX: Duration = Duration::from_secs(2);
 /// Time between two searches for members.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
-/// ID of the request that records new addresses and metadata. There is one at a time, and the counters of the other requests never get here.
-pub(crate) const RECORD_REQUEST: RequestId = RequestId(1 << 61);
 
 /// Returns a question for processes that run as `node`, on behalf of the one that announces `addresses`. Another process recognizes a copy by them.
 pub(super) fn question_for(own: &Founder, node: &NodeRecord, addresses: Vec<String>) -> Question {
@@ -124,30 +126,10 @@ pub(super) async fn find_copy(
     Some(JoinRefusal::Copied { node: known.id, address: other.to_string() })
 }
 
-/// Returns the role to set again for a member with this role. A member that is being removed or demoted keeps its record until then.
-pub(crate) fn same_role(role: MemberRole) -> Option<MemberRole> {
-    match role {
-        MemberRole::Voter | MemberRole::Promotable => Some(MemberRole::Voter),
-        MemberRole::Learner => Some(MemberRole::Learner),
-        MemberRole::Retiring | MemberRole::Demoting => None,
-    }
-}
-
-/// Returns whether `change` still does nothing but replace the addresses or the metadata of members.
-/// A member may have been removed or demoted since its new record was made, and must not come back by it. The other part of the record may have changed, too.
-pub(crate) fn is_current(change: &MembershipChange, membership: &Membership) -> bool {
-    change.set.iter().all(|record| {
-        let Some(node) = membership.node(record.id) else { return false };
-        let is_same = node.incarnation == record.incarnation && same_role(node.role) == Some(record.role);
-        let has_moved = node.addresses != record.addresses || node.client_address != record.client_address;
-        is_same && !(has_moved && node.metadata != record.metadata)
-    })
-}
-
 /// Follows the members that have moved or have new metadata, this node among them.
 pub(super) struct MovedMembers {
     /// Has further addresses at which members may be.
-    founding: BootstrapMode,
+    mode: BootstrapMode,
     checks: JoinSet<()>,
     /// At most one search for members.
     search: JoinSet<()>,
@@ -159,9 +141,9 @@ pub(super) struct MovedMembers {
 }
 
 impl MovedMembers {
-    pub(super) fn new(founding: BootstrapMode) -> MovedMembers {
+    pub(super) fn new(mode: BootstrapMode) -> MovedMembers {
         let [checks, search, change, announcement] = [(); 4].map(|()| JoinSet::new());
-        MovedMembers { founding, checks, search, searched_at: None, change, announcement }
+        MovedMembers { mode, checks, search, searched_at: None, change, announcement }
     }
 
     /// Begins everything that is due, in tasks that end with this value.
@@ -197,7 +179,7 @@ impl MovedMembers {
             }
             None => {
                 let is_due = self.searched_at.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL);
-                let given = self.founding.addresses();
+                let given = self.mode.addresses();
                 if is_due && self.search.is_empty() && !given.is_empty() {
                     self.searched_at = Some(Instant::now());
                     let search = node.clone().search(given, status.clone());
@@ -282,7 +264,8 @@ impl Background {
                 None => set.push(record),
             }
         }
-        let moved: Vec<String> = set.iter().map(|node| format!("{} at {}", node.id, node.addresses.join(", "))).collect();
+        let moved: Vec<String> =
+            set.iter().map(|node| format!("{} at {}", node.id, node.addresses.join(", "))).collect();
         // A record with both new addresses and new metadata would look outdated (`is_current`), so its metadata comes later.
         let mut with_metadata = self.state.metadata.take_changes(status.id, &status.membership);
         with_metadata.retain(|node| set.iter().all(|moved| moved.id != node.id));
@@ -340,39 +323,5 @@ impl Background {
         let is_current = |answer: &Answer| answer.boot_nonce == current.boot_nonce;
         let (_, answer) = find_process(&self.transport, &question, current.addresses, is_current).await?;
         Some((answer.addresses, answer.client_address))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use coracle_core::NodeId;
-
-    use super::*;
-
-    #[test]
-    fn an_outdated_record_does_not_revert_a_later_change() {
-        let membership = Membership::of_voters([1, 2].map(NodeId));
-        let is_current_with = |addresses: &[&str], metadata: &'static str| {
-            let addresses = addresses.iter().map(|&address| address.to_owned()).collect();
-            let record = NodeRecord { addresses, metadata: metadata.into(), ..membership.nodes[0].clone() };
-            is_current(&MembershipChange { set: vec![record], remove: Vec::new() }, &membership)
-        };
-        assert!(is_current_with(&["/memory/7"], "") && is_current_with(&[], "rack 7"));
-        assert!(!is_current_with(&["/memory/7"], "rack 7"), "the other part was taken from an earlier membership");
-    }
-
-    #[test]
-    fn c16_new_address_does_not_bring_a_removed_member_back() {
-        let membership = Membership::of_voters([1, 2, 3].map(NodeId));
-        let record = NodeRecord { addresses: vec!["/memory/7".to_owned()], ..membership.nodes[2].clone() };
-        let change = MembershipChange { set: vec![record], remove: Vec::new() };
-        assert!(is_current(&change, &membership));
-        let mut leaving = membership.clone();
-        leaving.nodes[2].role = MemberRole::Retiring;
-        let mut demoted = membership.clone();
-        demoted.nodes[2].role = MemberRole::Learner;
-        for later in [leaving, demoted, Membership::of_voters([1, 2].map(NodeId))] {
-            assert!(!is_current(&change, &later), "{later:?}");
-        }
     }
 }

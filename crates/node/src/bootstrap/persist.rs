@@ -8,8 +8,12 @@ use coracle_core::{Base, ClusterId, Entry, EntryBatch, EntryKind, GroupId, Index
 use coracle_replica::Founder;
 use coracle_storage::{LogBatch, LogStore, MachineId, RecoveredLog, StorageError};
 
-use super::side_log::{SideLog, read_entry, replacing_batch};
-use crate::{Configuration, StartError, identity::format_log, process::Resources, shared_state::MembershipState};
+use crate::{
+    bootstrap::side_log::{SideLog, read_entry, replacing_batch},
+    cluster::shared_state::MembershipState,
+    error::{Configuration, StartError},
+    io::{identity::format_log, resources::Resources},
+};
 
 /// State of a group that an earlier start persisted.
 pub(super) struct Restored {

@@ -8,13 +8,7 @@ use coracle_core::{Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogR
 use coracle_replica::Wire;
 use coracle_storage::{LogBatch, LogStore, MachineId, StorageError};
 
-/// First group number that applications cannot use: the side log of group `g` is the log of group `g + SIDE_LOGS`.
-const SIDE_LOGS: u64 = 1 << 63;
-
-/// Returns whether an application may use the group's number.
-pub(crate) fn is_valid_group(group: GroupId) -> bool {
-    group.0 < SIDE_LOGS
-}
+use crate::options::SIDE_LOGS;
 
 /// Returns the state machine that the store records as the owner of a group's data.
 /// Returns `None` if the data was written by an older version or restored from a backup, or if the record is corrupt.

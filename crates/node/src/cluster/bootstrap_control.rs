@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use coracle_replica::LeaveOutError;
 use coracle_transport::Address;
 
-use crate::shared_state::SharedNodeState;
+use crate::cluster::shared_state::SharedNodeState;
 
 /// Lists the peers that a bootstrap is waiting for, and lets an operator continue without them.
 ///

@@ -12,7 +12,7 @@ use coracle_storage::MachineId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::known_peers::MembershipHint;
+use crate::cluster::known_peers::MembershipHint;
 
 /// See the module.
 pub(crate) struct BootstrapState {

@@ -83,7 +83,9 @@ impl KnownPeers {
         let mut changes = Vec::new();
         for (id, record) in wanted {
             let previous = self.peers.insert(id, KnownPeer { record: record.clone(), forget_at: None });
-            if previous.is_none_or(|previous| !has_same_place(&previous.record, record)) {
+            if previous.is_none_or(|old| {
+                old.record.incarnation != record.incarnation || old.record.addresses != record.addresses
+            }) {
                 changes.push(PeerChange::Set(record.clone()));
             }
         }
@@ -106,10 +108,6 @@ impl KnownPeers {
     pub(crate) fn records(&self) -> BTreeMap<NodeId, NodeRecord> {
         self.peers.iter().map(|(id, peer)| (*id, peer.record.clone())).collect()
     }
-}
-
-fn has_same_place(a: &NodeRecord, b: &NodeRecord) -> bool {
-    a.incarnation == b.incarnation && a.addresses == b.addresses
 }
 
 #[cfg(test)]

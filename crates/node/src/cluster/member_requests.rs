@@ -12,17 +12,13 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
-use coracle_transport::links::Backoff;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::{
-    runtime::Handle,
-    time::{sleep, timeout},
-};
+use tokio::runtime::Handle;
 
-use crate::{Node, shared_state::SharedNodeState};
+use crate::cluster::shared_state::SharedNodeState;
 
 /// Maximum time until a request is answered.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which an answer is kept, because the sender may not have received it.
 const ANSWER_KEPT: Duration = Duration::from_secs(10);
 /// Maximum number of requests in progress.
@@ -31,108 +27,9 @@ const REQUESTS_MAX: usize = 64;
 const ANSWERS_BYTES_MAX: usize = 16 << 20;
 /// Approximate memory that an answer needs besides its bytes.
 const ANSWER_OVERHEAD: usize = 128;
-/// Backoff bounds for polling the member for its response.
-const INTERVAL_MIN: Duration = Duration::from_millis(2);
-const INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// Error from [`Node::ask_member`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum MemberRequestError {
-    /// The member is still starting, or its application has not called [`Node::answer_members`]. The request had no effect.
-    #[error("node {member} does not accept requests from other members")]
-    Unsupported {
-        /// The member.
-        member: NodeId,
-    },
-    /// No response arrived in time. The request may still have been processed, for example just before the member restarted.
-    #[error("request to node {member} timed out: {reason}")]
-    TimedOut {
-        /// The member.
-        member: NodeId,
-        /// The last known cause.
-        reason: String,
-    },
-}
-
-impl Node {
-    /// Installs a handler for requests that other members send with [`Node::ask_member`]. Its futures run on the current runtime.
-    ///
-    /// If the handler captures a clone of this node, the node keeps running until [`Node::shutdown`].
-    pub fn answer_members<F>(&self, answer: impl Fn(Bytes) -> F + Send + Sync + 'static)
-    where
-        F: Future<Output = Bytes> + Send + 'static,
-    {
-        let handler: Handler = Arc::new(move |request: Bytes| -> Answering { Box::pin(answer(request)) });
-        self.shared.state.member_requests.lock().handler = Some((handler, Handle::current()));
-    }
-
-    /// Sends a request to the application on another member and returns its response. Waits up to `deadline`, capped at one minute.
-    /// Requests and responses must each be smaller than 1 MiB.
-    ///
-    /// A member that restarts in the meantime may process the request twice.
-    ///
-    /// # Errors
-    /// Returns [`MemberRequestError::Unsupported`] if the request definitely had no effect, and [`MemberRequestError::TimedOut`] if it may have been processed.
-    pub async fn ask_member(
-        &self,
-        member: NodeId,
-        request: impl Into<Bytes>,
-        deadline: Duration,
-    ) -> Result<Bytes, MemberRequestError> {
-        let (state, transport) = (&self.shared.state, &self.shared.transport);
-        let own = state.own();
-        let Some(cluster) = state.bootstrap.cluster() else { return Err(MemberRequestError::Unsupported { member }) };
-        let question = MemberRequest {
-            group: own.group,
-            cluster,
-            member,
-            sender: own.id,
-            incarnation: own.incarnation,
-            boot_nonce: own.boot_nonce,
-            number: self.next_request().0,
-            request: request.into(),
-        };
-        let question = question.encode();
-        let mut reason = "its address is unknown".to_owned();
-        let asking = async {
-            let (mut backoff, mut may_have_arrived) = (Backoff::new(INTERVAL_MIN, INTERVAL_MAX), false);
-            loop {
-                let addresses = state.possible_addresses(member);
-                for address in &addresses {
-                    // An error leaves the outcome unknown, so a dead address must not get the request before a live one.
-                    // An empty question has no effect, and each version responds to it.
-                    if addresses.len() > 1
-                        && !may_have_arrived
-                        && let Err(error) = transport.ask(address, Bytes::new()).await
-                    {
-                        reason = error.to_string();
-                        continue;
-                    }
-                    reason = match transport.ask(address, question.clone()).await.map(Progress::decode) {
-                        Ok(Progress::Answered(answer)) => return Ok(answer),
-                        Ok(Progress::Unsupported) if !may_have_arrived => {
-                            return Err(MemberRequestError::Unsupported { member });
-                        }
-                        Ok(Progress::Unsupported) => "it stopped accepting requests and may have restarted".to_owned(),
-                        Ok(Progress::Working) => "it is still processing the request".to_owned(),
-                        // The member may have started the work, and only its response may be lost.
-                        Err(error) => error.to_string(),
-                    };
-                    may_have_arrived = true;
-                }
-                sleep(backoff.next_wait()).await;
-            }
-        };
-        match timeout(deadline.min(ANSWER_TIMEOUT), asking).await {
-            Ok(answered) => answered,
-            Err(_) => Err(MemberRequestError::TimedOut { member, reason }),
-        }
-    }
-}
-
-type Answering = Pin<Box<dyn Future<Output = Bytes> + Send>>;
-type Handler = Arc<dyn Fn(Bytes) -> Answering + Send + Sync>;
+pub(crate) type Answering = Pin<Box<dyn Future<Output = Bytes> + Send>>;
+pub(crate) type Handler = Arc<dyn Fn(Bytes) -> Answering + Send + Sync>;
 /// Sender of a request, its boot nonce, and its number for the request.
 type RequestKey = (NodeId, u64, u64);
 
@@ -167,6 +64,10 @@ impl State {
 }
 
 impl MemberRequests {
+    pub(crate) fn set_handler(&self, handler: Handler, runtime: Handle) {
+        self.lock().handler = Some((handler, runtime));
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         // Each change is complete before anything can panic.
         self.0.lock()
@@ -208,24 +109,24 @@ impl SharedNodeState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemberRequest {
     pub(crate) group: GroupId,
-    cluster: ClusterId,
+    pub(crate) cluster: ClusterId,
     /// Member that answers.
-    member: NodeId,
-    sender: NodeId,
+    pub(crate) member: NodeId,
+    pub(crate) sender: NodeId,
     /// Incarnation of the sender.
-    incarnation: Incarnation,
+    pub(crate) incarnation: Incarnation,
     /// Number that the sender drew at its start.
-    boot_nonce: u64,
+    pub(crate) boot_nonce: u64,
     /// Number of the request since then.
-    number: u64,
-    request: Bytes,
+    pub(crate) number: u64,
+    pub(crate) request: Bytes,
 }
 
 impl MemberRequest {
     const MARK: u8 = 0xa4;
     const HEAD_LEN: usize = 57;
 
-    fn encode(self) -> Bytes {
+    pub(crate) fn encode(self) -> Bytes {
         let MemberRequest { group, cluster, member, sender, incarnation, boot_nonce, number, request } = self;
         let mut out = BytesMut::with_capacity(Self::HEAD_LEN + request.len());
         out.put_u8(Self::MARK);
@@ -254,7 +155,7 @@ impl MemberRequest {
 
 /// Response to a [`MemberRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Progress {
+pub(crate) enum Progress {
     /// The node does not answer requests. Versions without them send the same response, which is empty.
     Unsupported,
     Working,
@@ -278,7 +179,7 @@ impl Progress {
         }
     }
 
-    fn decode(mut bytes: Bytes) -> Progress {
+    pub(crate) fn decode(mut bytes: Bytes) -> Progress {
         match bytes.first() {
             Some(&Self::WORKING) => Progress::Working,
             Some(&Self::ANSWERED) => {
@@ -299,7 +200,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        metadata::Announcement,
+        cluster::metadata::Announcement,
         tests::{node_state, record},
     };
 

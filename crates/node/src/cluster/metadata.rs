@@ -3,17 +3,15 @@
 //! Each node sets its own. Only the leader changes the membership, so another node announces its metadata to the leader.
 //! It repeats the announcement until the membership has the metadata: the leader may fail before.
 
-use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use coracle_core::{ClusterId, GroupId, Incarnation, Membership, NodeId, NodeRecord, Status};
+use coracle_core::{ClusterId, GroupId, Incarnation, Membership, NodeId, NodeRecord};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::timeout;
 
 use crate::{
-    Configuration, Node,
-    bootstrap::{Background, same_role},
-    shared_state::SharedNodeState,
+    cluster::{background::Background, moves::same_role, shared_state::SharedNodeState},
+    error::Configuration,
 };
 
 /// Maximum size of a node's metadata in bytes. The records of all members have to fit into 256 KiB.
@@ -56,39 +54,6 @@ impl From<MetadataError> for Configuration {
     }
 }
 
-impl Node {
-    /// Returns this node's view of a member's metadata, which is empty until the member sets it. Returns `None` for an unknown member.
-    pub fn metadata(&self, member: NodeId) -> Option<Bytes> {
-        self.shared.status.borrow().membership.node(member).map(|node| node.metadata.clone())
-    }
-
-    /// Sets this node's metadata, such as its rack or a service address, and waits up to `deadline` for it to be committed.
-    /// The limit is 1 KiB. Any member can read it with [`Node::metadata`], and observers receive the updated member record.
-    ///
-    /// Each change is a log entry and takes up to a second, so keep frequently changing data in the replicated state instead.
-    ///
-    /// # Errors
-    /// Returns [`MetadataError::TimedOut`] if there is no leader, or if the leader runs version 0.1.0. The node keeps retrying until the next call.
-    pub async fn set_metadata(&self, metadata: impl Into<Bytes>, deadline: Duration) -> Result<(), MetadataError> {
-        let metadata = metadata.into();
-        check(&metadata)?;
-        let own = &self.shared.state.metadata;
-        own.set(metadata.clone());
-        let mut status = self.shared.status.clone();
-        // A later call replaces the metadata, and then there is nothing to wait for.
-        let is_done = |status: &Arc<Status>| {
-            let is_committed = status.membership_index <= status.commit_index;
-            let record = status.membership.node(status.id).filter(|_| is_committed);
-            record.is_some_and(|node| node.metadata == metadata) || own.get().as_ref() != Some(&metadata)
-        };
-        match timeout(deadline, status.wait_for(is_done)).await.map(|status| status.is_ok()) {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(MetadataError::Stopped),
-            Err(_) => Err(MetadataError::TimedOut { reason: own.problem() }),
-        }
-    }
-}
-
 /// Metadata that this node sets, and that other members have announced to it.
 #[derive(Default)]
 pub(crate) struct OwnMetadata(Mutex<State>);
@@ -109,11 +74,11 @@ impl OwnMetadata {
         (state.own, state.problem) = (Some(metadata), None);
     }
 
-    fn get(&self) -> Option<Bytes> {
+    pub(crate) fn get(&self) -> Option<Bytes> {
         self.lock().own.clone()
     }
 
-    fn problem(&self) -> String {
+    pub(crate) fn problem(&self) -> String {
         self.lock()
             .problem
             .clone()
@@ -235,7 +200,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        applied::AppliedQuestion,
+        cluster::applied::AppliedQuestion,
         tests::{node_state, record},
     };
 

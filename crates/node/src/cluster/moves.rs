@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_core::{NodeId, NodeRecord};
+use coracle_core::{MemberRole, Membership, MembershipChange, NodeId, NodeRecord};
 use coracle_transport::{Address, Refusal};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -170,6 +170,26 @@ pub(crate) fn shares_address(record: &NodeRecord, addresses: &[Address]) -> bool
     addresses.iter().any(|address| record.addresses.contains(&address.to_string()))
 }
 
+/// Returns the role to set again for a member with this role. A member that is being removed or demoted keeps its record until then.
+pub(crate) fn same_role(role: MemberRole) -> Option<MemberRole> {
+    match role {
+        MemberRole::Voter | MemberRole::Promotable => Some(MemberRole::Voter),
+        MemberRole::Learner => Some(MemberRole::Learner),
+        MemberRole::Retiring | MemberRole::Demoting => None,
+    }
+}
+
+/// Returns whether `change` still does nothing but replace the addresses or the metadata of members.
+/// A member may have been removed or demoted since its new record was made, and must not come back by it. The other part of the record may have changed, too.
+pub(crate) fn is_current(change: &MembershipChange, membership: &Membership) -> bool {
+    change.set.iter().all(|record| {
+        let Some(node) = membership.node(record.id) else { return false };
+        let is_same = node.incarnation == record.incarnation && same_role(node.role) == Some(record.role);
+        let has_moved = node.addresses != record.addresses || node.client_address != record.client_address;
+        is_same && !(has_moved && node.metadata != record.metadata)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -249,5 +269,32 @@ mod tests {
         assert_eq!(moves.admit(&recorded, process(3, 2)), moved(), "a return to the old one");
         moves.update(&BTreeMap::new());
         assert!(moves.begin_checks().is_empty(), "the member was removed");
+    }
+
+    #[test]
+    fn an_outdated_record_does_not_revert_a_later_change() {
+        let membership = Membership::of_voters([1, 2].map(NodeId));
+        let is_current_with = |addresses: &[&str], metadata: &'static str| {
+            let addresses = addresses.iter().map(|&address| address.to_owned()).collect();
+            let record = NodeRecord { addresses, metadata: metadata.into(), ..membership.nodes[0].clone() };
+            is_current(&MembershipChange { set: vec![record], remove: Vec::new() }, &membership)
+        };
+        assert!(is_current_with(&["/memory/7"], "") && is_current_with(&[], "rack 7"));
+        assert!(!is_current_with(&["/memory/7"], "rack 7"), "the other part was taken from an earlier membership");
+    }
+
+    #[test]
+    fn c16_new_address_does_not_bring_a_removed_member_back() {
+        let membership = Membership::of_voters([1, 2, 3].map(NodeId));
+        let record = NodeRecord { addresses: vec!["/memory/7".to_owned()], ..membership.nodes[2].clone() };
+        let change = MembershipChange { set: vec![record], remove: Vec::new() };
+        assert!(is_current(&change, &membership));
+        let mut leaving = membership.clone();
+        leaving.nodes[2].role = MemberRole::Retiring;
+        let mut demoted = membership.clone();
+        demoted.nodes[2].role = MemberRole::Learner;
+        for later in [leaving, demoted, Membership::of_voters([1, 2].map(NodeId))] {
+            assert!(!is_current(&change, &later), "{later:?}");
+        }
     }
 }

@@ -13,18 +13,22 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::{
-    Detail, Observation,
-    applied::AppliedQuestion,
-    bootstrap::BootstrapState,
-    connections::{Connections, Handshake},
-    external::ExternalLink,
-    measurements::Meter,
-    member_requests::MemberRequests,
-    message_totals::MessageTotals,
-    metadata::OwnMetadata,
-    moves::{Announced, Moves, texts},
-    observers::ObserverList,
-    refresh::StateQuestions,
+    cluster::{
+        applied::AppliedQuestion,
+        bootstrap_state::BootstrapState,
+        member_requests::MemberRequests,
+        metadata::OwnMetadata,
+        moves::{Announced, Moves, texts},
+        state_questions::StateQuestions,
+    },
+    io::external::ExternalLink,
+    observe::{
+        connections::{Connections, Handshake},
+        measurements::Meter,
+        message_totals::MessageTotals,
+        observation::Observation,
+        observers::{Detail, ObserverList},
+    },
 };
 
 /// See the module.

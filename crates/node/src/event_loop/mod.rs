@@ -1,36 +1,47 @@
 //! The event loop: the one task that owns a group's replica.
 
+mod long_queries;
+mod peers;
+mod reads;
+mod rebuild;
+mod refresh;
+mod report;
+mod stopwatch;
+mod wait;
+
 use std::{collections::BTreeSet, mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use coracle_core::{CalledOff, Config, Event, Fatal, MemberRole, NodeId, NodeRecord, RejectReason, Role, Status, Time};
+use coracle_core::{CalledOff, Config, Event, Fatal, NodeId, RejectReason, Role, Status, Time};
 use coracle_replica::{Completion, Consistency, Effect, Input, Replica, RequestError, RequestId, RequestMap};
 use coracle_storage::Store;
-use coracle_transport::{Address, Peer, Transport};
+use coracle_transport::Transport;
 use tokio::sync::{broadcast, watch};
 
 use crate::{
-    Detail, Leadership, NodeEvent, Observation, StopReason,
-    applied::is_barrier,
-    bootstrap::{RECORD_REQUEST, is_current},
     clock::Clock,
-    inbox::{Control, Inbox, Item, Lifecycle, Outcome, Request},
-    known_peers::{KnownPeers, PeerChange},
-    measurements::count,
-    pipeline::OutcomeQueue,
-    reads::SharedReads,
-    report::Reported,
-    shared_state::{MembershipState, SharedNodeState},
-    stopwatch::{PendingRequest, Stopwatch},
-    storage::Storage,
-    wait::{Alarm, Gathering},
-    workers::{ReadRange, SnapshotWork},
+    cluster::{known_peers::KnownPeers, moves::is_current, shared_state::SharedNodeState},
+    error::StopReason,
+    event_loop::{
+        reads::SharedReads,
+        refresh::Refresh,
+        report::Reported,
+        stopwatch::{PendingRequest, Stopwatch},
+        wait::{Alarm, Gathering},
+    },
+    inbox::{Control, Inbox, Item, Lifecycle},
+    io::{
+        storage::{CLOSE_DEADLINE, Storage},
+        workers::{ReadRange, SnapshotWork},
+    },
+    observe::{event::NodeEvent, measurements::count, observation::Observation, observers::Detail, status::Leadership},
+    options::GroupOptions,
+    process::Process,
+    request::{Outcome, OutcomeQueue, RECORD_REQUEST, Request, is_barrier},
 };
 
 /// Shortest time between two publications of the status. Events publish it at once.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
-/// Time for the storage to finish its work at the end.
-pub(crate) const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The end of an event loop.
 pub(crate) struct Finished {
@@ -41,46 +52,97 @@ pub(crate) struct Finished {
 
 /// See the module.
 pub(crate) struct EventLoop {
-    pub(crate) replica: Replica,
-    pub(crate) known_peers: KnownPeers,
-    pub(crate) store: Arc<dyn Store>,
+    replica: Replica,
+    known_peers: KnownPeers,
+    store: Arc<dyn Store>,
     /// Whether nothing is sent to peers, since another process may have taken over the store.
-    pub(crate) is_silent: bool,
-    pub(crate) storage: Storage,
-    pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) state: Arc<SharedNodeState>,
-    pub(crate) inbox: Arc<Inbox>,
-    pub(crate) clock: Clock,
+    is_silent: bool,
+    storage: Storage,
+    transport: Arc<dyn Transport>,
+    state: Arc<SharedNodeState>,
+    inbox: Arc<Inbox>,
+    clock: Clock,
     pub(crate) published: watch::Sender<Arc<Status>>,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) events: broadcast::Sender<NodeEvent>,
-    pub(crate) reported: Reported,
-    pub(crate) shutdown_grace: Duration,
+    reported: Reported,
+    shutdown_grace: Duration,
     /// All requests in flight, except those in `reads`.
-    pub(crate) pending: RequestMap<PendingRequest>,
-    pub(crate) reads: SharedReads,
+    pending: RequestMap<PendingRequest>,
+    reads: SharedReads,
+    refresh: Refresh,
     /// Number of requests that were completed in the latest turn that completed any.
-    pub(crate) completed_together: usize,
-    pub(crate) stopwatch: Stopwatch,
+    completed_together: usize,
+    stopwatch: Stopwatch,
     /// Pipelines to wake at the end of the turn, once for all outcomes of the turn.
-    pub(crate) to_wake: Vec<Arc<OutcomeQueue>>,
+    to_wake: Vec<Arc<OutcomeQueue>>,
     /// Peers to which the transport could not send in this turn.
-    pub(crate) unreachable: BTreeSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
     /// Time of the last publication of the status.
-    pub(crate) published_at: Time,
+    published_at: Time,
     /// Whether the status may have changed since.
-    pub(crate) is_changed: bool,
+    is_changed: bool,
     /// Time of the last poll for damage in the state.
-    pub(crate) state_checked_at: Time,
+    state_checked_at: Time,
     /// Description of the first storage failure, and whether damaged data caused it. The replica's reason to stop lacks both.
-    pub(crate) failure: Option<(String, bool)>,
+    failure: Option<(String, bool)>,
     /// Whether a snapshot was abandoned for lack of space, and none has succeeded since.
-    pub(crate) has_abandoned_snapshot: bool,
+    has_abandoned_snapshot: bool,
     /// The reason why the replica has stopped.
-    pub(crate) fatal: Option<StopReason>,
+    fatal: Option<StopReason>,
 }
 
 impl EventLoop {
+    /// Creates the loop for a recovered replica, and passes its peers to the transport.
+    pub(crate) fn new(
+        replica: Replica,
+        storage: Storage,
+        store: Arc<dyn Store>,
+        process: &Process,
+        state: &Arc<SharedNodeState>,
+        inbox: &Arc<Inbox>,
+        options: &GroupOptions,
+    ) -> EventLoop {
+        let status = replica.status();
+        let (last_index, applied_index) = (status.last_index, status.applied_index);
+        state.observers.publish(Detail::Changes, || Observation::Loaded { last_index, applied_index });
+        let known_peers = KnownPeers::new(status.id, options.replica.raft.election_timeout_max.saturating_mul(2));
+        let leadership = watch::Sender::new(Leadership { term: status.term, leader: status.leader });
+        let reported = Reported::new(&status);
+        let mut event_loop = EventLoop {
+            replica,
+            known_peers,
+            store,
+            is_silent: false,
+            storage,
+            transport: process.transport.clone(),
+            state: state.clone(),
+            inbox: inbox.clone(),
+            clock: process.clock,
+            published: watch::Sender::new(Arc::new(status)),
+            leadership,
+            events: broadcast::Sender::new(options.events_max.max(1)),
+            reported,
+            shutdown_grace: options.shutdown_grace,
+            pending: RequestMap::default(),
+            reads: SharedReads::new(options.replica.requests_max, options.replica.request_bytes_max),
+            refresh: Refresh::default(),
+            completed_together: 0,
+            stopwatch: Stopwatch::default(),
+            to_wake: Vec::new(),
+            unreachable: BTreeSet::new(),
+            published_at: Time::ZERO,
+            is_changed: true,
+            state_checked_at: Time::ZERO,
+            failure: None,
+            has_abandoned_snapshot: false,
+            fatal: None,
+        };
+        event_loop.sync_peers(process.clock.now());
+        event_loop.update_peer_formats();
+        event_loop
+    }
+
     /// Runs until the node is shut down or fails. All references to the store are dropped by then, except those of unfinished storage work.
     pub(crate) async fn run(mut self) -> Finished {
         let mut items = Vec::new();
@@ -294,7 +356,7 @@ impl EventLoop {
             Completion::SnapshotStored { whole: true, .. } => self.has_abandoned_snapshot = false,
             _ => {}
         }
-        let is_refreshed = self.storage.refresh.is_stored_by(&completion);
+        let is_refreshed = self.refresh.is_stored_by(&completion);
         self.replica.handle(now, Input::Done(completion));
         if is_refreshed {
             self.finish_refresh(now);
@@ -402,103 +464,19 @@ impl EventLoop {
                 self.state.set_no_space(None);
                 tracing::info!("disk space is available again; accepting writes");
             }
-            Event::Truncated { from, last } => tracing::info!(%from, %last, "replaced uncommitted entries with the leader's"),
+            Event::Truncated { from, last } => {
+                tracing::info!(%from, %last, "replaced uncommitted entries with the leader's")
+            }
             Event::Compacted { index } => tracing::info!(%index, "compacted the log"),
             Event::SnapshotInstalled { index } => tracing::info!(%index, "installed a snapshot"),
-            Event::TransferAborted { to } => tracing::info!(to = to.map(|to| to.to_string()), "aborted a leadership transfer"),
+            Event::TransferAborted { to } => {
+                tracing::info!(to = to.map(|to| to.to_string()), "aborted a leadership transfer")
+            }
             Event::DiskRecovered => tracing::info!("the slow log write completed"),
             _ => {}
         }
         self.publish(now);
         self.emit(NodeEvent::Replica(event));
-    }
-
-    /// Updates the known peers from the membership in force and the latest hint.
-    pub(crate) fn sync_peers(&mut self, now: Time) {
-        if let Some(hint) = self.state.bootstrap.take_hint() {
-            self.known_peers.add_hint(hint);
-        }
-        let status = self.replica.status();
-        let Status { membership, membership_index, commit_index, .. } = &status;
-        let changes = self.known_peers.update(membership, *membership_index, *commit_index, now);
-        self.state.set_format(status.format());
-        self.update_transport_peers(changes);
-        self.update_membership_state(now, &status);
-    }
-
-    fn update_transport_peers(&mut self, changes: Vec<PeerChange>) {
-        let own = self.state.own();
-        // This comes first: a peer may connect as soon as the transport has its address.
-        let mut peers = self.known_peers.records();
-        peers.insert(own.id, own.record(MemberRole::Voter));
-        self.state.set_peers(peers);
-        let group = own.group;
-        for change in changes {
-            match change {
-                PeerChange::Set(node) => self.set_transport_peer(&node),
-                PeerChange::Remove(id) => {
-                    self.transport.remove_peer(group, id);
-                    self.state.connections.remove(id);
-                    self.state.message_totals.remove(id);
-                    self.reported.forget(id);
-                }
-            }
-        }
-    }
-
-    fn set_transport_peer(&self, node: &NodeRecord) {
-        let peer = node.id;
-        let addresses = self.state.moves.addresses(peer, parse_addresses(node));
-        let group = self.state.group();
-        self.transport.set_peer(Peer { group, id: peer, incarnation: node.incarnation, addresses });
-        self.state.observers.publish(Detail::Changes, || Observation::PeerConnecting { peer });
-    }
-
-    /// Passes the new addresses of members that have moved to the transport, before the membership has them.
-    fn dial_moved_peers(&self) {
-        let records = self.known_peers.records();
-        let moved = self.state.moves.take_changed();
-        moved.iter().filter_map(|id| records.get(id)).for_each(|node| self.set_transport_peer(node));
-    }
-
-    /// Passes the cluster formats that the peers support to the replica.
-    pub(crate) fn update_peer_formats(&mut self) {
-        for (peer, format) in self.state.peer_formats() {
-            self.replica.set_peer_format(peer, format);
-        }
-    }
-
-    /// Derives from the membership, if it is committed, whether this node is a member.
-    fn update_membership_state(&mut self, now: Time, status: &Status) {
-        if status.membership_index > status.commit_index {
-            return;
-        }
-        let own = self.state.own();
-        let record = status.membership.node(own.id);
-        if record.is_some_and(|node| node.incarnation == own.incarnation) {
-            self.state.set_membership(MembershipState::Member);
-        } else if self.state.membership() == MembershipState::Member {
-            self.report_removal(now);
-        }
-    }
-
-    /// Concludes that this node was removed while it was down if there is no leader and most voters reject the node.
-    fn check_rejections(&mut self, now: Time) {
-        let status = self.replica.status();
-        let rejected_by = self.state.rejected_by();
-        let voters: Vec<NodeId> = status.membership.voters().filter(|id| *id != status.id).collect();
-        let count = voters.iter().filter(|id| rejected_by.contains(id)).count();
-        let is_rejected = status.leader.is_none() && 2 * count > voters.len();
-        if is_rejected && self.state.membership() == MembershipState::Member {
-            self.report_removal(now);
-        }
-    }
-
-    fn report_removal(&mut self, now: Time) {
-        self.state.set_membership(MembershipState::Removed);
-        tracing::warn!("this node has been removed from the cluster and can be stopped");
-        self.publish(now);
-        self.emit(NodeEvent::Removed);
     }
 
     fn publish(&mut self, now: Time) {
@@ -521,18 +499,6 @@ impl EventLoop {
         let is_clean = self.storage.close(CLOSE_DEADLINE).await;
         Finished { reason, is_clean }
     }
-}
-
-/// Returns the member's addresses that this version can parse.
-fn parse_addresses(node: &NodeRecord) -> Vec<Address> {
-    let parsed = node.addresses.iter().filter_map(|text| match text.parse() {
-        Ok(address) => Some(address),
-        Err(error) => {
-            tracing::warn!(peer = %node.id, %error, "ignored an invalid member address");
-            None
-        }
-    });
-    parsed.collect()
 }
 
 /// Combines the replica's reason to stop with the first storage failure, and with whether damaged data caused that.

@@ -12,7 +12,10 @@ use bytes::Bytes;
 use coracle_core::{Index, RejectReason, Time};
 use coracle_replica::{Completion, Consistency, Input, Reply, RequestError, RequestId, RequestMap, StateEffect};
 
-use crate::{applied::BARRIER, inbox::Outcome, run::EventLoop, stopwatch::PendingRequest};
+use crate::{
+    event_loop::{EventLoop, stopwatch::PendingRequest},
+    request::{BARRIER, Outcome},
+};
 
 /// Marks the barriers of this module. The counter of the other requests never gets this far.
 const SHARED: u64 = BARRIER | (1 << 61);
@@ -200,7 +203,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::inbox::Waiter;
+    use crate::request::Waiter;
 
     #[test]
     fn cancelled_queries_do_not_delay_the_end_of_a_node() {

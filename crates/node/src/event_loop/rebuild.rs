@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_core::Time;
 use coracle_replica::RequestError;
 
-use crate::{measurements::count, run::EventLoop};
+use crate::{event_loop::EventLoop, observe::measurements::count};
 
 /// Interval between polls for damage that the state machine found in the background.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,8 +6,16 @@ use coracle_core::{Body, Event, Message, NodeId, NodeRecord, Role, Status, Term,
 use coracle_transport::{Frame, Sent};
 
 use crate::{
-    Detail, Leadership, MessageSummary, NodeEvent, Observation, latency::Latencies, measurements::count,
-    round_trip::RoundTrips, run::EventLoop,
+    event_loop::EventLoop,
+    observe::{
+        event::NodeEvent,
+        latency::Latencies,
+        measurements::count,
+        observation::{MessageSummary, Observation},
+        observers::Detail,
+        round_trip::RoundTrips,
+        status::Leadership,
+    },
 };
 
 /// State that the next reports are compared with.

@@ -6,9 +6,9 @@ use coracle_core::{Index, Term, Time};
 use coracle_replica::{Completion, Input, StateEffect};
 
 use crate::{
-    inbox::{Outcome, Waiter},
-    measurements::{Meter, count},
-    run::EventLoop,
+    event_loop::EventLoop,
+    observe::measurements::{Meter, count},
+    request::{Outcome, Waiter},
 };
 
 /// Start times of the work in progress. Without measurements, it is empty.

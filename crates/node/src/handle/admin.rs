@@ -6,7 +6,7 @@ use coracle_core::{Event, Index, MembershipChange, NodeId};
 use coracle_replica::{Input, RequestError};
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::{MemberStatus, Node, NodeEvent, inbox::Item};
+use crate::{handle::Node, inbox::Item, observe::event::NodeEvent};
 
 /// Longest wait for the next leader. A transfer gives each voter that it asks the maximum election timeout.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(30);
@@ -48,11 +48,6 @@ impl Node {
         self.change_membership(MembershipChange { set: Vec::new(), remove: vec![id] }).await
     }
 
-    /// Returns all members of the cluster, as this node sees them.
-    pub fn members(&self) -> Vec<MemberStatus> {
-        self.status().members
-    }
-
     /// Takes a snapshot and compacts the log as far as the snapshot is durable. Returns the last index in the snapshot.
     ///
     /// # Errors
@@ -82,7 +77,7 @@ impl Node {
     /// # Errors
     /// Fails if this node is not the leader, or if no voter takes over.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        let (own, mut events) = (self.id(), self.events());
+        let (own, mut events) = (self.id(), self.shared.events.subscribe());
         let status = self.shared.status.borrow().clone();
         if status.leader != Some(own) {
             return Err(TransferError::NotLeader { leader: status.leader });

@@ -1,19 +1,23 @@
 //! The public handle to a running node.
 
+pub(crate) mod admin;
+mod inspect;
+pub(crate) mod members;
+pub(crate) mod pipeline;
+
 use std::{
     fmt,
     ops::RangeInclusive,
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
-use coracle_core::{Config, Index, NodeId, Status, Term};
+use coracle_core::{Config, NodeId, Status};
 use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId};
-use coracle_storage::{StateMachine, Store};
 use coracle_transport::{Address, Transport};
 use tokio::{
     runtime::Handle,
@@ -22,11 +26,14 @@ use tokio::{
 };
 
 use crate::{
-    Configuration, Detail, GroupOptions, Leadership, NodeEvent, NodeOptions, NodeRuntime, NodeStatus, Observer,
-    Pipeline, StartError, StartOptions, StateFailure, StopReason,
-    inbox::{Inbox, Lifecycle, Request, Waiter},
-    shared_state::SharedNodeState,
-    status::{self, StoreInfo},
+    cluster::shared_state::SharedNodeState,
+    error::{Configuration, StopReason},
+    handle::pipeline::Pipeline,
+    inbox::{Inbox, Item, Lifecycle},
+    io::resources::StoreInfo,
+    observe::{event::NodeEvent, status::Leadership},
+    options::GroupOptions,
+    request::{Request, Waiter},
 };
 
 /// A handle to a running node. Cloning is cheap, and dropping the last clone shuts the node down.
@@ -62,38 +69,6 @@ impl Drop for Shared {
 }
 
 impl Node {
-    /// Starts a node: assigns an identity to a new store, listens for peers, bootstraps or joins a cluster if the store is empty, recovers the log and runs the replica.
-    /// Bootstrapping waits until all peers are up. Must be called within a tokio runtime that has time enabled.
-    ///
-    /// # Errors
-    /// Fails if the options do not match the store, if the peers reject this node, or on a storage, transport or operating system error.
-    pub async fn start(
-        options: NodeOptions,
-        store: Arc<dyn Store>,
-        transport: Arc<dyn Transport>,
-        machine: Box<dyn StateMachine>,
-    ) -> Result<Node, StartError> {
-        crate::start::start(options, StartOptions::default(), None, store, transport, machine).await
-    }
-
-    /// Like [`Node::start`], but takes additional startup options and runs on `runtime`.
-    /// If `runtime` has its own threads, the node still stops when the current runtime shuts down.
-    /// A socket transport runs on the runtime that it was created in, so create it inside [`NodeRuntime::enter`].
-    ///
-    /// # Errors
-    /// See [`Node::start`]. Also fails if the bootstrap times out.
-    pub async fn start_on(
-        runtime: &NodeRuntime,
-        options: NodeOptions,
-        start: StartOptions,
-        store: Arc<dyn Store>,
-        transport: Arc<dyn Transport>,
-        machine: Box<dyn StateMachine>,
-    ) -> Result<Node, StartError> {
-        let starting = crate::start::start(options, start, Some(runtime.clone()), store, transport, machine);
-        runtime.start_node(starting).await
-    }
-
     /// Replicates a command and returns the state machine's reply. Any node accepts commands and forwards them to the leader.
     /// If the future is dropped or the [command timeout](crate::StartOptions::command_timeout) expires, the command may or may not take effect.
     ///
@@ -160,13 +135,18 @@ impl Node {
         let raft = self.shared.options.replica.raft.clone();
         let timeouts = Config { heartbeat_interval, election_timeout_min, election_timeout_max, ..raft };
         timeouts.validate()?;
-        self.shared.inbox.push_timeouts(timeouts);
+        self.shared.inbox.push([Item::Timeouts(Box::new(timeouts))]);
         Ok(())
     }
 
     /// Returns the runtime that the node's event loop runs on.
     pub fn runtime(&self) -> &Handle {
         &self.shared.runtime
+    }
+
+    /// Returns a handle that does not keep the node running.
+    pub fn downgrade(&self) -> WeakNode {
+        WeakNode(Arc::downgrade(&self.shared))
     }
 
     /// Returns the node ID.
@@ -179,56 +159,9 @@ impl Node {
         &self.shared.addresses
     }
 
-    /// Returns the node's current status: its role, leader, log positions and members. This reads the last published status, so it never interrupts the node.
-    pub fn status(&self) -> NodeStatus {
-        status::node_status(&self.shared)
-    }
-
-    /// Returns the term and index of the last log entry, as last published.
-    ///
-    /// After quorum loss, the node with the highest pair holds every committed entry that the other survivors hold.
-    pub fn log_end(&self) -> (Term, Index) {
-        self.shared.state.log_end()
-    }
-
-    /// Returns the applied index. Much cheaper than [`Node::status`].
-    pub fn applied_index(&self) -> Index {
-        self.shared.status.borrow().applied_index
-    }
-
-    /// Returns the cluster format in effect at the end of the log. It is 1 until the cluster upgrades.
-    pub fn format(&self) -> u32 {
-        self.shared.status.borrow().format()
-    }
-
-    /// Returns the leader's client address, if known.
-    pub fn leader_client_address(&self) -> Option<String> {
-        status::leader_client_address(&self.shared.status.borrow())
-    }
-
-    /// Describes the space shortage if the log is blocked by a full disk. The node rejects commands until space is available.
-    pub fn no_space(&self) -> Option<String> {
-        self.shared.state.no_space()
-    }
-
-    /// Returns the failed [external state](crate::ExternalState) call that is being retried, if any. No further entries are applied until it succeeds.
-    pub fn state_failure(&self) -> Option<StateFailure> {
-        self.shared.state.external()?.failure()
-    }
-
     /// Returns whether the node accepts requests.
     pub fn is_running(&self) -> bool {
         self.shared.inbox.is_running()
-    }
-
-    /// Subscribes to the node's events from now on. A receiver that is too slow misses the oldest events, and gets their number.
-    pub fn events(&self) -> broadcast::Receiver<NodeEvent> {
-        self.shared.events.subscribe()
-    }
-
-    /// Subscribes to the node's events. Up to [`events_max`](crate::NodeOptions::events_max) observations are buffered; a slower observer loses the oldest and is told how many it missed.
-    pub fn observe(&self, detail: Detail) -> Observer {
-        self.shared.state.observers.clone().observe(detail, self.shared.options.events_max)
     }
 
     /// Waits up to `deadline` for a leader to be known, and returns its ID.
@@ -275,5 +208,16 @@ impl Drop for CancelOnDrop<'_> {
         if let Some(id) = self.id {
             self.inbox.cancel([id]);
         }
+    }
+}
+
+/// A handle that does not keep its [`Node`] running.
+#[derive(Clone, Debug)]
+pub struct WeakNode(Weak<Shared>);
+
+impl WeakNode {
+    /// Returns the node, unless all its clones have been dropped.
+    pub fn upgrade(&self) -> Option<Node> {
+        self.0.upgrade().map(|shared| Node { shared })
     }
 }

@@ -1,22 +1,16 @@
 //! Batched submission and completion of requests.
 
 use std::{
-    mem,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, Waker},
+    sync::{Arc, atomic::Ordering},
+    task::{Context, Poll},
 };
 
 use bytes::Bytes;
-use coracle_core::RejectReason;
-use coracle_replica::{Consistency, Input, RequestError, RequestId};
-use parking_lot::{Mutex, MutexGuard};
+use coracle_replica::{Consistency, Input, RequestId};
 
 use crate::{
-    Node,
-    inbox::{Outcome, Request, Waiter},
+    handle::Node,
+    request::{Outcome, OutcomeQueue, PipelineWaiter, Request, Waiter},
 };
 
 /// Keeps many requests in flight, each tagged with a context of type `T`. Created by [`Node::pipeline`].
@@ -36,8 +30,7 @@ pub struct Pipeline<T> {
 impl<T> Pipeline<T> {
     pub(crate) fn new(node: Node, answers_bytes_max: usize) -> Pipeline<T> {
         let slots = Slots { entries: Vec::new(), free: Vec::new() };
-        let (state, is_abandoned) = (Mutex::default(), AtomicBool::new(false));
-        let outcomes = Arc::new(OutcomeQueue { answers_bytes_max, state, is_abandoned });
+        let outcomes = Arc::new(OutcomeQueue::new(answers_bytes_max));
         Pipeline { node, outcomes, queued: Vec::new(), slots, completed: Vec::new() }
     }
 
@@ -122,96 +115,5 @@ impl<T> Slots<T> {
         let (_, context) = self.entries.get_mut(slot)?.take()?;
         self.free.push(slot);
         Some(context)
-    }
-}
-
-/// Outcomes that a pipeline has not polled yet.
-pub(crate) struct OutcomeQueue {
-    answers_bytes_max: usize,
-    state: Mutex<QueueState>,
-    /// Whether the pipeline was dropped.
-    is_abandoned: AtomicBool,
-}
-
-#[derive(Default)]
-struct QueueState {
-    /// Outcomes with the slots of their requests.
-    outcomes: Vec<(usize, Outcome)>,
-    /// Bytes of all replies in `outcomes`.
-    bytes: usize,
-    waker: Option<Waker>,
-}
-
-impl OutcomeQueue {
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        // Nothing that holds the lock can panic.
-        self.state.lock()
-    }
-
-    /// Moves all outcomes into `taken`, which must be empty. Returns false if there is none: the next one then wakes the task.
-    fn take(&self, cx: &mut Context<'_>, taken: &mut Vec<(usize, Outcome)>) -> bool {
-        let mut state = self.lock();
-        mem::swap(&mut state.outcomes, taken);
-        state.bytes = 0;
-        if taken.is_empty() && state.waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
-            state.waker = Some(cx.waker().clone());
-        }
-        !taken.is_empty()
-    }
-
-    pub(crate) fn wake(&self) {
-        let waker = self.lock().waker.take();
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-}
-
-/// Receiver of the outcome of one request in a pipeline. Dropping it delivers an unknown outcome.
-pub(crate) struct PipelineWaiter {
-    /// `None` once the outcome is delivered.
-    outcomes: Option<Arc<OutcomeQueue>>,
-    slot: usize,
-    is_query: bool,
-}
-
-impl PipelineWaiter {
-    /// Returns whether the pipeline was dropped.
-    pub(crate) fn is_abandoned(&self) -> bool {
-        self.outcomes.as_ref().is_none_or(|outcomes| outcomes.is_abandoned.load(Ordering::Relaxed))
-    }
-
-    /// Delivers the outcome. Returns the queue if the caller has to [`wake`](OutcomeQueue::wake) it: only the first outcome since the last poll needs that.
-    pub(crate) fn complete(mut self, outcome: Outcome) -> Option<Arc<OutcomeQueue>> {
-        let outcomes = self.outcomes.take()?;
-        let is_first = {
-            let mut state = outcomes.lock();
-            let outcome = self.limit(outcome, state.bytes, outcomes.answers_bytes_max);
-            state.bytes += outcome.as_ref().map_or(0, |reply| reply.data.len());
-            state.outcomes.push((self.slot, outcome));
-            state.outcomes.len() == 1
-        };
-        is_first.then_some(outcomes)
-    }
-
-    /// Replaces the answer to a query by a rejection if it exceeds the limit. The client can repeat a query, but not a command.
-    fn limit(&self, outcome: Outcome, bytes: usize, bytes_max: usize) -> Outcome {
-        match outcome {
-            // A single answer may have any size.
-            Ok(reply) if self.is_query && bytes > 0 && bytes + reply.data.len() > bytes_max => {
-                Err(RequestError::Rejected(RejectReason::Busy))
-            }
-            outcome => outcome,
-        }
-    }
-}
-
-impl Drop for PipelineWaiter {
-    fn drop(&mut self) {
-        if let Some(outcomes) = self.outcomes.take() {
-            // The event loop drops a waiter only when it stops, after the replica has seen the request.
-            outcomes.lock().outcomes.push((self.slot, Err(RequestError::Unknown)));
-            outcomes.wake();
-        }
     }
 }

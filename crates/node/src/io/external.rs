@@ -18,7 +18,10 @@ use coracle_storage::{
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 
-use crate::inbox::{Control, Inbox};
+use crate::{
+    inbox::{Control, Inbox},
+    observe::event::StateFailure,
+};
 
 /// Default time before a failed call is repeated: the first and the longest one.
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(10);
@@ -246,20 +249,6 @@ fn decode(index: Index, snapshot: &[u8]) -> Option<(StatePosition, &[u8])> {
     Some((StatePosition { cluster, term, index }, state))
 }
 
-/// A failed [`ExternalState`] call that is being retried.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct StateFailure {
-    /// The method name.
-    pub operation: &'static str,
-    /// The last log index that the call covers.
-    pub index: Index,
-    /// Number of failed attempts.
-    pub attempts: u32,
-    /// The error from the latest attempt.
-    pub error: String,
-}
-
 /// Runs the calls to an external state, and repeats those that fail.
 struct Calls {
     runtime: Handle,
@@ -301,7 +290,7 @@ impl Attempts<'_> {
         self.failed = self.failed.saturating_add(1);
         let attempts = self.failed;
         // Before the node runs, the caller of its start gets the error.
-        if calls.link.is_attached() && attempts < calls.attempts_max {
+        if calls.link.inbox.get().is_some() && attempts < calls.attempts_max {
             if attempts.is_power_of_two() {
                 tracing::warn!(operation, %index, attempts, %error, "external state call failed; retrying before applying more entries");
             }
@@ -342,10 +331,6 @@ impl ExternalLink {
     pub(crate) fn attach(&self, inbox: Arc<Inbox>) {
         // A state machine belongs to one node.
         let _ = self.inbox.set(inbox);
-    }
-
-    fn is_attached(&self) -> bool {
-        self.inbox.get().is_some()
     }
 
     /// Returns the call that has failed and is repeated.

@@ -7,7 +7,7 @@ use coracle_replica::{FormatLog, FormatSnapshots};
 use coracle_storage::{Identity, LogStore, SnapshotStore, StorageError, Store};
 use parking_lot::Mutex;
 
-use crate::{Configuration, StartError};
+use crate::error::{Configuration, StartError};
 
 /// Group into which backups are restored.
 const RESTORED_GROUP: GroupId = GroupId(1);
@@ -88,7 +88,10 @@ fn raise_format(
         next.raise_format(format);
         let store = store.upgrade().ok_or_else(|| StorageError::Stopped("it is closed".into()))?;
         store.set_identity(&next)?;
-        tracing::info!(format, "upgraded the store's cluster format; versions that do not support it can no longer open this store");
+        tracing::info!(
+            format,
+            "upgraded the store's cluster format; versions that do not support it can no longer open this store"
+        );
         *identity = next;
         Ok(())
     }

@@ -12,8 +12,9 @@ use std::{
 use coracle_core::{EntryBatch, GroupId, Persist};
 use coracle_replica::{Completion, GroupWrites, Input, NoSpace};
 use coracle_storage::LogStore;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::{inbox::Inbox, pool::TaskToken};
+use crate::inbox::Inbox;
 
 /// Maximum bytes of entries in one write. The next write takes the rest.
 const WRITE_BYTES_MAX: usize = 8 << 20;
@@ -28,11 +29,11 @@ pub(crate) struct GroupWrite {
     /// Receives the completion.
     pub(crate) inbox: Arc<Inbox>,
     /// Keeps the group from ending before the write is done.
-    pub(crate) token: TaskToken,
+    pub(crate) token: TaskTrackerToken,
 }
 
 /// Starts the thread, which holds `token`. The thread ends when all senders are dropped.
-pub(crate) fn start(log: Arc<dyn LogStore>, token: TaskToken) -> io::Result<mpsc::Sender<GroupWrite>> {
+pub(crate) fn start(log: Arc<dyn LogStore>, token: TaskTrackerToken) -> io::Result<mpsc::Sender<GroupWrite>> {
     let (queue, queued) = mpsc::channel();
     thread::Builder::new().name("coracle-log".to_owned()).spawn(move || {
         run(&*log, &queued);
@@ -55,7 +56,7 @@ struct Writer<'a> {
 }
 
 /// Receivers of the completions.
-type Inboxes = BTreeMap<GroupId, (Arc<Inbox>, TaskToken)>;
+type Inboxes = BTreeMap<GroupId, (Arc<Inbox>, TaskTrackerToken)>;
 
 /// Writes all groups' writes that have queued up during the last write together. This is group commit without a timer.
 fn run(log: &dyn LogStore, queued: &mpsc::Receiver<GroupWrite>) {
@@ -169,9 +170,10 @@ mod tests {
     use coracle_core::{Entry, EntryBatches, Index, LogRead, Term, WriteSeq};
     use coracle_storage::{LogBatch, RecoveredLog, Result, StorageError};
     use parking_lot::Mutex;
+    use tokio_util::task::TaskTracker;
 
     use super::*;
-    use crate::{inbox::Item, pool::TaskTracker, tests::open_inbox};
+    use crate::{inbox::Item, tests::open_inbox};
 
     /// Returns a write of one entry with `len` bytes, and the inbox for its completion.
     fn write_of(group: u64, ticket: u64, len: usize) -> (GroupWrite, Arc<Inbox>) {
@@ -186,7 +188,7 @@ mod tests {
             base: None,
         };
         let inbox = Arc::new(open_inbox());
-        (GroupWrite { group: GroupId(group), persist, inbox: inbox.clone(), token: TaskTracker::new().0 }, inbox)
+        (GroupWrite { group: GroupId(group), persist, inbox: inbox.clone(), token: TaskTracker::new().token() }, inbox)
     }
 
     /// Records the groups of each write. The function returns the result, given the number of the write.

@@ -1,17 +1,15 @@
 //! A thread pool with serial queues: each queue's work is done in order, and the queues take turns on a few threads.
 
 use std::{
-    convert::Infallible,
     io, mem,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, mpsc},
     thread,
-    time::Duration,
 };
 
 use coracle_replica::{Completion, Input, SnapshotJob};
 use parking_lot::Mutex;
-use tokio::{sync::mpsc as tokio_mpsc, time::timeout};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::inbox::Inbox;
 
@@ -22,24 +20,6 @@ pub(crate) trait Worker<T>: Send {
 
     /// Called after the last item.
     fn finish(&mut self) {}
-}
-
-/// Held by a thread or a task until it has ended.
-pub(crate) type TaskToken = tokio_mpsc::Sender<Infallible>;
-
-/// Waits until every holder of a [`TaskToken`] has ended.
-pub(crate) struct TaskTracker(tokio_mpsc::Receiver<Infallible>);
-
-impl TaskTracker {
-    pub(crate) fn new() -> (TaskToken, TaskTracker) {
-        let (token, tracker) = tokio_mpsc::channel(1);
-        (token, TaskTracker(tracker))
-    }
-
-    /// Returns false if a holder has not ended within `deadline`: a hung device can block one forever.
-    pub(crate) async fn wait(mut self, deadline: Duration) -> bool {
-        timeout(deadline, self.0.recv()).await.is_ok()
-    }
 }
 
 /// Work that runs on any thread of the pool.
@@ -57,12 +37,12 @@ pub(crate) struct Pool {
     tasks: TaskSender,
     scheduled: TaskReceiver,
     threads: Mutex<usize>,
-    token: TaskToken,
+    token: TaskTrackerToken,
 }
 
 impl Pool {
     /// Creates a pool without threads. Each later thread holds `token`.
-    pub(crate) fn new(name: &'static str, threads_max: usize, token: TaskToken) -> Pool {
+    pub(crate) fn new(name: &'static str, threads_max: usize, token: TaskTrackerToken) -> Pool {
         let (tasks, scheduled) = mpsc::channel();
         Pool { name, threads_max, tasks, scheduled: Arc::new(Mutex::new(scheduled)), threads: Mutex::new(0), token }
     }
@@ -72,7 +52,7 @@ impl Pool {
         &self,
         worker: impl Worker<T> + 'static,
         inbox: Arc<Inbox>,
-        token: TaskToken,
+        token: TaskTrackerToken,
     ) -> io::Result<SerialQueue<T>> {
         self.add_thread()?;
         Ok(SerialQueue(Arc::new(Queue {
@@ -85,7 +65,7 @@ impl Pool {
     }
 
     /// Runs `job` in steps between other tasks. The pool must have a queue, and so a thread, already.
-    pub(crate) fn run(&self, job: SnapshotJob, inbox: Arc<Inbox>, token: TaskToken) {
+    pub(crate) fn run(&self, job: SnapshotJob, inbox: Arc<Inbox>, token: TaskTrackerToken) {
         let job = Mutex::new(Some((job, token)));
         schedule(&self.tasks, Arc::new(SnapshotTask { inbox, tasks: self.tasks.clone(), job }));
     }
@@ -140,7 +120,7 @@ struct Queue<T> {
 /// Fields are dropped in order: the worker releases the store before the tracker sees its end.
 struct TrackedWorker<T> {
     worker: Box<dyn Worker<T>>,
-    _token: TaskToken,
+    _token: TaskTrackerToken,
 }
 
 struct QueueState<T> {
@@ -231,7 +211,7 @@ struct SnapshotTask {
     inbox: Arc<Inbox>,
     tasks: TaskSender,
     /// `None` once the job has ended.
-    job: Mutex<Option<(SnapshotJob, TaskToken)>>,
+    job: Mutex<Option<(SnapshotJob, TaskTrackerToken)>>,
 }
 
 impl Task for SnapshotTask {
@@ -262,13 +242,15 @@ pub(crate) fn panicked(what: &str) -> Completion {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use std::time::Duration;
 
     use bytes::Bytes;
     use coracle_core::{EntryBatch, GroupId, Index, Membership, NodeId, SnapshotMeta, Term};
     use coracle_replica::{StateEffect, StateWorker, Work};
     use coracle_storage::{Applied, SnapshotReader, SnapshotSource, StateMachine, Store};
     use coracle_storage_memory::MemoryStore;
+    use tokio::time::timeout;
+    use tokio_util::task::TaskTracker;
 
     use super::*;
     use crate::{inbox::Item, tests::open_inbox};
@@ -295,7 +277,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_hundred_queues_keep_their_order_on_two_threads_and_finish() {
-        let ((token, tracker), (sender, recorded)) = (TaskTracker::new(), mpsc::channel());
+        let (tracker, (sender, recorded)) = (TaskTracker::new(), mpsc::channel());
+        let token = tracker.token();
         let pool = Pool::new("test", 2, token.clone());
         let queues: Vec<SerialQueue<u64>> = (0..100)
             .map(|_| pool.queue(Recorder(sender.clone()), Arc::new(open_inbox()), token.clone()).unwrap())
@@ -305,7 +288,8 @@ mod tests {
             queues[item % 100].push(item as u64);
         }
         drop((queues, pool));
-        assert!(tracker.wait(Duration::from_secs(60)).await);
+        tracker.close();
+        timeout(Duration::from_secs(60), tracker.wait()).await.unwrap();
         let recorded: Vec<_> = recorded.iter().collect();
         let finished = recorded.iter().filter(|(item, _)| *item == FINISHED).count();
         let threads: std::collections::HashSet<_> = recorded.iter().map(|(_, thread)| *thread).collect();
@@ -319,7 +303,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_of_a_worker_is_reported_to_its_own_group_only() {
-        let ((token, tracker), (sender, recorded)) = (TaskTracker::new(), mpsc::channel());
+        let (tracker, (sender, recorded)) = (TaskTracker::new(), mpsc::channel());
+        let token = tracker.token();
         let pool = Pool::new("test", 1, token.clone());
         let inboxes = [Arc::new(open_inbox()), Arc::new(open_inbox())];
         let queue = |n: usize| pool.queue(Recorder(sender.clone()), inboxes[n].clone(), token.clone()).unwrap();
@@ -328,7 +313,8 @@ mod tests {
         bad.push(1);
         good.push(2);
         drop((bad, good, pool, sender, token));
-        assert!(tracker.wait(Duration::from_secs(60)).await);
+        tracker.close();
+        timeout(Duration::from_secs(60), tracker.wait()).await.unwrap();
         assert_eq!(recorded.iter().map(|(item, _)| item).collect::<Vec<_>>(), [2, FINISHED]);
         let mut items = Vec::new();
         inboxes[0].take(&mut items);
@@ -373,7 +359,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_snapshot_of_a_group_that_has_ended_is_abandoned() {
-        let ((token, tracker), (sender, _recorded)) = (TaskTracker::new(), mpsc::channel());
+        let (tracker, (sender, _recorded)) = (TaskTracker::new(), mpsc::channel());
+        let token = tracker.token();
         let pool = Pool::new("test", 1, token.clone());
         let inbox = Arc::new(open_inbox());
         let queue = pool.queue(Recorder(sender), inbox.clone(), token.clone()).unwrap();
@@ -392,15 +379,7 @@ mod tests {
         pool.run(job, inbox.clone(), token);
         inbox.close();
         drop((queue, pool));
-        assert!(tracker.wait(Duration::from_secs(60)).await);
-    }
-
-    #[tokio::test]
-    async fn a_tracker_gives_up_on_a_task_that_does_not_end() {
-        let (token, tracker) = TaskTracker::new();
-        let start = Instant::now();
-        assert!(!tracker.wait(Duration::from_millis(20)).await);
-        assert!(start.elapsed() < Duration::from_secs(30));
-        drop(token);
+        tracker.close();
+        timeout(Duration::from_secs(60), tracker.wait()).await.unwrap();
     }
 }

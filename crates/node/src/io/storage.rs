@@ -15,19 +15,23 @@ use coracle_core::{EntryBatch, GroupId, Persist};
 use coracle_replica::{Completion, LogWorker, SnapshotWorker, StateEffect, StateHealth, StateTime, StateWorker};
 use coracle_storage::{LogStore, SnapshotStore, StateMachine};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use crate::{
-    NodeRuntime,
-    external::ExternalLink,
     inbox::Inbox,
-    log_thread::{self, GroupWrite},
-    long_queries::LongQueries,
-    pool::{Pool, SerialQueue, TaskToken, TaskTracker, Worker},
-    refresh::Refresh,
-    workers::{LogReader, ReadRange, SnapshotAccess, SnapshotWork, StateRunner},
+    io::{
+        external::ExternalLink,
+        log_thread::{self, GroupWrite},
+        long_queries::LongQueries,
+        pool::{Pool, SerialQueue, Worker},
+        workers::{LogReader, ReadRange, SnapshotAccess, SnapshotWork, StateRunner},
+    },
+    runtime::NodeRuntime,
 };
 
+/// Time for the storage to finish its work at the end.
+pub(crate) const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum number of threads for state machines that may block.
 const STATE_THREADS_MAX: usize = 4;
 /// Maximum number of threads for long queries. They also use at most half of the cores, which leaves the rest to writes.
@@ -49,7 +53,8 @@ pub(crate) struct StorageThreads {
 impl StorageThreads {
     /// Returns the threads, and a tracker of their end.
     pub(crate) fn new(log: Arc<dyn LogStore>) -> io::Result<(StorageThreads, TaskTracker)> {
-        let (token, tracker) = TaskTracker::new();
+        let tracker = TaskTracker::new();
+        let token = tracker.token();
         let writes = if log.never_blocks() { None } else { Some(log_thread::start(log.clone(), token.clone())?) };
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let reads = Pool::new("coracle-read", 1, token.clone());
@@ -68,7 +73,8 @@ pub(crate) struct Storage {
     /// Time of the state machine, for the replica.
     pub(crate) state_time: StateTime,
     pub(crate) state_health: Option<StateHealth>,
-    pub(crate) refresh: Refresh,
+    /// `None` if the state is in the node's store.
+    pub(crate) external: Option<Arc<ExternalLink>>,
     pub(crate) long_queries: LongQueries,
     tracker: TaskTracker,
 }
@@ -78,7 +84,7 @@ enum LogAccess {
     Threads {
         group: GroupId,
         inbox: Arc<Inbox>,
-        token: TaskToken,
+        token: TaskTrackerToken,
         writes: mpsc::Sender<GroupWrite>,
         reads: SerialQueue<ReadRange>,
     },
@@ -208,7 +214,8 @@ impl Storage {
         mut machine: Box<dyn StateMachine>,
         inbox: Arc<Inbox>,
     ) -> io::Result<Storage> {
-        let (token, tracker) = TaskTracker::new();
+        let tracker = TaskTracker::new();
+        let token = tracker.token();
         let worker = SnapshotAccess(SnapshotWorker::new(snapshots.clone()));
         let snapshot_queue = threads.snapshots.queue(worker, inbox.clone(), token.clone())?;
         let is_quick = machine.is_quick(0);
@@ -242,8 +249,7 @@ impl Storage {
                 LogAccess::Threads { group, inbox, token, writes, reads }
             }
         };
-        let refresh = Refresh::new(external);
-        Ok(Storage { log, state, snapshots: snapshot_queue, state_time, state_health, refresh, long_queries, tracker })
+        Ok(Storage { log, state, snapshots: snapshot_queue, state_time, state_health, external, long_queries, tracker })
     }
 
     /// Returns whether a write to the log waits for a device.
@@ -305,8 +311,8 @@ impl Storage {
 
     /// Completes all queued work, and flushes the state. Returns false if that takes longer than `deadline`. The work then continues on its thread.
     pub(crate) async fn close(self, deadline: Duration) -> bool {
-        let Storage { log, state, snapshots, refresh, long_queries, tracker, .. } = self;
-        if let Some(external) = refresh.external {
+        let Storage { log, state, snapshots, external, long_queries, tracker, .. } = self;
+        if let Some(external) = external {
             external.end();
         }
         match state {
@@ -315,7 +321,8 @@ impl Storage {
             StateAccess::Queue(queue) => drop(queue),
         }
         drop((log, snapshots, long_queries));
-        let has_ended = tracker.wait(deadline).await;
+        tracker.close();
+        let has_ended = timeout(deadline, tracker.wait()).await.is_ok();
         if !has_ended {
             tracing::warn!("storage is unresponsive; abandoning its pending operations");
         }
@@ -325,8 +332,6 @@ impl Storage {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use bytes::Bytes;
     use coracle_core::{Index, Membership, NodeId, SnapshotMeta, Term};
     use coracle_replica::{Input, RequestId};

@@ -7,13 +7,12 @@ use coracle_core::{Index, InstallSnapshot, NodeId, Term};
 use coracle_replica::{
     Completion, LogWorker, QueryWork, RequestId, SnapshotWorker, StateEffect, StateHealth, StateWorker, Work,
 };
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{
-    applied::is_barrier,
-    inbox::{Inbox, Item},
-    long_queries::QueryStep,
-    pool::{Pool, TaskToken, Worker},
-    refresh::{REFRESH, RefreshStep},
+    inbox::{Inbox, Item, QueryStep, RefreshStep},
+    io::pool::{Pool, Worker},
+    request::{REFRESH, is_barrier},
 };
 
 /// A range of log entries to read.
@@ -41,7 +40,7 @@ pub(crate) struct StateRunner {
     /// Threads that write snapshots, so that later work does not wait for them.
     pub(crate) snapshots: Arc<Pool>,
     pub(crate) inbox: Arc<Inbox>,
-    pub(crate) token: TaskToken,
+    pub(crate) token: TaskTrackerToken,
     /// Whether the state machine has failed. A failed one must not be flushed (C18).
     pub(crate) has_failed: bool,
     /// A test's paused clock jumps to the next timeout while its runtime waits for another thread, so expensive effects do not move there.

@@ -1,8 +1,8 @@
 //! Events that a node publishes to its subscribers.
 
-use coracle_core::{Event, NodeId};
+use coracle_core::{Event, Index, NodeId};
 
-use crate::{StateFailure, StopReason};
+use crate::error::StopReason;
 
 /// Details of an [`Observation::Warning`](crate::Observation::Warning), [`Error`](crate::Observation::Error) or [`Event`](crate::Observation::Event).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,4 +33,18 @@ pub enum NodeEvent {
     Copied,
     /// The node has stopped. This is the last event.
     Stopped(StopReason),
+}
+
+/// A failed [`ExternalState`] call that is being retried.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StateFailure {
+    /// The method name.
+    pub operation: &'static str,
+    /// The last log index that the call covers.
+    pub index: Index,
+    /// Number of failed attempts.
+    pub attempts: u32,
+    /// The error from the latest attempt.
+    pub error: String,
 }

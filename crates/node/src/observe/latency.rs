@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
 use coracle_core::{AppendResult, Body, EntryBatch, Message, NodeId, Time};
 
-use crate::observation::kind;
+use crate::observe::observation::kind;
 
 /// Maximum number of requests without a response. When there are more, all are forgotten: most of them are lost.
 const REQUESTS_MAX: usize = 4096;

@@ -5,10 +5,6 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::NodeId;
-
-use crate::Node;
-
 /// Upper bounds of the [`LatencyHistogram`] buckets. A final overflow bucket holds longer durations.
 pub const LATENCY_BOUNDS: [Duration; 16] = [
     Duration::from_micros(100),
@@ -114,21 +110,6 @@ pub struct NodeMeasurements {
     pub snapshots_installed: u64,
     /// Rebuilds started because this node's state was corrupt.
     pub state_rebuilds: u64,
-}
-
-impl Node {
-    /// Returns the latency histograms and event counters.
-    ///
-    /// Elections, leader changes and snapshots are counted from startup. Everything else is measured only after the first call, so applications that never call this pay nothing.
-    /// From then on, each request costs two atomic additions.
-    pub fn measurements(&self) -> NodeMeasurements {
-        self.shared.state.meter.read()
-    }
-
-    /// Returns the candidate that this node voted for in the current term.
-    pub fn vote(&self) -> Option<NodeId> {
-        self.shared.state.vote()
-    }
 }
 
 /// Histogram that a thread can read while another one adds durations.

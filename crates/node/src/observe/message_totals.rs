@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coracle_core::{Message, NodeId};
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::observation::{KINDS, kind};
+use crate::observe::observation::{KINDS, kind};
 
 /// Maximum number of peers: any process may send messages to a node that does not have its members yet.
 const PEERS_MAX: usize = 1024;

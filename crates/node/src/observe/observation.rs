@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_core::{AppendResult, Body, EntryBatch, Forwarded, Index, Message, NodeId, NodeRecord, Role, Term};
 
-use crate::{NodeEvent, StopReason};
+use crate::{error::StopReason, observe::event::NodeEvent};
 
 /// An event on a node. Subscribe with [`Node::observe`](crate::Node::observe).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,6 +106,16 @@ pub enum Observation {
         /// Number of missed observations.
         count: u64,
     },
+}
+
+impl Observation {
+    /// Returns the details of a `Warning`, `Error` or `Event`, whatever its severity.
+    pub fn event(&self) -> Option<&NodeEvent> {
+        match self {
+            Observation::Warning(event) | Observation::Error(event) | Observation::Event(event) => Some(event),
+            _ => None,
+        }
+    }
 }
 
 /// A summary of a Raft message, without its payload.

@@ -16,7 +16,7 @@ use std::{
 use futures_core::Stream;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::Observation;
+use crate::observe::observation::Observation;
 
 /// Which observations an [`Observer`] receives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

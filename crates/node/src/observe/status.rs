@@ -1,16 +1,13 @@
 //! Node and member status.
 
-use std::sync::{Arc, Weak};
-
-use coracle_core::{
-    CalledOff, ClusterId, GroupId, Incarnation, Index, MemberRole, NodeId, Progress, Role, Status, Term,
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
 };
-use coracle_storage::{Durability, Store};
-use coracle_transport::PeerStats;
-use parking_lot::Mutex;
-use serde::Serialize;
 
-use crate::{StopReason, node::Shared, shared_state::MembershipState};
+use coracle_core::{CalledOff, ClusterId, GroupId, Incarnation, Index, MemberRole, NodeId, Term};
+use coracle_storage::Durability;
+use serde::Serialize;
 
 /// A point-in-time view of a node, returned by [`Node::status`](crate::Node::status).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -71,6 +68,51 @@ pub struct NodeStatus {
     pub stopped: Option<String>,
 }
 
+impl NodeStatus {
+    /// Returns the `role` field as an enum, or `None` if it has been set to an unknown name.
+    pub fn role(&self) -> Option<NodeRole> {
+        use NodeRole::*;
+        [Leader, Follower, PreCandidate, Candidate, Learner, Joining, Removed]
+            .into_iter()
+            .find(|role| role.as_str() == self.role)
+    }
+}
+
+/// A node's current role in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum NodeRole {
+    /// The leader.
+    Leader,
+    /// A voter that follows the leader, or is waiting for one.
+    Follower,
+    /// A voter that is running a pre-vote.
+    PreCandidate,
+    /// A voter that is running an election.
+    Candidate,
+    /// A member that replicates the log but does not vote.
+    Learner,
+    /// A node whose log does not list it as a member yet.
+    Joining,
+    /// A node that has been removed from the cluster.
+    Removed,
+}
+
+impl NodeRole {
+    /// Returns the name used in [`NodeStatus`], such as `pre-candidate`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            NodeRole::Leader => "leader",
+            NodeRole::Follower => "follower",
+            NodeRole::PreCandidate => "pre-candidate",
+            NodeRole::Candidate => "candidate",
+            NodeRole::Learner => "learner",
+            NodeRole::Joining => "joining",
+            NodeRole::Removed => "removed",
+        }
+    }
+}
+
 /// A member's status, as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MemberStatus {
@@ -98,6 +140,14 @@ pub struct MemberStatus {
     pub frames_dropped: u64,
 }
 
+impl MemberStatus {
+    /// Returns the `role` field as an enum, or `None` if it has been set to an unknown name.
+    pub fn role(&self) -> Option<MemberRole> {
+        use MemberRole::*;
+        [Voter, Learner, Promotable, Retiring, Demoting].into_iter().find(|role| member_role_name(*role) == self.role)
+    }
+}
+
 /// A follower's replication progress, as tracked by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct PeerProgress {
@@ -111,105 +161,7 @@ pub struct PeerProgress {
     pub is_installing: bool,
 }
 
-/// Properties of a store, which are available after it is closed, too. This does not keep the store open.
-#[derive(Debug)]
-pub(crate) struct StoreInfo {
-    pub(crate) engine: &'static str,
-    store: Weak<dyn Store>,
-    /// Last known durability, with the doubt about it.
-    durability: Mutex<(Durability, Option<&'static str>)>,
-}
-
-impl StoreInfo {
-    pub(crate) fn new(store: &Arc<dyn Store>) -> StoreInfo {
-        let durability = Mutex::new((store.durability(), store.durability_doubt()));
-        StoreInfo { engine: store.engine(), store: Arc::downgrade(store), durability }
-    }
-
-    /// Returns the current durability: the settings of a storage server may change while the node runs.
-    fn durability(&self) -> (Durability, Option<&'static str>) {
-        let mut durability = self.durability.lock();
-        if let Some(store) = self.store.upgrade() {
-            *durability = (store.durability(), store.durability_doubt());
-        }
-        *durability
-    }
-}
-
-pub(crate) fn node_status(shared: &Shared) -> NodeStatus {
-    let Shared { state, transport, store, .. } = shared;
-    // Read before the status: a node publishes its last status before it reports that it has stopped.
-    let stopped = shared.stopped.borrow().as_ref().map(StopReason::to_string);
-    let status = shared.status.borrow().clone();
-    let (own, cluster) = (state.own(), state.bootstrap.cluster());
-    let (durability, durability_doubt) = store.durability();
-    let members = status.membership.nodes.iter().map(|node| {
-        let is_self = node.id == own.id;
-        let stats = if is_self { PeerStats::default() } else { transport.stats(own.group, node.id) };
-        MemberStatus {
-            id: node.id,
-            incarnation: node.incarnation,
-            addresses: node.addresses.clone(),
-            client_address: node.client_address.clone(),
-            role: member_role(node.role).to_owned(),
-            is_self,
-            is_connected: is_self || stats.is_connected,
-            progress: status.peers.iter().find(|peer| peer.id == node.id).map(progress),
-            frames_sent: stats.frames_sent,
-            frames_received: stats.frames_received,
-            frames_dropped: stats.frames_dropped,
-        }
-    });
-    NodeStatus {
-        group: own.group,
-        id: own.id,
-        incarnation: own.incarnation,
-        cluster_name: own.cluster_name.clone(),
-        cluster,
-        is_founded: cluster.is_some(),
-        role: role(&status, state.membership()).to_owned(),
-        term: status.term,
-        leader: status.leader,
-        leader_client_address: leader_client_address(&status),
-        base_index: status.base_index,
-        last_index: status.last_index,
-        durable_index: status.durable_index,
-        damaged_entries: status.damaged_entries,
-        lost_entry: status.lost_entry,
-        is_state_behind: status.is_state_behind,
-        no_space: state.no_space().filter(|_| status.is_full),
-        is_disk_slow: status.is_disk_slow,
-        commit_index: status.commit_index,
-        applied_index: status.applied_index,
-        durability,
-        durability_doubt,
-        engine: store.engine.to_owned(),
-        messages_dropped: shared.inbox.messages_dropped(),
-        members: members.collect(),
-        called_off: status.called_off.clone(),
-        stopped,
-    }
-}
-
-/// Returns the leader's address for clients, if the leader is known and has one.
-pub(crate) fn leader_client_address(status: &Status) -> Option<String> {
-    let leader = status.membership.node(status.leader?)?;
-    (!leader.client_address.is_empty()).then(|| leader.client_address.clone())
-}
-
-fn role(status: &Status, membership: MembershipState) -> &'static str {
-    match status.role {
-        Role::Leader => "leader",
-        _ if membership == MembershipState::Removed => "removed",
-        _ if membership == MembershipState::Joining => "joining",
-        Role::Follower if !status.membership.is_voter(status.id) => "learner",
-        Role::Follower => "follower",
-        Role::PreCandidate => "pre-candidate",
-        Role::Candidate => "candidate",
-    }
-}
-
-fn member_role(role: MemberRole) -> &'static str {
+pub(crate) fn member_role_name(role: MemberRole) -> &'static str {
     match role {
         MemberRole::Voter => "voter",
         MemberRole::Learner => "learner",
@@ -219,11 +171,42 @@ fn member_role(role: MemberRole) -> &'static str {
     }
 }
 
-fn progress(peer: &Progress) -> PeerProgress {
-    PeerProgress {
-        match_index: peer.match_index,
-        next_index: peer.next_index,
-        is_active: peer.is_active,
-        is_installing: peer.is_installing,
-    }
+/// Per-peer statistics, counted since this node started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PeerStatistics {
+    /// The peer's ID.
+    pub id: NodeId,
+    /// When the current connection was established, or `None` if the peer is disconnected.
+    pub connected_since: Option<SystemTime>,
+    /// Messages sent to the peer.
+    pub messages_sent: u64,
+    /// Messages received from the peer.
+    pub messages_received: u64,
+    /// Outgoing messages that were dropped.
+    pub messages_dropped: u64,
+    /// Bytes sent to the peer. Always 0 on an in-memory network.
+    pub bytes_sent: u64,
+    /// Bytes received from the peer. Always 0 on an in-memory network.
+    pub bytes_received: u64,
+    /// Outgoing messages by [type](crate::MessageSummary::kind), including dropped messages.
+    pub sent_by_type: BTreeMap<&'static str, u64>,
+    /// Processed incoming messages by type.
+    pub received_by_type: BTreeMap<&'static str, u64>,
+    /// Smoothed heartbeat round-trip time, including processing time on both nodes. `None` until this node has been the leader.
+    pub round_trip: Option<Duration>,
+    /// The highest index known to be durably replicated on the peer. `None` unless this node is the leader.
+    pub match_index: Option<Index>,
+    /// How many entries the peer is behind. `None` unless this node is the leader.
+    pub lag: Option<u64>,
+}
+
+/// A node's view of the current term and its leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Leadership {
+    /// The node's current term.
+    pub term: Term,
+    /// The leader, if known.
+    pub leader: Option<NodeId>,
 }

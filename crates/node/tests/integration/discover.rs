@@ -60,7 +60,7 @@ async fn members_that_have_all_moved_find_each_other_by_discovery() {
     // Discovery takes longer than the start.
     found.send_replace((11..14).map(Address::memory).collect());
     let is_new = |address: &String| address.len() == "/memory/11".len();
-    let is_recorded = || moved[0].members().iter().all(|member| member.addresses.iter().all(is_new));
+    let is_recorded = || moved[0].status().members.iter().all(|member| member.addresses.iter().all(is_new));
     wait_until("the new addresses are recorded", is_recorded).await;
     assert_eq!(moved[0].propose("x").await.unwrap().data, "2");
 }

@@ -10,8 +10,7 @@ use std::{
 };
 
 use crate::common::{DEADLINE, Mode, cluster, options, start, stores, wait_until};
-use coracle_core::Event;
-use coracle_node::{Consistency, Detail, Node, NodeEvent, Observation, RequestError, StopReason};
+use coracle_node::{Consistency, Detail, Node, Observation, RequestError, StopReason};
 use coracle_transport_memory::MemoryNetwork;
 
 /// Starts a single node, which is the leader and idle.
@@ -97,15 +96,15 @@ async fn c18_a_hung_disk_does_not_stop_heartbeats() {
     wait_until("all nodes know the leader", || nodes.iter().all(|node| node.status().leader.is_some())).await;
     let leader = nodes.iter().position(|node| node.status().role == "leader").expect("there is a leader");
     let follower = (leader + 1) % 3;
-    let mut events = nodes[leader].events();
+    let mut events = nodes[leader].observe(Detail::Changes);
     stores[follower].disk.set(Mode::Hangs);
     // The follower's disk hangs for several election timeouts.
     let until = Instant::now() + Duration::from_secs(2);
     while Instant::now() < until {
         nodes[leader].propose("x").await.unwrap();
     }
-    while let Ok(event) = events.try_recv() {
-        assert!(!matches!(event, NodeEvent::Replica(Event::Role { .. })), "{event:?}");
+    for event in common::published(&mut events).await {
+        assert!(!matches!(event, Observation::RoleChanged { .. } | Observation::LeaderChanged { .. }), "{event:?}");
     }
     assert_eq!(nodes[follower].status().leader, Some(nodes[leader].id()), "the follower still has its leader");
     stores[follower].disk.set(Mode::Works);

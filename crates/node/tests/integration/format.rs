@@ -4,7 +4,9 @@ use crate::common;
 use std::sync::Arc;
 
 use coracle_core::{ConfigError, Event, FORMAT_MAX};
-use coracle_node::{BootstrapMode, Configuration, JoinRefusal, Node, NodeEvent, NodeOptions, StartError, StopReason};
+use coracle_node::{
+    BootstrapMode, Configuration, Detail, JoinRefusal, Node, NodeEvent, NodeOptions, StartError, StopReason,
+};
 use coracle_storage::Store;
 use coracle_transport::Address;
 use coracle_transport_memory::MemoryNetwork;
@@ -40,7 +42,7 @@ async fn c26_a_cluster_switches_its_format_when_its_last_node_is_upgraded() {
     }
     assert!(nodes.iter().all(|node| node.format() == 1) && stores.iter().all(|store| format_of(store) == 1));
 
-    let mut events = nodes[0].events();
+    let mut events = nodes[0].observe(Detail::Changes);
     for at in [2, 3] {
         let node = nodes.remove(at - 1);
         nodes.insert(at - 1, restart(&network, &stores[at - 1], node, options(at as u64, 3)).await);
@@ -51,12 +53,10 @@ async fn c26_a_cluster_switches_its_format_when_its_last_node_is_upgraded() {
             && stores.iter().all(|store| format_of(store) == FORMAT_MAX)
     };
     wait_until("every node and its store have the later format", has_switched).await;
-    let switched = async {
-        while !matches!(events.recv().await, Ok(NodeEvent::Replica(Event::FormatCommitted { format: FORMAT_MAX, .. })))
-        {
-        }
-    };
-    tokio::time::timeout(common::DEADLINE, switched).await.expect("the node publishes the switch");
+    common::wait_for_event(&mut events, "the node publishes the switch", |event| {
+        matches!(event, NodeEvent::Replica(Event::FormatCommitted { format: FORMAT_MAX, .. }))
+    })
+    .await;
 
     for (node, store) in nodes.into_iter().zip(&stores) {
         assert_eq!(node.shutdown().await, StopReason::Shutdown);

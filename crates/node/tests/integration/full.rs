@@ -7,7 +7,7 @@ use std::{
 
 use crate::common::{DEADLINE, cluster_with, options, start, wait_until};
 use coracle_core::{Event, RejectReason};
-use coracle_node::{Consistency, Node, NodeEvent, NodeOptions, RequestError, StopReason};
+use coracle_node::{Consistency, Detail, Node, NodeEvent, NodeOptions, RequestError, StopReason};
 use coracle_storage::{
     Store,
     faulty::{Fault, Faults, FaultyStore, Op},
@@ -71,7 +71,7 @@ fn spawn_proposal(node: &Node) -> tokio::task::JoinHandle<Result<coracle_node::R
 #[tokio::test(flavor = "multi_thread")]
 async fn c18_a_single_node_without_space_rejects_writes_answers_reads_and_recovers() {
     let (node, store) = single_node().await;
-    let mut events = node.events();
+    let mut events = node.observe(Detail::Changes);
     store.faults().fill();
     let first = spawn_proposal(&node);
     wait_until("the node reports the missing space", || node.status().no_space.is_some()).await;
@@ -87,7 +87,10 @@ async fn c18_a_single_node_without_space_rejects_writes_answers_reads_and_recove
     assert_eq!(first.await.unwrap().unwrap().data, "1");
     assert_eq!(node.propose("x").await.unwrap().data, "2");
     wait_until("the node has space again", || node.status().no_space.is_none() && !node.status().is_disk_slow).await;
-    let published: Vec<Event> = std::iter::from_fn(|| events.try_recv().ok())
+    let published: Vec<Event> = crate::common::published(&mut events)
+        .await
+        .into_iter()
+        .filter_map(|observation| observation.event().cloned())
         .filter_map(|event| match event {
             NodeEvent::Replica(event @ (Event::DiskFull | Event::SpaceFound)) => Some(event),
             _ => None,
@@ -177,7 +180,7 @@ async fn c18_a_store_that_does_not_respond_affects_only_its_own_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_without_space_is_abandoned_reported_once_and_taken_later() {
     let (node, store) = single_node().await;
-    let mut events = node.events();
+    let mut events = node.observe(Detail::Changes);
     node.propose("x").await.unwrap();
     // The space is missing before the snapshot is written, or in the middle of it. The node goes on in both cases.
     for (nth, fault) in [(1, Fault::Full), (2, Fault::NoSpace)] {
@@ -199,7 +202,10 @@ async fn a_snapshot_without_space_is_abandoned_reported_once_and_taken_later() {
     };
     assert!(refused >= 2 && covered.0 > 2, "refused {refused} times, then covered {covered}");
     assert_eq!(store.faults().count(Op::SnapshotWrite), 3, "each failure is followed by a pause");
-    let published = std::iter::from_fn(|| events.try_recv().ok())
+    let published = crate::common::published(&mut events)
+        .await
+        .into_iter()
+        .filter_map(|observation| observation.event().cloned())
         .filter(|event| matches!(event, NodeEvent::SnapshotGivenUp { what } if what.contains("no space")))
         .count();
     assert_eq!(published, 1);

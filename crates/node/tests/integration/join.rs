@@ -9,8 +9,8 @@ use std::{
 use crate::common::{DEADLINE, DiskStore, Mode, cluster, options, start, stores, wait_until};
 use coracle_core::{CallOff, Event, GroupId, Incarnation, MembershipChange, NodeId, Recovered, RejectReason};
 use coracle_node::{
-    BootstrapMode, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, PromotionError, RequestError,
-    StartError,
+    BootstrapMode, Detail, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, NodeRole, PromotionError,
+    RequestError, StartError,
 };
 use coracle_replica::{Answer, AnswerState, Inquiry, Question, Wire};
 use coracle_storage::{Identity, LogBatch, StorageError, Store};
@@ -281,7 +281,7 @@ async fn an_address_without_an_answer_does_not_become_a_member() {
     assert!(matches!(refused, JoinError::Unreachable { .. }), "{refused}");
     // With another voter that never answers, there would be no majority.
     propose(&nodes[0], 1).await;
-    assert_eq!(nodes[0].members().len(), 1);
+    assert_eq!(nodes[0].status().members.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -290,11 +290,14 @@ async fn h08_a_removed_node_stops_campaigning() {
     let nodes = cluster(&network, &stores).await;
     let first = leader(&nodes).await;
     let removed = nodes.iter().find(|node| node.id() != first.id()).unwrap();
-    let mut events = removed.events();
+    let mut events = removed.observe(Detail::Changes);
     leave(&nodes, removed.id()).await;
     wait_for_role(removed, "removed").await;
-    let published = async { while !matches!(events.recv().await, Ok(NodeEvent::Removed)) {} };
-    tokio::time::timeout(DEADLINE, published).await.expect("the node publishes its removal");
+    assert_eq!(removed.status().role(), Some(NodeRole::Removed));
+    crate::common::wait_for_event(&mut events, "the node publishes its removal", |event| {
+        matches!(event, NodeEvent::Removed)
+    })
+    .await;
     let leading = leader(&nodes).await;
     let term = leading.status().term;
     // This takes longer than an election would.
@@ -345,7 +348,7 @@ async fn the_promotion_of_a_silent_node_is_aborted() {
     impatient.replica.raft.promotion_timeout = Duration::from_millis(500);
     let first = start(&network, &stores[0], impatient).await.unwrap();
     first.wait_for_leader(DEADLINE).await.unwrap();
-    let mut events = first.events();
+    let mut events = first.observe(Detail::Changes);
     // The node accepts the invitation, but its disk hangs, so that it never starts.
     stores[1].disk.set(Mode::Hangs);
     let waiting = spawn_start(&network, &stores[1], standby(2));
@@ -354,9 +357,10 @@ async fn the_promotion_of_a_silent_node_is_aborted() {
     assert_eq!(first.wait_until_voter(id, DEADLINE).await, Err(PromotionError::CalledOff { reason }));
     let aborted = first.status().called_off.into_iter().map(|change| (change.reason, change.nodes));
     assert_eq!(aborted.collect::<Vec<_>>(), [(reason, vec![id])]);
-    let published =
-        async { while !matches!(events.recv().await, Ok(NodeEvent::Replica(Event::ChangeCalledOff { .. }))) {} };
-    tokio::time::timeout(DEADLINE, published).await.expect("the leader publishes the abort");
+    crate::common::wait_for_event(&mut events, "the leader publishes the abort", |event| {
+        matches!(event, NodeEvent::Replica(Event::ChangeCalledOff { .. }))
+    })
+    .await;
     wait_for_roles(&first, &["learner", "voter"]).await;
     leave(std::slice::from_ref(&first), id).await;
     wait_for_roles(&first, &["voter"]).await;

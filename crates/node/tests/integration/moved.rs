@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use crate::{
-    common::{DEADLINE, DiskStore, cluster, options, start, stores, wait_until},
+    common::{DiskStore, cluster, options, start, stores, wait_until},
     join::{join, leader, spawn_start, standby},
 };
+use coracle_core::MemberRole;
 use coracle_core::{GroupId, NodeId};
 use coracle_node::{
-    BootstrapMode, FoundingRefusal, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, StartError,
+    BootstrapMode, Detail, FoundingRefusal, JoinError, JoinRefusal, JoinRole, Node, NodeEvent, NodeOptions, StartError,
 };
 use coracle_storage::{LogBatch, RecoveredLog, Store};
 use coracle_transport::Address;
@@ -30,7 +31,7 @@ async fn follower(nodes: &[Node]) -> usize {
 async fn wait_for_address(node: &Node, id: NodeId, at: u64) {
     let expected = [format!("/memory/{at}")];
     wait_until(&format!("node {id} is recorded at {expected:?}"), || {
-        node.members().iter().any(|member| member.id == id && member.addresses == expected)
+        node.status().members.iter().any(|member| member.id == id && member.addresses == expected)
     })
     .await;
 }
@@ -77,7 +78,10 @@ async fn a_learner_that_has_moved_receives_the_log_again() {
     learner.shutdown().await;
     let moved = start(&network, &stores[1], standby(9)).await.unwrap();
     wait_for_address(&moved, id, 9).await;
-    assert_eq!(nodes[0].members().iter().find(|member| member.id == id).unwrap().role, "learner");
+    assert_eq!(
+        nodes[0].status().members.iter().find(|member| member.id == id).unwrap().role(),
+        Some(MemberRole::Learner)
+    );
     moved.propose("x").await.unwrap();
 }
 
@@ -136,9 +140,9 @@ async fn c01_a_copy_that_does_not_reach_the_original_is_refused_by_the_others() 
     let at = follower(&nodes).await;
     network.disconnect(9, at as u64 + 1);
     let second = start(&network, &copy(&stores[at]), options_at(9, &[1, 2, 3])).await.unwrap();
-    let mut events = second.events();
-    let refused = async { while !matches!(events.recv().await, Ok(NodeEvent::Copied)) {} };
-    tokio::time::timeout(DEADLINE, refused).await.expect("the peers refuse the copy");
+    let mut events = second.observe(Detail::Changes);
+    crate::common::wait_for_event(&mut events, "the peers refuse the copy", |event| matches!(event, NodeEvent::Copied))
+        .await;
     assert_eq!(second.status().leader, None);
     let refused = join(&nodes, 9, JoinRole::Voter).await.unwrap_err();
     let JoinError::Refused { refusal: JoinRefusal::Copied { node, .. }, .. } = refused else { panic!("{refused}") };

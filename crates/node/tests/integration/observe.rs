@@ -129,6 +129,7 @@ async fn a_waiting_bootstrap_warns_of_the_peer_without_an_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[expect(deprecated, reason = "released programs use this channel")]
 async fn the_leadership_channel_follows_an_election() {
     let (network, stores) = (MemoryNetwork::new(), stores(3));
     let mut nodes = cluster(&network, &stores).await;

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index, LogRead};
-use coracle_node::{BootstrapMode, Node, NodeOptions, StartError};
+use coracle_node::{BootstrapMode, Node, NodeEvent, NodeOptions, Observation, Observer, StartError};
 use coracle_storage::{
     Durability, Identity, InMemory, KvStore, LogBatch, LogStore, Machine, RecoveredLog, Result, SnapshotStore,
     StorageError, Store,
@@ -239,4 +239,19 @@ pub(crate) async fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
         assert!(start.elapsed() < DEADLINE, "deadline missed: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Waits for an event that `is_wanted` accepts.
+pub(crate) async fn wait_for_event(observer: &mut Observer, what: &str, is_wanted: impl Fn(&NodeEvent) -> bool) {
+    let found = async { while !observer.next().await.expect(what).event().is_some_and(&is_wanted) {} };
+    tokio::time::timeout(DEADLINE, found).await.expect(what);
+}
+
+/// Returns the observations that have been published so far.
+pub(crate) async fn published(observer: &mut Observer) -> Vec<Observation> {
+    let mut published = Vec::new();
+    while let Ok(Some(observation)) = tokio::time::timeout(Duration::ZERO, observer.next()).await {
+        published.push(observation);
+    }
+    published
 }

@@ -74,7 +74,7 @@ impl InProcess {
     async fn remove_lost(&self) {
         let running: Vec<NodeId> = self.running().map(|node| node.id()).collect();
         let leader = self.leader();
-        let lost = leader.members().into_iter().find(|member| !running.contains(&member.id)).unwrap();
+        let lost = leader.status().members.into_iter().find(|member| !running.contains(&member.id)).unwrap();
         leader.leave(lost.id).await.unwrap();
     }
 }
@@ -121,7 +121,7 @@ impl TestCluster for InProcess {
     fn wait_for_voters(&mut self) {
         wait_until("all nodes are voters", || {
             self.running().all(|node| {
-                let members = node.members();
+                let members = node.status().members;
                 members.len() == STORAGES.len() && members.iter().all(|member| member.role == "voter")
             })
         });

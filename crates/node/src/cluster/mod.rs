@@ -1,0 +1,12 @@
+//! A node's view of its cluster, and the requests that members exchange outside the Raft log.
+
+pub(crate) mod applied;
+pub(crate) mod background;
+pub(crate) mod bootstrap_control;
+pub(crate) mod bootstrap_state;
+pub(crate) mod known_peers;
+pub(crate) mod member_requests;
+pub(crate) mod metadata;
+pub(crate) mod moves;
+pub(crate) mod shared_state;
+pub(crate) mod state_questions;

@@ -1,0 +1,120 @@
+//! Asks the leader to confirm the position of a refreshed external state.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coracle_core::{ClusterId, GroupId, Index, NodeId, Term};
+use coracle_replica::{StateAnswer, Wire};
+use coracle_storage::StatePosition;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::inbox::{Control, Inbox};
+
+/// Maximum number of positions that wait for the event loop of a leader.
+const QUESTIONS_MAX: usize = 16;
+
+/// Question to a leader whether a loaded state belongs to its cluster.
+/// Its first byte distinguishes it from other questions. Versions without this question send an empty answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StateQuestion {
+    pub(crate) group: GroupId,
+    pub(crate) leader: NodeId,
+    pub(crate) position: StatePosition,
+}
+
+impl StateQuestion {
+    const MARK: u8 = 0xa3;
+    const LEN: usize = 41;
+
+    pub(crate) fn encode(self) -> Bytes {
+        let StateQuestion { group, leader, position } = self;
+        let mut out = BytesMut::with_capacity(Self::LEN);
+        out.put_u8(Self::MARK);
+        let numbers = [group.0, leader.0, position.cluster.0, position.term.0, position.index.0];
+        numbers.into_iter().for_each(|number| out.put_u64_le(number));
+        out.freeze()
+    }
+
+    pub(crate) fn decode(mut bytes: &[u8]) -> Option<StateQuestion> {
+        if bytes.len() != Self::LEN || bytes.get_u8() != Self::MARK {
+            return None;
+        }
+        let (group, leader) = (GroupId(bytes.get_u64_le()), NodeId(bytes.get_u64_le()));
+        let (cluster, term) = (ClusterId(bytes.get_u64_le()), Term(bytes.get_u64_le()));
+        let position = StatePosition { cluster, term, index: Index(bytes.get_u64_le()) };
+        Some(StateQuestion { group, leader, position })
+    }
+}
+
+/// Positions that members have asked this node to confirm, and the answers of its event loop.
+#[derive(Default)]
+pub(crate) struct StateQuestions(Mutex<BTreeMap<StatePosition, Option<Bytes>>>);
+
+impl StateQuestions {
+    /// Returns the answer for a position. If there is none yet, the event loop has to give it.
+    pub(crate) fn ask(&self, position: StatePosition, inbox: &Inbox) -> Bytes {
+        let mut questions = self.lock();
+        // The event loop answers all waiting questions at once.
+        let is_first = questions.values().all(Option::is_some);
+        // The next question gets a new answer, because the log may have been compacted by then.
+        if let Some(answer) = questions.remove(&position).flatten() {
+            return answer;
+        }
+        if questions.len() >= QUESTIONS_MAX {
+            questions.clear();
+        }
+        questions.insert(position, None);
+        drop(questions);
+        if is_first {
+            inbox.push_control(Control::StateQuestioned);
+        }
+        StateAnswer::NotYet.encode()
+    }
+
+    pub(crate) fn answer(&self, answer: impl Fn(&StatePosition) -> Bytes) {
+        for (position, waiting) in self.lock().iter_mut() {
+            if waiting.is_none() {
+                *waiting = Some(answer(position));
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<StatePosition, Option<Bytes>>> {
+        // Each change is complete before anything can panic.
+        self.0.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{cluster::applied::AppliedQuestion, tests::open_inbox};
+
+    const POSITION: StatePosition = StatePosition { cluster: ClusterId(3), term: Term(4), index: Index(5) };
+
+    #[test]
+    fn a_question_about_a_state_is_no_other_question() {
+        let question = StateQuestion { group: GroupId(1), leader: NodeId(2), position: POSITION };
+        let bytes = question.encode();
+        assert_eq!(StateQuestion::decode(&bytes), Some(question));
+        assert_eq!(AppliedQuestion::decode(&bytes), None);
+        assert!(coracle_replica::Inquiry::decode(&bytes).is_err());
+        for len in 0..bytes.len() {
+            assert_eq!(StateQuestion::decode(&bytes[..len]), None);
+        }
+    }
+
+    #[test]
+    fn each_answer_about_a_state_is_sent_once() {
+        let (questions, inbox) = (StateQuestions::default(), open_inbox());
+        let not_yet = StateAnswer::NotYet.encode();
+        assert_eq!((questions.ask(POSITION, &inbox), inbox.len()), (not_yet.clone(), 1));
+        questions.answer(|position| position.index.0.to_string().into());
+        assert_eq!(questions.ask(POSITION, &inbox), "5");
+        assert_eq!((questions.ask(POSITION, &inbox), inbox.len()), (not_yet, 2));
+        for index in 0..100 {
+            questions.ask(StatePosition { index: Index(index), ..POSITION }, &inbox);
+            assert!(questions.lock().len() <= QUESTIONS_MAX);
+        }
+    }
+}

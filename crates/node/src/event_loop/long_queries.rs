@@ -1,0 +1,60 @@
+//! Schedules the slices of long queries, and drops queries whose callers are gone.
+
+use bytes::Bytes;
+use coracle_core::{RejectReason, Time};
+use coracle_replica::{Completion, Input, RequestError, RequestId};
+
+use crate::{event_loop::EventLoop, inbox::QueryStep};
+
+/// Maximum number of a group's queries that take turns. Each may hold most of its answer in memory.
+const RUNNING_MAX: usize = 32;
+
+/// Maximum number of queries that wait to join them. Further queries are rejected as busy.
+const WAITING_MAX: usize = 16_384;
+
+impl EventLoop {
+    /// Handles the progress of a long query, and schedules the next slices.
+    pub(crate) fn continue_long_queries(&mut self, now: Time, step: QueryStep) {
+        let queries = &mut self.storage.long_queries;
+        match step {
+            QueryStep::Begun(query) if queries.waiting.len() >= WAITING_MAX => self.reject_query(now, query.request()),
+            QueryStep::Begun(query) => queries.waiting.push_back(query),
+            QueryStep::Paused(query) => {
+                queries.running -= 1;
+                queries.waiting.push_front(query);
+            }
+            QueryStep::Ended(completion, _query) => {
+                queries.running -= 1;
+                match completion {
+                    Completion::Answered { request, answer } if self.reads.is_running(request) => {
+                        self.finish_running_read(now, request, answer);
+                    }
+                    completion => self.complete(now, completion),
+                }
+            }
+        }
+        while self.storage.long_queries.running < RUNNING_MAX
+            && let Some(query) = self.storage.long_queries.waiting.pop_front()
+        {
+            let request = query.request();
+            let pending = self.pending.get(&request).or_else(|| self.reads.running(request));
+            let is_wanted = pending.is_some_and(|pending| !pending.waiter.is_abandoned());
+            if !is_wanted || !self.storage.long_queries.schedule(query) {
+                self.reject_query(now, request);
+            }
+        }
+    }
+
+    /// Ends a query that the state machine has begun, without an answer.
+    fn reject_query(&mut self, now: Time, request: RequestId) {
+        let busy = Err(RequestError::Rejected(RejectReason::Busy));
+        if let Some(pending) = self.reads.remove_running(request) {
+            return self.finish(now, pending, busy);
+        }
+        if let Some(pending) = self.pending.remove(&request) {
+            self.finish(now, pending, busy);
+            self.replica.handle(now, Input::Cancel { request });
+        }
+        self.complete(now, Completion::Answered { request, answer: Bytes::new() });
+    }
+}

@@ -1,0 +1,112 @@
+//! Keeps the transport's peers and the node's membership state in step with the log.
+
+use coracle_core::{MemberRole, NodeId, NodeRecord, Status, Time};
+use coracle_transport::{Address, Peer};
+
+use crate::{
+    cluster::{known_peers::PeerChange, shared_state::MembershipState},
+    event_loop::EventLoop,
+    observe::{event::NodeEvent, observation::Observation, observers::Detail},
+};
+
+impl EventLoop {
+    /// Updates the known peers from the membership in force and the latest hint.
+    pub(super) fn sync_peers(&mut self, now: Time) {
+        if let Some(hint) = self.state.bootstrap.take_hint() {
+            self.known_peers.add_hint(hint);
+        }
+        let status = self.replica.status();
+        let Status { membership, membership_index, commit_index, .. } = &status;
+        let changes = self.known_peers.update(membership, *membership_index, *commit_index, now);
+        self.state.set_format(status.format());
+        self.update_transport_peers(changes);
+        self.update_membership_state(now, &status);
+    }
+
+    pub(super) fn update_transport_peers(&mut self, changes: Vec<PeerChange>) {
+        let own = self.state.own();
+        // This comes first: a peer may connect as soon as the transport has its address.
+        let mut peers = self.known_peers.records();
+        peers.insert(own.id, own.record(MemberRole::Voter));
+        self.state.set_peers(peers);
+        let group = own.group;
+        for change in changes {
+            match change {
+                PeerChange::Set(node) => self.set_transport_peer(&node),
+                PeerChange::Remove(id) => {
+                    self.transport.remove_peer(group, id);
+                    self.state.connections.remove(id);
+                    self.state.message_totals.remove(id);
+                    self.reported.forget(id);
+                }
+            }
+        }
+    }
+
+    fn set_transport_peer(&self, node: &NodeRecord) {
+        let peer = node.id;
+        let addresses = self.state.moves.addresses(peer, parse_addresses(node));
+        let group = self.state.group();
+        self.transport.set_peer(Peer { group, id: peer, incarnation: node.incarnation, addresses });
+        self.state.observers.publish(Detail::Changes, || Observation::PeerConnecting { peer });
+    }
+
+    /// Passes the new addresses of members that have moved to the transport, before the membership has them.
+    pub(super) fn dial_moved_peers(&self) {
+        let records = self.known_peers.records();
+        let moved = self.state.moves.take_changed();
+        moved.iter().filter_map(|id| records.get(id)).for_each(|node| self.set_transport_peer(node));
+    }
+
+    /// Passes the cluster formats that the peers support to the replica.
+    pub(super) fn update_peer_formats(&mut self) {
+        for (peer, format) in self.state.peer_formats() {
+            self.replica.set_peer_format(peer, format);
+        }
+    }
+
+    /// Derives from the membership, if it is committed, whether this node is a member.
+    pub(super) fn update_membership_state(&mut self, now: Time, status: &Status) {
+        if status.membership_index > status.commit_index {
+            return;
+        }
+        let own = self.state.own();
+        let record = status.membership.node(own.id);
+        if record.is_some_and(|node| node.incarnation == own.incarnation) {
+            self.state.set_membership(MembershipState::Member);
+        } else if self.state.membership() == MembershipState::Member {
+            self.report_removal(now);
+        }
+    }
+
+    /// Concludes that this node was removed while it was down if there is no leader and most voters reject the node.
+    pub(super) fn check_rejections(&mut self, now: Time) {
+        let status = self.replica.status();
+        let rejected_by = self.state.rejected_by();
+        let voters: Vec<NodeId> = status.membership.voters().filter(|id| *id != status.id).collect();
+        let count = voters.iter().filter(|id| rejected_by.contains(id)).count();
+        let is_rejected = status.leader.is_none() && 2 * count > voters.len();
+        if is_rejected && self.state.membership() == MembershipState::Member {
+            self.report_removal(now);
+        }
+    }
+
+    fn report_removal(&mut self, now: Time) {
+        self.state.set_membership(MembershipState::Removed);
+        tracing::warn!("this node has been removed from the cluster and can be stopped");
+        self.publish(now);
+        self.emit(NodeEvent::Removed);
+    }
+}
+
+/// Returns the member's addresses that this version can parse.
+fn parse_addresses(node: &NodeRecord) -> Vec<Address> {
+    let parsed = node.addresses.iter().filter_map(|text| match text.parse() {
+        Ok(address) => Some(address),
+        Err(error) => {
+            tracing::warn!(peer = %node.id, %error, "ignored an invalid member address");
+            None
+        }
+    });
+    parsed.collect()
+}

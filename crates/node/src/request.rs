@@ -1,0 +1,172 @@
+//! Client requests, and the waiters that receive their outcomes.
+
+use std::{
+    mem,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Waker},
+};
+
+use coracle_core::RejectReason;
+use coracle_replica::{Input, Reply, RequestError, RequestId};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::oneshot;
+
+/// Marks the requests that are read barriers. The counter of the other requests never gets this far.
+pub(crate) const BARRIER: u64 = 1 << 62;
+
+/// ID of the request that records new addresses and metadata. There is one at a time, and the counters of the other requests never get here.
+pub(crate) const RECORD_REQUEST: RequestId = RequestId(1 << 61);
+
+/// Request that makes the state machine load a newer state. The counter of the other requests never gets this far.
+pub(crate) const REFRESH: RequestId = RequestId(1 << 60);
+
+/// Returns whether a query is a read barrier, which the state machine does not receive.
+pub(crate) fn is_barrier(request: RequestId) -> bool {
+    request.0 & BARRIER != 0
+}
+
+/// Result of a request.
+pub(crate) type Outcome = Result<Reply, RequestError>;
+
+/// A client's request.
+pub(crate) struct Request {
+    pub(crate) id: RequestId,
+    /// Input that names `id`, and that the replica answers by a reply.
+    pub(crate) input: Input,
+    pub(crate) waiter: Waiter,
+}
+
+/// Receiver of a request's outcome.
+pub(crate) enum Waiter {
+    /// A future that waits for this request only.
+    One(oneshot::Sender<Outcome>),
+    Pipeline(PipelineWaiter),
+}
+
+impl Waiter {
+    /// Returns whether nothing waits for the outcome any more.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        match self {
+            Waiter::One(waiter) => waiter.is_closed(),
+            Waiter::Pipeline(waiter) => waiter.is_abandoned(),
+        }
+    }
+
+    /// Delivers the outcome. Returns a pipeline that the caller has to wake, once for all outcomes that it delivers together.
+    #[must_use]
+    pub(crate) fn complete_deferred(self, outcome: Outcome) -> Option<Arc<OutcomeQueue>> {
+        match self {
+            Waiter::One(waiter) => {
+                // The future may have been dropped.
+                let _ = waiter.send(outcome);
+                None
+            }
+            Waiter::Pipeline(waiter) => waiter.complete(outcome),
+        }
+    }
+
+    /// Delivers the outcome, and wakes its receiver.
+    pub(crate) fn complete(self, outcome: Outcome) {
+        if let Some(pipeline) = self.complete_deferred(outcome) {
+            pipeline.wake();
+        }
+    }
+}
+
+/// Outcomes that a pipeline has not polled yet.
+pub(crate) struct OutcomeQueue {
+    answers_bytes_max: usize,
+    state: Mutex<QueueState>,
+    /// Whether the pipeline was dropped.
+    pub(crate) is_abandoned: AtomicBool,
+}
+
+#[derive(Default)]
+struct QueueState {
+    /// Outcomes with the slots of their requests.
+    outcomes: Vec<(usize, Outcome)>,
+    /// Bytes of all replies in `outcomes`.
+    bytes: usize,
+    waker: Option<Waker>,
+}
+
+impl OutcomeQueue {
+    pub(crate) fn new(answers_bytes_max: usize) -> OutcomeQueue {
+        OutcomeQueue { answers_bytes_max, state: Mutex::default(), is_abandoned: AtomicBool::new(false) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
+        // Nothing that holds the lock can panic.
+        self.state.lock()
+    }
+
+    /// Moves all outcomes into `taken`, which must be empty. Returns false if there is none: the next one then wakes the task.
+    pub(crate) fn take(&self, cx: &mut Context<'_>, taken: &mut Vec<(usize, Outcome)>) -> bool {
+        let mut state = self.lock();
+        mem::swap(&mut state.outcomes, taken);
+        state.bytes = 0;
+        if taken.is_empty() && state.waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
+            state.waker = Some(cx.waker().clone());
+        }
+        !taken.is_empty()
+    }
+
+    pub(crate) fn wake(&self) {
+        let waker = self.lock().waker.take();
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+/// Receiver of the outcome of one request in a pipeline. Dropping it delivers an unknown outcome.
+pub(crate) struct PipelineWaiter {
+    /// `None` once the outcome is delivered.
+    pub(crate) outcomes: Option<Arc<OutcomeQueue>>,
+    pub(crate) slot: usize,
+    pub(crate) is_query: bool,
+}
+
+impl PipelineWaiter {
+    /// Returns whether the pipeline was dropped.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.outcomes.as_ref().is_none_or(|outcomes| outcomes.is_abandoned.load(Ordering::Relaxed))
+    }
+
+    /// Delivers the outcome. Returns the queue if the caller has to [`wake`](OutcomeQueue::wake) it: only the first outcome since the last poll needs that.
+    pub(crate) fn complete(mut self, outcome: Outcome) -> Option<Arc<OutcomeQueue>> {
+        let outcomes = self.outcomes.take()?;
+        let is_first = {
+            let mut state = outcomes.lock();
+            let outcome = self.limit(outcome, state.bytes, outcomes.answers_bytes_max);
+            state.bytes += outcome.as_ref().map_or(0, |reply| reply.data.len());
+            state.outcomes.push((self.slot, outcome));
+            state.outcomes.len() == 1
+        };
+        is_first.then_some(outcomes)
+    }
+
+    /// Replaces the answer to a query by a rejection if it exceeds the limit. The client can repeat a query, but not a command.
+    fn limit(&self, outcome: Outcome, bytes: usize, bytes_max: usize) -> Outcome {
+        match outcome {
+            // A single answer may have any size.
+            Ok(reply) if self.is_query && bytes > 0 && bytes + reply.data.len() > bytes_max => {
+                Err(RequestError::Rejected(RejectReason::Busy))
+            }
+            outcome => outcome,
+        }
+    }
+}
+
+impl Drop for PipelineWaiter {
+    fn drop(&mut self) {
+        if let Some(outcomes) = self.outcomes.take() {
+            // The event loop drops a waiter only when it stops, after the replica has seen the request.
+            outcomes.lock().outcomes.push((self.slot, Err(RequestError::Unknown)));
+            outcomes.wake();
+        }
+    }
+}
