@@ -94,7 +94,7 @@ fn state(status: &NodeStatus) -> [Metric; 12] {
         ("coracle_is_leader", "1 if this node is the leader.", flag(status.role() == Some(NodeRole::Leader))),
         ("coracle_has_leader", "1 if this node knows the current leader.", flag(status.leader.is_some())),
         ("coracle_log_compacted_index", "Last index removed by log compaction.", status.base_index.0 as f64),
-        ("Last log index.", "Last index of the log.", status.last_index.0 as f64),
+        ("coracle_log_last_index", "Last log index.", status.last_index.0 as f64),
         ("coracle_log_durable_index", "Last durable log index.", status.durable_index.0 as f64),
         ("coracle_commit_index", "Highest index known to be committed.", status.commit_index.0 as f64),
         ("coracle_applied_index", "Highest index applied to the state machine.", status.applied_index.0 as f64),
@@ -142,7 +142,7 @@ fn events(status: &NodeStatus, measured: &NodeMeasurements) -> [Metric; 6] {
             help: "Requests that were rejected or have an unknown outcome.",
             samples: failures,
         },
-        Metric { name: "Snapshots taken, sent and installed.", help: "Snapshots of the state.", samples: snapshots },
+        Metric { name: "coracle_snapshots_total", help: "Snapshots taken, sent and installed.", samples: snapshots },
         Metric::counter(
             "coracle_state_rebuilds_total",
             "Rebuilds started because this node's state was corrupt.",

@@ -5,7 +5,7 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange};
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 
 /// Key-value data of a stopped node, with later changes in memory. Nothing is written to the node's store.
 pub(crate) struct Overlay(RwLock<State>);
@@ -33,24 +33,15 @@ impl Overlay {
     pub(crate) fn empty() -> Overlay {
         Overlay(RwLock::new(State { base: None, changes: BTreeMap::new(), applied: Some(Index::ZERO) }))
     }
-
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        // No code under this lock panics halfway through a change.
-        self.0.read()
-    }
-
-    fn lock(&self) -> RwLockWriteGuard<'_, State> {
-        self.0.write()
-    }
 }
 
 impl KvStore for Overlay {
     fn applied(&self) -> Result<Option<Index>> {
-        Ok(self.read().applied)
+        Ok(self.0.read().applied)
     }
 
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.write();
         state.changes.extend(batch.into_iter().map(|op| match op {
             KvOp::Put(key, value) => (key, Some(value)),
             KvOp::Delete(key) => (key, None),
@@ -60,7 +51,7 @@ impl KvStore for Overlay {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let state = self.read();
+        let state = self.0.read();
         match (state.changes.get(key), &state.base) {
             (Some(changed), _) => Ok(changed.clone()),
             (None, Some(base)) => base.get(key),
@@ -69,7 +60,7 @@ impl KvStore for Overlay {
     }
 
     fn scan(&self, range: &ScanRange, count_max: usize, bytes_max: usize) -> Result<Page> {
-        let state = self.read();
+        let state = self.0.read();
         let mut rest = range.clone();
         while !rest.is_empty() {
             let page = state.base.as_ref().map_or(Ok(Page::new()), |base| base.scan(&rest, count_max, bytes_max))?;
@@ -86,21 +77,21 @@ impl KvStore for Overlay {
     }
 
     fn flush(&self) -> Result<Index> {
-        Ok(self.read().applied.unwrap_or_default())
+        Ok(self.0.read().applied.unwrap_or_default())
     }
 
     fn replace_begin(&self) -> Result<()> {
-        *self.lock() = State { base: None, changes: BTreeMap::new(), applied: None };
+        *self.0.write() = State { base: None, changes: BTreeMap::new(), applied: None };
         Ok(())
     }
 
     fn replace_add(&self, page: Page) -> Result<()> {
-        self.lock().changes.extend(page.into_iter().map(|(key, value)| (key, Some(value))));
+        self.0.write().changes.extend(page.into_iter().map(|(key, value)| (key, Some(value))));
         Ok(())
     }
 
     fn replace_end(&self, applied: Index) -> Result<()> {
-        self.lock().applied = Some(applied);
+        self.0.write().applied = Some(applied);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId};
 use coracle_replica::{Envelope, Inquiry, InviteAnswer, JoinAnswer, JoinRefusal, Wire};
 use coracle_storage::MachineId;
 use coracle_transport::{Address, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal};
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use crate::{
@@ -78,7 +78,7 @@ impl GroupHost {
 
     /// Reserves a group that is not hosted, until the reservation is dropped.
     pub(crate) fn reserve(self: Arc<Self>, group: GroupId) -> Result<Reservation, Configuration> {
-        let mut state = self.write();
+        let mut state = self.state.write();
         state.check_free(group)?;
         if !state.reserved.insert(group) {
             return Err(Configuration::GroupTaken { group });
@@ -94,7 +94,7 @@ impl GroupHost {
         inbox: Arc<Inbox>,
     ) -> Result<Registration, Configuration> {
         let group = node.group();
-        let mut state = self.write();
+        let mut state = self.state.write();
         state.check_free(group)?;
         if state.groups.len() >= GROUPS_MAX {
             return Err(Configuration::TooManyGroups { max: GROUPS_MAX });
@@ -107,11 +107,11 @@ impl GroupHost {
     }
 
     pub(crate) fn groups(&self) -> Vec<GroupId> {
-        self.read().groups.keys().copied().collect()
+        self.state.read().groups.keys().copied().collect()
     }
 
     pub(crate) fn inboxes(&self) -> Vec<Arc<Inbox>> {
-        self.read().groups.values().map(|hosted| hosted.inbox.clone()).collect()
+        self.state.read().groups.values().map(|hosted| hosted.inbox.clone()).collect()
     }
 
     /// Waits until no group is hosted.
@@ -121,7 +121,7 @@ impl GroupHost {
     }
 
     pub(crate) fn has_unfinished_groups(&self) -> bool {
-        !self.read().unfinished.is_empty()
+        !self.state.read().unfinished.is_empty()
     }
 
     /// Returns the number of frames for groups that are not hosted.
@@ -130,7 +130,7 @@ impl GroupHost {
     }
 
     fn hosted(&self, group: GroupId) -> Option<HostedGroup> {
-        self.read().groups.get(&group).cloned()
+        self.state.read().groups.get(&group).cloned()
     }
 
     /// Answers a bootstrap question, an invitation or a join request.
@@ -147,21 +147,12 @@ impl GroupHost {
     }
 
     fn deliver(&self, group: GroupId, messages: impl Iterator<Item = Message>) {
-        let inbox = self.read().groups.get(&group).map(|hosted| hosted.inbox.clone());
+        let inbox = self.state.read().groups.get(&group).map(|hosted| hosted.inbox.clone());
         match inbox {
             Some(inbox) => inbox.push_messages(messages),
             // The group has ended since the transport checked the frame.
             None => drop(self.misdirected.fetch_add(messages.count() as u64, Ordering::Relaxed)),
         }
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read()
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        // Each change is complete before anything can panic.
-        self.state.write()
     }
 }
 
@@ -179,7 +170,7 @@ impl fmt::Debug for Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.host.write().reserved.remove(&self.group);
+        self.host.state.write().reserved.remove(&self.group);
     }
 }
 
@@ -193,7 +184,7 @@ pub(crate) struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        let mut state = self.host.write();
+        let mut state = self.host.state.write();
         let hosted = state.groups.remove(&self.group);
         if self.is_unfinished {
             state.unfinished.insert(self.group);
@@ -209,7 +200,7 @@ impl Drop for Registration {
 
 impl Host for GroupHost {
     fn hello(&self) -> Hello {
-        let groups: Vec<HostedGroup> = self.read().groups.values().cloned().collect();
+        let groups: Vec<HostedGroup> = self.state.read().groups.values().cloned().collect();
         let format_max = groups.iter().map(|hosted| hosted.state.bootstrap.format_max).min().unwrap_or(FORMAT_MAX);
         let groups = groups.iter().map(|hosted| hosted.state.hello()).collect();
         Hello { version: PROTOCOL_VERSION, features: u64::from(format_max), boot_nonce: self.boot_nonce, groups }
@@ -217,12 +208,12 @@ impl Host for GroupHost {
 
     fn advertised(&self) -> Vec<Address> {
         // All groups of a process have its addresses.
-        let any = self.read().groups.values().next().map(|hosted| hosted.state.clone());
+        let any = self.state.read().groups.values().next().map(|hosted| hosted.state.clone());
         any.map(|state| Introduction::parse_addresses(&state.own().addresses)).unwrap_or_default()
     }
 
     fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        let node = self.read().groups.get(&group).map(|hosted| hosted.state.own().id);
+        let node = self.state.read().groups.get(&group).map(|hosted| hosted.state.own().id);
         if node.is_none() {
             self.misdirected.fetch_add(1, Ordering::Relaxed);
         }
@@ -284,7 +275,7 @@ impl Host for GroupHost {
             hosted.inbox.push_control(Control::Copied);
         }
         // The refusal does not name its group, so it is ambiguous if there are several.
-        let is_only_one = self.read().groups.len() == 1;
+        let is_only_one = self.state.read().groups.len() == 1;
         let Some(hosted) = self.hosted(group).filter(|_| is_only_one) else { return };
         if *refusal == (Refusal::Stranger { node: hosted.state.own().id }) && hosted.state.add_rejection(peer) {
             hosted.inbox.push_control(Control::Rejected);

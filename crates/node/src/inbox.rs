@@ -108,11 +108,6 @@ impl Inbox {
         Inbox { state: Mutex::default(), limits }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Counters and items change together, and nothing in between can panic.
-        self.state.lock()
-    }
-
     /// Wakes the event loop, only once until it takes the items.
     fn wake(mut state: MutexGuard<'_, State>) {
         state.is_ready = true;
@@ -125,7 +120,7 @@ impl Inbox {
 
     /// Adds requests, in order, until one finds no room. The others are rejected: they surely have no effect.
     pub(crate) fn push_requests(&self, requests: impl IntoIterator<Item = Request>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut rejection = (state.lifecycle != Lifecycle::Running).then_some(RejectReason::Stopped);
         let mut rejected = Vec::new();
         for request in requests {
@@ -162,7 +157,7 @@ impl Inbox {
     }
 
     pub(crate) fn push(&self, items: impl IntoIterator<Item = Item>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let waiting = state.items.len();
         if state.lifecycle < Lifecycle::Closed {
             state.items.extend(items);
@@ -175,7 +170,7 @@ impl Inbox {
 
     /// Adds messages from peers while there is room. The others are lost, which Raft repairs.
     pub(crate) fn push_messages(&self, messages: impl Iterator<Item = Message>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !matches!(state.lifecycle, Lifecycle::Running | Lifecycle::ShuttingDown) {
             return;
         }
@@ -193,7 +188,7 @@ impl Inbox {
     }
 
     pub(crate) fn push_unreachable(&self, peer: NodeId) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if matches!(state.lifecycle, Lifecycle::Running | Lifecycle::ShuttingDown) {
             state.unreachable.insert(peer);
         }
@@ -203,7 +198,7 @@ impl Inbox {
     /// Moves all items into `items`, which must be empty. Returns the phase of the node, and the peers that have become unreachable.
     pub(crate) fn take(&self, items: &mut Vec<Item>) -> (Lifecycle, BTreeSet<NodeId>) {
         debug_assert!(items.is_empty());
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         mem::swap(items, &mut state.items);
         state.is_ready = false;
         (state.messages, state.message_bytes, state.requests, state.request_bytes) = (0, 0, 0, 0);
@@ -212,17 +207,17 @@ impl Inbox {
 
     /// Returns the number of waiting items.
     pub(crate) fn len(&self) -> usize {
-        self.lock().items.len()
+        self.state.lock().items.len()
     }
 
     /// Returns the number of messages that found no room.
     pub(crate) fn messages_dropped(&self) -> u64 {
-        self.lock().messages_dropped
+        self.state.lock().messages_dropped
     }
 
     /// Ends the node's last phase, and rejects the waiting requests: the replica has not seen them, so they surely have no effect.
     pub(crate) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.lifecycle = Lifecycle::Closed;
         let left = mem::take(&mut state.items);
         drop(state);
@@ -235,22 +230,22 @@ impl Inbox {
 
     /// Moves the node on to `lifecycle`, unless it is in a later phase already.
     pub(crate) fn advance(&self, lifecycle: Lifecycle) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.lifecycle = state.lifecycle.max(lifecycle);
         Self::wake(state);
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.lock().lifecycle == Lifecycle::Running
+        self.state.lock().lifecycle == Lifecycle::Running
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.lock().lifecycle == Lifecycle::Closed
+        self.state.lock().lifecycle == Lifecycle::Closed
     }
 
     /// Returns `Ready` if anything has changed since the last [`take`](Inbox::take). Otherwise wakes the caller, which must be the event loop, at the next change.
     pub(crate) fn poll_ready(&self, context: &mut Context<'_>) -> Poll<()> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.is_ready {
             return Poll::Ready(());
         }

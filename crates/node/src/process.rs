@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use coracle_core::{GroupId, NodeId};
 use coracle_storage::{Identity, Store};
 use coracle_transport::{Address, Route, Transport};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::task::TaskTracker;
 
@@ -99,13 +99,13 @@ impl Process {
     /// Returns the resources for a group, unless the process is closing.
     pub(crate) fn resources(&self) -> Result<Resources, StartError> {
         let is_closing = *self.closing.borrow();
-        let resources = self.lock().as_ref().map(|open| open.resources.clone());
+        let resources = self.open.lock().as_ref().map(|open| open.resources.clone());
         resources.filter(|_| !is_closing).ok_or(StartError::Closed)
     }
 
     /// Returns the runtime of the groups, unless it is that of the caller or the process has closed.
     pub(crate) fn runtime(&self) -> Option<NodeRuntime> {
-        self.lock().as_ref().and_then(|open| open.runtime.clone())
+        self.open.lock().as_ref().and_then(|open| open.runtime.clone())
     }
 
     /// Prevents further groups from starting, and aborts the starts in progress.
@@ -124,7 +124,7 @@ impl Process {
     pub(crate) async fn close(&self, is_clean: bool) {
         self.begin_to_close();
         self.transport.shutdown().await;
-        let Some(Open { resources, tracker, runtime }) = self.lock().take() else { return };
+        let Some(Open { resources, tracker, runtime }) = self.open.lock().take() else { return };
         let store = resources.store.clone();
         drop(resources);
         if !is_clean {
@@ -141,16 +141,12 @@ impl Process {
         // The runtime may end here. The task that called this method has no further waits.
         drop(runtime);
     }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Open>> {
-        self.open.lock()
-    }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
         // An aborted start may have left a call that waits for the store.
-        if let Some(Open { resources, runtime, .. }) = self.lock().take() {
+        if let Some(Open { resources, runtime, .. }) = self.open.lock().take() {
             drop(CloseOnDrop { store: Some(resources.store), transport: Some(self.transport.clone()), runtime });
         }
     }

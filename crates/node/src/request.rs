@@ -11,7 +11,7 @@ use std::{
 
 use coracle_core::RejectReason;
 use coracle_replica::{Input, Reply, RequestError, RequestId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// Marks the requests that are read barriers. The counter of the other requests never gets this far.
@@ -98,14 +98,9 @@ impl OutcomeQueue {
         OutcomeQueue { answers_bytes_max, state: Mutex::default(), is_abandoned: AtomicBool::new(false) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        // Nothing that holds the lock can panic.
-        self.state.lock()
-    }
-
     /// Moves all outcomes into `taken`, which must be empty. Returns false if there is none: the next one then wakes the task.
     pub(crate) fn take(&self, cx: &mut Context<'_>, taken: &mut Vec<(usize, Outcome)>) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         mem::swap(&mut state.outcomes, taken);
         state.bytes = 0;
         if taken.is_empty() && state.waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
@@ -115,7 +110,7 @@ impl OutcomeQueue {
     }
 
     pub(crate) fn wake(&self) {
-        let waker = self.lock().waker.take();
+        let waker = self.state.lock().waker.take();
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -140,7 +135,7 @@ impl PipelineWaiter {
     pub(crate) fn complete(mut self, outcome: Outcome) -> Option<Arc<OutcomeQueue>> {
         let outcomes = self.outcomes.take()?;
         let is_first = {
-            let mut state = outcomes.lock();
+            let mut state = outcomes.state.lock();
             let outcome = self.limit(outcome, state.bytes, outcomes.answers_bytes_max);
             state.bytes += outcome.as_ref().map_or(0, |reply| reply.data.len());
             state.outcomes.push((self.slot, outcome));
@@ -165,7 +160,7 @@ impl Drop for PipelineWaiter {
     fn drop(&mut self) {
         if let Some(outcomes) = self.outcomes.take() {
             // The event loop drops a waiter only when it stops, after the replica has seen the request.
-            outcomes.lock().outcomes.push((self.slot, Err(RequestError::Unknown)));
+            outcomes.state.lock().outcomes.push((self.slot, Err(RequestError::Unknown)));
             outcomes.wake();
         }
     }

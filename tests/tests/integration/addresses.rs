@@ -114,7 +114,7 @@ fn c01_copy_of_a_members_directory_does_not_start_and_both_processes_report_it()
         "its directory is a copy",
         "empty directory",
     ]);
-    cluster.nodes[1].wait_for_log("rejected a second process of this node");
+    cluster.nodes[1].wait_for_log("rejected a second process with this node's identity");
     assert_eq!(cluster.members(), members);
     cluster.cli(&["put", "key", "value"]).expect(0);
 }

@@ -171,7 +171,7 @@ fn damaged_backup_is_rejected_and_creates_no_cluster() {
     assert_eq!(cluster.cli(&["scan", "--keys"]).expect(0).stdout, "key\n");
     fs::write(&file, bytes).unwrap();
     coracle(["restore", &text(&file), "--storage", &storage]).expect(0);
-    coracle(["restore", &text(&file), "--storage", &storage]).expect(78).stderr_has(&["already has the data"]);
+    coracle(["restore", &text(&file), "--storage", &storage]).expect(78).stderr_has(&["already contains node data"]);
 }
 
 #[test]

@@ -28,7 +28,7 @@ async fn node_shuts_down_on_sigterm_and_the_others_continue() {
         assert!(start.elapsed() < SHUTDOWN_MAX, "deadline missed: the shutdown took {:?}", start.elapsed());
         cluster.nodes[node].wait_for_log("shut down");
         let log = cluster.nodes[node].log_since_start();
-        assert!(!log.contains("left behind"), "the storage was not closed properly: {log}");
+        assert!(!log.contains("; abandoning it"), "the storage was not closed properly: {log}");
         load.wait_for_progress();
         cluster.nodes[node].start();
         cluster.nodes[node].expect_ready();
@@ -85,7 +85,7 @@ async fn node_without_compacted_entries_catches_up_with_a_snapshot() {
     });
     cluster.nodes[down].start();
     cluster.nodes[down].expect_ready();
-    cluster.nodes[down].wait_for_log("SnapshotInstalled");
+    cluster.nodes[down].wait_for_log("installed a snapshot");
     level.put("after", "2").await.unwrap();
     let expected: state::State = level.prefix("").collect_all().await.unwrap().into_iter().collect();
     assert_eq!(expected.len(), WRITERS * WRITES + 2);

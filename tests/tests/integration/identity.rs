@@ -23,7 +23,7 @@ fn changed_peers_of_a_bootstrapped_node_are_ignored_with_a_warning() {
     node.peers[0] = other;
     node.start();
     node.expect_ready();
-    node.wait_for_log("the list of peers differs from the list of the cluster's bootstrap");
+    node.wait_for_log("the peer list differs from the one the cluster was bootstrapped with");
     cluster.leader();
     let members = cluster.status(2)["members"].clone();
     assert_eq!(members.as_array().map(Vec::len), Some(3), "{members}");
@@ -152,7 +152,7 @@ fn directory_of_another_engine_is_rejected() {
 
 #[test]
 fn log_of_another_cluster_is_rejected() {
-    check_changed_identity("cluster", "0000000000000007", &["identity names cluster", "its log names"]);
+    check_changed_identity("cluster", "0000000000000007", &["cluster ID mismatch", "its log has"]);
 }
 
 #[test]
@@ -165,5 +165,5 @@ fn directory_of_another_node_is_rejected() {
     // The membership in the log does not include the node in the identity.
     store.set_identity(&Identity { node: NodeId(7), clusters: Default::default(), ..identity }).unwrap();
     drop(store);
-    coracle(cluster.nodes[0].arguments()).expect(78).stderr_has(&["does not list node", "7"]);
+    coracle(cluster.nodes[0].arguments()).expect(78).stderr_has(&["is not in the log's initial membership", "7"]);
 }

@@ -135,7 +135,7 @@ fn doctor_shows_the_next_step_for_damaged_and_missing_data() {
 
     let missing = cluster.folder().join("missing").display().to_string();
     let message = coracle(["doctor", &missing]).expect(78).stderr;
-    assert!(message.contains("has no data of a node"), "{message}");
+    assert!(message.contains("no node data found"), "{message}");
     let mut other = Node::new("other", cluster.folder());
     let start = format!("{} --api {}", printed_commands(&message)[0], other.endpoint());
     other.start_as_typed(&start.replace("/tcp/9490", &format!("/tcp/{}", other.peer_port)), &env::temp_dir());

@@ -140,11 +140,11 @@ fn node_with_invalid_certificates_does_not_start() {
     let mut node = Node::new("n1", folder.path());
     node.use_tls();
     let log = failed_start(&mut node, 78);
-    assert!(log.contains("is over TLS: a node needs the CA") && log.contains("--tls-cert"), "{log}");
+    assert!(log.contains("uses TLS, but no certificates are configured") && log.contains("--tls-cert"), "{log}");
     set_certificate(&mut node, &path, "a.example");
     let log = failed_start(&mut node, 78);
     assert!(
-        log.contains("the node's certificate is for a.example, and not for its address /ip4/127.0.0.1/tcp/"),
+        log.contains("the node's certificate is valid for a.example, not for its address /ip4/127.0.0.1/tcp/"),
         "{log}"
     );
     expired::write(&path);

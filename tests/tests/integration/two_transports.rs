@@ -36,10 +36,10 @@ fn node_without_a_common_transport_does_not_start() {
         nodes[at].peers.clone_from(&peers);
         nodes[at].start();
         assert_eq!(nodes[at].wait().code(), Some(78), "{}", nodes[at].log_tail());
-        let text = format!("{} cannot be reached from {}", nodes[other].address(), nodes[at].address());
+        let text = format!("cannot reach {} from {}", nodes[other].address(), nodes[at].address());
         nodes[at].wait_for_log(&text);
     }
     nodes[2].peers = peers;
     nodes[2].start();
-    nodes[2].wait_for_log("no answer from peers");
+    nodes[2].wait_for_log("waiting for all peers to respond");
 }

@@ -153,7 +153,7 @@ fn install_snapshot(cluster: &Cluster, peers: &Link, port: u16, progress: &Progr
     let watched = progress.watched.load(Ordering::SeqCst);
     assert!(watched <= last || isolated.elapsed() >= Duration::from_secs(3), "another node serves the watch");
     peers.open(port);
-    cluster.nodes[SERVING].wait_for_log("SnapshotInstalled");
+    cluster.nodes[SERVING].wait_for_log("installed a snapshot");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,7 +9,7 @@ use coracle_replica::{
     Step, with_format_max,
 };
 use coracle_storage::MachineId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::cluster::known_peers::MembershipHint;
@@ -54,14 +54,9 @@ impl BootstrapState {
         BootstrapState { own, machine, format_max, state, invited: Notify::new() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Each change is complete before anything can panic.
-        self.state.lock()
-    }
-
     /// Returns the ID of the node's cluster, once the store has it.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.lock().cluster
+        self.state.lock().cluster
     }
 
     /// Returns this node's record for a membership.
@@ -70,17 +65,17 @@ impl BootstrapState {
     }
 
     pub(crate) fn begin_forming(&self, founding: Founding) {
-        self.lock().phase = Phase::Forming(founding);
+        self.state.lock().phase = Phase::Forming(founding);
     }
 
     /// Runs `act` on the formation in progress.
     pub(crate) fn with_founding<T>(&self, act: impl FnOnce(&mut Founding) -> T) -> T {
-        act(self.lock().founding())
+        act(self.state.lock().founding())
     }
 
     /// Returns the address of each node for which this one waits, and the reason.
     pub(crate) fn missing(&self) -> Vec<(String, String)> {
-        match &self.lock().phase {
+        match &self.state.lock().phase {
             Phase::Forming(founding) => founding.missing(),
             Phase::Searching(search) => search.missing(),
             _ => Vec::new(),
@@ -89,7 +84,7 @@ impl BootstrapState {
 
     /// Stops waiting for absent nodes, as an operator demands.
     pub(crate) fn leave_out(&self, absent: &[String]) -> Result<(), LeaveOutError> {
-        match &mut self.lock().phase {
+        match &mut self.state.lock().phase {
             Phase::Forming(founding) => founding.leave_out(absent),
             Phase::Searching(search) => search.leave_out(absent),
             _ => Err(LeaveOutError::NotWaiting),
@@ -97,13 +92,13 @@ impl BootstrapState {
     }
 
     pub(crate) fn begin_searching(&self, search: Search) {
-        self.lock().phase = Phase::Searching(search);
+        self.state.lock().phase = Phase::Searching(search);
     }
 
     /// Returns the next step of the search in progress, at the addresses that discovery supplies now. Returns `None` after the node has accepted an invitation.
     /// A final step ends the search under the same lock, as in [`BootstrapState::poll_founding`].
     pub(crate) fn poll_search(&self, addresses: &BTreeSet<String>, now: Time) -> Option<SearchStep> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Phase::Searching(search) = &mut state.phase else { return None };
         search.set_addresses(addresses, now);
         let step = search.poll(now);
@@ -115,7 +110,7 @@ impl BootstrapState {
 
     /// Passes the answer from `address`, or the reason for having none, to the search in progress.
     pub(crate) fn end_question(&self, address: &str, answer: Result<Answer, String>, now: Time) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Phase::Searching(search) = &mut state.phase else { return };
         match answer {
             Ok(answer) => search.answered(address, answer, now),
@@ -126,7 +121,7 @@ impl BootstrapState {
     /// Returns the next step of the formation in progress.
     /// A final step ends the formation under the same lock: a node that is about to persist an entry must not look free to form another cluster (C2).
     pub(crate) fn poll_founding(&self, now: Time) -> Step {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let step = state.founding().poll(now);
         if matches!(step, Step::Found(_) | Step::Copy { .. } | Step::Refuse(_)) {
             state.phase = Phase::Storing;
@@ -136,12 +131,12 @@ impl BootstrapState {
 
     /// Accepts invitations from here on.
     pub(crate) fn begin_joining(&self) {
-        self.lock().phase = Phase::Joining;
+        self.state.lock().phase = Phase::Joining;
     }
 
     /// Records that a member accepted this node. Returns the cluster to join: an earlier invitation takes precedence.
     pub(crate) fn accepted(&self, hint: MembershipHint) -> ClusterId {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.phase = Phase::Storing;
         state.hint.get_or_insert(hint).membership.cluster
     }
@@ -150,7 +145,7 @@ impl BootstrapState {
     pub(crate) async fn invited(&self) -> ClusterId {
         loop {
             let invited = self.invited.notified();
-            if let Some(hint) = &self.lock().hint {
+            if let Some(hint) = &self.state.lock().hint {
                 return hint.membership.cluster;
             }
             invited.await;
@@ -159,23 +154,23 @@ impl BootstrapState {
 
     /// Records that the store belongs to `cluster`. `first` is the data of its first entry, if known.
     pub(crate) fn complete(&self, cluster: ClusterId, first: Option<Bytes>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.cluster = Some(cluster);
         state.phase = Phase::Done { first };
     }
 
     /// Keeps a membership from outside of the log for the event loop. Returns whether none was waiting.
     pub(crate) fn add_hint(&self, hint: MembershipHint) -> bool {
-        self.lock().add_hint(hint)
+        self.state.lock().add_hint(hint)
     }
 
     pub(crate) fn take_hint(&self) -> Option<MembershipHint> {
-        self.lock().hint.take()
+        self.state.lock().hint.take()
     }
 
     /// Answers a peer that forms a cluster. Returns `None` while this node cannot tell its own state.
     pub(crate) fn answer(&self, question: &Question) -> Option<Answer> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let cluster = state.cluster;
         let answer = match &mut state.phase {
             Phase::Storing => return None,
@@ -194,7 +189,7 @@ impl BootstrapState {
 
     /// Answers an invitation, and returns whether there is a new hint for the event loop. Returns `None` while this node cannot tell its own state.
     pub(crate) fn answer_invite(&self, invite: &Invite) -> Option<(InviteAnswer, bool)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let bond = state.bond()?;
         match invite.consider(&self.own, bond) {
             Ok(membership) => {

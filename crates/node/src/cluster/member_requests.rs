@@ -12,7 +12,7 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::cluster::shared_state::SharedNodeState;
@@ -65,12 +65,7 @@ impl State {
 
 impl MemberRequests {
     pub(crate) fn set_handler(&self, handler: Handler, runtime: Handle) {
-        self.lock().handler = Some((handler, runtime));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Each change is complete before anything can panic.
-        self.0.lock()
+        self.0.lock().handler = Some((handler, runtime));
     }
 }
 
@@ -83,7 +78,7 @@ impl SharedNodeState {
             return Progress::Unsupported.encode();
         }
         let (key, now) = ((sender, boot_nonce, number), Instant::now());
-        let mut state = self.member_requests.lock();
+        let mut state = self.member_requests.0.lock();
         let Some((handler, runtime)) = state.handler.clone() else { return Progress::Unsupported.encode() };
         state.received.retain(|_, received| received.forget_at > now);
         if let Some(received) = state.received.get(&key) {
@@ -96,7 +91,7 @@ impl SharedNodeState {
             let (node, answering) = (self.clone(), handler(request));
             runtime.spawn(async move {
                 let answer = answering.await;
-                if let Some(received) = node.member_requests.lock().received.get_mut(&key) {
+                if let Some(received) = node.member_requests.0.lock().received.get_mut(&key) {
                     *received = Received { answer: Some(answer), forget_at: Instant::now() + ANSWER_KEPT };
                 }
             });
@@ -228,7 +223,7 @@ mod tests {
             let answer = count.fetch_add(1, Ordering::SeqCst) + 1;
             Box::pin(async move { Bytes::from(answer.to_string()) })
         });
-        state.member_requests.lock().handler = Some((handler, Handle::current()));
+        state.member_requests.0.lock().handler = Some((handler, Handle::current()));
         state
     }
 
@@ -285,7 +280,7 @@ mod tests {
         for number in 0..=REQUESTS_MAX as u64 {
             assert_eq!(state.answer_member(request(number)), Progress::Working.encode());
         }
-        assert_eq!(state.member_requests.lock().received.len(), REQUESTS_MAX);
+        assert_eq!(state.member_requests.0.lock().received.len(), REQUESTS_MAX);
         // A request that has ended makes room.
         let next = Progress::Answered((REQUESTS_MAX + 1).to_string().into());
         assert_eq!(answer(&state, &request(1000)).await, next);
@@ -296,13 +291,13 @@ mod tests {
         let state = counting_node();
         let handler: Handler =
             Arc::new(|_: Bytes| -> Answering { Box::pin(async { Bytes::from(vec![0; ANSWERS_BYTES_MAX]) }) });
-        state.member_requests.lock().handler = Some((handler, Handle::current()));
+        state.member_requests.0.lock().handler = Some((handler, Handle::current()));
         answer(&state, &request(1)).await;
         assert_eq!(state.answer_member(request(2)), Progress::Working.encode());
-        assert_eq!(state.member_requests.lock().received.len(), 1, "the second request does not wait");
+        assert_eq!(state.member_requests.0.lock().received.len(), 1, "the second request does not wait");
         // The time of the answer is over.
-        state.member_requests.lock().received.values_mut().for_each(|received| received.forget_at = Instant::now());
+        state.member_requests.0.lock().received.values_mut().for_each(|received| received.forget_at = Instant::now());
         answer(&state, &request(2)).await;
-        assert_eq!(state.member_requests.lock().received.len(), 1);
+        assert_eq!(state.member_requests.0.lock().received.len(), 1);
     }
 }

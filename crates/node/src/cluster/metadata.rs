@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, mem};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Incarnation, Membership, NodeId, NodeRecord};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::{
     cluster::{background::Background, moves::same_role, shared_state::SharedNodeState},
@@ -70,16 +70,17 @@ struct State {
 
 impl OwnMetadata {
     pub(crate) fn set(&self, metadata: Bytes) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         (state.own, state.problem) = (Some(metadata), None);
     }
 
     pub(crate) fn get(&self) -> Option<Bytes> {
-        self.lock().own.clone()
+        self.0.lock().own.clone()
     }
 
     pub(crate) fn problem(&self) -> String {
-        self.lock()
+        self.0
+            .lock()
             .problem
             .clone()
             .unwrap_or_else(|| "there is no leader, or it has not recorded the metadata".to_owned())
@@ -87,24 +88,24 @@ impl OwnMetadata {
 
     /// Returns whether `membership` has other metadata for this node, whose ID is `id`.
     pub(crate) fn is_missing(&self, id: NodeId, membership: &Membership) -> bool {
-        let state = self.lock();
+        let state = self.0.lock();
         let record = membership.node(id);
         record.is_some_and(|node| state.own.as_ref().is_some_and(|own| *own != node.metadata))
     }
 
     /// Returns whether other members have announced their metadata.
     pub(crate) fn has_announcements(&self) -> bool {
-        !self.lock().announced.is_empty()
+        !self.0.lock().announced.is_empty()
     }
 
     /// Forgets what other members have announced. This node may lead again when it is outdated.
     pub(crate) fn forget_announcements(&self) {
-        self.lock().announced.clear();
+        self.0.lock().announced.clear();
     }
 
     /// Returns the records of the members with new metadata, this node with the ID `id` among them. Forgets the announcements.
     pub(crate) fn take_changes(&self, id: NodeId, membership: &Membership) -> Vec<NodeRecord> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let mut wanted = mem::take(&mut state.announced);
         wanted.extend(state.own.clone().map(|own| (id, own)));
         drop(state);
@@ -113,11 +114,6 @@ impl OwnMetadata {
             Some(NodeRecord { metadata, role: same_role(member.role)?, ..member.clone() })
         };
         wanted.into_iter().filter_map(record).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Each change is complete before anything can panic.
-        self.0.lock()
     }
 }
 
@@ -129,7 +125,7 @@ impl SharedNodeState {
         let is_member = self.peer(member).is_some_and(|record| record.incarnation == incarnation);
         let is_valid = Some(cluster) == self.bootstrap.cluster() && is_member && check(&metadata).is_ok();
         if is_leader && is_valid {
-            self.metadata.lock().announced.insert(member, metadata);
+            self.metadata.0.lock().announced.insert(member, metadata);
         }
         is_leader && is_valid
     }
@@ -154,7 +150,7 @@ impl Background {
             };
             break;
         }
-        state.metadata.lock().problem = Some(problem);
+        state.metadata.0.lock().problem = Some(problem);
     }
 }
 
@@ -234,8 +230,8 @@ mod tests {
         let membership = Membership::new(ClusterId(5), [1, 2, 3].map(record).into());
         assert!(!own.is_missing(id, &membership) && own.take_changes(id, &membership).is_empty());
         own.set(Bytes::from_static(b"rack 1"));
-        own.lock().announced.insert(NodeId(2), Bytes::from_static(b"rack 2"));
-        own.lock().announced.insert(NodeId(9), Bytes::from_static(b"not a member"));
+        own.0.lock().announced.insert(NodeId(2), Bytes::from_static(b"rack 2"));
+        own.0.lock().announced.insert(NodeId(9), Bytes::from_static(b"not a member"));
         let with = |id, metadata: &'static str| NodeRecord { metadata: metadata.into(), ..record(id) };
         assert!(own.is_missing(id, &membership));
         assert_eq!(own.take_changes(id, &membership), [with(1, "rack 1"), with(2, "rack 2")]);

@@ -9,7 +9,7 @@ use coracle_core::{ClusterId, GroupId, Index, NodeId, NodeRecord, Status, Term};
 use coracle_replica::Founder;
 use coracle_storage::MachineId;
 use coracle_transport::{Address, GroupHello, LogLimit, Refusal, Transport, links::LOG_INTERVAL};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -115,11 +115,6 @@ impl SharedNodeState {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Each change is a single assignment, so a panic leaves no partial change.
-        self.state.lock()
-    }
-
     /// Returns this node's description for other nodes.
     pub(crate) fn own(&self) -> &Founder {
         &self.bootstrap.own
@@ -130,33 +125,33 @@ impl SharedNodeState {
     }
 
     pub(crate) fn set_log_end(&self, log_end: (Term, Index)) {
-        self.lock().log_end = log_end;
+        self.state.lock().log_end = log_end;
     }
 
     pub(crate) fn log_end(&self) -> (Term, Index) {
-        self.lock().log_end
+        self.state.lock().log_end
     }
 
     /// Replaces the nodes that may connect to this one.
     pub(crate) fn set_peers(&self, peers: BTreeMap<NodeId, NodeRecord>) {
         self.moves.update(&peers);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.peer_formats.retain(|id, _| peers.contains_key(id));
         state.peers = Some(peers);
     }
 
     /// Sets the cluster format in force: peers that do not support it are refused from here on.
     pub(crate) fn set_format(&self, format: u32) {
-        self.lock().format = format;
+        self.state.lock().format = format;
     }
 
     pub(crate) fn peer_formats(&self) -> BTreeMap<NodeId, u32> {
-        self.lock().peer_formats.clone()
+        self.state.lock().peer_formats.clone()
     }
 
     /// Records the highest cluster format that an admitted process supports, and refuses the process if a later one is in force. Returns whether a peer's format has changed.
     pub(crate) fn admit_format(&self, theirs: &GroupHello, format: u32) -> Result<bool, Refusal> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_peer = state.peers.as_ref().is_some_and(|peers| peers.contains_key(&theirs.node));
         let has_changed = is_peer && state.peer_formats.insert(theirs.node, format) != Some(format);
         let in_force = state.format;
@@ -171,7 +166,7 @@ impl SharedNodeState {
 
     /// Returns the record of a node that may connect to this one.
     pub(crate) fn peer(&self, node: NodeId) -> Option<NodeRecord> {
-        self.lock().peers.as_ref()?.get(&node).cloned()
+        self.state.lock().peers.as_ref()?.get(&node).cloned()
     }
 
     /// Returns the recorded addresses of a node that may connect to this one, and none for any other node.
@@ -230,30 +225,30 @@ impl SharedNodeState {
     }
 
     pub(crate) fn membership(&self) -> MembershipState {
-        self.lock().membership
+        self.state.lock().membership
     }
 
     pub(crate) fn set_membership(&self, membership: MembershipState) {
-        self.lock().membership = membership;
+        self.state.lock().membership = membership;
     }
 
     /// Returns a description of the missing space while the log waits for some.
     pub(crate) fn no_space(&self) -> Option<String> {
-        self.lock().no_space.clone()
+        self.state.lock().no_space.clone()
     }
 
     /// Sets the description of the missing space. Returns whether there was one before.
     pub(crate) fn set_no_space(&self, no_space: Option<String>) -> bool {
-        std::mem::replace(&mut self.lock().no_space, no_space).is_some()
+        std::mem::replace(&mut self.state.lock().no_space, no_space).is_some()
     }
 
     /// Returns the node that has this node's vote in the current term.
     pub(crate) fn vote(&self) -> Option<NodeId> {
-        self.lock().vote
+        self.state.lock().vote
     }
 
     pub(crate) fn set_vote(&self, vote: Option<NodeId>) {
-        self.lock().vote = vote;
+        self.state.lock().vote = vote;
     }
 
     pub(crate) fn external(&self) -> Option<&ExternalLink> {
@@ -268,12 +263,12 @@ impl SharedNodeState {
     }
 
     pub(crate) fn set_status(&self, status: watch::Receiver<Arc<Status>>) {
-        self.lock().status = Some(status);
+        self.state.lock().status = Some(status);
     }
 
     /// Returns the last published status, once the replica runs.
     pub(crate) fn status(&self) -> Option<Arc<Status>> {
-        let status = self.lock().status.clone();
+        let status = self.state.lock().status.clone();
         status.map(|status| status.borrow().clone())
     }
 
@@ -285,21 +280,21 @@ impl SharedNodeState {
 
     /// Records that `peer` rejected this node as one that is not a member. Returns whether this is new.
     pub(crate) fn add_rejection(&self, peer: NodeId) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.peers.as_ref().is_some_and(|peers| peers.contains_key(&peer)) && state.rejected_by.insert(peer)
     }
 
     pub(crate) fn rejected_by(&self) -> BTreeSet<NodeId> {
-        self.lock().rejected_by.clone()
+        self.state.lock().rejected_by.clone()
     }
 
     pub(crate) fn clear_rejections(&self) {
-        self.lock().rejected_by.clear();
+        self.state.lock().rejected_by.clear();
     }
 
     /// Removes the group's peers from a transport that other groups still use.
     pub(crate) fn remove_peers(&self, transport: &dyn Transport) {
-        let peers = self.lock().peers.clone().unwrap_or_default();
+        let peers = self.state.lock().peers.clone().unwrap_or_default();
         peers.into_keys().for_each(|id| transport.remove_peer(self.group(), id));
     }
 
@@ -326,7 +321,7 @@ impl SharedNodeState {
         {
             return Err(Refusal::Cluster { ours, theirs });
         }
-        let state = self.lock();
+        let state = self.state.lock();
         let Some(peers) = &state.peers else {
             // A node without a cluster drops all messages. A node of a cluster has not read its members yet.
             return if cluster.is_none() { Ok(()) } else { Err(Refusal::NoGroup) };

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Index, NodeId, Term};
 use coracle_replica::{StateAnswer, Wire};
 use coracle_storage::StatePosition;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::inbox::{Control, Inbox};
 
@@ -53,7 +53,7 @@ pub(crate) struct StateQuestions(Mutex<BTreeMap<StatePosition, Option<Bytes>>>);
 impl StateQuestions {
     /// Returns the answer for a position. If there is none yet, the event loop has to give it.
     pub(crate) fn ask(&self, position: StatePosition, inbox: &Inbox) -> Bytes {
-        let mut questions = self.lock();
+        let mut questions = self.0.lock();
         // The event loop answers all waiting questions at once.
         let is_first = questions.values().all(Option::is_some);
         // The next question gets a new answer, because the log may have been compacted by then.
@@ -72,16 +72,11 @@ impl StateQuestions {
     }
 
     pub(crate) fn answer(&self, answer: impl Fn(&StatePosition) -> Bytes) {
-        for (position, waiting) in self.lock().iter_mut() {
+        for (position, waiting) in self.0.lock().iter_mut() {
             if waiting.is_none() {
                 *waiting = Some(answer(position));
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<StatePosition, Option<Bytes>>> {
-        // Each change is complete before anything can panic.
-        self.0.lock()
     }
 }
 
@@ -114,7 +109,7 @@ mod tests {
         assert_eq!((questions.ask(POSITION, &inbox), inbox.len()), (not_yet, 2));
         for index in 0..100 {
             questions.ask(StatePosition { index: Index(index), ..POSITION }, &inbox);
-            assert!(questions.lock().len() <= QUESTIONS_MAX);
+            assert!(questions.0.lock().len() <= QUESTIONS_MAX);
         }
     }
 }

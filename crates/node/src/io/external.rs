@@ -15,7 +15,7 @@ use coracle_core::{ClusterId, EntryBatch, EntryKind, Index, Membership, Term};
 use coracle_storage::{
     Applied, ExternalMachine, LoadedState, SnapshotReader, SnapshotSource, StateMachine, StatePosition, StorageError,
 };
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
 use crate::{
@@ -335,12 +335,12 @@ impl ExternalLink {
 
     /// Returns the call that has failed and is repeated.
     pub(crate) fn failure(&self) -> Option<StateFailure> {
-        self.lock().failure.clone()
+        self.state.lock().failure.clone()
     }
 
     fn set_failure(&self, failure: Option<StateFailure>) {
         let is_new = failure.as_ref().is_some_and(|failure| failure.attempts == 1);
-        self.lock().failure = failure;
+        self.state.lock().failure = failure;
         if is_new && let Some(inbox) = self.inbox.get() {
             inbox.push_control(Control::StateFailing);
         }
@@ -348,19 +348,14 @@ impl ExternalLink {
 
     /// Ends the repetitions of failed calls, because the node shuts down.
     pub(crate) fn end(&self) {
-        self.lock().has_ended = true;
+        self.state.lock().has_ended = true;
         self.ended.notify_all();
     }
 
     /// Waits before the next attempt. Returns false if there must be none.
     fn pause(&self, pause: Duration) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.ended.wait_while_for(&mut state, |state| !state.has_ended, pause);
         !state.has_ended
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LinkState> {
-        // Each change is a single assignment, so a panic leaves no partial change.
-        self.state.lock()
     }
 }

@@ -14,7 +14,7 @@ use std::{
 use coracle_core::{EntryBatch, GroupId, Persist};
 use coracle_replica::{Completion, LogWorker, SnapshotWorker, StateEffect, StateHealth, StateTime, StateWorker};
 use coracle_storage::{LogStore, SnapshotStore, StateMachine};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
@@ -122,7 +122,7 @@ impl InlineState {
         // The thread holds the lock while it works, so these conditions come before the lock.
         let replaces_state = matches!(effect, StateEffect::InstallSnapshot { .. }) || StateHealth::is_reset(&effect);
         if has_time && !self.is_offloaded && !replaces_state {
-            let mut runner = lock(&self.runner);
+            let mut runner = self.runner.lock();
             let is_clock_paused = runner.is_clock_paused;
             let machine = runner.worker.machine();
             if machine.is_quick(entry_bytes(&effect)) && (is_clock_paused || is_cheap(machine, &effect)) {
@@ -133,7 +133,7 @@ impl InlineState {
             let queue = self.create_queue();
             self.queue = queue.map_err(|error| tracing::warn!(%error, "cannot start a state machine thread")).ok();
         }
-        let Some(queue) = &self.queue else { return lock(&self.runner).run(effect) };
+        let Some(queue) = &self.queue else { return self.runner.lock().run(effect) };
         self.is_offloaded = true;
         self.pending.fetch_add(1, Ordering::Relaxed);
         queue.push(effect);
@@ -149,7 +149,7 @@ impl InlineState {
     /// Makes a thread flush the state after its pending effects.
     fn close(mut self) {
         let is_idle = self.pending.load(Ordering::Acquire) == 0;
-        if self.queue.is_none() && is_idle && lock(&self.runner).worker.machine().is_durable() {
+        if self.queue.is_none() && is_idle && self.runner.lock().worker.machine().is_durable() {
             let queue = self.create_queue();
             self.queue = queue.map_err(|error| tracing::warn!(%error, "cannot start a thread to flush the state")).ok();
         }
@@ -158,7 +158,7 @@ impl InlineState {
     fn create_queue(&self) -> io::Result<SerialQueue<StateEffect>> {
         let worker = Offloaded { runner: self.runner.clone(), pending: self.pending.clone() };
         let (inbox, token) = {
-            let runner = lock(&self.runner);
+            let runner = self.runner.lock();
             (runner.inbox.clone(), runner.token.clone())
         };
         self.states.queue(worker, inbox, token)
@@ -190,20 +190,15 @@ struct Offloaded {
 impl Worker<StateEffect> for Offloaded {
     fn work(&mut self, items: Vec<StateEffect>, done: &mut dyn FnMut(Completion)) {
         for effect in items {
-            lock(&self.runner).work(vec![effect], done);
+            self.runner.lock().work(vec![effect], done);
             // The completion must be in the inbox before the event loop reclaims the state machine.
             self.pending.fetch_sub(1, Ordering::Release);
         }
     }
 
     fn finish(&mut self) {
-        lock(&self.runner).finish();
+        self.runner.lock().finish();
     }
-}
-
-/// Locks a state machine. After a panic its group stops, and does not use it again.
-fn lock(runner: &Mutex<StateRunner>) -> MutexGuard<'_, StateRunner> {
-    runner.lock()
 }
 
 impl Storage {
@@ -290,7 +285,7 @@ impl Storage {
     pub(crate) fn answers_at_once(&self) -> bool {
         match &self.state {
             // A thread that works for the state machine holds its lock.
-            StateAccess::Inline(state) => !state.is_offloaded && lock(&state.runner).worker.machine().is_quick(0),
+            StateAccess::Inline(state) => !state.is_offloaded && state.runner.lock().worker.machine().is_quick(0),
             StateAccess::Queue(_) => false,
         }
     }

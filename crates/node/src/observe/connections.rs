@@ -6,7 +6,7 @@ use std::{
 };
 
 use coracle_core::NodeId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Maximum number of peers: any process may connect to a node that does not have its members yet.
 const PEERS_MAX: usize = 1024;
@@ -34,7 +34,7 @@ pub(crate) enum Handshake {
 impl Connections {
     /// Records a handshake. Returns `None` if the peer was connected.
     pub(crate) fn connected(&self, peer: NodeId) -> Option<Handshake> {
-        let mut connections = self.lock();
+        let mut connections = self.0.lock();
         let is_full = connections.len() >= PEERS_MAX;
         let (connection, handshake) = match connections.get_mut(&peer) {
             Some(connection) if connection.since.is_some() => return None,
@@ -48,27 +48,22 @@ impl Connections {
 
     /// Records a loss. Returns whether the peer was connected.
     pub(crate) fn lost(&self, peer: NodeId) -> bool {
-        self.lock().get_mut(&peer).is_some_and(|connection| connection.since.take().is_some())
+        self.0.lock().get_mut(&peer).is_some_and(|connection| connection.since.take().is_some())
     }
 
     /// Adds a measured round-trip time with a weight of 1/8, as TCP does (RFC 6298).
     pub(crate) fn add_round_trip(&self, peer: NodeId, measured: Duration) {
-        if let Some(connection) = self.lock().get_mut(&peer) {
+        if let Some(connection) = self.0.lock().get_mut(&peer) {
             connection.round_trip = Some(connection.round_trip.map_or(measured, |mean| (mean * 7 + measured) / 8));
         }
     }
 
     pub(crate) fn get(&self, peer: NodeId) -> Connection {
-        self.lock().get(&peer).copied().unwrap_or_default()
+        self.0.lock().get(&peer).copied().unwrap_or_default()
     }
 
     pub(crate) fn remove(&self, peer: NodeId) {
-        self.lock().remove(&peer);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Connection>> {
-        // Each change is complete before anything can panic.
-        self.0.lock()
+        self.0.lock().remove(&peer);
     }
 }
 
@@ -97,7 +92,7 @@ mod tests {
         for id in 0..5_000 {
             connections.connected(NodeId(id));
         }
-        assert_eq!(connections.lock().len(), PEERS_MAX);
+        assert_eq!(connections.0.lock().len(), PEERS_MAX);
     }
 
     #[test]

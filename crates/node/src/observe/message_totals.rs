@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_core::{Message, NodeId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::observe::observation::{KINDS, kind};
 
@@ -34,26 +34,21 @@ impl MessageTotals {
 
     /// Returns the numbers of sent and received messages by name, without types that have none.
     pub(crate) fn get(&self, peer: NodeId) -> [BTreeMap<&'static str, u64>; 2] {
-        let PeerTotals { sent, received } = self.lock().get(&peer).copied().unwrap_or_default();
+        let PeerTotals { sent, received } = self.0.lock().get(&peer).copied().unwrap_or_default();
         [sent, received].map(|counts| KINDS.into_iter().zip(counts).filter(|(_, count)| *count > 0).collect())
     }
 
     pub(crate) fn remove(&self, peer: NodeId) {
-        self.lock().remove(&peer);
+        self.0.lock().remove(&peer);
     }
 
     fn update(&self, peer: NodeId, change: impl FnOnce(&mut PeerTotals)) {
-        let mut peers = self.lock();
+        let mut peers = self.0.lock();
         if let Some(totals) = peers.get_mut(&peer) {
             change(totals);
         } else if peers.len() < PEERS_MAX {
             change(peers.entry(peer).or_default());
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerTotals>> {
-        // Each change is complete before anything can panic.
-        self.0.lock()
     }
 }
 
@@ -84,6 +79,6 @@ mod tests {
         for from in 0..5_000 {
             totals.add_received(&Message { from: NodeId(from), to: NodeId(1), term: Term(1), body: Body::TimeoutNow });
         }
-        assert_eq!(totals.lock().len(), PEERS_MAX);
+        assert_eq!(totals.0.lock().len(), PEERS_MAX);
     }
 }

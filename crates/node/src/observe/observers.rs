@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures_core::Stream;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::observe::observation::Observation;
 
@@ -82,7 +82,7 @@ struct Queue {
 
 impl ObserverList {
     pub(crate) fn observe(self: Arc<Self>, detail: Detail, events_max: usize) -> Observer {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let id = state.next_id;
         state.next_id += 1;
         let queue = Queue { detail, events_max: events_max.max(1), waiting: VecDeque::new(), missed: 0, waker: None };
@@ -108,7 +108,7 @@ impl ObserverList {
 
     fn push(&self, detail: Detail, observation: &Observation) {
         let mut wakers = Vec::new();
-        for queue in self.lock().queues.values_mut().filter(|queue| queue.detail >= detail) {
+        for queue in self.state.lock().queues.values_mut().filter(|queue| queue.detail >= detail) {
             if queue.waiting.len() >= queue.events_max {
                 queue.waiting.pop_front();
                 queue.missed += 1;
@@ -122,7 +122,7 @@ impl ObserverList {
 
     /// Ends the streams of all observers, after the waiting observations.
     fn close(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_closed = true;
         let wakers: Vec<Waker> = state.queues.values_mut().filter_map(|queue| queue.waker.take()).collect();
         drop(state);
@@ -130,7 +130,7 @@ impl ObserverList {
     }
 
     fn poll_next(&self, id: u64, context: &Context<'_>) -> Poll<Option<Observation>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_closed = state.is_closed;
         // The queue exists as long as its observer, which is the caller.
         let Some(queue) = state.queues.get_mut(&id) else { return Poll::Ready(None) };
@@ -146,7 +146,7 @@ impl ObserverList {
     }
 
     fn remove(&self, id: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let removed = state.queues.remove(&id);
         self.update_detail(&state);
         drop(state);
@@ -158,11 +158,6 @@ impl ObserverList {
     fn update_detail(&self, state: &State) {
         let highest = state.queues.values().map(|queue| queue.detail as u8).max();
         self.detail.store(highest.unwrap_or(0), Ordering::Relaxed);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Nothing that holds the lock can panic.
-        self.state.lock()
     }
 }
 

@@ -170,7 +170,7 @@ async fn a_failed_query_returns_its_error_and_delays_no_command() {
     let (node, _observer) = start(&network, &store, options(1, 1), machine(&server).attempts_max(1)).await.unwrap();
     let query = |query: &'static str| timeout(DEADLINE, node.query(query, Consistency::Linearizable));
     let unknown = query("other").await.expect("a failed query ends");
-    let error = "the external state cannot answer the query: unknown query".to_owned();
+    let error = "query the external state: unknown query".to_owned();
     assert_eq!(unknown, Err(RequestError::Query(error)));
     node.propose("a").await.unwrap();
     assert_eq!(query("text").await.expect("the query ends").unwrap().data, "a");

@@ -256,7 +256,7 @@ fn single_node_bootstrap_is_logged_once_and_later_peers_are_ignored() {
         log.read_to_string(&mut text).unwrap();
         text
     };
-    let bootstrapped = format!("bootstrapped a new cluster of this node alone in {storage}");
+    let bootstrapped = format!("bootstrapped a new single-node cluster in {storage}");
     let first = log(&[]);
     assert!(first.contains(&bootstrapped) && first.contains("--join"), "{first}");
     let second = log(&[]);

@@ -72,7 +72,7 @@ impl NodeControl for LocalNode {
             let metadata = self.node.metadata(id).filter(|metadata| !metadata.is_empty())?;
             Some(MemberMetadata { node_id: id.0, metadata })
         };
-        MetadataResponse { members: self.node.members().iter().filter_map(|known| member(known.id)).collect() }
+        MetadataResponse { members: self.node.status().members.iter().filter_map(|known| member(known.id)).collect() }
     }
 
     async fn join(&self, address: Address, learner: bool) -> OperatorResult<NodeId> {
