@@ -19,6 +19,7 @@ mod watchers;
 
 use std::{
     error::Error,
+    fs,
     io::{self, IsTerminal, Write},
     path::PathBuf,
     time::Duration,
@@ -56,10 +57,10 @@ pub(crate) const STORAGE: &str = "file:DIR";
 /// Storages that are compared if `--storage` is not given.
 const STORAGES: [&str; 2] = [STORAGE, "file:DIR?state=memory"];
 
-/// Measure three durable processes over gRPC on loopback: throughput, latency, CPU time and memory of puts and gets with 100 bytes, of watches and of leases.
+/// A three-node cluster over gRPC, compared with etcd: throughput, latency, CPU time and memory for puts, gets, watches and leases.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run one short round, to check that the benchmark works; the figures are not reliable.
+    /// Run one short round, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
     /// Measure only this row: put-1, stream-1, put-64, put-512, put-stream, get-64, stale-64, conditional-64, watch-100, watch-10000, watch-ranges-100, watch-ranges-10000 or leases; can be repeated.
@@ -73,18 +74,21 @@ pub struct Options {
     keys: Option<u64>,
     #[command(flatten)]
     systems: Systems,
-    /// Storage of Coracle, where DIR stands for the directory of a node; can be repeated to start several clusters.
+    /// Coracle storage URL, where DIR stands for each node's directory; can be repeated to start several clusters.
     #[arg(long, value_name = "URL", default_values = STORAGES, value_parser = storage)]
     storage: Vec<String>,
+    /// Also measure this `coracle` binary, such as a build from before your change, and print the ratios.
+    #[arg(long, value_name = "BINARY", value_parser = binary)]
+    baseline: Option<PathBuf>,
 }
 
 /// Systems to compare with, and the directory for all data.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Systems {
-    /// Compare with this system, from Debian's packages if it is not installed: etcd with three processes and fsync, or Redis with one process and `appendfsync always`; can be repeated.
+    /// System to compare with; can be repeated [default: etcd for `cluster`, otherwise none].
     #[arg(long, value_name = "PEER")]
     pub(crate) against: Vec<Peer>,
-    /// Directory for the data [default: the system's directory for temporary files].
+    /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     pub(crate) dir: PathBuf,
 }
@@ -93,24 +97,24 @@ impl Systems {
     /// Returns Coracle with each of the storages, then the other systems.
     pub(crate) fn kinds(&self, storages: &[String]) -> Vec<Kind> {
         let ours = storages.iter().map(|storage| Kind::Coracle { storage: storage.clone() });
-        ours.chain(self.against.iter().copied().map(Kind::from)).collect()
+        let peers = self.against.iter().filter_map(|peer| match peer {
+            Peer::Etcd => Some(Kind::Etcd),
+            Peer::Redis => Some(Kind::Redis),
+            Peer::None => None,
+        });
+        ours.chain(peers).collect()
     }
 }
 
 /// A system to compare Coracle with.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub(crate) enum Peer {
+    /// Three nodes of etcd 3.5 or later
     Etcd,
+    /// One Redis server with `appendfsync always`
     Redis,
-}
-
-impl From<Peer> for Kind {
-    fn from(peer: Peer) -> Kind {
-        match peer {
-            Peer::Etcd => Kind::Etcd,
-            Peer::Redis => Kind::Redis,
-        }
-    }
+    /// Measure only Coracle
+    None,
 }
 
 /// Settings of a benchmark run.
@@ -127,23 +131,35 @@ struct Plan {
 
 impl From<Options> for Plan {
     fn from(options: Options) -> Plan {
-        let Options { quick, only, rounds, keys, systems, storage } = options;
+        let Options { quick, only, rounds, keys, systems, storage, baseline } = options;
+        let mut kinds = systems.kinds(&storage);
+        if let Some(binary) = baseline {
+            let baselines =
+                storage.iter().map(|storage| Kind::Baseline { storage: storage.clone(), binary: binary.clone() });
+            kinds.splice(storage.len()..storage.len(), baselines);
+        }
         let (usual_rounds, warm_up, window) = if quick { (1, 300, 1000) } else { (5, 700, 3000) };
         Plan {
             rows: if only.is_empty() { ROWS.to_vec() } else { only },
             rounds: rounds.unwrap_or(usual_rounds),
             keys: keys.unwrap_or(if quick { 10_000 } else { 1_000_000 }),
             timing: Timing { warm_up: Duration::from_millis(warm_up), window: Duration::from_millis(window) },
-            kinds: systems.kinds(&storage),
+            kinds,
             dir: systems.dir,
         }
     }
 }
 
+/// Checks a value of `--baseline`.
+fn binary(value: &str) -> Result<PathBuf, String> {
+    let path = fs::canonicalize(value).map_err(|error| error.to_string())?;
+    if path.is_file() { Ok(path) } else { Err("not a file".to_owned()) }
+}
+
 /// Checks a value of `--storage`.
 pub(crate) fn storage(value: &str) -> Result<String, String> {
     let is_valid = value.starts_with("memory:") || value.contains(":DIR");
-    let what = "expected a URL such as file:DIR or file:DIR?state=memory, where DIR stands for the directory of a node";
+    let what = "expected a URL such as file:DIR or file:DIR?state=memory, where DIR stands for each node's directory";
     if is_valid { Ok(value.to_owned()) } else { Err(what.to_owned()) }
 }
 
@@ -192,9 +208,10 @@ async fn measure(plan: &Plan) -> Result<(), Failure> {
     for floor in all.iter().filter_map(Measured::floor) {
         writeln!(out, "\n{floor}")?;
     }
-    writeln!(out)?;
-    out.write_all(table::AIMS_HEAD.as_bytes())?;
-    out.write_all(all.iter().map(Measured::render_aims).collect::<String>().as_bytes())?;
+    let comparison: String = all.iter().map(Measured::render_baseline).collect();
+    if !comparison.is_empty() {
+        write!(out, "\n{}{comparison}", table::BASELINE_HEAD)?;
+    }
     writeln!(out, "\nLoad average at the end: {}.", load_average())?;
     Ok(())
 }
@@ -203,18 +220,14 @@ fn print_method(plan: &Plan) -> io::Result<()> {
     let mut out = io::stdout();
     writeln!(
         out,
-        "Three processes on loopback, TCP, values of {ENTRY_BYTES} bytes, {} keys; each client sends a request, waits for the response, and repeats.",
+        "Three nodes on loopback, {} keys with {ENTRY_BYTES}-byte values. Each client has one request in flight.",
         plan.keys
     )?;
     writeln!(
         out,
-        "Clients are tasks on one thread and share at most {CONNECTIONS} gRPC connections to the leader. Redis has one process, and a connection for each client."
+        "Clients are tasks on one thread and share up to {CONNECTIONS} gRPC connections to the leader. Redis is a single process with one connection per client."
     )?;
-    writeln!(
-        out,
-        "{}. etcd uses fsync, and Redis `appendfsync always`. All data is durable unless the storage is `memory:`.",
-        build()
-    )?;
+    writeln!(out, "All systems sync every write (Redis with `appendfsync always`), unless the storage is `memory:`.")?;
     if plan.kinds.contains(&Kind::Etcd) {
         writeln!(out, "{}.", Kind::Etcd.version().map_err(io::Error::other)?)?;
     }
@@ -229,19 +242,10 @@ fn print_method(plan: &Plan) -> io::Result<()> {
     let Plan { rounds, timing: Timing { window, .. }, .. } = plan;
     writeln!(
         out,
-        "{rounds} alternating rounds of {window:?} each; medians over rounds, but means of CPU time, which includes the work that a server defers until after a round."
+        "{rounds} alternating rounds of {window:?}. Figures are medians, except CPU time, which is the mean and includes work deferred until after a round."
     )?;
     writeln!(out, "Load average at the start: {}.\n", load_average())?;
     out.write_all(table::HEAD.as_bytes())
-}
-
-/// Describes how the binary was built.
-pub(crate) fn build() -> &'static str {
-    if std::env::var_os("CORACLE_BENCH_OPTIMIZED").is_some() {
-        "Coracle is the binary of `cargo xtask optimize`"
-    } else {
-        "Coracle is built with the profile `dist`, with link-time optimization"
-    }
 }
 
 fn load_average() -> String {
@@ -253,7 +257,7 @@ async fn measure_row(plan: &Plan, row: Row, systems: &[System], progress: &Progr
     let mut floors = Vec::new();
     for round in 0..plan.rounds {
         if row.has_floor() {
-            progress.show(&format!("{}: the floor", row.title))?;
+            progress.show(&format!("{}: measuring the lower bound", row.title))?;
             floors.push(floor::measure(&plan.dir, FLOOR)?);
         }
         let mut turns: Vec<_> = systems.iter().zip(&mut samples).collect();
@@ -272,15 +276,6 @@ async fn measure_row(plan: &Plan, row: Row, systems: &[System], progress: &Progr
     }
     let systems = systems.iter().map(|system| system.kind.clone()).zip(samples);
     Ok(Measured { row, systems: systems.filter(|(_, samples)| !samples.is_empty()).collect(), floors })
-}
-
-/// Runs the load of all rows once, without a result. The watches and leases only run for a moment: they do so much in a second that little else would count.
-pub(crate) async fn run_all(system: &System, keys: u64, timing: Timing) -> Result<(), Failure> {
-    let moment = Timing { warm_up: Duration::ZERO, window: Duration::from_millis(50) };
-    for row in ROWS {
-        run_row(system, row, keys, if matches!(row.task, Task::Repeat(_)) { timing } else { moment }).await?;
-    }
-    Ok(())
 }
 
 async fn run_row(system: &System, row: Row, keys: u64, timing: Timing) -> Result<Sample, Failure> {
@@ -329,9 +324,21 @@ mod tests {
         let some = plan("--quick --rounds 7 --only put-64 --against etcd --storage file:DIR").unwrap();
         assert_eq!((some.rounds, some.rows.len(), some.rows[0].clients), (7, 1, 64));
         assert_eq!(some.kinds, [Kind::Coracle { storage: "file:DIR".to_owned() }, Kind::Etcd]);
+        let compared = plan("--baseline Cargo.toml --against none --storage file:DIR").unwrap();
+        assert_eq!(
+            compared.kinds.iter().map(Kind::name).collect::<Vec<_>>(),
+            ["coracle file:DIR", "baseline file:DIR"]
+        );
         let all = plan("").unwrap();
         assert_eq!((all.rows.len(), all.kinds.len(), all.keys), (ROWS.len(), STORAGES.len(), 1_000_000));
-        for wrong in ["--rounds 0", "--only put-65", "--against zookeeper", "--storage file:/data"] {
+        for wrong in [
+            "--rounds 0",
+            "--only put-65",
+            "--against zookeeper",
+            "--storage file:/data",
+            "--baseline no/such/file",
+            "--baseline src",
+        ] {
             assert!(plan(wrong).is_err(), "{wrong}");
         }
     }

@@ -40,18 +40,16 @@ const TASKS: u32 = 16;
 const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum for the rate and the duration. A larger number is probably a mistake.
 const NUMBER_MAX: usize = 100_000;
-/// Aim for the p99 latency beside the other connections, as a multiple of that without them.
-const AIM: f64 = 3.0;
 
 const HEAD: &str = "\
-| Operation | Alone: p50, p99, max ms | Beside the others: p50, p99, max ms | Ratio of the p99 (min to max) | Below 3 |
-|---|---|---|---|---|
+| Operation | Alone: p50, p99, max (ms) | With other connections: p50, p99, max (ms) | p99 ratio (min to max) |
+|---|---|---|---|
 ";
 
-/// Measure the latency of a client alone, and beside thousands of idle, slow and misbehaving connections. The default takes about three minutes.
+/// Client latency with and without thousands of idle, slow and misbehaving connections. Takes about three minutes.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run one short round with a tenth of the connections, to check that the benchmark works; the figures are not reliable.
+    /// Run one short round with a tenth of the connections, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
     /// Number of idle connections [default: 2000].
@@ -60,10 +58,10 @@ pub struct Options {
     /// Number of connections that read or send a few bytes per second [default: 200].
     #[arg(long, value_name = "NUMBER")]
     slow: Option<u16>,
-    /// Number of connections with invalid or cancelled requests. Those that the node closes are opened again [default: 50].
+    /// Number of connections that send invalid or cancelled requests, and reconnect when closed [default: 50].
     #[arg(long, value_name = "NUMBER")]
     misbehaving: Option<u16>,
-    /// Number of operations per second of the measured client, for each row of the table.
+    /// Request rate of the measured client, per second and operation type.
     #[arg(long, value_name = "NUMBER", default_value_t = 100, value_parser = crate::number::<NUMBER_MAX>)]
     rate: usize,
     /// Duration of each measurement in seconds [default: 15, or 2 with --quick].
@@ -72,7 +70,7 @@ pub struct Options {
     /// Number of rounds [default: 5, or 1 with --quick].
     #[arg(long, value_parser = crate::number::<{ cluster::ROUNDS_MAX }>)]
     rounds: Option<usize>,
-    /// Directory for the data [default: the system's directory for temporary files].
+    /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     dir: PathBuf,
 }
@@ -179,7 +177,7 @@ async fn measure(plan: &Plan, runtime: &Handle) -> Result<(), Failure> {
     let Seen { idle: open, misbehaviours } = seen_min;
     Ok(writeln!(
         out,
-        "\nAt least {open} of the {idle} idle connections were open after each measurement. There were at least {misbehaviours:.0} misbehaviours per second."
+        "\nAt least {open} of the {idle} idle connections were still open after each measurement. Misbehaving connections made at least {misbehaviours:.0} bad requests per second."
     )?)
 }
 
@@ -189,9 +187,9 @@ fn write_method(out: &mut impl Write, plan: &Plan) -> io::Result<()> {
     let file_system = machine::file_system(dir).unwrap_or_else(|| "an unknown file system".to_owned());
     writeln!(
         out,
-        "Three processes on loopback. The others are {idle} idle, {slow} slow and {misbehaving} misbehaving connections with the leader, half of them on its Redis port.\n\
-         The measured client has {rate} operations per second in each row, with values of {ENTRY_BYTES} bytes and {KEYS} keys.\n\
-         {machine}, {file_system}; load average {load}. {rounds} alternating rounds of {duration:?} each; medians over rounds, and the maximum of all.\n"
+        "Three nodes on loopback. The leader has {idle} idle, {slow} slow and {misbehaving} misbehaving connections, half of them on the Redis port.\n\
+         The measured client sends {rate} requests per second for each row, with {ENTRY_BYTES}-byte values and {KEYS} keys.\n\
+         {machine}, {file_system}; load average {load}. {rounds} alternating rounds of {duration:?}; p50 and p99 are medians across rounds.\n"
     )?;
     out.write_all(HEAD.as_bytes())
 }
@@ -291,9 +289,8 @@ impl Measured {
         };
         let ratios = self.beside.iter().zip(&self.alone).map(|(beside, alone)| beside.p99 / alone.p99);
         let Spread { min, median, max } = Spread::new(ratios);
-        let is_reached = if median < AIM { "yes" } else { "no" };
         format!(
-            "| {} | {} | {} | {median:.2} ({min:.2} to {max:.2}) | {is_reached} |\n",
+            "| {} | {} | {} | {median:.2} ({min:.2} to {max:.2}) |\n",
             row.title,
             of(&self.alone).render(),
             of(&self.beside).render(),
@@ -324,7 +321,7 @@ mod tests {
             alone: [2.0, 4.0, 8.0].map(latencies).to_vec(),
             beside: [4.0, 4.0, 40.0].map(latencies).to_vec(),
         };
-        let line = "| gRPC put | 1.00, 4.00, 16 | 1.00, 4.00, 80 | 2.00 (1.00 to 5.00) | yes |\n";
+        let line = "| gRPC put | 1.00, 4.00, 16 | 1.00, 4.00, 80 | 2.00 (1.00 to 5.00) |\n";
         assert_eq!(measured.render(&ROWS[0]), line);
     }
 }

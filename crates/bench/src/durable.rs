@@ -23,25 +23,25 @@ use self::{
 };
 use crate::machine;
 
-/// Measure durable writes to the stores on disk, compared with a plain file: throughput, latency, CPU time and allocations.
+/// Durable log writes, compared with a plain file: throughput, latency, CPU time and allocations.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run few rounds, to check that the benchmark works; the figures are not reliable.
+    /// Run only a few rounds, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
     /// Number of rounds [default: 80, or 12 with --quick].
     #[arg(long, value_parser = crate::number::<ROUNDS_MAX>)]
     rounds: Option<usize>,
-    /// Measure only this store, for example for a profiler.
+    /// Measure only this store (useful for profiling).
     #[arg(long, value_name = "SUBJECT", value_parser = NAMES)]
     only: Option<String>,
-    /// Measure only writes of a single entry with 256 bytes.
+    /// Measure only single-entry writes of 256 bytes.
     #[arg(long)]
     single: bool,
-    /// Let another thread write to the same disk at the same time.
+    /// Add background writes to the same disk.
     #[arg(long)]
     beside: bool,
-    /// Directory for the files [default: the system's directory for temporary files].
+    /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     dir: PathBuf,
 }
@@ -95,7 +95,7 @@ pub fn run(options: Options) -> io::Result<()> {
     writeln!(out, "One thread writes, and waits for each write to be durable. The logs are never compacted.")?;
     writeln!(
         out,
-        "`{PLAIN}` writes only the data of the entries, into a file filled with zeros, with one pwrite and one fdatasync for each write."
+        "`{PLAIN}` writes only the entry payloads to a zero-filled file, with one pwrite and one fdatasync per write."
     )?;
     let file_system = machine::file_system(&plan.dir).unwrap_or_else(|| "an unknown file system".to_owned());
     writeln!(out, "{}, {file_system}.", machine::describe())?;

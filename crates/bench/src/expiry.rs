@@ -38,22 +38,22 @@ const RANGE_VALUE_BYTES: usize = 2000;
 const LAST_KEY: &str = "~last";
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// Measure the latency of puts while keys with a time to live load and expire, and while 100,000 values of 2 KB are counted and cleared.
+/// Put latency while keys with a TTL are loaded and expire, and while 100,000 values of 2 KB are counted and cleared.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Number of keys with a time to live.
+    /// Number of keys with a TTL.
     #[arg(long, value_name = "NUMBER", default_value_t = 10_000_000, value_parser = value_parser!(u64).range(1..))]
     keys: u64,
-    /// Time to live in seconds. If loading takes longer, the first keys expire meanwhile.
+    /// TTL in seconds. If loading takes longer, the first keys expire during the load.
     #[arg(long, value_name = "SECONDS", default_value_t = 240, value_parser = value_parser!(u64).range(1..=86_400))]
     ttl: u64,
     /// Number of nodes.
     #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = crate::number::<9>)]
     nodes: usize,
-    /// Storage of Coracle, where DIR stands for the directory of a node.
+    /// Coracle storage URL, where DIR stands for each node's directory.
     #[arg(long, value_name = "URL", default_value = cluster::STORAGE, value_parser = cluster::storage)]
     storage: String,
-    /// Directory for the data [default: the system's directory for temporary files].
+    /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     dir: PathBuf,
 }
@@ -71,9 +71,9 @@ async fn measure(Options { keys, ttl, nodes, storage, dir }: Options) -> Result<
     let endpoints: Vec<&str> = (0..nodes).map(|node| system.endpoint(node)).collect();
     let (db, other) = (connect(&endpoints).await?, connect(&endpoints).await?);
     let mut out = io::stdout();
-    writeln!(out, "{nodes} processes on loopback, and {RATE} other puts per second. {}.", cluster::build())?;
+    writeln!(out, "{nodes} nodes on loopback, with {RATE} concurrent puts per second.")?;
     writeln!(out, "{}.\n", machine::describe())?;
-    writeln!(out, "| Phase | Seconds | Other puts: p50, p99, max ms |\n|---|---|---|")?;
+    writeln!(out, "| Phase | Duration (s) | Put latency: p50, p99, max (ms) |\n|---|---|---|")?;
 
     let loading = load(&db, "range/", RANGE_KEYS, RANGE_VALUE_BYTES, Expiry::Never);
     phase(&other, &format!("Loading {RANGE_KEYS} values of {RANGE_VALUE_BYTES} bytes"), loading).await?;

@@ -35,27 +35,25 @@ const KIB_MAX: usize = 1 << 20;
 const NUMBER_MAX: usize = 100_000_000;
 /// Maximum size of a value in bytes.
 const VALUE_MAX: usize = 1 << 19;
-/// Aim for the p99 latency during a flush, as a multiple of that of other puts.
-const AIM: f64 = 3.0;
 
 const HEAD: &str = "\
-| Buffer, KiB | puts/s | Flushes | ms of a flush (min to max) | During a flush: p50, p99, max ms | Otherwise: p50, p99, max ms | Ratio of the p99 | Below 3 |
-|---|---|---|---|---|---|---|---|
+| Buffer (KiB) | Puts/s | Flushes | Flush time (ms, min to max) | During a flush: p50, p99, max (ms) | Between flushes: p50, p99, max (ms) | p99 ratio |
+|---|---|---|---|---|---|---|
 ";
 
-/// Measure the latency of puts while the default storage flushes a full buffer, for several sizes of the buffer. The default takes about three minutes.
+/// Put latency while the default storage flushes its write buffer, for several buffer sizes. Takes about three minutes.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run for a few seconds with little data, to check that the benchmark works; the figures are not reliable.
+    /// Run for a few seconds with little data, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Size of a write buffer in KiB; can be repeated.
+    /// Write buffer size in KiB; can be repeated.
     #[arg(long, value_name = "KIB", default_values = BUFFERS, value_parser = crate::number::<KIB_MAX>)]
     buffer: Vec<usize>,
     /// Number of puts per second.
     #[arg(long, value_name = "NUMBER", default_value_t = 2000, value_parser = crate::number::<NUMBER_MAX>)]
     rate: usize,
-    /// Size of a value in bytes.
+    /// Value size in bytes.
     #[arg(long, value_name = "BYTES", default_value_t = 1000, value_parser = crate::number::<VALUE_MAX>)]
     value: usize,
     /// Number of keys [default: 100000, or 2000 with --quick].
@@ -64,7 +62,7 @@ pub struct Options {
     /// Duration of each measurement in seconds [default: 30, or 3 with --quick].
     #[arg(long, value_name = "SECONDS", value_parser = crate::number::<NUMBER_MAX>)]
     seconds: Option<usize>,
-    /// Directory for the data [default: the system's directory for temporary files].
+    /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     dir: PathBuf,
 }
@@ -106,9 +104,9 @@ async fn compare(plan: &Plan, commits: &Commits) -> Result<(), Failure> {
     let mut out = io::stdout();
     writeln!(
         out,
-        "Three nodes in one process, on disk, connected by Unix sockets. {rate} puts per second on the leader for {duration:?}, to {keys} random keys, with values of {value_bytes} bytes."
+        "Three nodes in one process, on disk, connected by Unix sockets. The leader receives {rate} puts per second for {duration:?}, with {value_bytes}-byte values and {keys} random keys."
     )?;
-    writeln!(out, "A flush commits a full buffer of the leader. A put counts as during a flush if they overlap.")?;
+    writeln!(out, "A put counts as \"during a flush\" if it overlaps a write buffer commit on the leader.")?;
     let file_system = machine::file_system(&plan.dir).unwrap_or_else(|| "an unknown file system".to_owned());
     let load = machine::load().unwrap_or_else(|| "unknown".to_owned());
     writeln!(out, "{}, {file_system}; load average {load}.\n", machine::describe())?;
@@ -128,7 +126,7 @@ async fn measure(
     commits: &Commits,
     progress: &Progress,
 ) -> Result<Outcome, Failure> {
-    let what = format!("buffer of {} KiB", storage.buffer_bytes >> 10);
+    let what = format!("{} KiB buffer", storage.buffer_bytes >> 10);
     progress.show(&format!("{what}: setting {} keys", plan.load.keys))?;
     let nodes = Nodes::start(&plan.dir, storage).await?;
     load::fill(&nodes.leader().await?.0, plan.load).await?;
@@ -177,16 +175,14 @@ impl Outcome {
             format!("{median:.0} ({min:.0} to {max:.0})")
         };
         let ratio = self.during.zip(self.otherwise).map(|(during, otherwise)| during.p99 / otherwise.p99);
-        let is_reached = ratio.map(|ratio| if ratio < AIM { "yes" } else { "no" });
         format!(
-            "| {} | {:.0} | {} | {flush} | {} | {} | {} | {} |\n",
+            "| {} | {:.0} | {} | {flush} | {} | {} | {} |\n",
             storage.buffer_bytes >> 10,
             self.per_second,
             self.flushes.len(),
             latencies(self.during),
             latencies(self.otherwise),
             ratio.map_or_else(missing, |ratio| format!("{ratio:.2}")),
-            is_reached.unwrap_or("-"),
         )
     }
 }
@@ -222,7 +218,7 @@ mod tests {
         puts.extend([put(395, 10), put(405, 40)]);
         let commits = [Commit::new(start + ms(402), start + ms(448)), Commit::new(start + ms(5000), start + ms(5001))];
         let text = Outcome::new(puts, &commits).render(&RedbOptions::default());
-        assert!(text.contains("| 1 | 46 (46 to 46) | 1.00, 40.00, 40 | 1.00, 1.00, 1 | 40.00 | no |"), "{text}");
+        assert!(text.contains("| 1 | 46 (46 to 46) | 1.00, 40.00, 40 | 1.00, 1.00, 1 | 40.00 |"), "{text}");
     }
 
     #[test]

@@ -17,22 +17,22 @@ use cpu_time::ProcessTime;
 use self::cluster::Cluster;
 use crate::{machine, measure::Spread};
 
-/// Measure three nodes in one process with many groups, compared with one group: throughput, CPU time and log writes, in memory and on disk.
+/// Many Raft groups versus one, on three nodes in one process: throughput, CPU time and log writes, in memory and on disk.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run once and short, to check that the benchmark works; the figures are not reliable.
+    /// Do one short run, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
     /// Number of groups.
     #[arg(long, default_value_t = 100, value_parser = crate::number::<NUMBER_MAX>)]
     groups: usize,
-    /// Number of clients for each group.
+    /// Number of clients per group.
     #[arg(long, default_value_t = 4, value_parser = crate::number::<NUMBER_MAX>)]
     clients: usize,
     /// Number of runs [default: 5, or 1 with --quick].
     #[arg(long, value_parser = crate::number::<NUMBER_MAX>)]
     runs: Option<usize>,
-    /// Directory for the stores on disk [default: the system's directory for temporary files].
+    /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     dir: PathBuf,
 }
@@ -116,7 +116,7 @@ pub fn run(options: Options) -> io::Result<()> {
     let plan = &Plan::from(options);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut out = io::stdout();
-    writeln!(out, "Three nodes in one process, network in memory, commands of 100 bytes, clients on the leaders.")?;
+    writeln!(out, "Three nodes in one process, in-memory network, 100-byte commands, clients on the leaders.")?;
     writeln!(out, "{}. {} alternating runs of {:?} each, medians.\n", machine::describe(), plan.runs, plan.duration)?;
     for engine in [Engine::Memory, Engine::Sled] {
         let load = |groups, clients| Load { engine, groups, clients };
@@ -160,7 +160,7 @@ async fn measure(plan: &Plan, load: Load) -> io::Result<Run> {
 /// Renders the results of all loads on one kind of store. Compares them with the first load.
 fn render(loads: &[Load], results: &[Vec<Run>]) -> String {
     let mut out = String::from(
-        "| Store | Groups | Clients in each | Operations/s (min to max) | ratio to one group | CPU us per operation | log writes per operation, all nodes | groups per write | CPU when idle |\n|---|---|---|---|---|---|---|---|---|\n",
+        "| Store | Groups | Clients per group | Ops/s (min to max) | Ratio to one group | CPU per op (µs) | Log writes per op, all nodes | Groups per write | Idle CPU |\n|---|---|---|---|---|---|---|---|---|\n",
     );
     let throughput = |runs: &[Run]| Spread::new(runs.iter().map(|run| run.throughput));
     let median = |runs: &[Run], of: fn(&Run) -> f64| Spread::new(runs.iter().map(of)).median;

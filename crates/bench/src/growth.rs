@@ -46,33 +46,33 @@ const PARTS: [(&str, Part); 8] = [
     ("restart", Part::Restart),
 ];
 
-/// Measure how throughput and memory change with more clients, larger values, more keys and more nodes, then memory after many puts, snapshots and recovery. Plots are written to target/bench. This takes long.
+/// Scaling with clients, value size, keys and nodes, plus long-run memory use, snapshots and recovery. Takes a long time, and writes plots to target/bench.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run for about two minutes, to check that the benchmark works; the figures are not reliable.
+    /// Run for about two minutes, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
     /// Measure only this part: clients, values, keys, nodes, memory, snapshot, recovery or restart; can be repeated. The last three are measured only for Coracle.
     #[arg(long, value_name = "PART", value_parser = part)]
     only: Vec<Part>,
-    /// Number of rounds for each step [default: 3, or 1 with --quick].
+    /// Number of rounds per step [default: 3, or 1 with --quick].
     #[arg(long, value_parser = crate::number::<{ cluster::ROUNDS_MAX }>)]
     rounds: Option<usize>,
     #[command(flatten)]
     systems: Systems,
-    /// Storage of Coracle, where DIR stands for the directory of a node.
+    /// Coracle storage URL, where DIR stands for each node's directory.
     #[arg(long, value_name = "URL", default_value = cluster::STORAGE, value_parser = cluster::storage)]
     storage: String,
-    /// Maximum number of keys in the part `keys`, and their number in `restart` [default: 10000000, or 10000 with --quick].
+    /// Largest key count for `keys`, and the key count for `restart` [default: 10000000, or 10000 with --quick].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..))]
     keys_max: Option<u64>,
-    /// Number of keys in the parts `memory` and `snapshot` [default: 1000000, or 20000 with --quick].
+    /// Number of keys for `memory` and `snapshot` [default: 1000000, or 20000 with --quick].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..))]
     keys: Option<u64>,
-    /// Number of puts in the part `memory` [default: 10000000, or 100000 with --quick].
+    /// Number of puts for `memory` [default: 10000000, or 100000 with --quick].
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..))]
     puts: Option<u64>,
-    /// Size of the log in the part `recovery` [default: 1 GiB, or 64 MiB with --quick].
+    /// Log size for `recovery` [default: 1 GiB, or 64 MiB with --quick].
     #[arg(long, value_name = "BYTES", value_parser = value_parser!(u64).range(1..))]
     log_bytes: Option<u64>,
 }
@@ -140,10 +140,9 @@ pub fn run(options: Options) -> io::Result<()> {
 }
 
 async fn measure(plan: &Plan) -> Result<(), Failure> {
-    print_line(&format!(
-        "Real processes on loopback, with gRPC over TCP. {}. Coracle and etcd are durable, and Redis is one process with `appendfsync always`.",
-        cluster::build()
-    ))?;
+    print_line(
+        "Real processes on loopback, with gRPC over TCP. Coracle and etcd sync every write, and Redis is a single process with `appendfsync always`.",
+    )?;
     let file_system = machine::file_system(&plan.dir).unwrap_or_else(|| "an unknown file system".to_owned());
     let load = machine::load().unwrap_or_else(|| "unknown".to_owned());
     print_line(&format!("{}, {file_system}; load average {load}.", machine::describe()))?;

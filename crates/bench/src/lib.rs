@@ -32,8 +32,6 @@ mod rate;
 #[cfg(feature = "cluster")]
 pub mod redis;
 pub mod table;
-#[cfg(feature = "cluster")]
-pub mod training;
 
 use bytes::Bytes;
 

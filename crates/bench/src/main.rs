@@ -4,13 +4,13 @@ use std::{io, process::ExitCode};
 
 use clap::Parser;
 #[cfg(feature = "cluster")]
-use coracle_bench::{cluster, connections, expiry, growth, redis, training};
+use coracle_bench::{cluster, connections, expiry, growth, redis};
 use coracle_bench::{counting::Counting, process, protocol};
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Compare Coracle with other systems in the same run. The machine should be idle otherwise.
+/// Benchmark Coracle against other systems. Run it on an otherwise idle machine.
 #[derive(Parser)]
 #[command(bin_name = "cargo xtask bench", subcommand_help_heading = "Benchmarks", subcommand_value_name = "BENCHMARK")]
 enum Benchmark {
@@ -32,10 +32,6 @@ enum Benchmark {
     Groups(coracle_bench::groups::Options),
     #[cfg(feature = "durable")]
     Durable(coracle_bench::durable::Options),
-    /// Run for `cargo xtask optimize`.
-    #[cfg(feature = "cluster")]
-    #[command(hide = true)]
-    Training,
     /// Run as a helper process of `cluster`.
     #[cfg(feature = "cluster")]
     #[command(hide = true)]
@@ -74,8 +70,6 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Groups(options) => coracle_bench::groups::run(options),
         #[cfg(feature = "durable")]
         Benchmark::Durable(options) => coracle_bench::durable::run(options),
-        #[cfg(feature = "cluster")]
-        Benchmark::Training => training::run(),
         #[cfg(feature = "cluster")]
         Benchmark::ClusterFloor { words } => cluster::floor::run_helper(words.iter().map(String::as_str)),
     }

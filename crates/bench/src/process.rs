@@ -137,13 +137,13 @@ impl Kind {
     }
 }
 
-/// Measure three nodes in one process, with network, store and state machine in memory, compared with openraft: throughput, CPU time, latency and allocations.
+/// Three in-memory nodes in one process, compared with openraft: throughput, CPU time, latency and allocations.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run once and short, to check that the benchmark works; the figures are not reliable.
+    /// Do one short run, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only Coracle, for example for a profiler.
+    /// Measure only Coracle (useful for profiling).
     #[arg(long)]
     alone: bool,
     /// Number of clients [default: 1, then 64, then 1024].
@@ -220,8 +220,11 @@ pub struct Counted {
 pub fn run(options: Options) -> io::Result<()> {
     let plan = &Plan::from(options);
     let mut out = io::stdout();
-    writeln!(out, "Three nodes in one process, network, store and state machine in memory, commands of 100 bytes,")?;
-    writeln!(out, "each client is a task with one proposal at a time to the leader.")?;
+    writeln!(
+        out,
+        "Three nodes in one process, with in-memory network, store and state machine, and 100-byte commands."
+    )?;
+    writeln!(out, "Each client is a task that sends the leader one proposal at a time.")?;
     let load = machine::load().map_or_else(String::new, |load| format!(", load average {load}"));
     let (machine, Plan { runs, duration, .. }) = (machine::describe(), plan);
     writeln!(out, "{machine}{load}. {runs} alternating runs of {duration:?} each, medians.\n")?;

@@ -13,13 +13,13 @@ use crate::{
     table::Row,
 };
 
-/// Measure three replicas on one thread, with entries of 100 bytes and the log in memory, compared with raft-rs: CPU time, allocations and messages for each entry.
+/// The protocol core on one thread, compared with raft-rs: CPU time, allocations and messages per entry.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run short, to check that the benchmark works; the figures are not reliable.
+    /// Do a short run, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only Coracle, for example for a profiler.
+    /// Measure only Coracle (useful for profiling).
     #[arg(long)]
     alone: bool,
     /// Number of entries in flight [default: 1, then 16, then 256].
@@ -69,7 +69,7 @@ pub fn run(options: Options) -> io::Result<()> {
     }
     progress.clear()?;
     let mut out = io::stdout();
-    writeln!(out, "Three replicas in one thread, entries of 100 bytes applied on all three, log in memory.")?;
+    writeln!(out, "Three replicas on one thread, with in-memory logs. Each 100-byte entry is applied on all three.")?;
     writeln!(out, "{}. {} runs of {:?} each, medians.\n", machine::describe(), plan.runs, plan.duration)?;
     out.write_all(table::render(&rows).as_bytes())
 }

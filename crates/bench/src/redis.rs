@@ -24,16 +24,16 @@ use crate::{
 
 /// Number of Coracle's and etcd's processes.
 const NODES: usize = 3;
-pub(crate) const KEYS: u64 = 10_000;
+const KEYS: u64 = 10_000;
 /// Pause between two runs, in which the systems can finish background work.
 const PAUSE: Duration = Duration::from_millis(300);
 /// Maximum time until a node prints its addresses.
 const READY_WAIT: Duration = Duration::from_secs(10);
 
-/// Compare the port for Redis clients of three durable processes with one Redis server, which syncs each write, and with etcd.
+/// The Redis port of a three-node cluster, compared with etcd and with a single Redis server that syncs every write.
 #[derive(Debug, clap::Args)]
 pub struct Options {
-    /// Run one short round, to check that the benchmark works; the figures are not reliable.
+    /// Run one short round, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
     /// Measure only this row: set-1, set-64, set-pipeline or get-64; can be repeated.
@@ -42,18 +42,9 @@ pub struct Options {
     /// Number of rounds [default: 5, or 1 with --quick].
     #[arg(long, value_parser = crate::number::<{ cluster::ROUNDS_MAX }>)]
     rounds: Option<usize>,
-    /// Directory for the data [default: the system's directory for temporary files].
+    /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     dir: PathBuf,
-}
-
-/// Aim for Coracle in a row.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Aim {
-    /// Minimum number of operations per second, as a multiple of the Redis server's.
-    Redis(f64),
-    /// Maximum median latency, as a multiple of that of etcd's put.
-    Etcd(f64),
 }
 
 /// Row of the table.
@@ -66,21 +57,13 @@ struct Row {
     /// Number of commands that a client sends at once.
     pipeline: usize,
     is_read: bool,
-    aim: Aim,
 }
 
 const ROWS: [Row; 4] = [
-    Row { name: "set-1", title: "SET, 1 client", clients: 1, pipeline: 1, is_read: false, aim: Aim::Etcd(0.5) },
-    Row { name: "set-64", title: "SET, 64", clients: 64, pipeline: 1, is_read: false, aim: Aim::Redis(0.6) },
-    Row {
-        name: "set-pipeline",
-        title: "SET, 64 with a pipeline of 16",
-        clients: 64,
-        pipeline: 16,
-        is_read: false,
-        aim: Aim::Redis(0.2),
-    },
-    Row { name: "get-64", title: "GET, 64", clients: 64, pipeline: 1, is_read: true, aim: Aim::Redis(0.8) },
+    Row { name: "set-1", title: "SET, 1 client", clients: 1, pipeline: 1, is_read: false },
+    Row { name: "set-64", title: "SET, 64 clients", clients: 64, pipeline: 1, is_read: false },
+    Row { name: "set-pipeline", title: "SET, 64 clients, pipeline of 16", clients: 64, pipeline: 16, is_read: false },
+    Row { name: "get-64", title: "GET, 64 clients", clients: 64, pipeline: 1, is_read: true },
 ];
 
 /// Returns the row with a name.
@@ -134,12 +117,10 @@ async fn measure(options: Options) -> Result<(), Failure> {
     let mut out = io::stdout();
     writeln!(
         out,
-        "Coracle and etcd have three processes on loopback, and Redis one with `appendfsync always`. Values have {ENTRY_BYTES} bytes, and there are {KEYS} keys. Coracle's clients use the Redis port of the leader. {}.\n\
+        "Coracle and etcd run three nodes on loopback; Redis runs one with `appendfsync always`. {KEYS} keys with {ENTRY_BYTES}-byte values. Coracle's clients connect to the leader's Redis port.\n\
          {machine}, {file_system}; load average {load}. {rounds} alternating rounds of {:?} each; medians over rounds.\n\n{HEAD}",
-        cluster::build(),
         timing.window
     )?;
-    let mut aims = String::new();
     for row in rows {
         let mut measured = Measured::default();
         for round in 0..rounds {
@@ -148,26 +129,17 @@ async fn measure(options: Options) -> Result<(), Failure> {
         }
         progress.clear()?;
         write!(out, "{}", measured.render(row))?;
-        aims.push_str(&measured.aim_line(row));
     }
-    Ok(writeln!(out, "\n{AIMS_HEAD}\n{aims}")?)
+    Ok(())
 }
 
 /// Starts Coracle with a port for Redis clients.
-pub(crate) async fn start(dir: &Path) -> Result<System, Failure> {
+async fn start(dir: &Path) -> Result<System, Failure> {
     let storage = cluster::STORAGE.to_owned();
     let port = ["--redis", "127.0.0.1:0"].map(str::to_owned);
     let system = System::start_with(&Kind::Coracle { storage }, NODES, &port, dir).await?;
     cluster::fill(&system, Filling::once(KEYS, ENTRY_BYTES), |_| Ok(())).await?;
     Ok(system)
-}
-
-/// Runs the load of all rows once, without a result.
-pub(crate) async fn run_all(system: &System, timing: Timing) -> Result<(), Failure> {
-    for row in ROWS {
-        run_row(system, row, timing).await?;
-    }
-    Ok(())
 }
 
 /// Measures each system once. Every other round has the reverse order, so that no system always follows the same one.
@@ -180,7 +152,8 @@ async fn measure_round(
 ) -> Result<(), Failure> {
     let Measured { coracle, redis, etcd } = measured;
     let mut turns = vec![(&systems.coracle, coracle), (&systems.redis, redis)];
-    if matches!(row.aim, Aim::Etcd(_)) {
+    // Only single-client latency is comparable with etcd, which has a different protocol.
+    if row.clients == 1 {
         turns.push((&systems.etcd, etcd));
     }
     if is_reversed {
@@ -232,7 +205,7 @@ pub(crate) async fn address(system: &System, node: usize) -> Result<String, Fail
         }
         time::sleep(PAUSE).await;
     }
-    Err("a node does not print its address for Redis clients".into())
+    Err("a node did not print its Redis address".into())
 }
 
 async fn run_client(mut client: RedisClient, shared: Rc<Shared>) -> Result<(), Failure> {
@@ -245,7 +218,7 @@ async fn run_client(mut client: RedisClient, shared: Rc<Shared>) -> Result<(), F
         if is_read {
             let length = client.get(entries[0].0.clone()).await?;
             if length != Some(ENTRY_BYTES) {
-                return Err(format!("the value has length {length:?}, expected {ENTRY_BYTES}").into());
+                return Err(format!("a get did not return the expected {ENTRY_BYTES}-byte value").into());
             }
         } else {
             client.put_all(&entries).await?;
@@ -256,14 +229,13 @@ async fn run_client(mut client: RedisClient, shared: Rc<Shared>) -> Result<(), F
 }
 
 const HEAD: &str = "\
-| Work | System | ops/s (min to max) | p50 ms | p99 ms | servers' CPU us per op | clients' CPU us per op |
+| Workload | System | Ops/s (min to max) | p50 latency (ms) | p99 latency (ms) | Server CPU per op (µs) | Client CPU per op (µs) |
 |---|---|---|---|---|---|---|";
-const AIMS_HEAD: &str = "| Work | Aim | Measured (min to max) | Reached |\n|---|---|---|---|";
 
 impl Measured {
     /// Returns the lines for the table with the results.
     fn render(&self, row: Row) -> String {
-        let systems = [("coracle", &self.coracle), ("redis-server alone", &self.redis), ("etcd", &self.etcd)];
+        let systems = [("coracle", &self.coracle), ("redis-server (1 node)", &self.redis), ("etcd", &self.etcd)];
         let line = |(name, samples): (&str, &Vec<Sample>)| {
             let of = |value: fn(&Sample) -> f64| Spread::new(samples.iter().map(value));
             let per_second = of(|sample| sample.per_second);
@@ -280,25 +252,6 @@ impl Measured {
             )
         };
         systems.into_iter().filter(|(_, samples)| !samples.is_empty()).map(line).collect()
-    }
-
-    /// Returns the line for the table with the aims. Compares the rounds in pairs.
-    fn aim_line(&self, row: Row) -> String {
-        let ratio = |others: &[Sample], value: fn(&Sample) -> f64| {
-            Spread::new(self.coracle.iter().zip(others).map(|(ours, other)| value(ours) / value(other)))
-        };
-        let (aim, Spread { min, median, max }, is_reached) = match row.aim {
-            Aim::Redis(times) => {
-                let ratio = ratio(&self.redis, |sample| sample.per_second);
-                (format!("{times} times the Redis server's ops/s"), ratio, ratio.median >= times)
-            }
-            Aim::Etcd(times) => {
-                let ratio = ratio(&self.etcd, |sample| sample.p50);
-                (format!("p50 below {times} times that of etcd's put"), ratio, ratio.median < times)
-            }
-        };
-        let reached = if is_reached { "yes" } else { "no" };
-        format!("| {} | {aim} | {median:.2} ({min:.2} to {max:.2}) | {reached} |\n", row.title)
     }
 }
 
@@ -322,19 +275,15 @@ mod tests {
     }
 
     #[test]
-    fn results_are_compared_with_the_aim_of_the_row() {
+    fn each_measured_system_has_a_line() {
         let measured =
             Measured { coracle: vec![sample(500.0, 0.001)], redis: vec![sample(1000.0, 0.002)], etcd: Vec::new() };
         let lines = measured.render(ROWS[1]);
         assert!(
-            lines.starts_with("| SET, 64 | coracle | 500 (500 to 500) | 1.00 | 20.00 | 20.0 | 10.0 |\n"),
+            lines.starts_with("| SET, 64 clients | coracle | 500 (500 to 500) | 1.00 | 20.00 | 20.0 | 10.0 |\n"),
             "{lines}"
         );
         assert_eq!(lines.lines().count(), 2);
-        let aim = measured.aim_line(ROWS[1]);
-        assert_eq!(aim, "| SET, 64 | 0.6 times the Redis server's ops/s | 0.50 (0.50 to 0.50) | no |\n");
-        let measured = Measured { etcd: vec![sample(100.0, 0.004)], ..measured };
-        assert!(measured.aim_line(ROWS[0]).ends_with("etcd's put | 0.25 (0.25 to 0.25) | yes |\n"));
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub struct Row {
 /// Renders the table.
 pub fn render(rows: &[Row]) -> String {
     let mut out = String::from(
-        "| In flight | Implementation | CPU ns per entry (min to max) | ratio to raft-rs (min to max) | wall ns | allocations | bytes allocated | messages |\n|---|---|---|---|---|---|---|---|\n",
+        "| In flight | Implementation | CPU per entry (ns, min to max) | Ratio to raft-rs (min to max) | Wall time (ns) | Allocations | Bytes allocated | Messages |\n|---|---|---|---|---|---|---|---|\n",
     );
     for row in rows {
         let Row { name, in_flight, cpu, wall, ratio, counted } = row;

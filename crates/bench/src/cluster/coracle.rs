@@ -42,7 +42,7 @@ impl Client {
         let transaction = pb::Transaction { conditions: vec![exists], then: vec![put], otherwise: Vec::new() };
         match self.update(Update::Transaction(transaction)).await? {
             Some(Updated::Transaction(outcome)) if outcome.held => Ok(()),
-            other => Err(format!("a conditional put failed: {other:?}").into()),
+            _ => Err("a conditional put failed".into()),
         }
     }
 
@@ -50,7 +50,7 @@ impl Client {
     pub(crate) async fn grant(&mut self, ttl: Duration) -> Result<u64, Failure> {
         match self.update(Update::Grant(pb::GrantLease { ttl_ms: ttl.as_millis() as u64 })).await? {
             Some(Updated::Granted(lease)) => Ok(lease),
-            other => Err(format!("a lease was not granted: {other:?}").into()),
+            _ => Err("a lease was not granted".into()),
         }
     }
 
@@ -129,7 +129,7 @@ impl Events {
 
     /// Returns the events of the next message: the numbers of their watches, and the changes.
     async fn message(&mut self) -> Result<Vec<(Vec<u64>, Vec<pb::Change>)>, Failure> {
-        let message = self.0.message().await?.ok_or("the watches have ended")?;
+        let message = self.0.message().await?.ok_or("the watch stream closed")?;
         let event = |event: pb::WatchEvent| match event.event {
             Some(Event::Changes(changes)) => Ok((event.watches, changes.changes)),
             other => Err(format!("a watch has failed: {other:?}").into()),

@@ -256,7 +256,7 @@ impl Client {
         let mut events = Events(self.stream(WATCH, ends.len(), requests).await?);
         for _ in ends {
             if !events.message().await?.created {
-                return Err("a watch did not begin".into());
+                return Err("a watch did not start".into());
             }
         }
         Ok(events)
@@ -317,7 +317,7 @@ struct Exchange<Q, A> {
 
 impl<Q, A> Exchange<Q, A> {
     async fn response(&mut self) -> Result<A, Failure> {
-        Ok(self.responses.message().await?.ok_or("etcd has ended a stream")?)
+        Ok(self.responses.message().await?.ok_or("etcd closed a stream")?)
     }
 }
 
@@ -358,7 +358,7 @@ impl Events {
 
     async fn message(&mut self) -> Result<WatchResponse, Failure> {
         let message = self.0.response().await?;
-        if message.canceled { Err(format!("etcd has ended watch {}", message.watch_id).into()) } else { Ok(message) }
+        if message.canceled { Err(format!("etcd cancelled watch {}", message.watch_id).into()) } else { Ok(message) }
     }
 }
 

@@ -153,7 +153,7 @@ impl Helper {
     fn line(&mut self) -> io::Result<String> {
         let mut line = String::new();
         match self.out.read_line(&mut line)? {
-            0 => Err(io::Error::other("a helper process has ended")),
+            0 => Err(io::Error::other("a helper process exited")),
             _ => Ok(line),
         }
     }

@@ -17,7 +17,7 @@ use super::{
 };
 
 /// Description of the method.
-pub(super) const METHOD: &str = "Leases: each of 4 clients renews 25,000 leases in turn, 2,500 at a time, as client libraries do with the leases that are due: in one request to Coracle, and in consecutive requests on a stream to etcd. An operation is the renewal of a lease.";
+pub(super) const METHOD: &str = "Leases: 4 clients each renew 25,000 leases in batches of 2,500. A batch is one request for Coracle, and consecutive requests on one stream for etcd, as in their client libraries. One operation is one renewal.";
 
 /// Number of clients, which have a connection each.
 pub(super) const CLIENTS: usize = CONNECTIONS;

@@ -128,7 +128,7 @@ async fn run_client(mut client: Client, shared: Rc<Shared>) -> Result<(), Failur
                 let expected = shared.load.value_bytes;
                 let length = client.get(key, work == Work::StaleGet).await?;
                 if length != Some(expected) {
-                    return Err(format!("the value has length {length:?}, expected {expected}").into());
+                    return Err(format!("a get did not return the expected {expected}-byte value").into());
                 }
             }
         }

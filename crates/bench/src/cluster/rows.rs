@@ -1,15 +1,6 @@
-//! Rows of the table, with the load and the aim for Coracle.
+//! Workloads, one per table row.
 
 use super::{leases, load::Work, system::Kind, watchers::Ranges};
-
-/// Aim for Coracle in a row.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Aim {
-    /// Maximum median latency, as a multiple of etcd's.
-    Median(f64),
-    /// Minimum number of operations for each second of the servers' CPU time, as a multiple of etcd's.
-    Etcd(f64),
-}
 
 /// Task of the clients in a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,12 +29,11 @@ pub(crate) struct Row {
     pub(crate) title: &'static str,
     pub(crate) task: Task,
     pub(crate) clients: usize,
-    pub(crate) aim: Aim,
 }
 
 impl Row {
-    const fn new(name: &'static str, title: &'static str, task: Task, clients: usize, aim: Aim) -> Row {
-        Row { name, title, task, clients, aim }
+    const fn new(name: &'static str, title: &'static str, task: Task, clients: usize) -> Row {
+        Row { name, title, task, clients }
     }
 
     /// Returns whether the floor is measured, too. This is only useful with a single client.
@@ -54,37 +44,24 @@ impl Row {
 
 /// All rows, in the order of the table. The leases come last, because they remain.
 pub(crate) const ROWS: [Row; 13] = [
-    Row::new("put-1", "put, 1 client", Task::Repeat(Work::Put), 1, Aim::Median(0.5)),
-    Row::new("stream-1", "put, 1 client, on a stream", Task::Repeat(Work::StreamPut), 1, Aim::Median(0.5)),
-    Row::new("put-64", "put, 64", Task::Repeat(Work::Put), 64, Aim::Etcd(4.0)),
-    Row::new("put-512", "put, 512", Task::Repeat(Work::Put), 512, Aim::Etcd(4.5)),
-    Row::new(
-        "put-stream",
-        "put, 4 streams, 256 in flight on each",
-        Task::Repeat(Work::StreamPut),
-        1024,
-        Aim::Etcd(10.0),
-    ),
-    Row::new("get-64", "linearizable get, 64", Task::Repeat(Work::Get), 64, Aim::Etcd(5.0)),
-    Row::new("stale-64", "stale get, 64", Task::Repeat(Work::StaleGet), 64, Aim::Etcd(5.0)),
-    Row::new("conditional-64", "conditional put, 64", Task::Repeat(Work::ConditionalPut), 64, Aim::Etcd(3.0)),
-    Row::new("watch-100", "event to 100 watchers", Task::Watch(Ranges::Same), 100, Aim::Etcd(3.0)),
-    Row::new("watch-10000", "event to 10,000 watchers", Task::Watch(Ranges::Same), 10_000, Aim::Etcd(3.0)),
-    Row::new(
-        "watch-ranges-100",
-        "event to 100 watchers of different ranges",
-        Task::Watch(Ranges::Different),
-        100,
-        Aim::Etcd(3.0),
-    ),
+    Row::new("put-1", "put, 1 client", Task::Repeat(Work::Put), 1),
+    Row::new("stream-1", "put, 1 client, on a stream", Task::Repeat(Work::StreamPut), 1),
+    Row::new("put-64", "put, 64 clients", Task::Repeat(Work::Put), 64),
+    Row::new("put-512", "put, 512 clients", Task::Repeat(Work::Put), 512),
+    Row::new("put-stream", "put, 4 streams, 256 in flight each", Task::Repeat(Work::StreamPut), 1024),
+    Row::new("get-64", "linearizable get, 64 clients", Task::Repeat(Work::Get), 64),
+    Row::new("stale-64", "stale get, 64 clients", Task::Repeat(Work::StaleGet), 64),
+    Row::new("conditional-64", "conditional put, 64 clients", Task::Repeat(Work::ConditionalPut), 64),
+    Row::new("watch-100", "event to 100 watchers", Task::Watch(Ranges::Same), 100),
+    Row::new("watch-10000", "event to 10,000 watchers", Task::Watch(Ranges::Same), 10_000),
+    Row::new("watch-ranges-100", "event to 100 watchers on different ranges", Task::Watch(Ranges::Different), 100),
     Row::new(
         "watch-ranges-10000",
-        "event to 10,000 watchers of different ranges",
+        "event to 10,000 watchers on different ranges",
         Task::Watch(Ranges::Different),
         10_000,
-        Aim::Etcd(3.0),
     ),
-    Row::new("leases", "renewal of 100,000 leases", Task::KeepAlive, leases::CLIENTS, Aim::Etcd(3.0)),
+    Row::new("leases", "lease renewal, 100,000 leases", Task::KeepAlive, leases::CLIENTS),
 ];
 
 /// Returns the row with a name.

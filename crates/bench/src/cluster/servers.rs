@@ -9,8 +9,6 @@ use std::{
     process::{Child, ChildStdin, Command, Stdio},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
-
 /// Script that starts a server, prints its process ID, and kills it when standard input closes. This works however this process ends.
 const GUARD: &str = r#"log=$1; shift
 "$@" </dev/null >>"$log" 2>&1 &
@@ -66,14 +64,7 @@ impl Server {
         }
         let log = fs::read(&self.log).unwrap_or_default();
         let end = String::from_utf8_lossy(&log[log.len().saturating_sub(LOG_BYTES_SHOWN)..]).into_owned();
-        Err(io::Error::other(format!("a server has ended, with this at the end of its log:\n{end}")))
-    }
-
-    /// Asks the server to shut down. [`Server::check`] shows when it has ended.
-    pub(crate) fn shut_down(&self) -> io::Result<()> {
-        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| io::Error::other("the server has no process ID"))?;
-        Ok(kill_process(pid, Signal::TERM)?)
+        Err(io::Error::other(format!("a server exited; its log ends with:\n{end}")))
     }
 
     /// Kills the server and waits for its end.

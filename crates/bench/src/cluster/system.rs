@@ -35,6 +35,8 @@ const PORT_ATTEMPTS: usize = 4;
 pub(crate) enum Kind {
     /// Coracle with a value of `--storage`, in which `DIR` stands for the directory of a node.
     Coracle { storage: String },
+    /// Another Coracle binary to compare with.
+    Baseline { storage: String, binary: PathBuf },
     /// Three processes with fsync.
     Etcd,
     /// One process with `appendfsync always`.
@@ -46,13 +48,14 @@ impl Kind {
     pub(crate) fn name(&self) -> String {
         match self {
             Kind::Coracle { storage } => format!("coracle {storage}"),
+            Kind::Baseline { storage, .. } => format!("baseline {storage}"),
             Kind::Etcd => "etcd".to_owned(),
-            Kind::Redis => "redis-server alone".to_owned(),
+            Kind::Redis => "redis-server (1 node)".to_owned(),
         }
     }
 
     pub(crate) fn is_coracle(&self) -> bool {
-        matches!(self, Kind::Coracle { .. })
+        matches!(self, Kind::Coracle { .. } | Kind::Baseline { .. })
     }
 
     /// Returns the first line of the program's `--version`.
@@ -65,11 +68,12 @@ impl Kind {
     fn program(&self) -> Result<PathBuf, Failure> {
         let variable = match self {
             Kind::Coracle { .. } => "CORACLE_BENCH_CORACLE",
+            Kind::Baseline { binary, .. } => return Ok(binary.clone()),
             Kind::Etcd => "CORACLE_BENCH_ETCD",
             Kind::Redis => "CORACLE_BENCH_REDIS",
         };
         let path: Option<OsString> = std::env::var_os(variable);
-        let missing = || format!("{variable} must be the path of the program; `cargo xtask bench` sets it");
+        let missing = || format!("{variable} is not set; set it to the server binary, or run `cargo xtask bench`");
         Ok(path.map(PathBuf::from).ok_or_else(missing)?)
     }
 }
@@ -111,7 +115,8 @@ impl System {
             let system = System::spawn(kind, nodes, options, dir)?;
             match system.wait_until_ready().await {
                 Ok(_) => return Ok(system),
-                Err(error) if attempts < PORT_ATTEMPTS && error.to_string().contains("in use") => {}
+                // A server exits if another process took its port in the meantime.
+                Err(_) if attempts < PORT_ATTEMPTS && system.check().is_err() => {}
                 Err(error) => return Err(error),
             }
         }
@@ -121,7 +126,9 @@ impl System {
         let ports = free_ports(nodes * 2)?;
         let (peers, clients) = ports.split_at(nodes);
         let mut arguments = match kind {
-            Kind::Coracle { storage } => coracle::arguments(dir.path(), storage, peers, clients),
+            Kind::Coracle { storage } | Kind::Baseline { storage, .. } => {
+                coracle::arguments(dir.path(), storage, peers, clients)
+            }
             Kind::Etcd => etcd::arguments(dir.path(), peers, clients),
             Kind::Redis => vec![redis::arguments(dir.path(), clients[0])],
         };
@@ -144,19 +151,6 @@ impl System {
     pub(crate) fn restart(&mut self, node: usize) -> Result<(), Failure> {
         self.servers[node].stop();
         self.servers[node] = self.spawn_node(node)?;
-        Ok(())
-    }
-
-    /// Shuts all processes down, and waits for their end.
-    pub(crate) async fn shut_down(self) -> Result<(), Failure> {
-        self.servers.iter().try_for_each(Server::shut_down)?;
-        let deadline = Instant::now() + READY_WAIT;
-        while self.servers.iter().any(|server| server.check().is_ok()) {
-            if Instant::now() > deadline {
-                return Err("a server does not shut down".into());
-            }
-            time::sleep(PAUSE).await;
-        }
         Ok(())
     }
 
@@ -211,7 +205,7 @@ impl System {
 
     /// Returns the index of the leader.
     pub(crate) async fn leader(&self) -> Result<usize, Failure> {
-        let mut last: Failure = "no node leads".into();
+        let mut last: Failure = "no leader".into();
         for node in 0..self.endpoints.len() {
             match self.leads(node).await {
                 Ok(true) => return Ok(node),
@@ -224,7 +218,7 @@ impl System {
 
     async fn leads(&self, node: usize) -> Result<bool, Failure> {
         match &self.kind {
-            Kind::Coracle { .. } => self.coracle(node).await?.leads().await,
+            Kind::Coracle { .. } | Kind::Baseline { .. } => self.coracle(node).await?.leads().await,
             Kind::Etcd => etcd::Client::new(self.connect(node).await?).leads().await,
             Kind::Redis => redis::Client::connect(&self.endpoints[node]).await.map(|_| true),
         }
@@ -254,7 +248,9 @@ impl System {
             channels.push(self.connect(node).await?);
         }
         clients.extend(channels.iter().cycle().take(number).map(|channel| match &self.kind {
-            Kind::Coracle { .. } => Client::Coracle(Box::new(coracle::Client::new(channel.clone()))),
+            Kind::Coracle { .. } | Kind::Baseline { .. } => {
+                Client::Coracle(Box::new(coracle::Client::new(channel.clone())))
+            }
             _ => Client::Etcd(etcd::Client::new(channel.clone())),
         }));
         Ok(clients)
@@ -346,7 +342,7 @@ impl Client {
         match self {
             Client::Coracle(client) => Ok(Events::Coracle(client.watch(ends).await?)),
             Client::Etcd(client) => Ok(Events::Etcd(client.watch(ends).await?)),
-            _ => Err("the system does not have such watches".into()),
+            _ => Err("watches are not measured on this system".into()),
         }
     }
 

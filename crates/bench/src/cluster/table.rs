@@ -1,21 +1,19 @@
 //! The tables in Markdown, as the documentation contains them.
 
-use super::{
-    floor::Floor,
-    meter::Sample,
-    rows::{Aim, Row},
-    system::Kind,
-};
+use super::{floor::Floor, meter::Sample, rows::Row, system::Kind};
 use crate::measure::Spread;
 
 /// Head of the table with the results.
 pub(crate) const HEAD: &str = "\
-| Work | System | ops/s (min to max) | p50 ms | p99 ms | servers' CPU us per op (min to max) | ops per CPU second, ratio to etcd | MiB per server, leader first | switches per op | write calls per op | disk flushes per op | clients' CPU us per op |
+| Workload | System | Ops/s (min to max) | p50 latency (ms) | p99 latency (ms) | Server CPU per op (µs, min to max) | CPU efficiency vs. etcd | Memory per node (MiB, leader first) | Context switches per op | Write syscalls per op | Disk flushes per op | Client CPU per op (µs) |
 |---|---|---|---|---|---|---|---|---|---|---|---|
 ";
 
-/// Head of the table with the aims.
-pub(crate) const AIMS_HEAD: &str = "| Work | System | Aim | Measured (min to max) | Reached |\n|---|---|---|---|---|\n";
+/// Header of the table that compares this build with `--baseline`.
+pub(crate) const BASELINE_HEAD: &str = "\
+| Workload | System | Ops/s vs. baseline | p50 latency vs. baseline | p99 latency vs. baseline | Server CPU per op vs. baseline |
+|---|---|---|---|---|---|
+";
 
 /// Results of all rounds of a row.
 #[derive(Debug)]
@@ -40,7 +38,7 @@ impl Measured {
         let flushes = of(|sample| sample.flushes.unwrap_or(f64::NAN)).median;
         let memory: Vec<String> =
             samples.last().iter().flat_map(|sample| &sample.memory).map(|bytes| mebibytes(*bytes)).collect();
-        let ratio = self.of_etcd(samples).filter(|_| *kind != Kind::Etcd);
+        let ratio = self.ratio_to_etcd(samples).filter(|_| *kind != Kind::Etcd);
         format!(
             "| {} | {} | {:.0} ({:.0} to {:.0}) | {:.2} | {:.2} | {:.1} ({:.1} to {:.1}) | {} | {} | {:.2} | {:.2} | {} | {:.1} |\n",
             self.row.title,
@@ -53,7 +51,7 @@ impl Measured {
             mean_cpu(samples) * 1e6,
             cpu.min,
             cpu.max,
-            ratio.map_or_else(|| "-".to_owned(), |(ratio, _)| format!("{ratio:.2}")),
+            ratio.map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}")),
             memory.join(", "),
             of(|sample| sample.switches).median,
             of(|sample| sample.writes).median,
@@ -62,17 +60,10 @@ impl Measured {
         )
     }
 
-    /// Returns the operations for each second of CPU time as a multiple of etcd's. Compares all rounds together, and in pairs.
-    fn of_etcd(&self, samples: &[Sample]) -> Option<(f64, Spread)> {
+    /// Returns the operations per CPU second, as a multiple of etcd's.
+    fn ratio_to_etcd(&self, samples: &[Sample]) -> Option<f64> {
         let (_, etcd) = self.systems.iter().find(|(kind, _)| *kind == Kind::Etcd)?;
-        let pairs = Spread::new(etcd.iter().zip(samples).map(|(etcd, ours)| etcd.cpu / ours.cpu));
-        Some((mean_cpu(etcd) / mean_cpu(samples), pairs))
-    }
-
-    /// Returns the median latency as a multiple of etcd's. Compares the rounds in pairs.
-    fn of_etcds_median(&self, samples: &[Sample]) -> Option<Spread> {
-        let (_, etcd) = self.systems.iter().find(|(kind, _)| *kind == Kind::Etcd)?;
-        Some(Spread::new(etcd.iter().zip(samples).map(|(etcd, ours)| ours.p50 / etcd.p50)))
+        Some(mean_cpu(etcd) / mean_cpu(samples))
     }
 
     /// Returns a sentence about the floor, if it was measured.
@@ -82,7 +73,7 @@ impl Measured {
         }
         let of = |value: fn(&Floor) -> f64| Spread::new(self.floors.iter().map(value)).median * 1e6;
         Some(format!(
-            "The floor of a put by one client is {:.0} us: one sync while three processes sync takes {:.0} us, and each of two round trips {:.0} us. Medians of {} rounds.",
+            "Lower bound for single-client put latency: {:.0} µs, made up of one sync ({:.0} µs with three processes syncing) and two round trips ({:.0} µs each). Medians of {} rounds.",
             of(Floor::put),
             of(|floor| floor.sync),
             of(|floor| floor.round_trip),
@@ -90,32 +81,26 @@ impl Measured {
         ))
     }
 
-    /// Returns the lines for the table with the aims.
-    pub(crate) fn render_aims(&self) -> String {
-        let ours = self.systems.iter().filter(|(kind, _)| kind.is_coracle());
-        ours.map(|(kind, samples)| self.aim_line(kind, samples)).collect()
-    }
-
-    fn aim_line(&self, kind: &Kind, samples: &[Sample]) -> String {
-        let (aim, measured, is_reached) = match self.row.aim {
-            Aim::Median(times) => {
-                let measured = self.of_etcds_median(samples).map(|pairs| (pairs.median, pairs));
-                let aim = format!("p50 at most {times} times etcd's");
-                (aim, measured, measured.is_some_and(|(ratio, _)| ratio <= times))
-            }
-            Aim::Etcd(times) => {
-                let measured = self.of_etcd(samples);
-                let aim = format!("{times} times etcd's ops per CPU second");
-                (aim, measured, measured.is_some_and(|(ratio, _)| ratio >= times))
-            }
+    /// Returns a line for each storage with a baseline. Each figure is the median of the per-round ratios, except for CPU time, which is the ratio of the means.
+    pub(crate) fn render_baseline(&self) -> String {
+        let line = |(kind, baseline): &(Kind, Vec<Sample>)| {
+            let Kind::Baseline { storage, .. } = kind else { return None };
+            let current = Kind::Coracle { storage: storage.clone() };
+            let (_, samples) = self.systems.iter().find(|(kind, _)| *kind == current)?;
+            let ratio = |value: fn(&Sample) -> f64| {
+                Spread::new(samples.iter().zip(baseline).map(|(new, old)| value(new) / value(old))).median
+            };
+            Some(format!(
+                "| {} | {} | {:.2} | {:.2} | {:.2} | {:.2} |\n",
+                self.row.title,
+                current.name(),
+                ratio(|sample| sample.per_second),
+                ratio(|sample| sample.p50),
+                ratio(|sample| sample.p99),
+                mean_cpu(samples) / mean_cpu(baseline),
+            ))
         };
-        let (shown, reached) = match measured {
-            Some((ratio, Spread { min, max, .. })) => {
-                (format!("{ratio:.2} ({min:.2} to {max:.2})"), if is_reached { "yes" } else { "no" })
-            }
-            None => ("-".to_owned(), "not measured without --against etcd"),
-        };
-        format!("| {} | {} | {aim} | {shown} | {reached} |\n", self.row.title, kind.name())
+        self.systems.iter().filter_map(line).collect()
     }
 }
 
@@ -157,36 +142,33 @@ mod tests {
         let systems = vec![(coracle(), vec![sample(0.001, 0.000_02)]), (Kind::Etcd, vec![sample(0.002, 0.000_1)])];
         let measured = Measured { row: ROWS[2], systems, floors: Vec::new() };
         let text = measured.render();
-        let expected = "| put, 64 | coracle file:DIR | 1000 (1000 to 1000) | 1.00 | 20.00 | 20.0 (20.0 to 20.0) | 5.00 | 5, 6 | 3.00 | 4.00 | - | 10.0 |\n";
+        let expected = "| put, 64 clients | coracle file:DIR | 1000 (1000 to 1000) | 1.00 | 20.00 | 20.0 (20.0 to 20.0) | 5.00 | 5, 6 | 3.00 | 4.00 | - | 10.0 |\n";
         assert!(text.starts_with(expected), "{text}");
         assert!(
-            text.contains("| put, 64 | etcd | 1000 (1000 to 1000) | 2.00 | 20.00 | 100.0 (100.0 to 100.0) | - |"),
+            text.contains(
+                "| put, 64 clients | etcd | 1000 (1000 to 1000) | 2.00 | 20.00 | 100.0 (100.0 to 100.0) | - |"
+            ),
             "{text}"
         );
-        let aims = measured.render_aims();
-        assert_eq!(
-            aims,
-            "| put, 64 | coracle file:DIR | 4 times etcd's ops per CPU second | 5.00 (5.00 to 5.00) | yes |\n"
-        );
+        assert_eq!(measured.render_baseline(), "");
     }
 
     #[test]
-    fn aim_is_compared_with_the_median_of_all_rounds() {
-        let floor = Floor { sync: 0.000_1, round_trip: 0.000_05 };
-        let samples = [0.000_2, 0.000_4, 0.000_5].map(|p50| sample(p50, 0.000_1)).to_vec();
-        let etcd = (Kind::Etcd, vec![sample(0.000_5, 0.000_1); 3]);
-        let measured = Measured { row: ROWS[0], systems: vec![(coracle(), samples), etcd], floors: vec![floor; 3] };
-        let aims = measured.render_aims();
-        assert!(aims.ends_with("| p50 at most 0.5 times etcd's | 0.80 (0.40 to 1.00) | no |\n"), "{aims}");
-        assert!(measured.floor().unwrap().contains(
-            "is 200 us: one sync while three processes sync takes 100 us, and each of two round trips 50 us"
-        ));
+    fn baseline_is_compared_with_the_cluster_on_the_same_storage() {
+        let baseline = Kind::Baseline { storage: "file:DIR".to_owned(), binary: "old".into() };
+        let systems = vec![
+            (Kind::Coracle { storage: "memory:".to_owned() }, vec![sample(0.1, 0.1); 3]),
+            (coracle(), [0.001, 0.003, 0.009].map(|p50| sample(p50, 0.000_1)).to_vec()),
+            (baseline, vec![sample(0.002, 0.000_2); 3]),
+        ];
+        let measured = Measured { row: ROWS[2], systems, floors: Vec::new() };
+        assert_eq!(measured.render_baseline(), "| put, 64 clients | coracle file:DIR | 1.00 | 1.50 | 1.00 | 0.50 |\n");
     }
 
     #[test]
-    fn aims_are_not_measured_without_etcd() {
-        let measured =
-            Measured { row: ROWS[2], systems: vec![(coracle(), vec![sample(0.1, 0.1)])], floors: Vec::new() };
-        assert!(measured.render_aims().contains("not measured"), "{}", measured.render_aims());
+    fn floor_is_one_sync_and_two_round_trips() {
+        let floors = vec![Floor { sync: 0.000_1, round_trip: 0.000_05 }; 3];
+        let text = Measured { row: ROWS[0], systems: Vec::new(), floors }.floor().unwrap();
+        assert!(text.contains("200 µs, made up of one sync (100 µs") && text.contains("(50 µs each)"), "{text}");
     }
 }

@@ -86,7 +86,7 @@ pub(crate) fn own_memory(pid: u32) -> io::Result<u64> {
 fn memory_called(pid: u32, name: &str) -> io::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     // A process that has ended but was not waited for has no such line.
-    field(&status, name).map(|kib| kib * 1024).ok_or_else(|| io::Error::other(format!("process {pid} has ended")))
+    field(&status, name).map(|kib| kib * 1024).ok_or_else(|| io::Error::other(format!("process {pid} has exited")))
 }
 
 /// Returns how often the disk with a directory was flushed, by any process, or `None` if the system does not count it.

@@ -19,7 +19,7 @@ use super::{
 use crate::ENTRY_BYTES;
 
 /// Description of the method.
-pub(super) const METHOD: &str = "Events: all watchers watch all keys, or each watches a different range that contains all written keys. A writer puts a key, waits until all watchers have the event, and repeats. There are enough writers for 10,000 events in flight. Up to 100 watches share a stream, on which Coracle sends an event once for all watches of the same range. Latencies are from the put to the event.";
+pub(super) const METHOD: &str = "Watches: watchers either all watch the whole keyspace, or watch different ranges that each contain every written key. Each writer puts a key and waits until every watcher has the event, with enough writers to keep 10,000 events in flight. Up to 100 watches share a stream, and Coracle sends an event once per stream for watches on the same range. Latency is measured from put to event.";
 
 /// Ranges of the watchers. Each contains all keys that the writers put, so that each event reaches all watchers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,7 +160,8 @@ impl Events {
     fn received(&self, key: &Bytes) -> Result<(), Failure> {
         let writer = key.strip_prefix(b"key/").and_then(|number| str::from_utf8(number).ok()?.parse::<usize>().ok());
         let event = writer.and_then(|writer| self.writers.get(writer)).filter(|event| event.missing.get() > 0);
-        let event = event.ok_or_else(|| format!("a watcher received an unexpected event of {key:?}"))?;
+        let event = event
+            .ok_or_else(|| format!("a watcher received an unexpected event for key \"{}\"", key.escape_ascii()))?;
         self.recorder.record(event.begun.get(), 1);
         event.missing.set(event.missing.get() - 1);
         if event.missing.get() == 0 {

@@ -15,7 +15,7 @@ pub(super) fn raise_limit(connections: usize) -> Result<(), Failure> {
     let (Rlimit { current, maximum }, needed) = (getrlimit(Resource::Nofile), connections as u64 + OTHER_FILES);
     if let Some(maximum) = maximum.filter(|maximum| *maximum < needed) {
         return Err(format!(
-            "{connections} connections need {needed} open files, and the limit is {maximum}. `ulimit -Hn` shows and raises the limit; --idle, --slow and --misbehaving set the numbers of connections"
+            "open file limit too low: {connections} connections need {needed}, but the limit is {maximum}; raise it with `ulimit -Hn`, or reduce --idle, --slow and --misbehaving"
         )
         .into());
     }
@@ -35,7 +35,7 @@ mod tests {
         // Nothing is rejected if the system has no limit.
         if getrlimit(Resource::Nofile).maximum.is_some() {
             let error = raise_limit(usize::MAX / 2).unwrap_err().to_string();
-            assert!(error.contains("open files, and the limit is"), "{error}");
+            assert!(error.contains("open file limit too low"), "{error}");
         }
     }
 }

@@ -35,7 +35,9 @@ pub(super) fn open(name: &str, dir: &Path) -> io::Result<Box<dyn Subject>> {
         PLAIN => return Ok(Box::new(Plain::new(&path)?)),
         "file" => FileStore::open(&path, FileOptions::default(), Arc::new(MemoryStore::new())).map(|store| store.log()),
         "sled" => SledStore::open(&path, SledOptions::default()).map(|store| store.log()),
-        other => return Err(io::Error::other(format!("unknown store `{other}`, expected one of {NAMES:?}"))),
+        other => {
+            return Err(io::Error::other(format!("unknown store `{other}`, expected one of {}", NAMES.join(", "))));
+        }
     };
     Ok(Box::new(Log(store.map_err(io::Error::other)?)))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::round::{Load, Writer};
 use crate::measure::Spread;
 
-pub(super) const HEAD: &str = "| Entries | Store | Writes/s (min to max) | Entries/s | p50 us | p90 | p99 | max | Stalled rounds | CPU us | Allocations | Time per write, ratio to the plain file (quartiles) |\n|---|---|---|---|---|---|---|---|---|---|---|---|\n";
+pub(super) const HEAD: &str = "| Entries | Store | Writes/s (min to max) | Entries/s | p50 latency (µs) | p90 | p99 | Max | Stalled rounds | CPU per write (µs) | Allocations | Time per write vs. plain file (quartiles) |\n|---|---|---|---|---|---|---|---|---|---|---|---|\n";
 /// Latency of a write from which its round counts as stalled.
 const STALL: Duration = Duration::from_millis(20);
 

@@ -11,10 +11,6 @@ use crate::{
 
 /// Number of nodes.
 const NODES: usize = 3;
-/// Maximum growth that counts as flat: memory in the last tenth of the puts, divided by that in the fifth tenth.
-const FLAT_MAX: f64 = 1.05;
-/// Aim for Coracle's memory, as a part of etcd's.
-const AIM: f64 = 0.25;
 
 /// Memory after a number of puts.
 #[derive(Clone, Debug)]
@@ -39,10 +35,10 @@ fn mean(memory: &[u64]) -> f64 {
 pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Failure> {
     let Plan { keys, puts, .. } = plan;
     print_line(&format!(
-        "\nMemory with {keys} keys of {ENTRY_BYTES} bytes, then after {puts} more puts on them, by 256 clients.\n"
+        "\nMemory with {keys} keys of {ENTRY_BYTES} bytes, then after {puts} overwrites from 256 clients.\n"
     ))?;
     print_line(
-        "| System | MiB per server after the keys | after the puts | mean | ratio to etcd | at the end without mapped files | ratio to etcd | growth in the last half (1 is flat) | flat | MiB on disk per server | puts/s |\n|---|---|---|---|---|---|---|---|---|---|---|",
+        "| System | Memory per node after loading (MiB) | After the puts | Mean | Ratio to etcd | Excluding mapped files | Ratio to etcd | Growth in second half (1 is flat) | Disk per node (MiB) | Puts/s |\n|---|---|---|---|---|---|---|---|---|---|",
     )?;
     let mut lines: Vec<Line> = Vec::new();
     let mut outcomes: Vec<(&Kind, Outcome)> = Vec::new();
@@ -55,25 +51,10 @@ pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Fail
         print_line(&outcome.render(kind, *keys, peer))?;
         outcomes.push((kind, outcome));
     }
-    let (_, ours) = &outcomes[outcomes.len() - 1];
-    if let Some((_, etcd)) = outcomes.iter().find(|(kind, _)| **kind == Kind::Etcd) {
-        let (part, own) = (ours.last_mean() / etcd.last_mean(), mean(&ours.own) / mean(&etcd.own));
-        let is_reached = reached(part <= AIM && own <= AIM);
-        print_line(&format!(
-            "\nAim: at most {AIM} times etcd's memory: {part:.2}, without mapped files {own:.2}, {is_reached}."
-        ))?;
-    }
-    if let Some(growth) = growth(&ours.seen) {
-        print_line(&format!("Aim: flat in the last half: {growth:.3}, {}.", reached(growth <= FLAT_MAX)))?;
-    }
     let axis = |label| Axis { label, scale: Scale::Linear };
-    let (x, y) = (axis("Puts"), axis("MiB per server, mean"));
+    let (x, y) = (axis("Puts"), axis("Mean per node (MiB)"));
     let title = format!("Memory: unary puts over gRPC, {ENTRY_BYTES} bytes, 256 clients, {NODES} nodes");
     draw(&Plot { title, x, y, lines }, "memory")
-}
-
-fn reached(is_reached: bool) -> &'static str {
-    if is_reached { "reached" } else { "not reached" }
 }
 
 /// Results of one system.
@@ -99,7 +80,7 @@ impl Outcome {
             peer.map_or_else(|| "-".to_owned(), |peer| format!("{:.2}", value(self) / value(peer)))
         };
         format!(
-            "| {} | {} | {} | {:.0} | {} | {} | {} | {} | {} | {:.0} | {:.0} |",
+            "| {} | {} | {} | {:.0} | {} | {} | {} | {} | {:.0} | {:.0} |",
             kind.name(),
             memory(after_keys),
             memory(self.seen.last()),
@@ -108,7 +89,6 @@ impl Outcome {
             shown(&self.own),
             part(|outcome| mean(&outcome.own)),
             growth.map_or_else(|| "-".to_owned(), |growth| format!("{growth:.3}")),
-            growth.map_or("-", |growth| if growth <= FLAT_MAX { "yes" } else { "no" }),
             mebibytes(self.disk) / nodes,
             self.per_second,
         )
@@ -185,6 +165,6 @@ mod tests {
             |mib| Outcome { seen: seen(|_| mib), own: vec![(mib - 10) << 20], disk: 7 << 20, per_second: 1000.0 };
         let kind = Kind::Coracle { storage: "file:DIR".to_owned() };
         let text = outcome(50).render(&kind, 10, Some(&outcome(200)));
-        assert_eq!(text, "| coracle file:DIR | 50 | 50 | 50 | 0.25 | 40 | 0.21 | 1.000 | yes | 7 | 1000 |");
+        assert_eq!(text, "| coracle file:DIR | 50 | 50 | 50 | 0.25 | 40 | 0.21 | 1.000 | 7 | 1000 |");
     }
 }

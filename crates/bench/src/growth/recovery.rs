@@ -13,7 +13,6 @@ const VALUE_BYTES: usize = 1024;
 const KEYS: u64 = 10_000;
 /// Options that prevent compaction.
 const WHOLE_LOG: [&str; 4] = ["--log-entries-max", "1000000000", "--log-bytes-max", "1000000000000"];
-const AIM: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(2);
 const ANSWER_WAIT: Duration = Duration::from_secs(300);
 
@@ -37,8 +36,8 @@ pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Fail
         );
     }
     progress.clear()?;
-    print_line(&format!("The data has {:.0} MiB on disk.\n", mebibytes(on_disk)))?;
-    print_line("| Start | Time to the first linearizable get, s | Aim | Reached | MiB |\n|---|---|---|---|---|")?;
+    print_line(&format!("The data takes {:.0} MiB on disk.\n", mebibytes(on_disk)))?;
+    print_line("| Restart | Time to first linearizable get (s) | Memory (MiB) |\n|---|---|---|")?;
     for round in 1..=plan.rounds {
         progress.show(&format!("start {round} of {}", plan.rounds))?;
         let begun = Instant::now();
@@ -46,9 +45,8 @@ pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Fail
         wait_for_response(&system, KEYS, VALUE_BYTES).await?;
         let took = begun.elapsed();
         progress.clear()?;
-        let reached = if took <= AIM { "yes" } else { "no" };
         let memory = mebibytes(system.memory(0)?.iter().sum());
-        print_line(&format!("| {round} | {:.2} | under {:?} | {reached} | {memory:.0} |", took.as_secs_f64(), AIM))?;
+        print_line(&format!("| {round} | {:.2} | {memory:.0} |", took.as_secs_f64()))?;
     }
     Ok(())
 }
@@ -73,6 +71,6 @@ async fn get_last_key(system: &System, keys: u64, value_bytes: usize) -> Result<
     let key = crate::cluster::key(keys - 1);
     match client.get(key, false).await? {
         Some(length) if length == value_bytes => Ok(()),
-        other => Err(format!("the value has length {other:?}, expected {value_bytes}").into()),
+        _ => Err(format!("a get did not return the expected {value_bytes}-byte value").into()),
     }
 }

@@ -10,23 +10,20 @@ use crate::{
     cluster::{Failure, Filling, Load, Progress, System, Work, fill, run_during},
 };
 
-const AIM: Duration = Duration::from_secs(10);
 const CLIENTS: usize = 256;
 
 /// Measures restarts, and prints a table.
 pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Failure> {
     let keys = plan.keys_max;
     print_line(&format!(
-        "\nRestart of one node, {}, with {keys} keys of {ENTRY_BYTES} bytes, killed right after random puts of {CLIENTS} clients.\n",
+        "\nRestart of one node, {}, with {keys} keys of {ENTRY_BYTES} bytes, killed right after random puts from {CLIENTS} clients.\n",
         plan.ours().name()
     ))?;
     let mut system = System::start(plan.ours(), 1, &plan.dir).await?;
     let report = |done| Ok(progress.show(&format!("{done} of {keys} keys"))?);
     fill(&system, Filling::once(keys, ENTRY_BYTES), report).await?;
     progress.clear()?;
-    print_line(
-        "| Start | Time to the first linearizable get, s | Aim | Reached | MiB on disk |\n|---|---|---|---|---|",
-    )?;
+    print_line("| Restart | Time to first linearizable get (s) | Disk usage (MiB) |\n|---|---|---|")?;
     for round in 1..=plan.rounds {
         progress.show(&format!("start {round} of {}", plan.rounds))?;
         let load = Load { work: Work::Put, clients: CLIENTS, keys, value_bytes: ENTRY_BYTES };
@@ -42,8 +39,8 @@ pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Fail
         wait_for_response(&system, keys, ENTRY_BYTES).await?;
         let took = begun.elapsed();
         progress.clear()?;
-        let (reached, on_disk) = (if took <= AIM { "yes" } else { "no" }, mebibytes(size(system.dir())?));
-        print_line(&format!("| {round} | {:.2} | under {AIM:?} | {reached} | {on_disk:.0} |", took.as_secs_f64()))?;
+        let on_disk = mebibytes(size(system.dir())?);
+        print_line(&format!("| {round} | {:.2} | {on_disk:.0} |", took.as_secs_f64()))?;
     }
     Ok(())
 }

@@ -54,7 +54,7 @@ impl Dimension {
     fn label(self) -> &'static str {
         match self {
             Dimension::Clients => "Clients",
-            Dimension::Values => "Bytes of a value",
+            Dimension::Values => "Value size (bytes)",
             Dimension::Keys => "Keys",
             Dimension::Nodes => "Nodes",
         }
@@ -134,12 +134,12 @@ impl Point {
 pub(super) async fn measure(plan: &Plan, dimension: Dimension, progress: &Progress) -> Result<(), Failure> {
     let Plan { rounds, timing, .. } = plan;
     print_line(&format!(
-        "\nUnary puts over gRPC, {}. Each step starts with empty directories and has {rounds} rounds of {:?}; medians.\n",
+        "\nUnary puts over gRPC, {}. Each step starts with empty directories and runs {rounds} rounds of {:?}; medians.\n",
         dimension.conditions(),
         timing.window
     ))?;
     print_line(&format!(
-        "| {} | System | ops/s (min to max) | p50 ms | p99 ms | servers' CPU us per op | MiB per server, leader first |\n|---|---|---|---|---|---|---|",
+        "| {} | System | Ops/s (min to max) | p50 latency (ms) | p99 latency (ms) | Server CPU per op (µs) | Memory per node (MiB, leader first) |\n|---|---|---|---|---|---|---|",
         dimension.label()
     ))?;
     let mut throughput: Vec<Line> = Vec::new();
@@ -165,7 +165,7 @@ pub(super) async fn measure(plan: &Plan, dimension: Dimension, progress: &Progre
         Plot { title, x, y: Axis { label, scale }, lines }
     };
     draw(&plot("Throughput", "puts/s", Scale::Log, throughput), &format!("{}-throughput", dimension.name()))?;
-    draw(&plot("Memory", "MiB of the largest server", Scale::Linear, memory), &format!("{}-memory", dimension.name()))
+    draw(&plot("Memory", "Largest node (MiB)", Scale::Linear, memory), &format!("{}-memory", dimension.name()))
 }
 
 async fn point(plan: &Plan, kind: &Kind, step: Step, progress: &Progress) -> Result<Point, Failure> {

@@ -24,16 +24,12 @@ const USUAL: Duration = Duration::from_secs(5);
 /// Maximum time until a new node has all data.
 const INSTALL_WAIT: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(2);
-/// Aim for the time, as a multiple of reading and writing the same bytes.
-const AIM_TIME: f64 = 2.0;
-/// Aim for the p99 latency of puts, as a multiple of that without a snapshot.
-const AIM_P99: f64 = 3.0;
 
 /// Measures snapshots, and prints tables.
 pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Failure> {
     let keys = plan.keys;
     print_line(&format!(
-        "\nSnapshot of {keys} keys of {ENTRY_BYTES} bytes, {}, with {CLIENTS} clients that put at the same time.\n",
+        "\nSnapshot of {keys} keys of {ENTRY_BYTES} bytes, {}, with {CLIENTS} clients writing concurrently.\n",
         plan.ours().name()
     ))?;
     progress.show("starting three processes")?;
@@ -68,19 +64,14 @@ pub(super) async fn measure(plan: &Plan, progress: &Progress) -> Result<(), Fail
     progress.clear()?;
     let outcome = Outcome { bytes, copied, taken, joined, installed };
     print_line(&outcome.render())?;
-    print_line("\n| Puts | p50 ms | p99 ms | p99, ratio to no snapshot | Aim | Reached |\n|---|---|---|---|---|---|")?;
+    print_line("\n| Puts | p50 latency (ms) | p99 latency (ms) | p99 vs. no snapshot |\n|---|---|---|---|")?;
     for (name, sample) in [
         ("without a snapshot", &usual),
         ("while it is taken", &during_take),
         ("while it is sent and installed", &during_install),
     ] {
         let times = sample.p99 / usual.p99;
-        let reached = if times <= AIM_P99 { "yes" } else { "no" };
-        print_line(&format!(
-            "| {name} | {:.2} | {:.2} | {times:.2} | under {AIM_P99} | {reached} |",
-            sample.p50 * 1e3,
-            sample.p99 * 1e3
-        ))?;
+        print_line(&format!("| {name} | {:.2} | {:.2} | {times:.2} |", sample.p50 * 1e3, sample.p99 * 1e3))?;
     }
     Ok(())
 }
@@ -100,16 +91,15 @@ impl Outcome {
         let Copied { write, read } = self.copied;
         let row = |what: &str, took: Duration, floor: Duration, of: &str| {
             let times = took.as_secs_f64() / floor.as_secs_f64();
-            let reached = if times <= AIM_TIME { "yes" } else { "no" };
             format!(
-                "| {what} | {:.0} | {of}: {:.0} | {times:.2} | {AIM_TIME} | {reached} |\n",
+                "| {what} | {:.0} | {of}: {:.0} | {times:.2} |\n",
                 took.as_secs_f64() * 1e3,
                 floor.as_secs_f64() * 1e3
             )
         };
-        let mut text = format!("The snapshot has {:.0} MiB.\n\n", mebibytes(self.bytes));
-        text.push_str("| Step | ms | Only reading and writing the bytes, ms | Ratio | Aim | Reached |\n|---|---|---|---|---|---|\n");
-        text.push_str(&row("take, durably", self.taken, write, "write and sync"));
+        let mut text = format!("The snapshot is {:.0} MiB.\n\n", mebibytes(self.bytes));
+        text.push_str("| Step | Time (ms) | Raw file I/O (ms) | Ratio |\n|---|---|---|---|\n");
+        text.push_str(&row("take and sync", self.taken, write, "write and sync"));
         text.push_str(&row(
             "send and install on a new node, after it became a member",
             self.installed,
@@ -117,7 +107,7 @@ impl Outcome {
             "read, write and sync",
         ));
         text.push_str(&row("both", self.taken + self.installed, write + read + write, "write, read, write"));
-        text.push_str(&format!("\nThe new node was a member {} ms after its start.\n", self.joined.as_millis()));
+        text.push_str(&format!("\nThe new node joined {} ms after it started.\n", self.joined.as_millis()));
         text
     }
 }
@@ -209,9 +199,9 @@ mod tests {
         let ms = Duration::from_millis;
         let copied = Copied { write: ms(100), read: ms(50) };
         let text = Outcome { bytes: 10 << 20, copied, taken: ms(150), joined: ms(7), installed: ms(600) }.render();
-        assert!(text.contains("| take, durably | 150 | write and sync: 100 | 1.50 | 2 | yes |"), "{text}");
-        assert!(text.contains("a member 7 ms after its start"), "{text}");
-        assert!(text.contains("| both | 750 | write, read, write: 250 | 3.00 | 2 | no |"), "{text}");
+        assert!(text.contains("| take and sync | 150 | write and sync: 100 | 1.50 |"), "{text}");
+        assert!(text.contains("joined 7 ms after it started"), "{text}");
+        assert!(text.contains("| both | 750 | write, read, write: 250 | 3.00 |"), "{text}");
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub(super) struct Row {
 /// Renders the table. Coracle's lines have the ratio of its throughput to openraft's with the same load.
 pub(super) fn render(rows: &[Row]) -> String {
     let mut out = String::from(
-        "| Clients | Implementation | Operations/s (min to max) | ratio to openraft | CPU us per operation (min to max) | p50 us | p99 us | allocations | bytes allocated |\n|---|---|---|---|---|---|---|---|---|\n",
+        "| Clients | Implementation | Ops/s (min to max) | Ratio to openraft | CPU per op (µs, min to max) | p50 latency (µs) | p99 latency (µs) | Allocations | Bytes allocated |\n|---|---|---|---|---|---|---|---|---|\n",
     );
     for row in rows {
         let Row { name, clients, throughput, cpu, p50, p99, counted } = row;
