@@ -1,9 +1,8 @@
 //! Plain HTTP requests.
 
-use std::{
-    io::{self, BufRead, BufReader, Read, Write},
-    net::TcpStream,
-};
+use std::io::{BufRead, BufReader};
+
+use ureq::{Agent, Body, http};
 
 use crate::{node::Node, wait::TIMEOUT};
 
@@ -36,19 +35,23 @@ pub fn address(node: &Node, port: &str) -> String {
     address.to_owned()
 }
 
-/// Sends a request, and returns the connection for its response.
+fn send(address: &str, method: &str, path: &str, body: &str) -> Result<http::Response<Body>, ureq::Error> {
+    let config = Agent::config_builder().proxy(None).max_redirects(0).http_status_as_error(false);
+    let agent = Agent::from(config.timeout_global(Some(TIMEOUT)).build());
+    let request = http::Request::builder().method(method).uri(format!("http://{address}{path}"));
+    if method == "GET" {
+        agent.run(request.body(())?)
+    } else {
+        agent.run(request.header("content-type", "application/json").body(body)?)
+    }
+}
+
+/// Sends a GET request, and returns the response body as a stream.
 ///
-/// # Errors
-/// Returns an error if there is no connection.
-pub fn open(address: &str, method: &str, path: &str, body: &str) -> Result<BufReader<TcpStream>, String> {
-    let send = || -> io::Result<BufReader<TcpStream>> {
-        let mut stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        let head = format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n");
-        write!(stream, "{head}Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
-        Ok(BufReader::new(stream))
-    };
-    send().map_err(|error| format!("{method} http://{address}{path}: {error}"))
+/// # Panics
+/// Panics if there is no response.
+pub fn stream(address: &str, path: &str) -> impl BufRead + use<> {
+    BufReader::new(send(address, "GET", path, "").unwrap().into_body().into_reader())
 }
 
 /// Sends a request, and returns its response.
@@ -56,45 +59,10 @@ pub fn open(address: &str, method: &str, path: &str, body: &str) -> Result<BufRe
 /// # Errors
 /// Returns an error if there is no complete response.
 pub fn request(address: &str, method: &str, path: &str, body: &str) -> Result<Response, String> {
-    let mut stream = open(address, method, path, body)?;
-    let mut read = || -> io::Result<Response> {
-        let (mut status, mut len, mut is_chunked) = (0, None, false);
-        loop {
-            let mut line = String::new();
-            if stream.read_line(&mut line)? == 0 || line == "\r\n" {
-                break;
-            }
-            let line = line.to_ascii_lowercase();
-            match line.split_once(':') {
-                Some(("content-length", value)) => len = value.trim().parse().ok(),
-                Some(("transfer-encoding", value)) => is_chunked = value.trim() == "chunked",
-                Some(_) => {}
-                None => status = line.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0),
-            }
-        }
-        let mut body = Vec::new();
-        match len {
-            Some(len) => stream.by_ref().take(len).read_to_end(&mut body).map(drop)?,
-            None if is_chunked => read_chunks(&mut stream, &mut body)?,
-            None => stream.read_to_end(&mut body).map(drop)?,
-        }
-        Ok(Response { status, body: String::from_utf8_lossy(&body).into_owned() })
-    };
-    read().map_err(|error| format!("{method} http://{address}{path}: {error}"))
-}
-
-/// Reads a body that consists of chunks, each after a line with its length.
-fn read_chunks(stream: &mut impl BufRead, body: &mut Vec<u8>) -> io::Result<()> {
-    loop {
-        let mut line = String::new();
-        stream.read_line(&mut line)?;
-        let len = u64::from_str_radix(line.trim(), 16).unwrap_or(0);
-        if len == 0 {
-            return Ok(());
-        }
-        stream.by_ref().take(len).read_to_end(body)?;
-        stream.read_line(&mut line)?;
-    }
+    let response = send(address, method, path, body).and_then(|mut response| {
+        Ok(Response { status: response.status().as_u16(), body: response.body_mut().read_to_string()? })
+    });
+    response.map_err(|error| format!("{method} http://{address}{path}: {error}"))
 }
 
 /// Returns the content at an address.

@@ -1,29 +1,25 @@
-//! Client of the port for Redis clients. It repeats no command, so that a history can record each of them.
+//! Client for the Redis port. It never retries, so a history records every command that was sent.
 
-use std::{io, time::Duration};
+use std::time::Duration;
 
 use coracle::level::Error;
 use coracle_sim::linearizability::{StoreInput, StoreOp, StoreOutput};
-use tokio::{
-    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
-    net::TcpStream,
-    time::timeout,
-};
+use redis::{Client, Commands, Connection, RedisResult};
+use tokio::task::spawn_blocking;
 
-/// Client that uses one node after the other.
-#[derive(Debug)]
+/// Client that moves on to the next node after each error.
 pub struct RespClient {
     addresses: Vec<String>,
     /// Index of the next node to connect to.
     next: usize,
-    stream: Option<BufReader<TcpStream>>,
-    deadline: Duration,
+    connection: Option<Connection>,
+    timeout: Duration,
 }
 
 impl RespClient {
-    /// Returns a client that begins with the address at `first`.
-    pub fn new(addresses: Vec<String>, first: usize, deadline: Duration) -> RespClient {
-        RespClient { addresses, next: first, stream: None, deadline }
+    /// Returns a client that starts with the address at `first`.
+    pub fn new(addresses: Vec<String>, first: usize, timeout: Duration) -> RespClient {
+        RespClient { addresses, next: first, connection: None, timeout }
     }
 
     /// Executes an operation.
@@ -31,63 +27,40 @@ impl RespClient {
     /// # Errors
     /// [`Error::Unknown`] if the operation may have taken effect, otherwise [`Error::Unavailable`].
     pub async fn execute(&mut self, input: StoreInput) -> Result<StoreOutput, Error> {
-        let StoreInput { key, op } = input;
-        let (command, argument) = match op {
-            StoreOp::Get => ("GET", None),
-            StoreOp::Put(value) => ("SET", Some(value)),
-            StoreOp::Increment(by) => ("INCRBY", Some(by.to_string().into())),
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => self.connect().await.map_err(|error| Error::Unavailable(error.to_string()))?,
         };
-        let mut request = format!("*{}\r\n", 2 + usize::from(argument.is_some())).into_bytes();
-        for word in [Some(command.into()), Some(key), argument].into_iter().flatten() {
-            request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-            request.extend_from_slice(&word);
-            request.extend_from_slice(b"\r\n");
-        }
-        let mut stream = match self.stream.take() {
-            Some(stream) => stream,
-            None => self.connect().await?,
-        };
-        match timeout(self.deadline, exchange(&mut stream, &request)).await {
-            Ok(Ok(Ok(output))) => {
-                self.stream = Some(stream);
+        let query = move || query(&mut connection, input).map(|output| (connection, output));
+        match spawn_blocking(query).await.unwrap() {
+            Ok((connection, output)) => {
+                self.connection = Some(connection);
                 Ok(output)
             }
-            // Another node may be able to serve the next operation.
-            Ok(Ok(Err(error))) if error.starts_with("UNKNOWN ") => Err(Error::Unknown(error)),
-            Ok(Ok(Err(error))) => Err(Error::Unavailable(error)),
-            Ok(Err(error)) => Err(Error::Unknown(error.to_string())),
-            Err(_) => Err(Error::Unknown("there is no reply".to_owned())),
+            // Only error replies have a code.
+            Err(error) if error.code().is_some_and(|code| code != "UNKNOWN") => {
+                Err(Error::Unavailable(error.to_string()))
+            }
+            Err(error) => Err(Error::Unknown(error.to_string())),
         }
     }
 
-    async fn connect(&mut self) -> Result<BufReader<TcpStream>, Error> {
-        let address = &self.addresses[self.next % self.addresses.len()];
+    async fn connect(&mut self) -> RedisResult<Connection> {
+        let client = Client::open(format!("redis://{}", self.addresses[self.next % self.addresses.len()]))?;
         self.next += 1;
-        match timeout(self.deadline, TcpStream::connect(address)).await {
-            Ok(Ok(stream)) => Ok(BufReader::new(stream)),
-            _ => Err(Error::Unavailable(format!("could not connect to {address}"))),
-        }
+        let timeout = self.timeout;
+        let connection = spawn_blocking(move || client.get_connection_with_timeout(timeout)).await.unwrap()?;
+        connection.set_read_timeout(Some(timeout))?;
+        connection.set_write_timeout(Some(timeout))?;
+        Ok(connection)
     }
 }
 
-/// Sends a request, and returns the reply or its error.
-async fn exchange(stream: &mut BufReader<TcpStream>, request: &[u8]) -> io::Result<Result<StoreOutput, String>> {
-    stream.write_all(request).await?;
-    let mut line = String::new();
-    stream.read_line(&mut line).await?;
-    let text = line.trim_end();
-    let number = text.get(1..).and_then(|number| number.parse().ok());
-    Ok(match (text.chars().next(), number) {
-        (Some('+'), _) => Ok(StoreOutput::Done),
-        (Some(':'), Some(sum)) => Ok(StoreOutput::Integer(sum)),
-        (Some('$'), Some(-1)) => Ok(StoreOutput::Value(None)),
-        (Some('$'), Some(len)) => {
-            let mut value = vec![0; usize::try_from(len).unwrap() + 2];
-            stream.read_exact(&mut value).await?;
-            value.truncate(value.len() - 2);
-            Ok(StoreOutput::Value(Some(value.into())))
-        }
-        (Some('-'), _) => Err(text[1..].to_owned()),
-        _ => return Err(io::Error::other(format!("this is no reply: {text:?}"))),
-    })
+fn query(connection: &mut Connection, StoreInput { key, op }: StoreInput) -> RedisResult<StoreOutput> {
+    let key = &key[..];
+    match op {
+        StoreOp::Get => connection.get(key).map(|value: Option<Vec<u8>>| StoreOutput::Value(value.map(Into::into))),
+        StoreOp::Put(value) => connection.set(key, &value[..]).map(|()| StoreOutput::Done),
+        StoreOp::Increment(by) => connection.incr(key, by).map(StoreOutput::Integer),
+    }
 }

@@ -18,9 +18,10 @@ pub(crate) fn released() -> Option<PathBuf> {
     binary_in("CORACLE_BIN_0_1_0")
 }
 
-/// Returns the path of the binary of commit 62e287fd, the last one with cluster format 3, if there is one.
+/// Returns the path of version 0.1.1, which uses cluster format 3, if there is one.
 pub(crate) fn previous() -> Option<PathBuf> {
-    binary_in("CORACLE_BIN_62E287FD")
+    // The variable used to be named after the commit.
+    env::var_os("CORACLE_BIN_62E287FD").map(PathBuf::from).or_else(|| binary_in("CORACLE_BIN_0_1_1"))
 }
 
 fn binary_in(variable: &str) -> Option<PathBuf> {

@@ -110,7 +110,7 @@ fn ten_viewers_cost_little_memory_and_slow_ones_delay_nobody() {
     let put = |key: u32| Op::Put { key: format!("key/{key}").into(), value: "v".repeat(1000).into() };
     cluster.commit(Txn { ops: (0..100).map(put).collect() }, TIMEOUT).unwrap();
     let (node, address) = (&cluster.nodes[0], http::address_of(&cluster.nodes[0]));
-    let open = || http::open(&address, "GET", "/events?prefix=key", "").unwrap();
+    let open = || http::stream(&address, "/events?prefix=key");
     let mut reader = open();
     read_updates(&mut reader, 4);
     let before = node.resident_bytes().unwrap();

@@ -1,6 +1,6 @@
-//! Data written by commit 62e287fd opens whole, and its log replays with the results of cluster format 3 (C26).
+//! Data written by version 0.1.1 opens whole, and its log replays with the results of cluster format 3 (C26).
 //!
-//! The archives in `tests/fixtures/62e287fd` come from [`write_fixture`], which runs that commit's binary as a single
+//! The archives in `tests/fixtures/0.1.1` come from [`write_fixture`], which runs that version's binary as a single
 //! node, writes the data below through its gRPC and Redis ports, and stops it with SIGTERM or, for `*-killed`, SIGKILL.
 //! Each archive holds the node's `data`, and the files that the same binary exported from it:
 //!
@@ -13,7 +13,7 @@
 //! For `redis`, `data` is the append-only directory of a Redis 7 server. To write the archives again:
 //!
 //! ```text
-//! CORACLE_BIN_62E287FD=$(cargo xtask released 62e287fd | tail -n 1) CORACLE_WRITE_FIXTURES=1 \
+//! CORACLE_BIN_0_1_1=$(cargo xtask released 0.1.1 | tail -n 1) CORACLE_WRITE_FIXTURES=1 \
 //! cargo test -p coracle-tests --test integration released_data::fresh
 //! ```
 
@@ -135,7 +135,7 @@ fn command(line: &str) -> redis::Cmd {
 }
 
 fn archive(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/62e287fd/{name}.tar.gz"))
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("fixtures/0.1.1/{name}.tar.gz"))
 }
 
 fn unpack(name: &str) -> TempDir {
@@ -213,7 +213,7 @@ async fn write_tail(single: &Single) {
     db.put("id/pin", pin.0.to_string()).await.unwrap();
 }
 
-/// Writes the contents of one archive with the binary of commit 62e287fd.
+/// Writes the contents of one archive with the binary of version 0.1.1.
 async fn write_fixture(name: &str, binary: &Path) -> TempDir {
     let (folder, mut redis) = (tempfile::tempdir().unwrap(), (name == "redis").then(Redis::start));
     let path = |name: &str| folder.path().join(name);
@@ -300,7 +300,7 @@ fn install(backup: &[u8]) -> (LevelMachine, Revision) {
     (machine, Revision(pin))
 }
 
-/// Replays a stopped node's log, and compares the whole state with the one that commit 62e287fd reached.
+/// Replays a stopped node's log, and compares the whole state with the one that version 0.1.1 reached.
 fn check_replay(name: &str, url: &str, folder: &Path) {
     let (mut expected, pin) = install(&fs::read(folder.join("replayed")).unwrap());
     let mut node = StoppedNode::open(&url.parse().unwrap(), &StoreOptions::default()).unwrap();
@@ -330,14 +330,14 @@ async fn check_fixture(name: &str, folder: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_data_of_62e287fd_opens_whole_and_replays_with_its_old_results() {
+async fn c26_data_of_0_1_1_opens_whole_and_replays_with_its_old_results() {
     for name in FIXTURES {
         check_fixture(name, unpack(name).path()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_of_62e287fd_restores_whole() {
+async fn backup_of_0_1_1_restores_whole() {
     let folder = unpack("file");
     let backup = text(&folder.path().join("backup"));
     check_all(&Single::start(|node| {
@@ -350,7 +350,7 @@ async fn backup_of_62e287fd_restores_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dumps_of_62e287fd_load_whole() {
+async fn dumps_of_0_1_1_load_whole() {
     let folder = unpack("file");
     for file in ["dump.ndjson", "dump.csv"] {
         let single = Single::start(|_| {});
@@ -362,7 +362,7 @@ async fn dumps_of_62e287fd_load_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fresh_data_of_62e287fd_opens_whole() {
+async fn fresh_data_of_0_1_1_opens_whole() {
     let Some(binary) = previous() else { return };
     for name in FIXTURES {
         let folder = write_fixture(name, &binary).await;

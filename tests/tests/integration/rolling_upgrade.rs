@@ -1,7 +1,7 @@
 //! The nodes of a cluster are replaced one by one, by a newer version and back, while clients write (C26).
 //!
-//! The tests need the binaries of commits 6fff390 (version 0.1.0) and 62e287fd, in `CORACLE_BIN_0_1_0` and
-//! `CORACLE_BIN_62E287FD`. `cargo xtask released` builds them.
+//! The tests need the binaries of versions 0.1.0 and 0.1.1, in `CORACLE_BIN_0_1_0` and `CORACLE_BIN_0_1_1`.
+//! `cargo xtask released` builds them.
 
 use std::path::Path;
 
@@ -97,7 +97,7 @@ fn expect_rejected_by(node: &mut Node, older: &Path) {
     stop(node);
     node.program = Some(older.to_owned());
     node.start();
-    // 62e287fd opens the database before it checks the identity, so a file with page checksums fails first.
+    // Version 0.1.1 opens the database before it checks the identity, so a file with page checksums fails first.
     let reason = match node.wait().code() {
         Some(78) => "cluster format",
         Some(74) => "Manual upgrade required",
@@ -157,7 +157,7 @@ fn check_redis_ports(cluster: &Cluster, addresses: &[String], leaders: &[usize],
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn c26_cluster_mixed_with_62e287fd_keeps_format_3_until_the_last_upgrade() {
+async fn c26_cluster_mixed_with_0_1_1_keeps_format_3_until_the_last_upgrade() {
     let Some(previous) = previous() else { return };
     let mut addresses = Vec::new();
     let mut cluster = Cluster::configured(3, &[], |nodes| {

@@ -82,7 +82,7 @@ fn c30_quota_holds_on_all_ports_and_engines_and_across_restarts() {
 }
 
 #[test]
-fn c26_data_of_62e287fd_is_counted_after_the_last_upgrade() {
+fn c26_data_of_0_1_1_is_counted_after_the_last_upgrade() {
     let Some(previous) = previous() else { return };
     let (mut cluster, _) = start(|at, node| node.program = (at == 0).then(|| previous.clone()));
     // More keys than the switch itself counts.
