@@ -35,7 +35,7 @@ jobs:
           cargo "+$version" build --locked --workspace
 
   single-crates:
-    name: Each crate with exactly its own features
+    name: Each crate with only its own features
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
@@ -44,7 +44,7 @@ jobs:
       - run: cargo xtask check-alone --exact
 
   upgrade:
-    name: Upgrade from released commits
+    name: Upgrade from released versions
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
@@ -54,10 +54,24 @@ jobs:
           fetch-depth: 0
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - run: |
-          CORACLE_BIN_0_1_0=$(cargo xtask released 6fff390 | tail -n 1)
-          CORACLE_BIN_62E287FD=$(cargo xtask released 62e287fd | tail -n 1)
-          export CORACLE_BIN_0_1_0 CORACLE_BIN_62E287FD
-          cargo test --locked --package coracle-tests --test integration -- cluster_format:: rolling_upgrade:: released_data::
+          CORACLE_BIN_0_1_0=$(cargo xtask released 0.1.0 | tail -n 1)
+          CORACLE_BIN_0_1_1=$(cargo xtask released 0.1.1 | tail -n 1)
+          export CORACLE_BIN_0_1_0 CORACLE_BIN_0_1_1
+          cargo test --locked --package coracle-tests --test integration -- cluster_format:: rolling_upgrade:: released_data:: space:: verify::
+
+  compatibility:
+    name: API and examples of released versions
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0
+      # Pinned, because cargo-semver-checks reads the rustdoc JSON of only a few Rust releases.
+      # Update it together with TOOL_VERSION in xtask/src/semver.rs.
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: cargo xtask semver
+      - run: cargo xtask check-examples
 
   browser:
     name: Core as WebAssembly

@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::Value;
 
-use crate::process::{cargo, step, workspace_metadata};
+use crate::process::{cargo, metadata_of, root, step};
 
 /// Package that selects features of other projects' crates, as a build of the whole workspace does.
 pub(crate) const SHARED: &str = "coracle-dependencies";
@@ -14,13 +14,13 @@ pub(crate) const SHARED: &str = "coracle-dependencies";
 /// Options of `cargo xtask check-alone`.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Compile the crates of other projects with exactly the features that each crate selects. This finds more missing features, and takes long
+    /// Build dependencies with only the features that each crate enables. Slow, but finds more missing features
     #[arg(long)]
     exact: bool,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let metadata = workspace_metadata()?;
+    let metadata = metadata_of(&root())?;
     for arguments in checks(&metadata) {
         let mut command = cargo();
         command.args(["check", "--locked", "--quiet"]).args(&arguments);

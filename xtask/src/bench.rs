@@ -2,36 +2,38 @@
 
 use std::{
     ffi::OsString,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, ExitCode},
 };
 
 use anyhow::{Context, Result};
 
 use crate::{
-    debian, optimize,
-    process::{build_binary, cargo, executable_of, pass_through, stdout_of},
+    debian,
+    process::{build_binary, cargo, pass_through, stdout_of},
     redis,
 };
 
 /// Benchmark that runs if none is named.
 const DEFAULT: &str = "core";
 
-/// Benchmarks of real processes. They do not need the dependencies of the others.
-const PROCESS_BENCHMARKS: [&str; 5] = ["cluster", "connections", "expiry", "growth", REDIS];
-/// Benchmark that always compares with all other servers.
+/// Benchmarks that start server processes. They do not need the other benchmarks' dependencies.
+const PROCESS_BENCHMARKS: [&str; 5] = [CLUSTER, "connections", "expiry", "growth", REDIS];
+/// Benchmark that compares with etcd by default.
+const CLUSTER: &str = "cluster";
+/// Benchmark that always compares with etcd and Redis.
 const REDIS: &str = "redis";
-/// Benchmark that runs nodes itself, which are built like those of the real processes.
+/// Benchmark that embeds its nodes, and is therefore built like the server.
 const FLUSH: &str = "flush";
-/// Environment variable with the path of the binary to measure.
-const CORACLE: &str = "CORACLE_BENCH_CORACLE";
-/// Profile for servers, which run for a long time.
-pub(crate) const DIST: &str = "dist";
-/// Option that measures the binary of `cargo xtask optimize`.
-const OPTIMIZED: &str = "--optimized";
+/// Cargo profile for production binaries.
+const DIST: &str = "dist";
+/// Oldest etcd version to compare with, and a Debian release that packages it.
+const ETCD_MIN: ((u32, u32), &str) = ((3, 5), "trixie");
 
 pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
     let (name, mut args) = split_name(args);
+    // Accepted for compatibility. The server is always built with the `dist` profile.
+    args.retain(|arg| arg != "--optimized");
     let mut command = cargo();
     let uses_processes = PROCESS_BENCHMARKS.iter().any(|benchmark| name == *benchmark);
     let is_flush = name == FLUSH;
@@ -39,25 +41,33 @@ pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
     command.args(["run", "--profile", profile, "--manifest-path", "crates/bench/Cargo.toml"]);
     if uses_processes || is_flush {
         // With the same target folder, the server's dependencies are compiled only once.
-        let feature = if is_flush { FLUSH } else { "cluster" };
+        let feature = if is_flush { FLUSH } else { CLUSTER };
         command.args(["--target-dir", "target", "--no-default-features", "--features", feature]);
     }
     if uses_processes && !has_help_option(&args) {
-        let is_optimized = args.iter().any(|arg| arg == OPTIMIZED);
-        args.retain(|arg| arg != OPTIMIZED);
-        command.envs(programs(is_optimized, name == REDIS, &args)?);
+        if name == CLUSTER && peers(&args).is_empty() {
+            match etcd() {
+                Ok(_) => args.extend(["--against".into(), "etcd".into()]),
+                Err(error) => eprintln!("warning: running without etcd: {error:#}"),
+            }
+        }
+        let is_needed = |peer: &str| name == REDIS || peers(&args).contains(&peer);
+        if is_needed("etcd") {
+            command.env("CORACLE_BENCH_ETCD", etcd()?);
+        }
+        if is_needed("redis") {
+            command.env("CORACLE_BENCH_REDIS", redis::server()?);
+        }
+        command.env("CORACLE_BENCH_CORACLE", dist_binary()?);
     }
     command.arg("--").arg(name).args(args);
     pass_through(&mut command)
 }
 
-/// Runs typical load on three processes of a binary.
-pub(crate) fn train(binary: &Path) -> Result<()> {
-    let mut build = cargo();
-    build.args(["build", "--profile", DIST, "--manifest-path", "crates/bench/Cargo.toml", "--target-dir", "target"]);
-    let program = executable_of(build.args(["--no-default-features", "--features", "cluster"]), "coracle-bench")?;
-    eprintln!("== running typical load on three processes");
-    stdout_of(Command::new(program).arg("training").env(CORACLE, binary)).map(drop)
+/// Builds the server with the `dist` profile, and returns its path.
+pub(crate) fn dist_binary() -> Result<PathBuf> {
+    eprintln!("== building coracle with the {DIST} profile");
+    build_binary("coracle-server", "coracle", DIST)
 }
 
 /// Returns the name of the benchmark and its options. The name `help` prints the list of benchmarks.
@@ -73,36 +83,28 @@ fn has_help_option(args: &[OsString]) -> bool {
     args.iter().any(|arg| arg == "--help" || arg == "-h")
 }
 
-/// Builds or downloads the servers, and returns the environment variables with their paths. Without `needs_all`, the options `--against` choose the servers.
-fn programs(is_optimized: bool, needs_all: bool, args: &[OsString]) -> Result<Vec<(&'static str, PathBuf)>> {
-    let mut programs = Vec::new();
-    if is_optimized {
-        let binary = optimize::binary()?;
-        // The benchmarks print how the binary was built.
-        programs.extend([("CORACLE_BENCH_OPTIMIZED", binary.clone()), (CORACLE, binary)]);
-    } else {
-        eprintln!("== building the binary `coracle` with link-time optimization");
-        programs.push((CORACLE, build_binary("coracle-server", "coracle", DIST)?));
-    }
-    if needs_all || is_against(args, "etcd") {
-        programs.push(("CORACLE_BENCH_ETCD", etcd()?));
-    }
-    if needs_all || is_against(args, "redis") {
-        programs.push(("CORACLE_BENCH_REDIS", redis::server()?));
-    }
-    Ok(programs)
+/// Returns the values of all `--against` options.
+fn peers(args: &[OsString]) -> Vec<&str> {
+    let separate = args.windows(2).filter(|pair| pair[0] == "--against").filter_map(|pair| pair[1].to_str());
+    separate.chain(args.iter().filter_map(|arg| arg.to_str()?.strip_prefix("--against="))).collect()
 }
 
-/// Returns whether the arguments contain `--against peer`.
-fn is_against(args: &[OsString], peer: &str) -> bool {
-    args.windows(2).any(|pair| pair[0] == "--against" && pair[1] == *peer)
-}
-
-/// Returns the path of etcd: an installed one, or a downloaded package.
+/// Returns the path of the installed etcd if it is recent enough, and downloads one otherwise.
 fn etcd() -> Result<PathBuf> {
-    let hint = "etcd is missing; install it (Debian: `apt-get install etcd-server`), or run without --against etcd";
-    let command = debian::program("etcd", "etcd-server").context(hint)?;
-    Ok(command.get_program().into())
+    let (minimum @ (major, minor), release) = ETCD_MIN;
+    let version = |path: &PathBuf| etcd_version(&stdout_of(Command::new(path).arg("--version")).ok()?);
+    if let Some(installed) = debian::installed("etcd").filter(|path| version(path) >= Some(minimum)) {
+        return Ok(installed);
+    }
+    let folder = debian::fetch_from(release, "etcd-server")
+        .with_context(|| format!("could not download etcd; put etcd {major}.{minor} or later on the PATH"))?;
+    Ok(debian::unpacked(&folder, "etcd")?.get_program().into())
+}
+
+/// Parses the major and minor version from the output of `etcd --version`.
+fn etcd_version(output: &str) -> Option<(u32, u32)> {
+    let mut numbers = output.strip_prefix("etcd Version: ")?.split('.');
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -110,11 +112,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_servers_are_only_used_with_against() {
-        let args: Vec<OsString> = ["--quick", "--against", "etcd"].map(OsString::from).to_vec();
-        assert!(is_against(&args, "etcd"));
-        assert!(!is_against(&args, "redis"));
+    fn peers_are_read_from_both_spellings_of_against() {
+        let args = ["--quick", "--against", "etcd", "--against=redis"].map(OsString::from);
+        assert_eq!(peers(&args), ["etcd", "redis"]);
+        assert!(peers(&args[..1]).is_empty());
         assert!(!has_help_option(&args));
+    }
+
+    #[test]
+    fn etcd_version_is_parsed() {
+        assert_eq!(etcd_version("etcd Version: 3.4.23\nGit SHA: none\n"), Some((3, 4)));
+        assert_eq!(etcd_version("something else"), None);
     }
 
     #[test]

@@ -19,14 +19,14 @@ pub(crate) fn check() -> Result<()> {
     if !is_target_installed()? {
         stdout_of(command.args(["check", "--quiet", "--manifest-path"]).arg(manifest).arg("--target-dir").arg(output))?;
         println!(
-            "browser: the example compiles for this machine. It is not built for WebAssembly, because the target is missing: rustup target add {TARGET}"
+            "browser: the example compiles natively; to build it for WebAssembly, run `rustup target add {TARGET}`"
         );
         return Ok(());
     }
     command.args(["build", "--release", "--target", TARGET, "--manifest-path"]).arg(manifest);
     step("build the browser example", command.arg("--target-dir").arg(&output))?;
     if builder("node").arg("--version").output().is_err() {
-        println!("browser: the example is built for WebAssembly. It does not run here, because `node` is missing");
+        println!("browser: built the example for WebAssembly; install Node.js to run it");
         return Ok(());
     }
     let module = output.join(TARGET).join("release/cluster.wasm");

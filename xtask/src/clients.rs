@@ -13,7 +13,7 @@ use crate::{
 /// Selects the languages.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Install Go as well, which takes 600 MB
+    /// Also install Go (600 MB)
     #[arg(long)]
     all: bool,
 }

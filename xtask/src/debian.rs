@@ -10,30 +10,57 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use crate::process::{root, stdout_of};
+use crate::process::{remove_dir, root, stdout_of};
 
 /// Folders of a package that contain programs.
 const PROGRAM_FOLDERS: [&str; 4] = ["usr/bin", "usr/sbin", "bin", "sbin"];
+const MIRROR: &str = "http://deb.debian.org/debian";
+const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
 /// Unpacks a package and its missing dependencies, unless this was done before. Returns the folder.
 ///
 /// # Errors
 /// Returns an error if this system does not use Debian packages, or if the package cannot be downloaded. It says how to install the package instead.
 pub(crate) fn fetch(package: &str) -> Result<PathBuf> {
-    let folder = tools().join(package);
+    cached(package, |folder| unpack(&[package], folder)).with_context(|| {
+        format!("could not download the package {package}; install it instead (as root: apt-get install {package})")
+    })
+}
+
+/// Unpacks a package from a given Debian release, without its dependencies. Returns the folder.
+///
+/// # Errors
+/// Returns an error if this system has no apt or no Debian keyring, or if the package cannot be downloaded.
+pub(crate) fn fetch_from(release: &str, package: &str) -> Result<PathBuf> {
+    cached(&format!("{package}-{release}"), |folder| {
+        let (state, archives) = (folder.join("apt"), folder.join("archives"));
+        let mut options = separate_lists(&state)?;
+        let sources = state.join("sources.list");
+        fs::write(&sources, format!("deb [signed-by={KEYRING}] {MIRROR} {release} main\n"))?;
+        let source_list = format!("Dir::Etc::SourceList={}", sources.display());
+        options.extend(["-o", &source_list, "-o", "Dir::Etc::SourceParts=-"].map(OsString::from));
+        eprintln!("== downloading {package} from Debian {release}");
+        fs::create_dir_all(&archives)?;
+        stdout_of(apt(&options).arg("update"))?;
+        stdout_of(apt(&options).current_dir(&archives).arg("download").arg(format!("{package}/{release}")))?;
+        remove_dir(&state)?;
+        extract(&archives, folder)
+    })
+}
+
+/// Returns the folder `name` in `target/tools`, creating it atomically with `fill` if it does not exist.
+fn cached(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+    let folder = tools().join(name);
     if folder.is_dir() {
         return Ok(folder);
     }
-    let temporary = tools().join(format!("{package}.{}.tmp", std::process::id()));
-    let result = unpack(&[package], &temporary).and_then(|()| publish(&temporary, &folder));
+    let temporary = tools().join(format!("{name}.{}.tmp", std::process::id()));
+    let result = fill(&temporary).and_then(|()| publish(&temporary, &folder));
     if result.is_err() {
-        // The incomplete files are useless. An error of their removal must not hide the first one.
+        // A failed cleanup must not hide the original error.
         let _ = fs::remove_dir_all(&temporary);
     }
-    result.with_context(|| {
-        format!("could not download the package {package}; install it instead (as root: apt-get install {package})")
-    })?;
-    Ok(folder)
+    result.map(|()| folder)
 }
 
 /// Returns a command for an installed program, or for one of a package, which is downloaded if necessary.
@@ -107,15 +134,20 @@ pub(crate) fn unpack(packages: &[&str], folder: &Path) -> Result<()> {
     eprintln!("== downloading {} to {}", packages.join(", "), folder.display());
     if let Err(first) = download(packages, &archives, &[]) {
         // The system's package lists may be missing or outdated. These options use separate lists.
-        let lists = separate_lists()?;
+        let lists = separate_lists(&tools().join("apt"))?;
         let updated = stdout_of(apt(&lists).arg("update"));
         updated.and_then(|_| download(packages, &archives, &lists)).with_context(|| format!("{first:#}"))?;
     }
-    for archive in fs::read_dir(&archives)? {
+    extract(&archives, folder)?;
+    link_to_installed(folder, Path::new("/"))
+}
+
+/// Extracts all packages in `archives` into `folder`, and deletes the archives.
+fn extract(archives: &Path, folder: &Path) -> Result<()> {
+    for archive in fs::read_dir(archives)? {
         stdout_of(Command::new("dpkg-deb").arg("-x").arg(archive?.path()).arg(folder))?;
     }
-    fs::remove_dir_all(&archives).context("could not delete the packages' archives")?;
-    link_to_installed(folder, Path::new("/"))
+    remove_dir(archives)
 }
 
 /// Redirects links to programs that were not unpacked, because their package is installed below `system`.
@@ -161,8 +193,7 @@ fn apt(options: &[impl AsRef<OsStr>]) -> Command {
 }
 
 /// Returns options for apt that keep the package lists in a folder of their own.
-fn separate_lists() -> Result<Vec<OsString>> {
-    let folder = tools().join("apt");
+fn separate_lists(folder: &Path) -> Result<Vec<OsString>> {
     let mut options = Vec::new();
     for (name, part) in [("Dir::State::lists", "lists"), ("Dir::Cache", "cache")] {
         let path = folder.join(part);

@@ -1,7 +1,7 @@
 //! `cargo xtask fuzz`: runs fuzz targets, several at the same time.
 
 use std::{
-    env, fs,
+    fs,
     fs::File,
     io::{BufRead, BufReader, Write},
     num::NonZero,
@@ -14,7 +14,10 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use parking_lot::Mutex;
 
-use crate::process::{builder, cargo, root, stdout_of, step, tail};
+use crate::{
+    process::{builder, cargo, root, shown, stdout_of, step, tail},
+    tools,
+};
 
 /// Maximum memory of a target, in MiB.
 const MEMORY_MIB_MAX: u32 = 1536;
@@ -24,18 +27,18 @@ const LINES_SHOWN: usize = 40;
 /// Selects the targets and the duration.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Names of the targets; default: all
+    /// Targets to fuzz [default: all]
     targets: Vec<String>,
-    /// Duration for each target in seconds
+    /// Time per target, in seconds
     #[arg(long, default_value_t = 600)]
     seconds: u64,
-    /// Number of targets that run at the same time; default: one for each core
+    /// Number of targets to run in parallel [default: one per core]
     #[arg(long)]
     jobs: Option<NonZero<usize>>,
-    /// Timeout for one input in seconds. The default is far above the usual time; increase it on a machine that pauses its processes
+    /// Timeout per input, in seconds. Raise it on machines that suspend processes
     #[arg(long, default_value_t = 20)]
     input_seconds: u32,
-    /// Print the names of the targets without running them
+    /// List the targets and exit
     #[arg(long)]
     list: bool,
 }
@@ -60,7 +63,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         bail!("unknown target {unknown}; expected one of {}", all.join(", "));
     }
     let chosen = if options.targets.is_empty() { &all } else { &options.targets };
-    let fuzz = cargo_fuzz()?;
+    let fuzz = tools::cargo_tool("cargo-fuzz", None)?;
     fs::create_dir_all(output_folder().join("logs")).context("could not create target/fuzz")?;
     fs::create_dir_all(scratch()).with_context(|| format!("could not create {}", scratch().display()))?;
     build(&fuzz)?;
@@ -95,7 +98,7 @@ fn run_all(fuzz: &Path, targets: &[String], options: &Options, jobs: usize) -> R
     };
     let joined: Vec<Result<Vec<_>>> = thread::scope(|scope| {
         let workers: Vec<_> = (0..jobs.min(targets.len())).map(|_| scope.spawn(work)).collect();
-        let panicked = |_| Err(anyhow!("a thread of the fuzzer has panicked"));
+        let panicked = |_| Err(anyhow!("a fuzzer thread panicked"));
         workers.into_iter().map(|worker| worker.join().unwrap_or_else(panicked)).collect()
     });
     let mut outcomes: Vec<_> = joined.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten().collect();
@@ -124,27 +127,6 @@ fn targets() -> Result<Vec<String>> {
     Ok(stdout_of(&mut list)?.lines().map(str::to_owned).collect())
 }
 
-/// Returns the path of cargo-fuzz: an installed one, or one that is built in `target/tools`.
-fn cargo_fuzz() -> Result<PathBuf> {
-    let tools = root().join("target/tools");
-    let ours = tools.join("bin/cargo-fuzz");
-    if ours.is_file() {
-        return Ok(ours);
-    }
-    let paths = env::var_os("PATH").unwrap_or_default();
-    if let Some(found) = env::split_paths(&paths).map(|folder| folder.join("cargo-fuzz")).find(|file| file.is_file()) {
-        return Ok(found);
-    }
-    println!("== cargo-fuzz is missing; building it in target/tools");
-    let mut install = cargo();
-    install.args(["install", "--locked", "--root"]).arg(&tools).arg("cargo-fuzz");
-    let status = install.status().context("could not run `cargo install`")?;
-    if !status.success() {
-        bail!("the build of cargo-fuzz failed with {status}");
-    }
-    Ok(ours)
-}
-
 fn command(fuzz: &Path, target: &str, options: &Options) -> Result<Command> {
     let corpus = output_folder().join("corpus").join(target);
     fs::create_dir_all(&corpus).with_context(|| format!("could not create {}", corpus.display()))?;
@@ -170,7 +152,7 @@ fn run_one(fuzz: &Path, target: &str, options: &Options) -> Result<Outcome> {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("could not run {command:?}"))?;
+        .with_context(|| format!("could not run `{}`", shown(&command)))?;
     let mut outcome = Outcome { target: target.to_owned(), executions: 0, inputs: 0, edges: 0, failed: None };
     for line in child.stderr.take().map(BufReader::new).into_iter().flat_map(|lines| lines.split(b'\n')) {
         let line = String::from_utf8_lossy(&line?).into_owned();
@@ -215,10 +197,10 @@ fn number(word: Option<&str>) -> Option<u64> {
 fn print_finding(target: &str, log: &Path) {
     let text = tail(log, LINES_SHOWN);
     println!("FAILED: {target}:\n{text}");
-    println!("complete output: {}", log.display());
+    println!("full output: {}", log.display());
     let artifact = text.lines().find_map(|line| line.split_once("Test unit written to ").map(|(_, file)| file));
     if let Some(file) = artifact {
-        println!("to repeat it: cargo run -p coracle-fuzz -- {target} {file}");
+        println!("to reproduce: cargo run -p coracle-fuzz -- {target} {file}");
         println!("after the fix, add the file to crates/fuzz/seeds/{target}");
     }
 }

@@ -7,12 +7,14 @@ mod browser;
 mod clients;
 mod cluster;
 mod debian;
+mod examples;
 mod fuzz;
+mod lint;
 mod nostd;
-mod optimize;
 mod process;
 mod redis;
 mod released;
+mod semver;
 mod sim;
 mod soak;
 mod test;
@@ -34,64 +36,74 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Run a cluster of real processes, and kill its leader during a word count
+    /// Start a local cluster and kill its leader during a word count
     ///
-    /// Builds the binary, starts the nodes on loopback, and counts the words of a text with several clients and one replicated increment per word.
-    /// Kills the leader (SIGKILL) after half of the words, and restarts it with its data. All counts have to be correct at the end.
-    /// With `--storage memory`, the killed node has lost its data. It is removed from the cluster, and joins as a new node.
-    /// On a terminal, the command shows the nodes, and the cluster runs until Ctrl-C. Otherwise the command exits after the count.
-    /// The first line has the address of a dashboard, with buttons that cause faults, and a tour that explains Raft. `--tour` starts with that.
-    /// The logs of the nodes are in target/cluster.
+    /// Builds the server, starts the nodes on loopback, and counts the words in a text with one replicated increment
+    /// per word. Halfway through, it kills the leader with SIGKILL and restarts it; every count must still be correct.
+    /// With `--storage memory` the killed node loses its data, so it is removed and rejoins as a new node.
+    ///
+    /// The first line of output is the URL of a dashboard with fault injection buttons and a guided tour of Raft.
+    /// In a terminal the cluster runs until Ctrl-C; otherwise it exits after the count. Logs are in target/cluster.
     Cluster(cluster::Options),
-    /// Run all tests: unit, integration and documentation tests
+    /// Run all unit tests, integration tests and doctests
     Test(test::Options),
-    /// Run the long checks: simulated clusters, an exhaustive check of small scopes, and faults of real processes
+    /// Run the long checks: release compatibility, fault injection, model checking and simulation
     ///
-    /// Use it for changes to the protocol or a store. The long check of the decoders is `cargo xtask fuzz`.
+    /// Run this after changing the protocol, a store or a public API. For decoders, use `cargo xtask fuzz`.
     Soak(soak::Options),
-    /// Compile each published crate by itself, and the integration crate with each single feature
-    CheckAlone(alone::Options),
-    /// Print the path of a Redis server for the tests; download one from the system's packages if none is installed
-    Redis,
-    /// Print the path of the binary of a released commit for the tests; the first call builds it in target/released
-    Released {
-        #[arg(value_enum, default_value = "6fff390")]
-        commit: released::Release,
-    },
-    /// Check that the core uses no standard library, clock, threads or sockets, and that it runs as WebAssembly
+    /// Check the public API against every release with cargo-semver-checks
     ///
-    /// The second check runs examples/browser. It needs the target wasm32-unknown-unknown and Node.js, and is skipped without them.
+    /// Needs the full git history. The first run builds cargo-semver-checks in target/tools if it is not installed.
+    Semver(semver::Options),
+    /// Build and run the examples of every release against the current crates
+    CheckExamples,
+    /// Compile each published crate on its own, and `coracle` with each feature on its own
+    CheckAlone(alone::Options),
+    /// Print the path of a Redis server for tests, downloading one if necessary
+    Redis,
+    /// Print the path of a released binary for tests, building it in target/released if necessary
+    Released {
+        /// Version to build; its commit hash also works
+        #[arg(value_enum, default_value = "0.1.0")]
+        version: released::Release,
+    },
+    /// Check that the core is no_std, uses no clocks, threads or sockets, and runs as WebAssembly
+    ///
+    /// The WebAssembly check runs examples/browser. It is skipped without Node.js and the wasm32-unknown-unknown target.
     CheckNostd,
-    /// Run the deterministic simulator with these options (see `cargo xtask sim --help`)
+    /// Run the deterministic simulator (see `cargo xtask sim --help`)
     #[command(disable_help_flag = true)]
     Sim(Passed),
-    /// Check small scopes of the consensus exhaustively, with these options (see `cargo xtask model --help`)
+    /// Run the model checker (see `cargo xtask model --help`)
     #[command(disable_help_flag = true)]
     Model(Passed),
-    /// Run a benchmark: `core` (default: the protocol alone), `process` (three nodes in one process), `cluster` (three real processes), `growth` (real processes with more data, clients and nodes), `redis` (the port for Redis clients, beside a Redis server and etcd), `expiry` (puts during mass expiry, a large count and a large clear), `flush` (puts during flushes), `connections` (a client beside thousands of others), `groups` (many groups) or `durable` (stores on disk). Further options follow (see `cargo xtask bench --help`). With `--optimized`, real processes run the binary of `cargo xtask optimize`
+    /// Run a benchmark (`cargo xtask bench --help` lists them; the default is `core`)
     #[command(disable_help_flag = true)]
     Bench(Passed),
-    /// Build a `coracle` that the compiler has optimized for the load of the benchmarks, and print its path
+    /// Build the server with the `dist` profile and print its path
+    #[command(hide = true)]
     Optimize,
-    /// Fuzz the decoders and the recovery of damaged data, several targets at the same time (for example `cargo xtask fuzz --seconds 60 --jobs 2`)
+    /// Fuzz the decoders and crash recovery
     ///
-    /// Works with stable Rust and cargo-fuzz, which is built in target/tools if it is not installed.
-    /// Starts with the inputs in crates/fuzz/seeds, and keeps new ones in target/fuzz/corpus.
+    /// Uses stable Rust and cargo-fuzz, which is built in target/tools if it is not installed.
+    /// The seed corpus is in crates/fuzz/seeds, and new inputs are saved in target/fuzz/corpus.
     Fuzz(fuzz::Options),
-    /// Download programs that tests need and that are not installed to target/tools
+    /// Download missing programs that tests need into target/tools
     Tools,
-    /// Install the libraries for the test clients in Python, Node.js and Java to target/clients
+    /// Install the libraries for the Python, Node.js and Java test clients into target/clients
     Clients(clients::Options),
-    /// Generate the Rust code of the gRPC interfaces after a change in proto/
+    /// Regenerate the gRPC code from proto/
     Proto,
-    /// Check rules that the compiler does not check: layers, file sizes, wording, links, leftovers
+    /// Check project rules: layering, file size, comment width, links and test coverage of the guarantees
     Tidy(tidy::Options),
+    /// Lint and type-check Python, JavaScript and shell files
+    Lint,
 }
 
 /// Arguments for another program.
 #[derive(Args)]
 struct Passed {
-    /// Options of the program
+    /// Arguments to pass on
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     args: Vec<OsString>,
 }
@@ -113,7 +125,10 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Soak(options) => soak::run(&options)?,
         Task::CheckAlone(options) => alone::run(&options)?,
         Task::Redis => redis::run()?,
-        Task::Released { commit } => released::run(commit)?,
+        Task::Released { version } => println!("{}", version.binary()?.display()),
+        Task::Semver(options) => semver::run(&options)?,
+        Task::CheckExamples => examples::run()?,
+        Task::Lint => lint::run()?,
         Task::CheckNostd => nostd::run()?,
         Task::Sim(Passed { args }) => return sim::run(&args),
         Task::Model(Passed { args }) => {
@@ -122,7 +137,7 @@ fn run(task: Task) -> Result<ExitCode> {
             return process::pass_through(&mut cargo);
         }
         Task::Bench(Passed { args }) => return bench::run(args),
-        Task::Optimize => optimize::run()?,
+        Task::Optimize => println!("{}", bench::dist_binary()?.display()),
         Task::Fuzz(options) => return fuzz::run(&options),
         Task::Tools => tools::run()?,
         Task::Clients(options) => clients::run(&options)?,

@@ -46,9 +46,9 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ("getrandom", "the seed is an argument"),
     ("rand::", "the seed is an argument"),
     ("thread_rng", "the seed is an argument"),
-    ("RandomState", "the order of iteration must be the same in each run"),
-    ("HashMap", "the order of iteration must be the same in each run"),
-    ("HashSet", "the order of iteration must be the same in each run"),
+    ("RandomState", "iteration order must be deterministic"),
+    ("HashMap", "iteration order must be deterministic"),
+    ("HashSet", "iteration order must be deterministic"),
     ("async fn", "the core has no async"),
     (".await", "the core has no async"),
     ("println!", "the core has no logger"),
@@ -93,7 +93,7 @@ pub(crate) fn run() -> Result<()> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     if output.status.success() || !stderr.contains("E0152") {
         bail!(
-            "the check does not work: the variant that links std should fail with E0152, but ended with {}:\n{stderr}",
+            "the check does not work: the variant that links std should fail with E0152, but exited with {}:\n{stderr}",
             output.status
         );
     }
@@ -140,7 +140,7 @@ fn check_dependencies() -> Result<()> {
     names.dedup();
     let unexpected: Vec<&str> = names.iter().copied().filter(|name| !ALLOWED.contains(name)).collect();
     if !unexpected.is_empty() {
-        bail!("the core depends on {}, which is not in the list ALLOWED of check-nostd", unexpected.join(", "));
+        bail!("the core depends on {}, which is not in check-nostd's ALLOWED list", unexpected.join(", "));
     }
     println!("no_std: the core has {} packages in its dependency tree, and all of them are allowed", names.len());
     Ok(())
@@ -163,7 +163,7 @@ fn check_sources(folder: &Path) -> Result<()> {
     if !errors.is_empty() {
         bail!("the core's sources contain forbidden names:\n{}", errors.join("\n"));
     }
-    println!("no_std: {} source files of the core use no clock, thread, socket, randomness or logger", files.len());
+    println!("no_std: the core's {} source files use no clock, thread, socket, randomness or logger", files.len());
     Ok(())
 }
 

@@ -48,7 +48,7 @@ fn remove_package_variables(command: &mut Command, names: impl Iterator<Item = O
 pub(crate) fn step(description: &str, command: &mut Command) -> Result<()> {
     println!("== {description}");
     let start = Instant::now();
-    let status = command.status().with_context(|| format!("could not run {command:?}"))?;
+    let status = command.status().with_context(|| format!("could not run `{}`", shown(command)))?;
     if !status.success() {
         bail!("{description}: `{}` failed with {status}", shown(command));
     }
@@ -58,22 +58,23 @@ pub(crate) fn step(description: &str, command: &mut Command) -> Result<()> {
 
 /// Runs a program, and returns its exit code.
 pub(crate) fn pass_through(command: &mut Command) -> Result<ExitCode> {
-    let status = command.status().with_context(|| format!("could not run {command:?}"))?;
+    let status = command.status().with_context(|| format!("could not run `{}`", shown(command)))?;
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
 /// Runs a program, and returns its output if it succeeds.
 pub(crate) fn stdout_of(command: &mut Command) -> Result<String> {
-    let output = command.stderr(Stdio::piped()).output().with_context(|| format!("could not run {command:?}"))?;
+    let output =
+        command.stderr(Stdio::piped()).output().with_context(|| format!("could not run `{}`", shown(command)))?;
     if !output.status.success() {
         bail!("{} failed with {}:\n{}", shown(command), output.status, String::from_utf8_lossy(&output.stderr).trim());
     }
     String::from_utf8(output.stdout).with_context(|| format!("{} did not print UTF-8", shown(command)))
 }
 
-/// Returns the output of `cargo metadata` about the packages of the workspace.
-pub(crate) fn workspace_metadata() -> Result<Value> {
-    let text = stdout_of(cargo().args(["metadata", "--no-deps", "--format-version", "1"]))?;
+/// Returns `cargo metadata` for the packages of the workspace in `folder`.
+pub(crate) fn metadata_of(folder: &Path) -> Result<Value> {
+    let text = stdout_of(cargo().current_dir(folder).args(["metadata", "--no-deps", "--format-version", "1"]))?;
     serde_json::from_str(&text).context("`cargo metadata` did not print JSON")
 }
 
@@ -92,7 +93,8 @@ pub(crate) fn executable_of(command: &mut Command, name: &str) -> Result<PathBuf
 /// Runs a command of cargo that builds, and returns its messages.
 pub(crate) fn messages_of(command: &mut Command) -> Result<Vec<Value>> {
     command.arg("--message-format=json-render-diagnostics");
-    let mut child = command.stdout(Stdio::piped()).spawn().with_context(|| format!("could not run {command:?}"))?;
+    let mut child =
+        command.stdout(Stdio::piped()).spawn().with_context(|| format!("could not run `{}`", shown(command)))?;
     let mut messages = Vec::new();
     for line in child.stdout.take().map(BufReader::new).into_iter().flat_map(BufRead::lines) {
         messages.extend(serde_json::from_str::<Value>(&line?));
@@ -104,9 +106,18 @@ pub(crate) fn messages_of(command: &mut Command) -> Result<Vec<Value>> {
     Ok(messages)
 }
 
-fn executable_in(message: &Value, name: &str) -> Option<PathBuf> {
+/// Returns the path of the executable `name`, if this cargo message reports it.
+pub(crate) fn executable_in(message: &Value, name: &str) -> Option<PathBuf> {
     let is_executable = message["reason"] == "compiler-artifact" && message["target"]["name"] == name;
     is_executable.then(|| message["executable"].as_str().map(PathBuf::from)).flatten()
+}
+
+/// Deletes a directory and its contents, if it exists.
+pub(crate) fn remove_dir(path: &Path) -> Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.with_context(|| format!("could not delete {}", path.display())),
+    }
 }
 
 /// Returns the last lines of a file for an error message.
@@ -131,7 +142,7 @@ pub(crate) fn tail(path: &Path, lines_max: usize) -> String {
 }
 
 /// Formats a command as a user would type it, without its environment.
-fn shown(command: &Command) -> String {
+pub(crate) fn shown(command: &Command) -> String {
     let program = Path::new(command.get_program()).file_name().unwrap_or(command.get_program());
     let mut text = program.to_string_lossy().into_owned();
     for arg in command.get_args() {

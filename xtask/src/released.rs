@@ -1,69 +1,99 @@
-//! `cargo xtask released`: builds the binary of a released commit, for tests of clusters with several versions.
+//! Released versions, and `cargo xtask released`, which builds their binaries for mixed-version tests.
 
-use std::{env::consts::EXE_SUFFIX, fs, path::PathBuf};
+use std::{
+    env::consts::EXE_SUFFIX,
+    fmt, fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 
-use crate::process::{builder, cargo, executable_of, root, step};
+use crate::process::{builder, cargo, executable_of, remove_dir, root, stdout_of};
 
-/// Released commit.
-#[derive(Clone, Copy, ValueEnum)]
+/// A released version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Release {
-    /// Version 0.1.0, with cluster format 1
-    #[value(name = "6fff390")]
-    First,
-    /// The last commit with cluster format 3
-    #[value(name = "62e287fd")]
-    Format3,
+    #[value(name = "0.1.0", alias = "6fff390")]
+    V0_1_0,
+    #[value(name = "0.1.1", alias = "62e287fd")]
+    V0_1_1,
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Release::V0_1_0 => "0.1.0",
+            Release::V0_1_1 => "0.1.1",
+        })
+    }
 }
 
 impl Release {
-    pub(crate) fn commit(self) -> &'static str {
+    fn commit(self) -> &'static str {
         match self {
-            Release::First => "6fff390",
-            Release::Format3 => "62e287fd",
+            Release::V0_1_0 => "6fff390",
+            Release::V0_1_1 => "62e287fd",
         }
     }
 
-    /// Returns the environment variable in which tests expect the binary's path.
-    pub(crate) fn variable(self) -> &'static str {
-        match self {
-            Release::First => "CORACLE_BIN_0_1_0",
-            Release::Format3 => "CORACLE_BIN_62E287FD",
+    /// Returns the environment variable that gives tests the path of this version's binary.
+    pub(crate) fn variable(self) -> String {
+        format!("CORACLE_BIN_{}", self.to_string().replace('.', "_"))
+    }
+
+    /// Returns the directory that caches this version's build products.
+    pub(crate) fn folder(self) -> PathBuf {
+        root().join("target/released").join(self.to_string())
+    }
+
+    /// Returns whether the clone contains this version. A shallow clone may not.
+    pub(crate) fn is_in_history(self) -> bool {
+        stdout_of(builder("git").args(["cat-file", "-e", self.commit()])).is_ok()
+    }
+
+    /// Runs `work` on a temporary copy of this version's source tree.
+    pub(crate) fn with_source<T>(self, work: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
+        let source = self.folder().join("source");
+        remove_dir(&source)?;
+        fs::create_dir_all(&source)?;
+        let archive = source.join("source.tar");
+        stdout_of(builder("git").args(["archive", "--output"]).arg(&archive).arg(self.commit()))
+            .with_context(|| format!("cannot read version {self}; in a shallow clone, run `git fetch --unshallow`"))?;
+        // `-m` gives the files new timestamps. Otherwise cargo could reuse the build of another version.
+        stdout_of(builder("tar").arg("-xmf").arg(&archive).arg("-C").arg(&source))?;
+        let result = work(&source)?;
+        remove_dir(&source)?;
+        Ok(result)
+    }
+
+    /// Returns the path of this version's binary, building it on first use.
+    pub(crate) fn binary(self) -> Result<PathBuf> {
+        let binary = self.folder().join(format!("coracle{EXE_SUFFIX}"));
+        if !binary.is_file() {
+            eprintln!("== building coracle {self}");
+            self.with_source(|source| {
+                let mut build = cargo();
+                build.args(["build", "--locked", "--package", "coracle-server", "--bin", "coracle", "--target-dir"]);
+                let built = executable_of(build.arg(source.join("target")).current_dir(source), "coracle")?;
+                fs::rename(&built, &binary).with_context(|| format!("could not move {}", built.display()))
+            })?;
         }
+        Ok(binary)
     }
 }
 
-pub(crate) fn run(release: Release) -> Result<()> {
-    println!("{}", build(release)?.display());
-    Ok(())
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Returns the path of the binary. The first call builds it, which needs the history of the repository.
-pub(crate) fn build(release: Release) -> Result<PathBuf> {
-    let commit = release.commit();
-    let folder = root().join("target/released").join(commit);
-    let binary = folder.join(format!("coracle{EXE_SUFFIX}"));
-    if binary.is_file() {
-        return Ok(binary);
+    #[test]
+    fn release_is_selected_by_version_or_commit() {
+        for &release in Release::value_variants() {
+            for name in [&release.to_string(), release.commit()] {
+                assert_eq!(Release::from_str(name, false), Ok(release));
+            }
+        }
+        assert_eq!(Release::V0_1_1.variable(), "CORACLE_BIN_0_1_1");
     }
-    let source = folder.join("source");
-    fs::create_dir_all(&source)?;
-    let archive = folder.join("source.tar");
-    let mut git = builder("git");
-    step(&format!("reading the source of {commit}"), git.args(["archive", "--output"]).arg(&archive).arg(commit))?;
-    step("unpacking it", builder("tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
-    println!("== building it");
-    let mut build = cargo();
-    build.args(["build", "--locked", "--package", "coracle-server", "--bin", "coracle", "--target-dir"]);
-    build.arg(folder.join("build")).current_dir(&source);
-    let built = executable_of(&mut build, "coracle")?;
-    fs::copy(&built, &binary).with_context(|| format!("could not copy {}", built.display()))?;
-    // Only the binary is needed from now on.
-    for unneeded in [&source, &folder.join("build")] {
-        fs::remove_dir_all(unneeded)?;
-    }
-    fs::remove_file(archive)?;
-    Ok(binary)
 }

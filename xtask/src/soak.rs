@@ -13,8 +13,10 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 
 use crate::{
-    process::{root, stdout_of},
-    released::{self, Release},
+    examples,
+    process::{root, shown, stdout_of},
+    released::Release,
+    semver,
     test::{self, Counts, Suite, failed},
     tools,
 };
@@ -22,7 +24,10 @@ use crate::{
 /// Sets the duration.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Duration in minutes, without the time for building: a sixth for clusters whose nodes are killed at random, a quarter for other faults of real processes, a tenth for more rounds of other tests, a tenth for the model, and the rest for the simulator
+    /// Duration in minutes, not counting builds and release compatibility checks
+    ///
+    /// A sixth goes to random kills, a quarter to other process faults, a tenth each to extra test rounds and the model
+    /// checker, and the rest to the simulator.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(10..=10_080))]
     minutes: u64,
 }
@@ -43,6 +48,8 @@ const REPEATED_TESTS: [&str; 9] = [
     "watch",
     "rolling_upgrade",
 ];
+/// Tests that use the released binaries.
+const UPGRADE_TESTS: [&str; 5] = ["rolling_upgrade", "cluster_format", "released_data", "space", "verify"];
 /// Tests whose rounds `CORACLE_TEST_FACTOR` multiplies. With 31, those of storage-file try every case.
 const ROUNDS: [Rounds; 5] = [
     Rounds {
@@ -89,8 +96,8 @@ struct Soak {
     programs: PathBuf,
     /// The binary `coracle`.
     binary: PathBuf,
-    /// Environment variables and paths of the released binaries that could be built.
-    released: Vec<(&'static str, PathBuf)>,
+    /// Environment variables and paths of the released binaries.
+    released: Vec<(String, PathBuf)>,
     /// All test binaries.
     suites: Vec<Suite>,
 }
@@ -102,18 +109,33 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     println!("== building all programs");
     let built = test::build()?;
     let mut released = Vec::new();
-    for &release in Release::value_variants() {
-        match released::build(release) {
-            Ok(binary) => released.push((release.variable(), binary)),
-            Err(error) => println!("== no tests with commit {}: {error:#}", release.commit()),
+    let has_history = Release::value_variants().iter().all(|release| release.is_in_history());
+    if has_history {
+        semver::run(&semver::Options::default())?;
+        examples::run()?;
+        for release in Release::value_variants() {
+            released.push((release.variable(), release.binary()?));
         }
     }
-    let programs = built.binary.parent().context("the path of the binary has no folder")?.to_owned();
+    let programs = built.binary.parent().context("the binary has no parent directory")?.to_owned();
     let whole = Duration::from_secs(60 * options.minutes);
-    let soak = Soak { start: Instant::now(), whole, programs, binary: built.binary, released, suites: built.suites };
+    let mut soak =
+        Soak { start: Instant::now(), whole, programs, binary: built.binary, released, suites: built.suites };
+    let compatibility = if has_history {
+        format!("API, examples and {} mixed-version tests of all releases", soak.upgrade()?)
+    } else {
+        "SKIPPED release compatibility, which needs the full git history".to_owned()
+    };
+    soak.start = Instant::now();
     // The simulator comes last, because it can stop at any time. It makes up for checks that took longer than planned.
-    let results =
-        [soak.kill_nodes()?, soak.repeat_tests()?, soak.multiply_rounds()?, soak.check_model()?, soak.simulate()?];
+    let results = [
+        compatibility,
+        soak.kill_nodes()?,
+        soak.repeat_tests()?,
+        soak.multiply_rounds()?,
+        soak.check_model()?,
+        soak.simulate()?,
+    ];
     println!("== all checks passed in {} s:\n   {}", soak.start.elapsed().as_secs(), results.join("\n   "));
     Ok(())
 }
@@ -123,12 +145,17 @@ impl Soak {
         println!("== {} of {} s: {step}", self.start.elapsed().as_secs(), self.whole.as_secs());
     }
 
+    /// Runs every test that uses a released binary once, however short the soak is. Returns the number of tests.
+    fn upgrade(&self) -> Result<u64> {
+        UPGRADE_TESTS.iter().map(|group| self.run_tests(PROCESSES, &format!("{group}::"), &[], &[])).sum()
+    }
+
     /// Kills random nodes of one cluster after the other. Other work on the machine would make their pauses longer.
     fn kill_nodes(&self) -> Result<String> {
         let seconds = (self.whole / 6 / KILLED_CLUSTERS).as_secs();
         let (filter, numbers) = (format!("{KILLS}::"), [("CORACLE_RESILIENCE_SECONDS", seconds)]);
         let tests = self.run_tests(PROCESSES, &filter, &numbers, &["--test-threads=1"])?;
-        Ok(format!("{tests} clusters whose nodes were killed at random for {seconds} s each"))
+        Ok(format!("{tests} clusters under random kills, for {seconds} s each"))
     }
 
     /// Repeats the other tests of real processes until their time is over.
@@ -143,7 +170,7 @@ impl Soak {
             self.run_tests(PROCESSES, &format!("{group}::"), &[("CORACLE_WATCHED_WRITES", 100_000)], &[])?;
             runs += 1;
         }
-        Ok(format!("{runs} runs of tests with other faults of real processes"))
+        Ok(format!("{runs} test runs with other process faults"))
     }
 
     /// Runs tests with many times their usual rounds, until the time for them is over.
@@ -157,7 +184,7 @@ impl Soak {
             self.run_tests(binary, filter, &[("CORACLE_TEST_FACTOR", factor)], &[])?;
             runs += 1;
         }
-        Ok(format!("{runs} of {} groups of tests with more rounds", ROUNDS.len()))
+        Ok(format!("{runs} of {} test groups with extra rounds", ROUNDS.len()))
     }
 
     /// Runs the tests of a binary whose names contain `filter`, with these numbers as environment variables, and returns the number of tests.
@@ -171,7 +198,7 @@ impl Soak {
         let numbers = [&[("CORACLE_SEED", now().as_nanos() as u64)][..], numbers].concat();
         self.announce(&format!("{name}: {filter}"));
         let suite = self.suites.iter().find(|suite| suite.name == name);
-        let mut command = suite.with_context(|| format!("the tests {name} were not built"))?.process(&[]);
+        let mut command = suite.with_context(|| format!("test binary {name} was not built"))?.process(&[]);
         command.arg(filter).args(arguments).env("CORACLE_BIN", &self.binary);
         command.envs(self.released.iter().cloned());
         command.envs(numbers.iter().map(|(name, number)| (name, number.to_string())));
@@ -181,11 +208,11 @@ impl Soak {
             let names = failed(&output);
             let selection = if names.is_empty() { filter.to_owned() } else { format!("--exact {}", names.join(" ")) };
             let variables: String = numbers.iter().map(|(name, number)| format!("{name}={number} ")).collect();
-            bail!("a test failed; to repeat it: {variables}cargo test --package {package} -- {selection}");
+            bail!("a test failed; to reproduce: {variables}cargo test --package {package} -- {selection}");
         }
         let Counts { passed, .. } = Counts::read(&output);
         if passed == 0 {
-            bail!("{name} has no tests {filter}");
+            bail!("no tests in {name} match {filter}");
         }
         Ok(passed)
     }
@@ -208,16 +235,16 @@ impl Soak {
             if seconds < SCOPE_SECONDS_MIN {
                 break;
             }
-            self.announce(&format!("scope {scope} of the model"));
+            self.announce(&format!("model scope {scope}"));
             let arguments = ["--scope", scope, "--seconds", &seconds.to_string()];
             let (succeeded, output) = finish(self.program("coracle-model").args(arguments))?;
             if !succeeded {
                 println!("{output}");
-                bail!("the model has a fault; to repeat it: cargo xtask model {}", arguments.join(" "));
+                bail!("the model checker found a violation; to reproduce: cargo xtask model {}", arguments.join(" "));
             }
             checked.push(scope);
         }
-        Ok(format!("{} of {} scopes of the model: {}", checked.len(), scopes.len(), checked.join(", ")))
+        Ok(format!("{} of {} model scopes: {}", checked.len(), scopes.len(), checked.join(", ")))
     }
 
     /// Runs the simulator until the end, with seeds that no earlier call has used.
@@ -233,7 +260,7 @@ impl Soak {
             let (succeeded, output) = finish(&mut simulator)?;
             if !succeeded {
                 println!("{output}");
-                bail!("a simulated cluster failed; the commands after \"replay\" repeat it");
+                bail!("a simulated cluster failed; use the \"replay\" commands above to reproduce it");
             }
             next += seeds;
             let left = self.whole.saturating_sub(self.start.elapsed()).as_secs_f64();
@@ -258,7 +285,7 @@ fn rotated<T: Copy>(items: &[T]) -> impl Iterator<Item = T> + Clone {
 fn finish(command: &mut Command) -> Result<(bool, String)> {
     // Programs show their progress on standard error if that is a terminal.
     let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
-    let output = output.with_context(|| format!("could not run {command:?}"))?;
+    let output = output.with_context(|| format!("could not run `{}`", shown(command)))?;
     Ok((output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
@@ -268,7 +295,7 @@ mod tests {
 
     #[test]
     fn each_group_of_tests_has_a_module() {
-        for module in REPEATED_TESTS.into_iter().chain([KILLS]) {
+        for module in REPEATED_TESTS.into_iter().chain(UPGRADE_TESTS).chain([KILLS]) {
             let file = root().join(format!("tests/tests/integration/{module}.rs"));
             assert!(file.is_file(), "{} is missing", file.display());
         }

@@ -41,7 +41,7 @@ fn write_seeds() -> Result<(), String> {
 }
 
 fn replay(name: &str, files: &[String]) -> Result<(), String> {
-    let target = find(name).ok_or_else(|| format!("there is no target {name}; {USAGE}"))?;
+    let target = find(name).ok_or_else(|| format!("unknown target {name}; {USAGE}"))?;
     for file in files {
         let data = fs::read(file).map_err(|error| format!("cannot read {file}: {error}"))?;
         (target.body)(&data);

@@ -106,7 +106,7 @@ impl Demo {
                 ),
                 Err(RecvTimeoutError::Disconnected) => {
                     let status = self.child.wait()?;
-                    bail!("`coracle demo` ended with {status} and without a result:\n{}", tail(&self.log, 15));
+                    bail!("`coracle demo` exited without a result ({status}):\n{}", tail(&self.log, 15));
                 }
             }
         }
@@ -131,8 +131,7 @@ fn parse(text: &str) -> Result<Option<Line>> {
             nodes: states_in(&value["nodes"]),
         }))),
         Some("result") => {
-            let outcome =
-                serde_json::from_value(value).with_context(|| format!("unexpected format of the result: {text}"))?;
+            let outcome = serde_json::from_value(value).with_context(|| format!("unexpected result format: {text}"))?;
             Ok(Some(Line::Outcome(outcome)))
         }
         // Later versions may print further events.

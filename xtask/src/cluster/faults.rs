@@ -32,7 +32,7 @@ impl Faults {
     pub(super) fn new(folder: &Path, storage: &Storage) -> Faults {
         let disks = match storage {
             Storage::Directory { .. } => DiskFaults::build(folder)
-                .inspect_err(|error| println!("the dashboard cannot slow down or fill disks: {error:#}"))
+                .inspect_err(|error| println!("disk fault injection is unavailable: {error:#}"))
                 .ok(),
             // The nodes have no files.
             Storage::Memory | Storage::Redis => None,
@@ -44,7 +44,7 @@ impl Faults {
 impl DiskFaults {
     fn build(folder: &Path) -> Result<DiskFaults> {
         if cfg!(not(all(target_os = "linux", target_env = "gnu"))) {
-            bail!("this needs Linux with glibc");
+            bail!("it requires Linux with glibc");
         }
         let library = folder.join("disk_faults.so");
         let mut compiler = Command::new(env::var_os("CC").unwrap_or_else(|| OsString::from("cc")));

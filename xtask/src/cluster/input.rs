@@ -66,7 +66,7 @@ fn walk(folder: &Path, paths: &mut Vec<PathBuf>) -> io::Result<()> {
 fn repeated(text: &str) -> Result<String> {
     let words = text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty()).count();
     if words == 0 {
-        bail!("the project's documents contain no words; set a text with --input");
+        bail!("the project's documents contain no words; pass a text file with --input");
     }
     Ok(text.repeat(WORDS_MIN.div_ceil(words)))
 }

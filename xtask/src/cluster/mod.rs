@@ -47,37 +47,37 @@ pub(crate) struct Options {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
-    /// Transport between the nodes
+    /// Peer transport
     #[arg(long, value_enum, default_value_t = Transport::Tcp)]
     transport: Transport,
-    /// Use TLS between the nodes, with new certificates
+    /// Use TLS between peers, with newly generated certificates
     #[arg(long)]
     tls: bool,
-    /// Let the nodes find each other by mDNS on loopback, instead of giving them a list
+    /// Discover peers with mDNS on loopback instead of using a peer list
     #[arg(long)]
     discover: bool,
-    /// Storage of the nodes: file or sled (in target/cluster), file:DIRECTORY or sled:DIRECTORY (with a subdirectory for each node), memory (a killed node returns as a new one), or redis (starts a server for each node)
+    /// Storage backend: file or sled (in target/cluster), file:DIRECTORY or sled:DIRECTORY (one subdirectory per node), memory (a killed node rejoins as a new node), or redis (starts one server per node)
     #[arg(long, value_name = "ENGINE", default_value = "file")]
     storage: Storage,
-    /// Use the data of the last run, which is deleted otherwise
+    /// Reuse the data from the last run instead of deleting it
     #[arg(long, conflicts_with_all = ["smoke", "free_ports"])]
     keep_data: bool,
-    /// Run without a terminal, on free ports, and exit after the count; the exit code shows whether the counts are correct
+    /// Run non-interactively on free ports, and exit after the word count; fails if any count is wrong
     #[arg(long)]
     smoke: bool,
-    /// Use free ports instead of those from 9490 (peers), 9590 (clients) and 9790 (dashboard)
+    /// Use free ports instead of counting up from 9490 (peers), 9590 (clients) and 9790 (dashboard)
     #[arg(long)]
     free_ports: bool,
-    /// Start with the tour on the dashboard, without the word count that kills the leader. Without a terminal, the cluster runs until standard input closes
+    /// Skip the initial word count and go straight to the dashboard tour. Without a terminal, runs until stdin is closed
     #[arg(long, conflicts_with = "smoke")]
     tour: bool,
-    /// Text files whose words are counted; default: the project's own documents
+    /// Text files to count words in [default: the project's documentation]
     #[arg(long, num_args = 1.., value_name = "FILE")]
     input: Vec<PathBuf>,
-    /// Use this `coracle` binary instead of a new build
+    /// Use this `coracle` binary instead of building one
     #[arg(long, value_name = "FILE")]
     binary: Option<PathBuf>,
-    /// Number of clients that count at the same time
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=1024))]
     clients: u16,
 }
@@ -108,7 +108,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
     let binary = match &options.binary {
         Some(binary) => binary.canonicalize().with_context(|| format!("could not find {}", binary.display()))?,
         None => {
-            println!("building the binary `coracle`");
+            println!("building coracle");
             build_binary("coracle-server", "coracle", "dev")?
         }
     };
@@ -156,7 +156,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
 
 /// Runs the scenario with a killed leader, and returns whether its result is good.
 fn count_words(scenario: &Scenario<'_>, nodes: &mut [Node], board: &Board, view: &View) -> Result<bool> {
-    board.set_busy(Some("the first word count is not complete yet"));
+    board.set_busy(Some("the first word count is still running"));
     view.print(&format!("counting words with {} clients", scenario.clients));
     let result = scenario.run(nodes, view)?;
     view.finish();
@@ -166,13 +166,11 @@ fn count_words(scenario: &Scenario<'_>, nodes: &mut [Node], board: &Board, view:
 
 fn check_storage(options: &Options) -> Result<()> {
     if options.storage == Storage::Memory && options.nodes < 3 {
-        bail!(
-            "--storage memory needs --nodes 3 or more: the killed node returns as a new one, and only a majority can add it"
-        );
+        bail!("--storage memory needs --nodes 3 or more: the killed node rejoins as a new node, which takes a quorum");
     }
     if options.storage.has_old_data() && !options.keep_data {
         bail!(
-            "--storage: the directory has data of an earlier run; use it with --keep-data, or choose another directory"
+            "--storage: the directory contains data from an earlier run; reuse it with --keep-data, or choose another directory"
         );
     }
     Ok(())

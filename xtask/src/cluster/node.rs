@@ -220,7 +220,7 @@ impl Node {
             }
             Err(RecvTimeoutError::Timeout) => format!("was not ready within {} s", READY_TIMEOUT.as_secs()),
             Err(RecvTimeoutError::Disconnected) => match process.child.wait() {
-                Ok(status) => format!("ended with {status} before it was ready"),
+                Ok(status) => format!("exited before it was ready ({status})"),
                 Err(error) => format!("closed its output before it was ready, and its exit status is unknown: {error}"),
             },
         };
@@ -232,7 +232,7 @@ impl Node {
 
     /// Kills the process (SIGKILL), so that it can neither flush data nor transfer leadership.
     pub(super) fn kill(&mut self) -> Result<()> {
-        let Some(mut process) = self.process.take() else { bail!("node {} does not run", self.number) };
+        let Some(mut process) = self.process.take() else { bail!("node {} is not running", self.number) };
         process.child.kill().with_context(|| format!("could not kill node {}", self.number))?;
         process.child.wait()?;
         Ok(())
@@ -240,7 +240,7 @@ impl Node {
 
     /// Pauses the process (SIGSTOP), or resumes it.
     pub(super) fn set_paused(&mut self, is_paused: bool) -> Result<()> {
-        let Some(process) = &mut self.process else { bail!("node {} does not run", self.number) };
+        let Some(process) = &mut self.process else { bail!("node {} is not running", self.number) };
         let signal = if is_paused { "STOP" } else { "CONT" };
         let mut kill = Command::new("/bin/sh");
         stdout_of(kill.args(["-c", r#"kill -"$0" "$1""#, signal, &process.child.id().to_string()]))?;
@@ -357,7 +357,7 @@ mod tests {
         node.start().unwrap();
         let Err(StartError::Other(error)) = node.wait_until_ready() else { panic!("expected the process to fail") };
         let text = error.to_string();
-        assert!(text.contains("node 1 ended with") && text.contains("serve"), "{text}");
+        assert!(text.contains("node 1 exited before it was ready") && text.contains("serve"), "{text}");
         fs::remove_dir_all(folder).unwrap();
     }
 }

@@ -115,8 +115,7 @@ impl Operator<'_> {
         for node in self.nodes.iter_mut() {
             if let Some(status) = node.exit_status() {
                 let (number, log) = (node.number, node.log().display());
-                self.view
-                    .print(&format!("node {number} ended with {status}; its log is {log}; press Enter to restart it"));
+                self.view.print(&format!("node {number} exited ({status}), see {log}; press Enter to restart it"));
             }
         }
     }
@@ -190,13 +189,13 @@ impl Operator<'_> {
                 Ok(format!("cut the link from node {from} to node {to}"))
             }
             (_, &[number]) => self.change(name, self.index_of(number)?),
-            _ => bail!("there is no command \"{name}\" for {} nodes", nodes.len()),
+            _ => bail!("unknown command \"{name}\" for {} nodes", nodes.len()),
         }
     }
 
     fn index_of(&self, number: usize) -> Result<usize> {
         let index = self.nodes.iter().position(|node| node.number == number);
-        index.with_context(|| format!("there is no node {number}"))
+        index.with_context(|| format!("node {number} does not exist"))
     }
 
     fn change(&mut self, name: &str, index: usize) -> Result<String> {
@@ -207,7 +206,7 @@ impl Operator<'_> {
             "pause" => node.set_paused(true).map(|()| "is paused")?,
             "resume" => node.set_paused(false).map(|()| "continues")?,
             "restart" => {
-                ensure!(!node.is_running(), "node {number} runs");
+                ensure!(!node.is_running(), "node {number} is already running");
                 return restart(self.settings.binary, self.storage, self.nodes, index);
             }
             "isolate" => {
@@ -215,21 +214,21 @@ impl Operator<'_> {
                     self.links()?.cut(number, other);
                     self.links()?.cut(other, number);
                 }
-                "is cut off from the other nodes"
+                "is partitioned from its peers"
             }
             "reconnect" => {
                 self.links()?.restore(|from, to| from == number || to == number);
-                "is connected with the other nodes"
+                "is reconnected to its peers"
             }
             "slow" => self.disks()?.set(number, Some("slow")).map(|()| "has a slow disk")?,
             "fill" => self.disks()?.set(number, Some("full")).map(|()| "has a full disk")?,
-            "repair" => self.disks()?.set(number, None).map(|()| "has a working disk")?,
+            "repair" => self.disks()?.set(number, None).map(|()| "has a healthy disk")?,
             "transfer" => "is the leader",
             "remove" => {
                 self.end(index);
                 "was removed"
             }
-            _ => bail!("there is no command \"{name}\" for a node"),
+            _ => bail!("unknown node command \"{name}\""),
         };
         Ok(format!("node {number} {result}"))
     }
@@ -252,8 +251,11 @@ impl Operator<'_> {
 
     /// Starts a node that joins the cluster.
     fn add(&mut self) -> Result<String> {
-        ensure!(*self.storage != Storage::Redis, "a new node needs a Redis server, and those start with the cluster");
-        let first = self.nodes.first().context("there is no node that could add another one")?;
+        ensure!(
+            *self.storage != Storage::Redis,
+            "cannot add a node with --storage redis: Redis servers are only started with the cluster"
+        );
+        let first = self.nodes.first().context("cannot add a node to an empty cluster")?;
         let number = self.next_number;
         let storage = self.storage.node_url(number, self.settings.folder, &Servers::none());
         let ports = Ports::free(1)?.remove(0);
@@ -265,7 +267,7 @@ impl Operator<'_> {
         node.start_to_join(&members.join(","))?;
         self.nodes.push(node);
         self.next_number += 1;
-        Ok(format!("node {number} joins the cluster"))
+        Ok(format!("node {number} is joining the cluster"))
     }
 
     fn links(&self) -> Result<&Links> {
@@ -273,7 +275,7 @@ impl Operator<'_> {
     }
 
     fn disks(&self) -> Result<&DiskFaults> {
-        self.faults.disks.as_ref().context("this storage has no disk, or this machine does not support such faults")
+        self.faults.disks.as_ref().context("disk fault injection is not supported for this storage or on this machine")
     }
 }
 
@@ -310,6 +312,6 @@ mod tests {
         };
         assert_eq!(press("transfer"), Err("node 1 is not a member of the cluster yet".to_owned()));
         assert_eq!(press("remove"), Ok("node 1 was removed".to_owned()));
-        assert_eq!(press("kill"), Err("there is no node 1".to_owned()));
+        assert_eq!(press("kill"), Err("node 1 does not exist".to_owned()));
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn restart(binary: &Path, storage: &Storage, nodes: &mut [Node], inde
     let others: Vec<String> =
         nodes.iter().filter(|node| node.number != number).map(|node| node.address.clone()).collect();
     nodes[index].start_to_join(&others.join(","))?;
-    Ok(format!("node {number} had its data in memory: removed its old ID ({old}), and started it as a new node"))
+    Ok(format!("node {number} lost its in-memory data: removed its old ID ({old}) and started it as a new node"))
 }
 
 /// Runs a command on the cluster with these endpoints, and returns its output.

@@ -123,12 +123,12 @@ impl Scenario<'_> {
                 return Ok(own.applied);
             }
             if let Some(status) = nodes[index].exit_status() {
-                bail!("the node ended with {status}; its log is {}", nodes[index].log().display());
+                bail!("the node exited ({status}); see {}", nodes[index].log().display());
             }
             thread::sleep(Duration::from_millis(100));
         }
         bail!(
-            "the node did not apply index {goal} within {} s; its log is {}",
+            "the node did not apply index {goal} within {} s; see {}",
             CATCH_UP_TIMEOUT.as_secs(),
             nodes[index].log().display()
         )

@@ -67,7 +67,7 @@ pub(super) fn wait_for_leader<'a>(binary: &Path, nodes: &'a [Node], time_max: Du
     }
     let logs: Vec<String> =
         nodes.iter().map(|node| format!("{}:\n{}", node.log().display(), tail(node.log(), 8))).collect();
-    bail!("there was no leader within {} s; ends of the logs:\n{}", time_max.as_secs(), logs.join("\n"))
+    bail!("no leader was elected within {} s; the logs end with:\n{}", time_max.as_secs(), logs.join("\n"))
 }
 
 /// Returns the leader of the highest term. An isolated leader of an earlier term may not have noticed that there is a new one.

@@ -31,7 +31,8 @@ fn lines(result: &ScenarioResult) -> Vec<String> {
 
 fn leader_change(result: &ScenarioResult) -> String {
     let Some((number, done)) = result.killed else {
-        return "FAILED: no leader was killed, because the count was complete too early; use a longer text with --input".to_owned();
+        return "FAILED: no leader was killed, because the count finished too early; pass a longer text with --input"
+            .to_owned();
     };
     let after = result.last_leader.map(|(leader, term)| format!("; node {leader} is the leader in term {term}"));
     format!(
@@ -46,7 +47,7 @@ fn restart(result: &ScenarioResult) -> Option<String> {
     Some(match &result.caught_up {
         None => format!("FAILED: node {number} was not restarted"),
         Some(Ok(applied)) if result.is_new => {
-            format!("node {number} returned as a new node, is a voter, and has caught up to index {applied}")
+            format!("node {number} rejoined as a new voter and has caught up to index {applied}")
         }
         Some(Ok(applied)) => format!("node {number} was restarted and has caught up to index {applied}"),
         Some(Err(error)) => format!("FAILED: node {number} was restarted and did not catch up: {error:#}"),
@@ -58,7 +59,7 @@ fn counts(result: &ScenarioResult) -> Vec<String> {
     if outcome.equal {
         return vec![format!("all counts are correct: {} words, {} of them distinct", outcome.words, outcome.distinct)];
     }
-    let mut lines = vec![format!("FAILED: the counts of {} words are wrong:", outcome.differences.len())];
+    let mut lines = vec![format!("FAILED: {} words have the wrong count:", outcome.differences.len())];
     lines.extend(outcome.differences.iter().take(DIFFERENCES_SHOWN).map(|difference| format!("  {difference}")));
     lines
 }
@@ -101,7 +102,7 @@ mod tests {
         let unkilled = ScenarioResult { killed: None, caught_up: None, ..result(true) };
         assert!(!unkilled.is_good());
         let renewed = lines(&ScenarioResult { is_new: true, ..result(true) });
-        assert!(renewed.iter().any(|line| line.contains("node 2 returned as a new node")), "{renewed:?}");
+        assert!(renewed.iter().any(|line| line.contains("node 2 rejoined as a new voter")), "{renewed:?}");
         let behind = ScenarioResult { caught_up: Some(Err(anyhow!("too slow"))), ..result(true) };
         assert!(!behind.is_good());
     }

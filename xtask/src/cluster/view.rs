@@ -74,7 +74,7 @@ fn described(node: &Node, state: Option<&State>) -> String {
             if state.is_leader { " *" } else { "" }
         ),
         None if node.is_paused() => format!("{head}  paused"),
-        None if node.is_running() => format!("{head}  does not respond yet"),
+        None if node.is_running() => format!("{head}  not responding yet"),
         None => format!("{head}  down"),
     }
 }

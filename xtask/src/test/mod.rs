@@ -26,10 +26,10 @@ pub(crate) struct Options {
     /// Build the tests without running them
     #[arg(long)]
     no_run: bool,
-    /// Number of test binaries that run at the same time. Most of them wait for timers and disks
+    /// Number of test binaries to run in parallel
     #[arg(long, value_name = "N", default_value = "3")]
     jobs: NonZero<usize>,
-    /// Arguments for `cargo test --workspace`; with any, only that command runs
+    /// Run only `cargo test --workspace` with these arguments
     #[arg(last = true)]
     args: Vec<OsString>,
 }
@@ -55,7 +55,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         return step("selected tests", &mut command);
     }
     let mut suites = built.suites;
-    suites.push(Suite::command("documentation examples", &["test", "--workspace", "--doc"]));
+    suites.push(Suite::command("doctests", &["test", "--workspace", "--doc"]));
     // A build of its own: the other tests use the product's code without these switches.
     let packages = ["test", "--package", "coracle-sim", "--package", alone::SHARED];
     let bugs = ["--no-default-features", "--features", "bugs", "--test", "bugs", "--test", "schedules"];

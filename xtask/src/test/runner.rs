@@ -36,7 +36,7 @@ pub(crate) fn run_all(suites: Vec<Suite>, variables: &Variables, jobs: usize) ->
 }
 
 fn run_with(suites: Vec<Suite>, jobs: usize, run: impl Fn(&Suite, &[String]) -> Outcome + Sync) -> Result<()> {
-    println!("== {} test binaries, {jobs} at the same time", suites.len());
+    println!("== {} test binaries, {jobs} at a time", suites.len());
     let waiting = Mutex::new(VecDeque::from(suites));
     let finished = Mutex::new((Counts::default(), Vec::new()));
     thread::scope(|scope| {
@@ -73,7 +73,7 @@ fn run_with(suites: Vec<Suite>, jobs: usize, run: impl Fn(&Suite, &[String]) -> 
         }
     }
     for name in &unstable {
-        println!("UNSTABLE  {name}: missed a deadline beside other tests, passed alone");
+        println!("UNSTABLE  {name}: missed a deadline under load, passed alone");
     }
     println!("\n{} passed, {} failed, {} skipped", counts.passed, counts.failed, counts.ignored);
     if !broken.is_empty() {

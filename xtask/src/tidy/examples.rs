@@ -47,7 +47,7 @@ fn filled(page: &str, readme: &str, read: impl Fn(&str) -> Option<String>, findi
         match code.filter(|code| !code.is_empty()) {
             Some(code) => out.push_str(&format!("```rust\n{code}```\n")),
             None => {
-                findings.faults.push(format!("{page}: there is no example in {name}"));
+                findings.faults.push(format!("{page}: no example found in {name}"));
                 out.push_str(&format!("{}\n```\n", block.join("\n")));
             }
         }
@@ -105,7 +105,7 @@ mod tests {
             let (text, faults) = fill(README, file);
             assert_eq!(
                 (text.as_str(), faults.as_slice()),
-                (README, &["README.md: there is no example in crates/a.rs".to_owned()][..])
+                (README, &["README.md: no example found in crates/a.rs".to_owned()][..])
             );
         }
     }

@@ -4,11 +4,12 @@ use std::fs;
 
 use anyhow::{Context, Result};
 
-use super::{Findings, tracked, wording};
+use super::{Findings, tracked};
 use crate::process::root;
 
 const LINES_MAX: usize = 600;
 const LINES_HINT: usize = 400;
+const COLUMNS_MAX: usize = 120;
 
 /// Begins each generated file. Rules of style do not apply to those.
 const GENERATED: &str = "// This file is @generated";
@@ -17,8 +18,8 @@ const GENERATED: &str = "// This file is @generated";
 const FORBIDDEN_IN_RUST: &[(&str, &str)] = &[
     (concat!("to", "do!("), "finish it or remove it"),
     (concat!("unimple", "mented!("), "finish it or remove it"),
-    (concat!("#[ig", "nore"), "a test that does not run shows nothing"),
-    (concat!("db", "g!("), "remove it: it is for debugging"),
+    (concat!("#[ig", "nore"), "an ignored test proves nothing"),
+    (concat!("db", "g!("), "remove this debugging aid"),
 ];
 
 /// Text that no tracked file may contain, and the reason.
@@ -27,10 +28,10 @@ const FORBIDDEN: &[(&str, &str)] = &[
     (concat!("XX", "X:"), "fix it, or explain the limit in a comment"),
     (concat!("<<<", "<<<< "), "an unresolved merge conflict"),
     (concat!(">>>", ">>>> "), "an unresolved merge conflict"),
-    (concat!("/ho", "me/"), "a path that exists on one machine only"),
-    (concat!("/Us", "ers/"), "a path that exists on one machine only"),
-    (concat!("/wo", "rk/"), "a path that exists on one machine only"),
-    (concat!("/tmp/", "bin"), "a path that exists on one machine only"),
+    (concat!("/ho", "me/"), "a machine-specific path"),
+    (concat!("/Us", "ers/"), "a machine-specific path"),
+    (concat!("/wo", "rk/"), "a machine-specific path"),
+    (concat!("/tmp/", "bin"), "a machine-specific path"),
 ];
 
 pub(super) fn check(findings: &mut Findings) -> Result<()> {
@@ -52,19 +53,45 @@ fn check_text(name: &str, text: &str, findings: &mut Findings) {
             findings.faults.push(format!("{name}:{}: \"{what}\": {why}", number + 1));
         }
     }
-    if name.ends_with(".md") {
-        findings.faults.extend(wording::in_markdown(name, text));
-    }
     if !is_rust || text.starts_with(GENERATED) {
         return;
     }
-    findings.faults.extend(wording::in_comments(name, text));
+    // The programs in tests/released never change.
+    if !name.starts_with("tests/released/") {
+        let fault = |number| format!("{name}:{number}: comment is wider than {COLUMNS_MAX} columns; wrap it");
+        findings.faults.extend(wide_comments(text).into_iter().map(fault));
+    }
     let lines = text.lines().count();
     if lines > LINES_MAX {
-        findings.faults.push(format!("{name}: {lines} lines, at most {LINES_MAX}: split it by meaning"));
+        findings.faults.push(format!("{name}: {lines} lines, maximum {LINES_MAX}; split it by topic"));
     } else if lines > LINES_HINT {
         findings.hints.push(format!("{name}: {lines} lines; around 300 reads well"));
     }
+}
+
+/// Returns the numbers of the comment lines that are too wide. Tables, code blocks and lone links cannot be wrapped.
+fn wide_comments(source: &str) -> Vec<usize> {
+    let mut wide = Vec::new();
+    let mut is_code = false;
+    for (number, line) in (1..).zip(source.lines()) {
+        let Some(comment) = line.trim_start().strip_prefix("//") else {
+            is_code = false;
+            continue;
+        };
+        let text = comment.trim_start_matches(['/', '!']).trim();
+        is_code ^= text.starts_with("```");
+        let is_exempt = is_code || text.starts_with('|') || is_link(text);
+        if line.chars().count() > COLUMNS_MAX && !is_exempt {
+            wide.push(number);
+        }
+    }
+    wide
+}
+
+/// Returns whether the text is a single word such as a URL, a Markdown link, or a link definition.
+fn is_link(text: &str) -> bool {
+    let target = text.strip_prefix('[').and_then(|rest| Some(rest.split_once(']')?.1.trim_start_matches(": ")));
+    !target.unwrap_or(text).contains(' ')
 }
 
 #[cfg(test)]
@@ -83,6 +110,27 @@ mod tests {
         assert_eq!(faults("a.rs", text).len(), 1);
         assert!(faults("a.rs", text)[0].starts_with("a.rs:2:"));
         assert!(faults("a.md", text).is_empty());
+    }
+
+    #[test]
+    fn wide_comment_is_reported_unless_it_cannot_be_wrapped() {
+        let (words, url) = ("word ".repeat(30), format!("https://example.com/{}", "x".repeat(120)));
+        let fits = format!("// {} b", "é".repeat(115));
+        let lines = [
+            fits.clone(),
+            format!(" {fits}"),
+            format!("/// | {words} |"),
+            format!("//! <{url}>"),
+            format!("/// [a link]({url})."),
+            format!("/// [a link]: {url}"),
+            format!("/// [a link]({url}) and text"),
+            format!("/// ```\n/// {words}\n/// ```"),
+            format!("/// {words}"),
+            format!("let text = \"{words}\";"),
+        ];
+        let source = lines.join("\n");
+        assert_eq!(wide_comments(&source), [2, 7, 11]);
+        assert_eq!((faults("a.rs", &source).len(), faults("tests/released/a.rs", &source).len()), (3, 0));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::Findings;
-use crate::process::{root, workspace_metadata};
+use crate::process::{metadata_of, root};
 
 /// Names of the packages that each package may depend on.
 type Rules = BTreeMap<String, Vec<String>>;
@@ -23,7 +23,7 @@ const RUNTIMES: &[&str] = &["tokio", "async-trait", "tonic", "futures-util", "fu
 pub(super) fn check(findings: &mut Findings) -> Result<()> {
     let text = fs::read_to_string(root().join(TABLE)).with_context(|| format!("cannot read {TABLE}"))?;
     let rules = read_rules(&text);
-    let metadata = workspace_metadata()?;
+    let metadata = metadata_of(&root())?;
     let packages: Vec<&Value> = metadata["packages"].as_array().into_iter().flatten().collect();
     for package in &packages {
         findings.faults.extend(dependency_faults(package, &rules));
@@ -31,7 +31,7 @@ pub(super) fn check(findings: &mut Findings) -> Result<()> {
     }
     let is_there = |name: &&String| packages.iter().any(|package| package["name"] == name.as_str());
     let missing = rules.keys().filter(|name| !is_there(name));
-    findings.faults.extend(missing.map(|name| format!("{TABLE}: there is no package {name}")));
+    findings.faults.extend(missing.map(|name| format!("{TABLE}: package {name} does not exist")));
     Ok(())
 }
 
@@ -63,7 +63,7 @@ fn package_of(name: &str) -> String {
 fn dependency_faults(package: &Value, rules: &Rules) -> Vec<String> {
     let name = package["name"].as_str().unwrap_or_default();
     if !rules.contains_key(name) {
-        return vec![format!("{name} is not in the table of crates in {TABLE}")];
+        return vec![format!("{name} is not in the crate table in {TABLE}")];
     }
     let allowed = below(name, rules);
     let mut faults = Vec::new();
@@ -74,7 +74,7 @@ fn dependency_faults(package: &Value, rules: &Rules) -> Vec<String> {
             continue;
         }
         if rules.contains_key(target) && !allowed.contains(target) {
-            faults.push(format!("{name} depends on {target}: the table of crates in {TABLE} does not allow it"));
+            faults.push(format!("{name} depends on {target}: the crate table in {TABLE} does not allow it"));
         }
         if PURE.contains(&name) && RUNTIMES.contains(&target) {
             faults.push(format!("{name} depends on {target}: this layer has no I/O and no async"));

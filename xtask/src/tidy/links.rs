@@ -35,7 +35,7 @@ fn faults(pages: &Pages, exists: impl Fn(&str) -> bool) -> Vec<String> {
                 None => exists(&path),
             };
             if !is_valid {
-                faults.push(format!("{name}:{number}: the link {target} leads nowhere"));
+                faults.push(format!("{name}:{number}: broken link {target}"));
             }
             if path != *name {
                 found.insert(path);
@@ -43,7 +43,7 @@ fn faults(pages: &Pages, exists: impl Fn(&str) -> bool) -> Vec<String> {
         }
     }
     let hidden = pages.keys().filter(|name| name.starts_with("docs/") && !found.contains(*name));
-    faults.extend(hidden.map(|name| format!("{name}:1: no other page has a link to this one")));
+    faults.extend(hidden.map(|name| format!("{name}:1: no other page links to this page")));
     faults
 }
 
@@ -118,11 +118,8 @@ mod tests {
     #[test]
     fn broken_links_and_hidden_pages_are_reported() {
         let broken = found("# Start\n[a](docs/page.md#other) [b](docs/none.md)\n");
-        let expected = [
-            "README.md:2: the link docs/page.md#other leads nowhere",
-            "README.md:2: the link docs/none.md leads nowhere",
-        ];
+        let expected = ["README.md:2: broken link docs/page.md#other", "README.md:2: broken link docs/none.md"];
         assert_eq!(broken, expected);
-        assert_eq!(found("# Start\n"), ["docs/page.md:1: no other page has a link to this one"]);
+        assert_eq!(found("# Start\n"), ["docs/page.md:1: no other page links to this page"]);
     }
 }

@@ -1,11 +1,10 @@
 //! Checks docs/migrating.md: each feature of the older projects has a row, and the names of Coracle in it exist.
 
-use std::{collections::BTreeSet, fs};
+use std::collections::BTreeSet;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
-use super::{Findings, tracked};
-use crate::process::root;
+use super::{Findings, read, tracked};
 
 const PAGE: &str = "docs/migrating.md";
 /// The features, with the same headings as the page.
@@ -15,10 +14,6 @@ pub(super) fn check(findings: &mut Findings) -> Result<()> {
     let faults = faults(&read(PAGE)?, &read(LIST)?, &words_in_code()?);
     findings.faults.extend(faults.into_iter().map(|fault| format!("{PAGE}:{fault}")));
     Ok(())
-}
-
-fn read(name: &str) -> Result<String> {
-    fs::read_to_string(root().join(name)).with_context(|| format!("cannot read {name}"))
 }
 
 /// Returns all words in the code of the crates. Tests do not count, since they also use the names of earlier releases.
@@ -67,12 +62,12 @@ fn faults(page: &str, list: &str, known: &BTreeSet<String>) -> Vec<String> {
             continue;
         }
         for feature in quoted(features).filter(|feature| !missing.remove(&(headings, *feature))) {
-            faults.push(format!("{number}: `{feature}` has another row, or is not in {LIST}"));
+            faults.push(format!("{number}: `{feature}` is a duplicate, or is not in {LIST}"));
         }
         let unknown = quoted(names).flat_map(words).filter(|word| !known.contains(*word));
-        faults.extend(unknown.map(|word| format!("{number}: there is no {word} in the code of the crates")));
+        faults.extend(unknown.map(|word| format!("{number}: {word} does not exist in any crate")));
         if quoted(names).next().is_none() && !difference.contains(char::is_alphabetic) {
-            faults.push(format!("{number}: expected a name of Coracle, or the reason why there is none"));
+            faults.push(format!("{number}: expected the Coracle equivalent, or the reason there is none"));
         }
     }
     faults.extend(
@@ -106,10 +101,10 @@ mod tests {
         let wrong = [
             (", `two words`", "", "1: `two words` has no row below \"raft\", \"Options\""),
             ("| `peers` | –", "| Peers | –", "1: `peers` has no row below \"raft\", \"Events\""),
-            ("`two words`", "`two words`, `peers`", "8: `peers` has another row"),
-            ("`two words`", "`two words`, `three`", "8: `three` has another row, or is not in"),
-            ("Builder::peers", "Builder::friends", "8: there is no friends in the code"),
-            ("Not `built` yet.", "", "10: expected a name of Coracle, or the reason"),
+            ("`two words`", "`two words`, `peers`", "8: `peers` is a duplicate"),
+            ("`two words`", "`two words`, `three`", "8: `three` is a duplicate, or is not in"),
+            ("Builder::peers", "Builder::friends", "8: friends does not exist in any crate"),
+            ("Not `built` yet.", "", "10: expected the Coracle equivalent, or the reason"),
         ];
         for (old, new, expected) in wrong {
             let faults = found(&PAGE.replace(old, new));

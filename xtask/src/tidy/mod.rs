@@ -1,17 +1,17 @@
 //! `cargo xtask tidy`: the style that no compiler checks.
 
+mod coverage;
+mod cycles;
 mod examples;
 mod files;
-mod inventory;
 mod layers;
 mod links;
 mod migrating;
 mod packages;
-mod wording;
 
-use std::process::Command;
+use std::{fs, process::Command};
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use clap::Args;
 
 use crate::process::{root, stdout_of};
@@ -36,7 +36,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     files::check(&mut findings)?;
     layers::check(&mut findings)?;
     packages::check(&mut findings)?;
-    inventory::check(&mut findings)?;
+    coverage::check(&mut findings)?;
+    cycles::check(&mut findings)?;
     migrating::check(&mut findings)?;
     links::check(&mut findings)?;
     examples::check(&mut findings, options.write)?;
@@ -44,10 +45,15 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         println!("tidy: hint: {hint}");
     }
     if !findings.faults.is_empty() {
-        bail!("tidy found {} faults:\n{}", findings.faults.len(), findings.faults.join("\n"));
+        bail!("tidy found {} problems:\n{}", findings.faults.len(), findings.faults.join("\n"));
     }
-    println!("tidy: no faults");
+    println!("tidy: no problems");
     Ok(())
+}
+
+/// Reads a text file, given its path relative to the workspace root.
+fn read(name: &str) -> Result<String> {
+    fs::read_to_string(root().join(name)).with_context(|| format!("cannot read {name}"))
 }
 
 /// Returns the paths of all tracked files that match one of the patterns, without those that are deleted and not committed yet.

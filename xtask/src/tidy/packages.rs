@@ -6,12 +6,12 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::Findings;
-use crate::process::workspace_metadata;
+use crate::process::{metadata_of, root};
 
 const FILES: [&str; 3] = ["README.md", "LICENSE-APACHE", "LICENSE-MIT"];
 
 pub(super) fn check(findings: &mut Findings) -> Result<()> {
-    let metadata = workspace_metadata()?;
+    let metadata = metadata_of(&root())?;
     let packages = metadata["packages"].as_array().into_iter().flatten();
     findings.faults.extend(packages.flat_map(|package| faults(package, Path::is_file)));
     Ok(())
@@ -25,7 +25,7 @@ fn faults(package: &Value, is_file: impl Fn(&Path) -> bool) -> Vec<String> {
     let manifest = Path::new(package["manifest_path"].as_str().unwrap_or_default());
     let missing = FILES.iter().map(|name| manifest.with_file_name(name)).filter(|path| !is_file(path));
     let mut faults: Vec<String> =
-        missing.map(|path| format!("{}: missing, and the package is published", path.display())).collect();
+        missing.map(|path| format!("{}: missing from a published package", path.display())).collect();
     if package["readme"] != "README.md" {
         faults.push(format!("{}: expected readme = \"README.md\"", manifest.display()));
     }

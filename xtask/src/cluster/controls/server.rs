@@ -1,15 +1,16 @@
-//! Serves the page with the controls. Each request has a connection of its own.
+//! Serves the dashboard with its controls.
 
 use std::{
     fs::{self, File},
-    io::{self, BufRead, BufReader, Read, Write},
-    net::{TcpListener, TcpStream},
+    io::{self, Read, Write},
+    mem,
+    net::TcpListener,
     sync::mpsc::{Sender, channel},
     thread,
-    time::Duration,
 };
 
 use anyhow::{Context, Result, anyhow, bail};
+use tiny_http::{Method, Request};
 
 use super::{Board, stream};
 use crate::{
@@ -17,8 +18,7 @@ use crate::{
     process::root,
 };
 
-const HEAD_BYTES_MAX: u64 = 16 << 10;
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
+const HEAD_BYTES_MAX: usize = 16 << 10;
 const SECRET_BYTES: usize = 16;
 
 /// Folders with the files of the page: those of the nodes, and those of the controls.
@@ -33,7 +33,7 @@ pub(super) const HEADERS: &str = "connection: close\r\ncache-control: no-store\r
     content-security-policy: default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'\r\n";
 
-const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
 #[derive(Clone)]
 struct Server {
@@ -43,42 +43,50 @@ struct Server {
     secret: String,
 }
 
-/// Starts the server, and returns the address of the page.
+/// Starts the server, and returns the dashboard URL.
 pub(super) fn start(board: Board, events: Sender<Event>) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").context("could not open a port for the dashboard")?;
+    let address = listener.local_addr()?;
+    let http = tiny_http::Server::from_listener(listener, None).map_err(|error| anyhow!(error))?;
     let mut secret = [0; SECRET_BYTES];
     File::open("/dev/urandom")?.read_exact(&mut secret)?;
-    let secret: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
-    let address = format!("http://{}/{secret}/", listener.local_addr()?);
-    let server = Server { board, events, secret };
+    let server = Server { board, events, secret: hex::encode(secret) };
+    let url = format!("http://{address}/{}/", server.secret);
     thread::spawn(move || {
-        while let Ok((stream, _)) = listener.accept() {
+        for request in http.incoming_requests() {
             let server = server.clone();
             // An error means that the browser has closed the connection.
-            thread::spawn(move || server.respond(stream));
+            thread::spawn(move || server.respond(request));
         }
     });
-    Ok(address)
+    Ok(url)
 }
 
 impl Server {
-    fn respond(&self, stream: TcpStream) -> io::Result<()> {
-        let request = read_request(&stream)?;
-        let mut words = request.split(' ');
-        let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    fn respond(&self, request: Request) -> io::Result<()> {
+        if request.body_length().is_some_and(|length| length > 0) {
+            // No route takes a body. Dropping the request would make tiny_http allocate whatever length it declares.
+            mem::forget(request);
+            return Ok(());
+        }
+        let headers = request.headers().iter().map(|header| header.field.as_str().len() + header.value.len());
+        let head_bytes = request.url().len() + headers.sum::<usize>();
+        let (method, target) = (request.method().clone(), request.url().to_owned());
+        let (path, query) = target.split_once('?').unwrap_or((&target, ""));
         let path = path.strip_prefix('/').and_then(|path| path.strip_prefix(self.secret.as_str())?.strip_prefix('/'));
+        let out = request.into_writer();
         match (method, path) {
-            ("GET", Some("events")) => stream::serve(stream, &self.board, query),
-            ("GET", Some("key")) => stream::forward_key(&stream, &self.board, query),
-            ("GET", Some("control/state")) => send(&stream, "200 OK", "application/json", &self.board.json()?),
-            ("POST", Some(path)) => match self.perform(path.trim_start_matches("control/")) {
-                Ok(text) => send(&stream, "200 OK", TEXT, text.as_bytes()),
-                Err(error) => send(&stream, "409 Conflict", TEXT, format!("{error:#}").as_bytes()),
+            _ if head_bytes > HEAD_BYTES_MAX => send(out, "431 Request Header Fields Too Large", TEXT, b""),
+            (Method::Get, Some("events")) => stream::serve(out, &self.board, query),
+            (Method::Get, Some("key")) => stream::forward_key(out, &self.board, query),
+            (Method::Get, Some("control/state")) => send(out, "200 OK", "application/json", &self.board.json()?),
+            (Method::Post, Some(path)) => match self.perform(path.trim_start_matches("control/")) {
+                Ok(text) => send(out, "200 OK", TEXT, text.as_bytes()),
+                Err(error) => send(out, "409 Conflict", TEXT, format!("{error:#}").as_bytes()),
             },
             (_, path) => match path.and_then(file) {
-                Some((kind, content)) => send(&stream, "200 OK", kind, &content),
-                None => send(&stream, "404 Not Found", TEXT, b"There is no such page. Use the printed address.\n"),
+                Some((kind, content)) => send(out, "200 OK", kind, &content),
+                None => send(out, "404 Not Found", TEXT, b"Page not found. Use the printed URL.\n"),
             },
         }
     }
@@ -90,22 +98,12 @@ impl Server {
         }
         let mut parts = action.split('/');
         let name = parts.next().unwrap_or_default().to_owned();
-        let nodes = parts.map(str::parse).collect::<Result<Vec<usize>, _>>().context("expected numbers of nodes")?;
+        let nodes = parts.map(str::parse).collect::<Result<Vec<usize>, _>>().context("invalid node number")?;
         let (result, performed) = channel();
         let sent = self.events.send(Event::Command(Command { name, nodes, result }));
-        sent.map_err(|_| anyhow!("the cluster shuts down"))?;
-        performed.recv().context("the cluster shuts down")?
+        sent.map_err(|_| anyhow!("the cluster is shutting down"))?;
+        performed.recv().context("the cluster is shutting down")?
     }
-}
-
-/// Reads the head of a request, and returns its first line.
-fn read_request(stream: &TcpStream) -> io::Result<String> {
-    stream.set_read_timeout(Some(READ_TIMEOUT))?;
-    let mut head = BufReader::new(stream.take(HEAD_BYTES_MAX)).lines();
-    let request = head.next().transpose()?.unwrap_or_default();
-    // A connection that closes with unread data may lose the response.
-    while head.next().transpose()?.is_some_and(|line| !line.is_empty()) {}
-    Ok(request)
 }
 
 /// Returns a file of the page, with its type.
@@ -129,20 +127,29 @@ fn file(name: &str) -> Option<(&'static str, Vec<u8>)> {
     Some((kind, String::from_utf8_lossy(&content).replace("</head>", CONTROLS).into_bytes()))
 }
 
-fn send(mut stream: &TcpStream, status: &str, kind: &str, content: &[u8]) -> io::Result<()> {
+/// Writes a response. `tiny_http::Response` cannot send `connection: close`, and idle keep-alive connections can
+/// starve new ones of tiny_http's worker threads.
+pub(super) fn send(mut out: impl Write, status: &str, kind: &str, content: &[u8]) -> io::Result<()> {
     let len = content.len();
     let head = format!("HTTP/1.1 {status}\r\ncontent-type: {kind}\r\ncontent-length: {len}\r\n{HEADERS}\r\n");
-    // The system delays the second of two small writes.
-    stream.write_all(&[head.as_bytes(), content].concat())
+    // One write, because Nagle's algorithm would delay a second one.
+    out.write_all(&[head.as_bytes(), content].concat())?;
+    out.flush()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::{
+        io::{BufRead, BufReader},
+        net::TcpStream,
+        time::Duration,
+    };
+
     use super::*;
 
     fn request(address: &str, request: &str) -> String {
         let mut stream = TcpStream::connect(address).unwrap();
-        write!(stream, "{request} HTTP/1.1\r\nhost: {address}\r\n\r\n").unwrap();
+        write!(stream, "{request} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n").unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         response
@@ -165,6 +172,29 @@ mod tests {
     }
 
     #[test]
+    fn oversized_requests_have_no_effect() {
+        let (events, received) = channel();
+        let page = start(Board::default(), events).unwrap();
+        let (address, path) = page.trim_start_matches("http://").split_once('/').unwrap();
+        let kill = format!("POST /{path}control/kill/1");
+        let mut stream = TcpStream::connect(address).unwrap();
+        write!(stream, "{kill} HTTP/1.1\r\ncontent-length: {}\r\n\r\n", isize::MAX).unwrap();
+        assert!(request(address, &format!("{kill}?{}", "x".repeat(HEAD_BYTES_MAX))).starts_with("HTTP/1.1 431"));
+        assert!(received.try_recv().is_err());
+    }
+
+    #[test]
+    fn event_stream_is_flushed() {
+        let page = start(Board::default(), channel().0).unwrap();
+        let (address, path) = page.trim_start_matches("http://").split_once('/').unwrap();
+        let mut stream = TcpStream::connect(address).unwrap();
+        // Without flushing, the keep-alive comments would take over a minute to fill tiny_http's buffer.
+        stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        write!(stream, "GET /{path}events HTTP/1.1\r\nhost: {address}\r\n\r\n").unwrap();
+        assert!(BufReader::new(stream).lines().any(|line| line.unwrap() == ":"));
+    }
+
+    #[test]
     fn button_sends_a_command() {
         let (events, received) = channel();
         let page = start(Board::default(), events).unwrap();
@@ -177,6 +207,6 @@ mod tests {
         assert!(request(address, &format!("POST /{path}control/cut/1/2")).ends_with("\r\n\r\ncut"));
         cluster.join().unwrap();
         let response = request(address, &format!("POST /{path}control/cut/x"));
-        assert!(response.contains("409 Conflict") && response.contains("numbers of nodes"), "{response}");
+        assert!(response.contains("409 Conflict") && response.contains("invalid node number"), "{response}");
     }
 }

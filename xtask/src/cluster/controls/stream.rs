@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    io::{self, BufRead, BufReader, Write},
+    io::{self, BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpStream},
     sync::{
         Arc,
@@ -14,7 +14,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{Board, NodeState, server::HEADERS};
+use super::{
+    Board, NodeState,
+    server::{HEADERS, TEXT, send},
+};
 
 /// Time without an event after which a node does not respond. Nodes send several events a second.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -22,14 +25,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Browser that shows the page.
 struct Viewer {
-    socket: Mutex<TcpStream>,
+    socket: Mutex<Box<dyn Write + Send>>,
     is_open: AtomicBool,
 }
 
 impl Viewer {
     fn send(&self, event: &[u8]) {
-        let sent = self.socket.lock().write_all(event);
-        if sent.is_err() {
+        let mut socket = self.socket.lock();
+        if socket.write_all(event).and_then(|()| socket.flush()).is_err() {
             self.is_open.store(false, Ordering::Relaxed);
         }
     }
@@ -40,9 +43,9 @@ impl Viewer {
 }
 
 /// Sends events until the browser closes the connection.
-pub(super) fn serve(mut socket: TcpStream, board: &Board, query: &str) -> io::Result<()> {
-    socket.set_nodelay(true)?;
+pub(super) fn serve(mut socket: Box<dyn Write + Send>, board: &Board, query: &str) -> io::Result<()> {
     write!(socket, "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n{HEADERS}\r\n")?;
+    socket.flush()?;
     let viewer = Arc::new(Viewer { socket: Mutex::new(socket), is_open: AtomicBool::new(true) });
     // One node is enough for the keys. If it fails, another one continues.
     let (board_of_keys, viewer_of_keys, path) = (board.clone(), Arc::clone(&viewer), format!("/events?{query}"));
@@ -92,10 +95,18 @@ fn forward_events(viewer: &Viewer, node: SocketAddr, path: &str, is_selected: fn
     Ok(())
 }
 
-/// Forwards a request for a key to a node, and its response.
-pub(super) fn forward_key(mut browser: &TcpStream, board: &Board, query: &str) -> io::Result<()> {
-    let node = board.any_node().ok_or(io::ErrorKind::NotConnected)?;
-    io::copy(&mut request(node.http, &format!("/key?{query}"))?, &mut browser).map(drop)
+/// Proxies a key lookup to a node.
+pub(super) fn forward_key(mut browser: impl Write, board: &Board, query: &str) -> io::Result<()> {
+    let fetch = || {
+        let node = board.any_node().ok_or(io::ErrorKind::NotConnected)?;
+        let mut response = Vec::new();
+        request(node.http, &format!("/key?{query}"))?.read_to_end(&mut response)?;
+        io::Result::Ok(response)
+    };
+    match fetch() {
+        Ok(response) => browser.write_all(&response).and_then(|()| browser.flush()),
+        Err(_) => send(browser, "502 Bad Gateway", TEXT, b"No node is responding.\n"),
+    }
 }
 
 /// Sends a request to a node, and returns the connection. The response ends with it, because the request has version 1.0.

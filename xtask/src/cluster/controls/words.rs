@@ -68,7 +68,7 @@ fn count_once(board: &Board, binary: &Path, folder: &Path) -> Result<()> {
             }
             Line::Outcome(outcome) => {
                 words.wrong += outcome.differences.len();
-                bail!("some counts are wrong: {:?}", outcome.differences);
+                bail!("{} words have the wrong count", outcome.differences.len());
             }
         }
     }

@@ -28,7 +28,7 @@ async function perform(action, ...numbers) {
   // A change of the members waits for a majority.
   const waiting = setTimeout(() => showResult("Waiting for the cluster …"), WAITING_AFTER);
   const response = await fetch(path, { method: "POST" }).catch(() => null);
-  const text = response ? await response.text() : "The program `cargo xtask cluster` does not respond.";
+  const text = response ? await response.text() : "`cargo xtask cluster` is not responding.";
   clearTimeout(waiting);
   showResult(text, !response?.ok);
   await poll();
@@ -64,7 +64,7 @@ function buttonsOf(node, leader) {
   return [
     isRunning ? ["kill", "Kill"] : ["restart", "Restart"],
     isPaused ? ["resume", "Resume"] : ["pause", "Pause", !isRunning],
-    isCutOff ? ["reconnect", "Reconnect"] : ["isolate", "Cut off"],
+    isCutOff ? ["reconnect", "Reconnect"] : ["isolate", "Isolate"],
     disk === "slow" ? ["repair", "Repair disk"] : ["slow", "Slow disk"],
     disk === "full" ? ["repair", "Repair disk"] : ["fill", "Fill disk"],
     ["transfer", "Make leader", !isRunning || isPaused || leader?.id === node.id],
@@ -85,9 +85,9 @@ function updateButtons(actions, node, leader) {
 
 function describeWords({ done = 0, total = 0, rounds, words, wrong, problem }) {
   if (wrong) return `${formatNumber(wrong)} counts were wrong.`;
-  const present = total ? `${formatNumber(done)} of ${formatNumber(total)} words are counted. ` : "The word count has not begun yet. ";
-  const before = rounds ? `All counts of ${formatNumber(rounds)} earlier rounds were correct (${formatNumber(words)} words). ` : "";
-  return present + before + (problem ? `The last round was not complete: ${problem}` : "");
+  const present = total ? `${formatNumber(done)} of ${formatNumber(total)} words counted. ` : "The word count has not started yet. ";
+  const before = rounds ? `All counts were correct in ${formatNumber(rounds)} earlier rounds (${formatNumber(words)} words). ` : "";
+  return present + before + (problem ? `The last round did not finish: ${problem}` : "");
 }
 
 const tour = createTour(perform);
@@ -113,11 +113,11 @@ function createControls() {
         element("label", { for: "to" }, "to"),
         element("select", { id: "to" }),
       ),
-      button("cut", "Cut this direction", () => cut("from", "to")),
-      button("cut-both", "Cut both directions", both),
+      button("cut", "Cut one way", () => cut("from", "to")),
+      button("cut-both", "Cut both ways", both),
       button("restore", "Restore all links", () => perform("restore")),
     ),
-    element("p", { id: "result", role: "status" }, "The buttons on the cards stop nodes, cut them off, and cause faults of their disks."),
+    element("p", { id: "result", role: "status" }, "Use the buttons on each card to kill, pause or isolate a node, or to inject disk faults."),
     element("p", { id: "cut-links" }),
   );
 }

@@ -1,0 +1,157 @@
+//! `cargo xtask semver`: checks the public API against every release with cargo-semver-checks.
+//!
+//! Left to itself, the tool builds the dependencies separately for each crate and version. Instead, this module
+//! generates rustdoc JSON once per source tree, and caches it for the releases.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, ValueEnum};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::{
+    process::{builder, cargo, metadata_of, root, stdout_of, step},
+    released::Release,
+    tools,
+};
+
+/// Each version of the tool reads the rustdoc JSON of only a few Rust releases. This one needs Rust 1.93 or later.
+const TOOL_VERSION: &str = "0.51.0";
+/// Features that exist only for our own tests, and are not covered by the compatibility promise.
+const INTERNAL_FEATURES: [&str; 2] = ["bugs", "fuzzing"];
+/// The flags that cargo-semver-checks itself passes to rustdoc.
+const RUSTDOC_FLAGS: &str =
+    "-Z unstable-options --document-private-items --document-hidden-items --output-format=json --cap-lints=allow";
+/// File that lists the libraries in a JSON directory. It is written last, so it marks the directory as complete.
+const INDEX: &str = "libraries.json";
+
+/// Options of `cargo xtask semver`.
+#[derive(Args, Default)]
+pub(crate) struct Options {
+    /// Check only this crate; can be repeated [default: all published libraries]
+    #[arg(long, short, value_name = "NAME")]
+    package: Vec<String>,
+}
+
+/// A published library crate.
+#[derive(Debug, PartialEq, Deserialize, Serialize)]
+struct Library {
+    /// Name of its rustdoc JSON file.
+    file: String,
+    features: BTreeSet<String>,
+}
+
+/// Libraries by package name.
+type Libraries = BTreeMap<String, Library>;
+
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let tool = tools::cargo_tool("cargo-semver-checks", Some(TOOL_VERSION))?;
+    let folder = root().join("target/semver/current");
+    let known = libraries(&metadata_of(&root())?);
+    if let Some(unknown) = options.package.iter().find(|name| !known.contains_key(*name)) {
+        bail!("{unknown} is not a published library");
+    }
+    // The JSON format depends on the compiler.
+    let rustc = stdout_of(builder("rustc").arg("--version"))?;
+    let cache = format!("rustdoc-{}", rustc.split(' ').nth(1).unwrap_or_default());
+    let mut baselines = Vec::new();
+    for &release in Release::value_variants() {
+        let baseline = release.folder().join(&cache);
+        if !baseline.join(INDEX).is_file() {
+            release.with_source(|source| document(&format!("version {release}"), source, &baseline))?;
+        }
+        baselines.push((release, baseline));
+    }
+    let current = document("the working tree", &root(), &folder)?;
+    let mut broken = Vec::new();
+    for (release, baseline) in baselines {
+        let released: Libraries = serde_json::from_slice(&fs::read(baseline.join(INDEX))?)?;
+        for (name, old) in
+            released.iter().filter(|(name, _)| options.package.is_empty() || options.package.contains(name))
+        {
+            println!("== {name}, against version {release}");
+            let Some(new) = current.get(name) else {
+                broken.push(format!("{name} {release}: the crate was removed"));
+                continue;
+            };
+            // Rustdoc JSON does not list features, so the tool cannot check them.
+            let removed = old.features.difference(&new.features);
+            broken.extend(removed.map(|feature| format!("{name} {release}: feature `{feature}` was removed")));
+            let mut check = builder(&tool);
+            // Additions and deprecations are allowed, as in a minor release.
+            check.args(["semver-checks", "--release-type", "minor"]);
+            check.arg("--baseline-rustdoc").arg(baseline.join(&old.file));
+            check.arg("--current-rustdoc").arg(folder.join(&new.file));
+            if !check.status().with_context(|| format!("could not run {}", tool.display()))?.success() {
+                broken.push(format!("{name} {release}: see the cargo-semver-checks output above"));
+            }
+        }
+    }
+    ensure!(broken.is_empty(), "the API is incompatible with a release:\n{}", broken.join("\n"));
+    println!("== the API is compatible with all releases");
+    Ok(())
+}
+
+/// Writes rustdoc JSON for the published libraries of the workspace at `source` to `output`.
+fn document(name: &str, source: &Path, output: &Path) -> Result<Libraries> {
+    let libraries = libraries(&metadata_of(source)?);
+    // Shared by all versions, so that their common dependencies are checked only once.
+    let target = root().join("target/semver/build");
+    let mut doc = cargo();
+    doc.current_dir(source).args(["doc", "--quiet", "--locked", "--no-deps", "--lib", "--target-dir"]).arg(&target);
+    for (package, library) in &libraries {
+        doc.args(["--package", package]);
+        doc.args(library.features.iter().map(|feature| format!("--features={package}/{feature}")));
+    }
+    // JSON output is unstable.
+    doc.env("RUSTC_BOOTSTRAP", "1").env("RUSTDOCFLAGS", RUSTDOC_FLAGS).env("RUSTFLAGS", "--cap-lints=allow");
+    step(&format!("generating rustdoc JSON for {name}"), &mut doc)?;
+    fs::create_dir_all(output)?;
+    for Library { file, .. } in libraries.values() {
+        // Moved rather than copied, so that cargo cannot mistake one version's output for another's.
+        fs::rename(target.join("doc").join(file), output.join(file))
+            .with_context(|| format!("could not move {file}"))?;
+    }
+    fs::write(output.join(INDEX), serde_json::to_vec(&libraries)?)?;
+    Ok(libraries)
+}
+
+/// Returns the published libraries in the output of `cargo metadata`.
+fn libraries(metadata: &Value) -> Libraries {
+    let library = |package: &Value| {
+        let target = package["targets"].as_array()?.iter().find(|target| target["kind"][0] == "lib")?;
+        let features = package["features"].as_object()?.keys();
+        let features = features.filter(|feature| !INTERNAL_FEATURES.contains(&feature.as_str())).cloned().collect();
+        let file = format!("{}.json", target["name"].as_str()?);
+        Some((package["name"].as_str()?.to_owned(), Library { file, features }))
+    };
+    let packages = metadata["packages"].as_array().into_iter().flatten();
+    packages.filter(|package| package["publish"].is_null()).filter_map(library).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_published_libraries_and_public_features_are_checked() {
+        let package = |name: &str, publish: Value, kind: &str| {
+            let targets = json!([{ "kind": [kind], "name": name.replace('-', "_") }]);
+            json!({ "name": name, "publish": publish, "targets": targets, "features": { "tls": [], "bugs": [] } })
+        };
+        let packages = [
+            package("a-lib", Value::Null, "lib"),
+            package("a-bin", Value::Null, "bin"),
+            package("b", json!([]), "lib"),
+        ];
+        let expected = Library { file: "a_lib.json".to_owned(), features: ["tls".to_owned()].into() };
+        assert_eq!(libraries(&json!({ "packages": packages })), [("a-lib".to_owned(), expected)].into());
+    }
+}
