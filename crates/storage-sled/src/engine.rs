@@ -240,7 +240,7 @@ pub(crate) mod tests {
 
     /// Writes before a kill may be only in the system's cache. Opening the store must sync them before they are read.
     #[test]
-    fn h55_opening_syncs_what_a_killed_process_left_in_the_cache() {
+    fn c03_h55_opening_syncs_what_a_killed_process_left_in_the_cache() {
         let dir = tempfile::tempdir().unwrap();
         let open = |sync: SyncFile| {
             Engine::open_with(dir.path(), &SledOptions::default(), files::lock(dir.path()).unwrap(), sync)

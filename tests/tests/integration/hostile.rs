@@ -257,7 +257,7 @@ async fn put_error(client: &Client, key: usize, value: usize) -> Error {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_over_a_limit_are_rejected_before_replication() {
+async fn h45_writes_over_a_limit_are_rejected_before_replication() {
     let cluster = Cluster::start(&[]);
     let leader = cluster.leader();
     // A follower also rejects the write itself, instead of forwarding it.

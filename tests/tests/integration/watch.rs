@@ -157,7 +157,7 @@ fn install_snapshot(cluster: &Cluster, peers: &Link, port: u16, progress: &Progr
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watch_returns_each_write_once_despite_new_leaders_cut_connections_and_snapshots() {
+async fn h49_watch_returns_each_write_once_despite_new_leaders_cut_connections_and_snapshots() {
     let writes = env::var("CORACLE_WATCHED_WRITES")
         .map_or(WRITES, |text| text.parse().expect("CORACLE_WATCHED_WRITES is a number"));
     let links = [Link::start().await, Link::start().await, Link::start().await];

@@ -105,7 +105,7 @@ async fn answers(pipeline: &mut dyn Pipeline, count: usize) -> Vec<(u64, Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_reads_the_writes_of_every_node() {
+async fn p02_every_node_reads_the_writes_of_every_node() {
     let nodes = cluster(&MemoryNetwork::new(), &stores(3)).await;
     for (at, node) in nodes.iter().enumerate() {
         let key = format!("key-{at}");

@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn c22_repeated_write_returns_the_first_reply() {
+    fn p03_c22_repeated_write_returns_the_first_reply() {
         let mut table = Table::new();
         let id = table.open(limits(9, 9));
         assert_eq!(table.write(once(id, 1, 0)), "r2");
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn c22_least_recently_used_session_is_closed_at_the_limit() {
+    fn c22_h48_least_recently_used_session_is_closed_at_the_limit() {
         let mut table = Table::new();
         let (first, second) = (table.open(limits(2, 9)), table.open(limits(2, 9)));
         assert_eq!(table.write(once(first, 1, 0)), "r3");

@@ -104,7 +104,7 @@ fn c26_cluster_format_follows_the_log() {
 }
 
 #[test]
-fn h66_each_transaction_has_a_revision_of_its_own() {
+fn c23_h66_each_transaction_has_a_revision_of_its_own() {
     let mut machine = machine();
     let entries = ["a", "b", "a"].map(|key| Entry::command(encode_command(&txn(vec![put(key, "1")]))));
     let revisions: Vec<_> = apply(&mut machine, entries.into())

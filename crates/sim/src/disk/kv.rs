@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn c07_crash_keeps_a_prefix_of_the_batches_after_the_flush() {
+    fn c07_h38_crash_keeps_a_prefix_of_the_batches_after_the_flush() {
         for seed in 0..50 {
             let kv = SimKv::default();
             for index in 1..=3 {

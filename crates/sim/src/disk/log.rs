@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn crash_loses_only_a_suffix_of_the_unsynced_batches() {
+    fn h33_crash_loses_only_a_suffix_of_the_unsynced_batches() {
         for seed in 0..50 {
             let log = log();
             log.write(&[append(2, 1, 1)]).unwrap();

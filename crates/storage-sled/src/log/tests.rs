@@ -111,7 +111,7 @@ fn c18_after_a_failed_sync_nothing_is_accepted() {
 }
 
 #[test]
-fn c18_vote_survives_damage_to_one_copy_but_not_to_both() {
+fn c18_h37_vote_survives_damage_to_one_copy_but_not_to_both() {
     for (damaged, other) in [(b"a", b"z"), (b"z", b"a")] {
         let fixture = Fixture::new();
         fixture.log.write(&[LogBatch { hard_state: Some(voted()), ..batch(vec![]) }]).unwrap();

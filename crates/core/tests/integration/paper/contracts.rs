@@ -252,7 +252,7 @@ fn h61_entries_read_before_a_truncation_are_not_sent() {
 
 /// C11, h67: a process that was paused handles its waiting messages before its timers.
 #[test]
-fn h67_waiting_heartbeat_prevents_a_campaign_after_a_pause() {
+fn c11_h67_waiting_heartbeat_prevents_a_campaign_after_a_pause() {
     let mut cluster = Cluster::new(3);
     let leader = cluster.elect();
     let follower = (1..=3).map(id).find(|n| *n != leader).unwrap();

@@ -352,7 +352,7 @@ fn chosen(links: &[(NodeId, NodeId)], pattern: u64) -> Vec<(NodeId, NodeId)> {
 
 /// h13 (Cloudflare, 2020): after a cut between two of three nodes, the third one can still reach the leader. All 64 patterns.
 #[test]
-fn h13_three_nodes_recover_from_each_pattern_of_cut_links() {
+fn p05_h13_three_nodes_recover_from_each_pattern_of_cut_links() {
     let links = links(3);
     let mut led = 0;
     for pattern in 0..1 << links.len() {

@@ -3,7 +3,7 @@
 use super::support::*;
 
 #[tokio::test]
-async fn c22_write_with_a_lost_response_takes_effect_once() {
+async fn c22_h47_write_with_a_lost_response_takes_effect_once() {
     let kv = Faulty::new([Fault::After(unknown()), Fault::Before(unknown()), Fault::After(unknown())]);
     let db = level(&kv, LONG);
     assert_eq!(db.increment("n", 5).await, Ok(5));
