@@ -52,10 +52,12 @@ type Libraries = BTreeMap<String, Library>;
 pub(crate) fn run(options: &Options) -> Result<()> {
     let tool = tools::cargo_tool("cargo-semver-checks", Some(TOOL_VERSION))?;
     let folder = root().join("target/semver/current");
-    let known = libraries(&metadata_of(&root())?);
-    if let Some(unknown) = options.package.iter().find(|name| !known.contains_key(*name)) {
+    let is_selected = |name: &String| options.package.is_empty() || options.package.contains(name);
+    let mut current = libraries(&metadata_of(&root())?);
+    if let Some(unknown) = options.package.iter().find(|name| !current.contains_key(*name)) {
         bail!("{unknown} is not a published library");
     }
+    current.retain(|name, _| is_selected(name));
     // The JSON format depends on the compiler.
     let rustc = stdout_of(builder("rustc").arg("--version"))?;
     let cache = format!("rustdoc-{}", rustc.split(' ').nth(1).unwrap_or_default());
@@ -63,17 +65,17 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     for &release in Release::value_variants() {
         let baseline = release.folder().join(&cache);
         if !baseline.join(INDEX).is_file() {
-            release.with_source(|source| document(&format!("version {release}"), source, &baseline))?;
+            release.with_source(|source| {
+                document(&format!("version {release}"), source, &libraries(&metadata_of(source)?), &baseline)
+            })?;
         }
         baselines.push((release, baseline));
     }
-    let current = document("the working tree", &root(), &folder)?;
+    document("the working tree", &root(), &current, &folder)?;
     let mut broken = Vec::new();
     for (release, baseline) in baselines {
         let released: Libraries = serde_json::from_slice(&fs::read(baseline.join(INDEX))?)?;
-        for (name, old) in
-            released.iter().filter(|(name, _)| options.package.is_empty() || options.package.contains(name))
-        {
+        for (name, old) in released.iter().filter(|(name, _)| is_selected(name)) {
             println!("== {name}, against version {release}");
             let Some(new) = current.get(name) else {
                 broken.push(format!("{name} {release}: the crate was removed"));
@@ -97,14 +99,13 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Writes rustdoc JSON for the published libraries of the workspace at `source` to `output`.
-fn document(name: &str, source: &Path, output: &Path) -> Result<Libraries> {
-    let libraries = libraries(&metadata_of(source)?);
+/// Writes rustdoc JSON for libraries of the workspace at `source` to `output`.
+fn document(name: &str, source: &Path, libraries: &Libraries, output: &Path) -> Result<()> {
     // Shared by all versions, so that their common dependencies are checked only once.
     let target = root().join("target/semver/build");
     let mut doc = cargo();
     doc.current_dir(source).args(["doc", "--quiet", "--locked", "--no-deps", "--lib", "--target-dir"]).arg(&target);
-    for (package, library) in &libraries {
+    for (package, library) in libraries {
         doc.args(["--package", package]);
         doc.args(library.features.iter().map(|feature| format!("--features={package}/{feature}")));
     }
@@ -117,8 +118,8 @@ fn document(name: &str, source: &Path, output: &Path) -> Result<Libraries> {
         fs::rename(target.join("doc").join(file), output.join(file))
             .with_context(|| format!("could not move {file}"))?;
     }
-    fs::write(output.join(INDEX), serde_json::to_vec(&libraries)?)?;
-    Ok(libraries)
+    fs::write(output.join(INDEX), serde_json::to_vec(libraries)?)?;
+    Ok(())
 }
 
 /// Returns the published libraries in the output of `cargo metadata`.
