@@ -1,4 +1,4 @@
-//! Access of clients: secured connections, logins, and rights.
+//! Hooks for TLS, authentication and authorization.
 
 use std::{fmt, sync::Arc};
 
@@ -9,45 +9,45 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Stream of a connection.
+/// A connection's byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Secures the connections of clients, and lets the clients log in.
+/// Provides TLS and authentication for client connections.
 pub trait Gate: Send + Sync {
-    /// Takes an accepted connection. Returns the stream to use in its place, for example with TLS, and the login of its client.
+    /// Wraps an accepted connection, for example in TLS, and returns it with the [`Login`] that authenticates its client.
     ///
-    /// This must not wait. A handshake belongs to the first use of the stream, and needs a time limit.
+    /// This must not block. Perform any handshake on first use of the stream, with a timeout.
     fn accept(&self, stream: TcpStream) -> (Box<dyn Stream>, Box<dyn Login>);
 }
 
-/// Login of the client of a connection.
+/// Authenticates one connection's client.
 #[async_trait]
 pub trait Login: Send + Sync {
-    /// Logs the client in: with credentials, or otherwise by the properties of its connection, such as a certificate.
+    /// Authenticates the client by its credentials or, without them, by its connection, such as a client certificate.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`](coracle_level::Error::Unauthenticated) with a reason for the client.
+    /// [`Error::Unauthenticated`](coracle_level::Error::Unauthenticated) with a reason to show to the client.
     async fn log_in(&self, credentials: Option<&Credentials>) -> Result<Arc<dyn Rights>>;
 }
 
-/// Rights of a client that has logged in.
+/// An authenticated client's permissions.
 pub trait Rights: Send + Sync {
-    /// Returns the store, which checks each call of the client.
+    /// Returns a store that checks the client's permissions on every call.
     fn kv(&self) -> Arc<dyn Kv>;
 
-    /// Returns the user with its present roles. This has to be quick, because it is called for each read and each message.
+    /// Returns the user with its current roles. This must be fast: it is called for every read and pub/sub message.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`](coracle_level::Error::Unauthenticated) if the client has lost its access.
+    /// [`Error::Unauthenticated`](coracle_level::Error::Unauthenticated) if the client's access has been revoked.
     fn user(&self) -> Result<Arc<User>>;
 }
 
-/// Credentials of the commands AUTH and HELLO.
+/// Credentials sent with `AUTH` or `HELLO`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// Name of the user: `default` if the client has sent only a password.
+    /// The user name, or `default` if the client sent only a password.
     pub user: String,
     /// The password.
     pub password: String,

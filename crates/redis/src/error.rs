@@ -11,10 +11,10 @@ pub(crate) const SYNTAX: &str = "ERR syntax error";
 pub(crate) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 pub(crate) const OVERFLOW: &str = "ERR increment or decrement would overflow";
-pub(crate) const RESERVED_KEY: &str = "ERR keys that begin with !redis! are reserved";
-pub(crate) const RESERVED_VALUE: &str = "ERR the value is reserved: it marks a collection";
+pub(crate) const RESERVED_KEY: &str = "ERR keys starting with !redis! are reserved";
+pub(crate) const RESERVED_VALUE: &str = "ERR this value is reserved as a collection marker";
 pub(crate) const FORGOTTEN_DELETIONS: &str =
-    "TRYAGAIN too many keys were removed since WATCH to know whether the watched keys have changed";
+    "TRYAGAIN cannot tell whether the watched keys changed: too many keys were deleted since WATCH";
 
 /// Returns the reply for a command whose key has another type.
 pub(crate) fn wrong_type() -> Reply {
@@ -53,7 +53,7 @@ pub(crate) fn from_store(error: &Error) -> Reply {
     let code = match error {
         Error::Unknown(_) | Error::SessionExpired(_) => {
             return Reply::error(format!(
-                "UNKNOWN the write may have taken effect: read the keys before you repeat it ({error})"
+                "UNKNOWN the write may have taken effect: read the keys before retrying ({error})"
             ));
         }
         Error::NotLeader { .. } | Error::Unavailable(_) | Error::Closed => "CLUSTERDOWN",

@@ -165,7 +165,7 @@ async fn read_in_log(db: &Level, transaction: Transaction) -> Result<Outcome, Er
 pub(crate) async fn execute(node: &Arc<Node>, at: ReadAt, requests: &[Request], watched: &[Condition]) -> Reply {
     let is_message = |request: &&Request| request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"publish"));
     if requests.iter().filter(is_message).count() > MESSAGES_MAX {
-        return Reply::error(format!("ERR a transaction publishes at most {MESSAGES_MAX} messages"));
+        return Reply::error(format!("ERR too many PUBLISH commands in a transaction, maximum {MESSAGES_MAX}"));
     }
     if let Err(error) = node.admit(at).await {
         return node.fail(&error);
@@ -179,7 +179,7 @@ pub(crate) async fn execute(node: &Arc<Node>, at: ReadAt, requests: &[Request], 
             let work = command::work(node, request.clone());
             reply_bytes += if let Work::Reply(reply) = &work { reply.bytes() } else { 0 };
             if reply_bytes > REPLY_BYTES_MAX {
-                return Reply::error("ERR the replies of the transaction are too large");
+                return Reply::error("ERR transaction replies too large");
             }
             works.push(work);
         }

@@ -1,7 +1,8 @@
 //! Serves a Coracle key-value store to Redis clients.
 //!
-//! [`serve`] answers the Redis protocol, versions 2 and 3, on any [`Kv`](coracle_level::Kv): the node of this process, or a map in memory.
-//! Strings are ordinary keys, so all clients of the store see the same data.
+//! [`serve`] speaks RESP2 and RESP3 on top of any [`Kv`](coracle_level::Kv), such as an embedded node or an in-memory store.
+//! Strings are ordinary keys, so Redis clients and other clients see the same data.
+//! For TLS and users as in `coracle serve`, use `coracle-service`, which builds on this crate.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -59,23 +60,23 @@ use std::{fmt, sync::Arc};
 pub use access::{Credentials, Gate, Login, Rights, Stream};
 pub use server::{reject, serve};
 
-/// Options of [`serve`].
+/// Options for [`serve`].
 #[derive(Clone)]
 pub struct Options {
-    /// Maximum number of connections. Beyond it, the connection with the longest idle time is closed for a new client, if that is at least 5 s. Otherwise the new client gets an error. Default 10,000.
+    /// Connection limit, 10,000 by default. At the limit, a new client evicts the longest-idle connection if that has been idle for 5 s, and is rejected otherwise.
     pub connections_max: usize,
-    /// Returns the status of the node. By default, the node is the leader, and has no fields.
+    /// Returns the node's status. The default reports a leader with no `INFO` fields.
     pub status: Arc<dyn Fn() -> Status + Send + Sync>,
-    /// Secures the connections, and lets the clients log in. By default, connections are plaintext, and every client may do everything.
+    /// Provides TLS and authentication. By default, connections are plaintext and every client has full access.
     pub gate: Option<Arc<dyn Gate>>,
 }
 
-/// Status of the node that serves clients.
+/// Status of the serving node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Whether the node is the leader, which removes the remains of collections that have ended.
+    /// Whether the node is the leader. The leader garbage-collects the elements of deleted and expired collections.
     pub is_leader: bool,
-    /// Names and values for the section `Raft` of the command INFO.
+    /// Fields for the `Raft` section of `INFO`.
     pub fields: Vec<(&'static str, String)>,
 }
 

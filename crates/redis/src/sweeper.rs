@@ -38,7 +38,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         // The search may take long, and must not keep the node.
         drop(node);
         if let Err(error) = sweep(&db).await {
-            tracing::debug!(%error, "could not remove the elements of earlier hashes and sets");
+            tracing::debug!(%error, "failed to remove elements of deleted collections");
         }
     }
 }

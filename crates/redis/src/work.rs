@@ -170,7 +170,7 @@ pub(crate) fn outcome(updated: WriteResponse) -> Result<Outcome, Error> {
 }
 
 pub(crate) fn mismatched() -> Error {
-    Error::Unknown("the store returned the result of another kind of request".to_owned())
+    Error::Unknown("unexpected response type from the store".to_owned())
 }
 
 /// Command that reads the store before it writes, or that reads more than some keys.

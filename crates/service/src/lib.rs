@@ -1,5 +1,34 @@
-//! Serves gRPC, Redis, and HTTP metrics with a dashboard from an embedded node.
+//! Serves gRPC, Redis, and HTTP metrics with a dashboard from an embedded [`coracle::Node`].
+//!
+//! `coracle serve` is built on this crate, so the `coracle` CLI, `coracle-client`, Redis clients and Prometheus work the
+//! same against your application.
+//!
+//! ```
+//! use coracle::Node;
+//! use coracle_service::{Port, Server};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let listeners = Server::builder().grpc("127.0.0.1:0").redis("127.0.0.1:0").http("127.0.0.1:0").bind().await?;
+//! let node = Node::builder().address("/ip4/127.0.0.1/tcp/0").storage("memory:");
+//! let node = listeners.configure(node).build().await?;
+//! let server = listeners.serve(&node).await?;
+//! println!("dashboard: http://{}", server.address(Port::Http).unwrap());
+//!
+//! server.shutdown().await;
+//! node.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Security
+//!
+//! Ports refuse to listen on non-loopback addresses without TLS, which needs the `tls` feature. Until the cluster has
+//! users, only local clients and clients with a certificate from the cluster's CA are let in. After `coracle user add`,
+//! every port requires authentication. [`Builder::insecure`] opts out of the first two rules.
 
+// Imports point one way: `server`, then the protocols (`grpc`, `redis`, `dashboard`), then `admin` and `auth`, then
+// `listener`.
 mod admin;
 mod auth;
 mod dashboard;
@@ -29,3 +58,7 @@ pub mod internal {
         pub use crate::text::{bytes, json, line, printable, printable_field, put_escapes};
     }
 }
+
+#[cfg(all(doctest, feature = "tls"))]
+#[doc = include_str!("../../../docs/guides/embedding.md")]
+struct EmbeddingGuide;

@@ -52,7 +52,7 @@ async fn serve(
         // A client that connects right after the `ready` line must not be rejected.
         biased;
         node = ready => node,
-        () = coracle_redis::reject(&listener, secure, "this node does not belong to a cluster yet") => return,
+        () = coracle_redis::reject(&listener, secure, "this node has not joined a cluster yet") => return,
     };
     // Without a node, the process ends.
     let Ok((node, access)) = node else { return };

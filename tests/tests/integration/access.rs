@@ -69,7 +69,7 @@ async fn users_have_only_the_rights_of_their_roles() {
     expect_refused(cluster.cli(&["top"]), "no credentials");
     cluster.cli(&["status"]).expect(77).stderr_has(&["no credentials"]);
     let wrong = file(&cluster, "wrong", "web:sail alone");
-    expect_refused(run_as(&cluster, &wrong, &["get", "b/1"]), "wrong user or password");
+    expect_refused(run_as(&cluster, &wrong, &["get", "b/1"]), "invalid user name or password");
     for args in [&["get", "b/1"][..], &["put", "b/1", "x"], &["scan"], &["user", "list"], &["leave", &id]] {
         expect_refused(run_as(&cluster, &web, args), "permission denied");
     }
@@ -83,7 +83,7 @@ async fn users_have_only_the_rights_of_their_roles() {
     run_as(&cluster, &ada, &["user", "remove", "web"]).expect(0);
     let end = timeout(TIMEOUT, watch.next()).await.expect("the watch ends in time");
     assert!(matches!(end, Some(Err(Error::Unauthenticated(_)))), "{end:?}");
-    expect_refused(run_as(&cluster, &web, &["get", "a/1"]), "wrong user or password");
+    expect_refused(run_as(&cluster, &web, &["get", "a/1"]), "invalid user name or password");
 
     // The users are a part of the state.
     cluster.kill_all();
@@ -94,13 +94,13 @@ async fn users_have_only_the_rights_of_their_roles() {
     // The new token may replace the one with which the command logs in.
     let old = file(&cluster, "old.token", &fs::read_to_string(&ada).unwrap());
     run_as(&cluster, &ada, &["user", "change", "ada", "--output", &ada]).expect(0);
-    expect_refused(run_as(&cluster, &old, &["get", "b/1"]), "the token belongs to no user");
+    expect_refused(run_as(&cluster, &old, &["get", "b/1"]), "invalid token");
     assert_eq!(run_as(&cluster, &ada, &["get", "b/1"]).expect(0).stdout, SECRET);
 
     let (folder, empty) = (cluster.nodes[0].data.display().to_string(), file(&cluster, "empty.token", ""));
     let recovered = run_as(&cluster, &empty, &["user", "recover", "ada", "--dir", &folder]).expect(0);
     let new = file(&cluster, "new.token", &recovered.stdout);
-    expect_refused(run_as(&cluster, &ada, &["get", "b/1"]), "the token belongs to no user");
+    expect_refused(run_as(&cluster, &ada, &["get", "b/1"]), "invalid token");
     assert_eq!(run_as(&cluster, &new, &["get", "b/1"]).expect(0).stdout, SECRET);
 }
 
@@ -148,7 +148,7 @@ fn clients_use_tls_and_may_log_in_with_certificates() {
     expect_refused(run(&with_ca, &["get", "k"]), "no credentials");
     expect_refused(run(&expired_certificate(&cluster), &["get", "k"]), "certificate expired on 2020-12-31");
     let node = tls_options(&cluster, &path("127.0.0.1.pem"), &path("127.0.0.1.key"));
-    expect_refused(run(&node, &["get", "k"]), "names no user");
+    expect_refused(run(&node, &["get", "k"]), "does not match a user");
 
     // A certificate of another CA takes the place of the node's own while it runs.
     let other = cluster.folder().join("other");
@@ -159,7 +159,7 @@ fn clients_use_tls_and_may_log_in_with_certificates() {
     eventually("new connections use the new certificate", || {
         succeeds(run(&with_ca, &["--credentials", &ada, "get", "k"]))
     });
-    expect_refused(run(&valid, &["get", "k"]), "not of the CA of this cluster");
+    expect_refused(run(&valid, &["get", "k"]), "not signed by this cluster's CA");
 }
 
 #[test]
@@ -222,5 +222,5 @@ fn redis_clients_use_tls_and_log_in_as_users() {
     assert_eq!(get(&mut web, "a/1").unwrap().as_deref(), Some("boat"));
     expect_denied(&mut web, "permission denied");
     let error = redis::cmd("AUTH").arg("web").arg("wrong password").exec(&mut web).unwrap_err().to_string();
-    assert!(error.contains("wrong user or password"), "{error}");
+    assert!(error.contains("invalid user name or password"), "{error}");
 }

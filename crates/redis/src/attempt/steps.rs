@@ -35,7 +35,7 @@ impl Attempt {
             Condition::Exists(key) => self.value(key).await?.is_some(),
             Condition::Absent(key) => self.value(key).await?.is_none(),
             Condition::ValueIs(key, value) => self.value(key).await?.as_ref() == Some(value),
-            other => return Err(unsupported(other)),
+            _ => return Err(unsupported()),
         })
     }
 
@@ -92,7 +92,7 @@ impl Attempt {
                 let removed = self.unrank(&ranking, members).await?;
                 if values { StepResult::Members(removed) } else { StepResult::Removed(removed.len() as u64) }
             }
-            other => return Err(unsupported(&other)),
+            _ => return Err(unsupported()),
         })
     }
 }
@@ -102,6 +102,6 @@ fn unversioned(value: Bytes) -> Value {
     Value { value, created: Revision(0), modified: Revision(0), version: 0 }
 }
 
-fn unsupported(part: &impl std::fmt::Debug) -> Error {
-    Error::Unsupported(format!("{part:?} in a transaction with reads"))
+fn unsupported() -> Error {
+    Error::Unsupported("this command cannot be combined with reads in a transaction".to_owned())
 }

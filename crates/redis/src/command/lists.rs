@@ -351,7 +351,7 @@ pub(super) fn blocking_pop(_: &Node, mut args: Arguments) -> Parsed {
     let mut words = args.rest();
     let timeout = timeout(&words.pop().unwrap_or_default())?;
     if words.len() > WAITED_MAX {
-        return Err(Reply::refusal(format!("ERR a command waits for at most {WAITED_MAX} lists")));
+        return Err(Reply::refusal(format!("ERR too many keys for a blocking command, maximum {WAITED_MAX}")));
     }
     let keys = words.into_iter().map(waited_key).collect::<Result<_, Reply>>()?;
     Ok(Work::Blocking(Box::new(BlockingPop { keys, front, timeout })))

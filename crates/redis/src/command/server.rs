@@ -99,7 +99,7 @@ fn set_config(mut args: Arguments) -> Parsed {
     for (name, value) in args.pairs()? {
         if !name.eq_ignore_ascii_case(b"notify-keyspace-events") {
             let name = name.escape_ascii();
-            return Err(Reply::error(format!("ERR CONFIG SET failed - '{name}' cannot change while the node runs")));
+            return Err(Reply::error(format!("ERR CONFIG SET failed - '{name}' cannot be changed at runtime")));
         }
         if !value.iter().all(|class| b"Ag$lshzxeKEtmdn".contains(class)) {
             return Err(Reply::error(

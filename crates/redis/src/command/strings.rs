@@ -306,7 +306,7 @@ pub(super) fn incr(_: &Node, mut args: Arguments) -> Parsed {
 pub(super) fn sum(written: Written) -> Reply {
     match written.results.last() {
         Some(StepResult::Integer(sum)) => Reply::Integer(*sum),
-        _ => Reply::error("ERR the store returned no sum"),
+        _ => Reply::error("ERR unexpected response to an increment"),
     }
 }
 

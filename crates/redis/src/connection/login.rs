@@ -21,7 +21,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Ends the login. The next request logs the client in again if it needs no credentials.
     pub(super) fn log_out(&mut self) {
         if self.login.is_some() {
-            self.denied = Some(Error::Unauthenticated("the client has sent no credentials".to_owned()));
+            self.denied = Some(Error::Unauthenticated("no credentials provided".to_owned()));
             self.login_end = Instant::now() + LOGIN_TIMEOUT;
             self.decoder.set_limits(FIRST_REQUEST);
         }

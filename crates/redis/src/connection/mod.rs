@@ -312,7 +312,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let is_over_limit = bytes > 2 * KEPT_BYTES && others - before + bytes > BUFFERS_MAX;
         // A client that does not read its replies must not take the room of all others.
         if is_over_limit && !self.node.slots.evict_largest(2 * KEPT_BYTES) {
-            return Err(io::Error::other("the buffers of all connections have reached their limit"));
+            return Err(io::Error::other("total client buffer limit reached"));
         }
         Ok(())
     }
@@ -400,7 +400,7 @@ async fn within_limit<T>(usage: &Usage, is_idle: bool, write: impl Future<Output
     tokio::select! {
         written = timeout(WRITE_TIMEOUT, write) => written.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
         () = poll_fn(|cx| usage.poll_evicted(cx)) => {
-            Err(io::Error::other("the client does not read its replies, and others need the room"))
+            Err(io::Error::other("evicted: the client does not read its replies"))
         }
     }
 }

@@ -110,7 +110,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.node.requests_total.fetch_add(1, Ordering::Relaxed);
         if command::is_http(&request) {
             self.is_closing = true;
-            return Next::Work(Work::Reply(Reply::error("ERR this port is not for HTTP")));
+            return Next::Work(Work::Reply(Reply::error("ERR HTTP request sent to the Redis port")));
         }
         let is_limited = self.session.protocol == Protocol::Two && self.is_subscribed();
         let queued = self.session.queue.is_some().then(|| request.clone());
@@ -163,7 +163,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let reply_bytes = if matches!(run, Run::Session(_)) { 3 * NAME_BYTES_MAX } else { 0 };
         queue.bytes += REQUEST_BYTES + command::size(&request) + reply_bytes;
         if queue.bytes > QUEUE_BYTES_MAX {
-            return self.reject_queued(Reply::error("ERR the transaction is too large"));
+            return self.reject_queued(Reply::error("ERR transaction too large"));
         }
         match run {
             Run::Store(_) => queue.requests.push(request),
@@ -281,7 +281,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Err(error) => return error,
         };
         if self.session.watched.len() + keys.len() > WATCHED_MAX {
-            return Reply::error(format!("ERR a connection watches at most {WATCHED_MAX} keys"));
+            return Reply::error(format!("ERR too many watched keys, maximum {WATCHED_MAX}"));
         }
         let bytes = keys.iter().map(Bytes::len).sum::<usize>();
         // A slice would keep the whole input buffer in memory.

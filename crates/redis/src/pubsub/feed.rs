@@ -122,7 +122,7 @@ impl Hub {
                 () = delivery => {}
                 // Every subscriber depends on this feed, so one check is enough.
                 () = until_cut_off(&hub, &db), if source == Source::Messages => {
-                    tracing::warn!("disconnecting Redis subscribers: the node has lost contact with its cluster");
+                    tracing::warn!("disconnecting Redis subscribers: the node lost contact with its cluster");
                 }
             }
             if let Some(hub) = hub.upgrade() {
@@ -156,7 +156,7 @@ async fn deliver(hub: Weak<Hub>, source: Source, mut watch: Watch) {
         let changes = match watch.next().await {
             Some(Ok(changes)) => changes,
             Some(Err(Error::Closed)) | None => return,
-            Some(Err(error)) => return tracing::warn!(%error, "disconnecting Redis subscribers: their watch has ended"),
+            Some(Err(error)) => return tracing::warn!(%error, "disconnecting Redis subscribers: their watch failed"),
         };
         let Some(hub) = hub.upgrade() else { return };
         cpu::spend(2 * cpu::ITEM * changes.changes.len()).await;

@@ -183,7 +183,7 @@ impl Mailbox {
                 return Poll::Ready(Ok(message));
             }
         }
-        Poll::Ready(Err(io::Error::other("the subscriber has missed messages")))
+        Poll::Ready(Err(io::Error::other("subscriber fell behind and missed messages")))
     }
 
     /// Checks a message against the user's current roles. Returns `None` for an event of a key that it may not read.

@@ -67,7 +67,7 @@ impl Decoder {
                     let count = usize::try_from(count).unwrap_or(0);
                     if count > self.limits.words_max {
                         let max = self.limits.words_max;
-                        return Err(invalid(format!("invalid multibulk length: {count} words, at most {max}")));
+                        return Err(invalid(format!("invalid multibulk length: {count} arguments, maximum {max}")));
                     }
                     if count == 0 {
                         // Redis ignores empty requests, too.
@@ -104,7 +104,7 @@ impl Decoder {
         let begin = self.len + head;
         let max = self.limits.bytes_max;
         if len > max || begin + len > max {
-            return Err(invalid(format!("invalid bulk length: a request has at most {max} bytes")));
+            return Err(invalid(format!("invalid bulk length: request exceeds {max} bytes")));
         }
         match input.get(begin + len..begin + len + 2) {
             None => Ok(false),
@@ -114,7 +114,7 @@ impl Decoder {
                 self.missing -= 1;
                 Ok(true)
             }
-            Some(_) => Err(invalid("expected the end of a line after a word".to_owned())),
+            Some(_) => Err(invalid("expected CRLF after bulk string".to_owned())),
         }
     }
 }

@@ -57,16 +57,16 @@ fn typed_lines_are_split_into_words() {
 fn invalid_requests_are_rejected_with_the_reason() {
     let long_word = format!("*1\r\n$201\r\n{}", "x".repeat(300));
     for (input, reason) in [
-        ("*9\r\n", "invalid multibulk length: 9 words"),
+        ("*9\r\n", "invalid multibulk length: 9 arguments, maximum 8"),
         ("*x\r\n", "invalid multibulk length"),
         ("*1\n", "invalid multibulk length"),
         ("*1111111111111111111111111", "invalid multibulk length"),
         ("*1\r\n:3\r\n", "expected '$', got ':'"),
         ("*1\r\n$-1\r\n", "invalid bulk length"),
         ("*1\r\n$99999999999999999999\r\n", "invalid bulk length"),
-        ("*1\r\n$9223372036854775807\r\n", "invalid bulk length: a request has at most 200 bytes"),
-        (&long_word, "invalid bulk length: a request has at most 200 bytes"),
-        ("*1\r\n$1\r\nabc", "expected the end of a line after a word"),
+        ("*1\r\n$9223372036854775807\r\n", "invalid bulk length: request exceeds 200 bytes"),
+        (&long_word, "invalid bulk length: request exceeds 200 bytes"),
+        ("*1\r\n$1\r\nabc", "expected CRLF after bulk string"),
     ] {
         let error = decode(&[input.as_bytes()]).unwrap_err();
         assert!(error.starts_with("Protocol error: ") && error.contains(reason), "{input}: {error}");

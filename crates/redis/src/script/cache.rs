@@ -52,7 +52,7 @@ impl Scripts {
     /// Caches a script for a user. Returns its hash and the parsed script.
     pub(super) fn add(&self, user: &User, code: &[u8]) -> Result<(String, Arc<[Statement]>), Reply> {
         if code.len() > SCRIPT_BYTES_MAX {
-            return Err(Reply::error(format!("ERR a script has at most {SCRIPT_BYTES_MAX} bytes")));
+            return Err(Reply::error(format!("ERR script too large, maximum {SCRIPT_BYTES_MAX} bytes")));
         }
         cpu::charge(4 * code.len());
         let hash = sha1::hex(code);
@@ -60,7 +60,7 @@ impl Scripts {
             Some(script) => script,
             None => {
                 cpu::charge(cpu::ITEM * (code.len() + SCRIPTS_MAX));
-                parse(code).map_err(|reason| Reply::error(format!("ERR the script is invalid: {reason}")))?.into()
+                parse(code).map_err(|reason| Reply::error(format!("ERR invalid script: {reason}")))?.into()
             }
         };
         let mut cache = self.lock();

@@ -57,7 +57,7 @@ fn text(quote: u8, mut rest: &[u8]) -> Result<(Token, &[u8]), String> {
     let mut text = Vec::new();
     loop {
         let (byte, after) = match rest {
-            [] | [b'\n', ..] => return Err("a string does not end".to_owned()),
+            [] | [b'\n', ..] => return Err("unfinished string".to_owned()),
             [byte, after @ ..] if *byte == quote => return Ok((Token::Text(text.into()), after)),
             [b'\\', escaped, after @ ..] => match escaped {
                 b'n' => (b'\n', after),
@@ -81,13 +81,13 @@ fn word(code: &[u8]) -> (Token, &[u8]) {
 
 fn number(code: &[u8]) -> Result<(Token, &[u8]), String> {
     let (number, rest) = split(code, |byte| byte.is_ascii_alphanumeric() || byte == b'.');
-    let value = number.parse().map_err(|_| format!("{number} is no number"))?;
+    let value = number.parse().map_err(|_| format!("malformed number {number}"))?;
     Ok((Token::Number(value), rest))
 }
 
 fn symbol(code: &[u8]) -> Result<(Token, &[u8]), String> {
     let symbol = SYMBOLS.into_iter().find(|symbol| code.starts_with(symbol.as_bytes()));
-    let symbol = symbol.ok_or_else(|| format!("'{}' is not expected", code[..1].escape_ascii()))?;
+    let symbol = symbol.ok_or_else(|| format!("unexpected symbol '{}'", code[..1].escape_ascii()))?;
     Ok((Token::Symbol(symbol), &code[symbol.len()..]))
 }
 
@@ -122,7 +122,9 @@ mod tests {
 
     #[test]
     fn invalid_tokens_are_named() {
-        for (code, error) in [("'a", "does not end"), ("1x", "1x is no number"), ("a @ b", "'@'"), ("'\\0'", "\\0")] {
+        for (code, error) in
+            [("'a", "unfinished string"), ("1x", "malformed number 1x"), ("a @ b", "'@'"), ("'\\0'", "\\0")]
+        {
             let found = tokens(code.as_bytes()).unwrap_err();
             assert!(found.contains(error), "{code}: {found}");
         }

@@ -65,11 +65,11 @@ impl Script {
                 Ok(value) => return Ok(into_reply(value).await),
                 Err(Stop::Error(error)) => return Ok(Reply::error(error)),
                 Err(Stop::Refusal(error)) => return Ok(Reply::refusal(error)),
-                Err(Stop::OutOfWork) => return Ok(Reply::refusal("ERR the script has failed: it takes too long")),
+                Err(Stop::OutOfWork) => return Ok(Reply::refusal("ERR script failed: execution limit exceeded")),
                 Err(Stop::Call(request)) => request,
             };
             if replies.len() == CALLS_MAX {
-                return Ok(Reply::refusal(format!("ERR a script executes at most {CALLS_MAX} commands")));
+                return Ok(Reply::refusal(format!("ERR too many commands in a script, maximum {CALLS_MAX}")));
             }
             let name = request.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
             let is_forbidden = name.starts_with(b"eval") || name == b"script";

@@ -182,7 +182,7 @@ impl Parser {
                 names.push(name);
                 Ok(Statement::ForEach(names, arguments.remove(0), block))
             }
-            _ => Err("a loop needs numbers or ipairs".to_owned()),
+            _ => Err("only numeric and ipairs loops are supported".to_owned()),
         }
     }
 
@@ -280,10 +280,10 @@ impl Parser {
 
 fn unexpected(token: Option<&Token>) -> String {
     match token {
-        None => "the script ends too early".to_owned(),
-        Some(Token::Name(name)) => format!("{name} is not expected or not supported"),
-        Some(Token::Number(number)) => format!("{number} is not expected"),
-        Some(Token::Text(_)) => "a string is not expected".to_owned(),
-        Some(Token::Symbol(symbol)) => format!("{symbol} is not expected"),
+        None => "unexpected end of script".to_owned(),
+        Some(Token::Name(name)) => format!("unexpected or unsupported word {name}"),
+        Some(Token::Number(number)) => format!("unexpected number {number}"),
+        Some(Token::Text(_)) => "unexpected string".to_owned(),
+        Some(Token::Symbol(symbol)) => format!("unexpected symbol {symbol}"),
     }
 }

@@ -80,7 +80,7 @@ impl<'a> Run<'a> {
                     let values = self.values(names, expressions)?;
                     self.variables.extend(names.iter().map(String::as_str).zip(values));
                     if self.variables.len() > VARIABLES_MAX {
-                        return Err(refusal(format!("it has more than {VARIABLES_MAX} variables")));
+                        return Err(refusal(format!("too many variables, maximum {VARIABLES_MAX}")));
                     }
                 }
                 Statement::Assign(names, expressions) => {
@@ -106,7 +106,7 @@ impl<'a> Run<'a> {
                     let (mut at, last, step) = match limits[..] {
                         [first, last] => (first, last, 1.0),
                         [first, last, step] if step != 0.0 => (first, last, step),
-                        _ => return Err(refusal("a loop needs two numbers, or three with a step".to_owned())),
+                        _ => return Err(refusal("'for' start, limit and step must be numbers".to_owned())),
                     };
                     let is_inside = |at: f64| if step > 0.0 { at <= last } else { at >= last };
                     while is_inside(at) {
@@ -167,7 +167,7 @@ impl<'a> Run<'a> {
         let found = self.variables.iter_mut().rev().find(|(known, _)| *known == name);
         found.map(|(_, value)| value).ok_or_else(|| {
             let stop = if MISSING_GLOBALS.split_whitespace().any(|global| global == name) { refusal } else { error };
-            stop(format!("the variable {name} does not exist"))
+            stop(format!("undefined variable {name}"))
         })
     }
 
@@ -186,8 +186,10 @@ impl<'a> Run<'a> {
                     items.get(index as usize - 1).cloned().unwrap_or(Value::Nil)
                 }
                 (Value::Array(_), _) => Value::Nil,
-                (Value::Text(_), _) => return Err(refusal("a string has no items".to_owned())),
-                (other, _) => return Err(not_an_array(&other, format!("a {} has no items", other.type_name()))),
+                (Value::Text(_), _) => return Err(refusal("attempt to index a string value".to_owned())),
+                (other, _) => {
+                    return Err(not_an_array(&other, format!("attempt to index a {} value", other.type_name())));
+                }
             },
             Expression::Call(name, arguments) => {
                 let arguments = self.list(arguments)?;
@@ -199,7 +201,12 @@ impl<'a> Run<'a> {
             Expression::Unary(_, operand) => match self.value(operand)? {
                 Value::Array(items) => Value::Number(len(&items) as f64),
                 Value::Text(text) => Value::Number(text.len() as f64),
-                other => return Err(not_an_array(&other, format!("a {} has no length", other.type_name()))),
+                other => {
+                    return Err(not_an_array(
+                        &other,
+                        format!("attempt to get length of a {} value", other.type_name()),
+                    ));
+                }
             },
             Expression::Binary("and", left, right) => match self.value(left)? {
                 left if left.is_true() => self.value(right)?,
@@ -243,7 +250,7 @@ impl<'a> Run<'a> {
                     let text = first.text().unwrap_or_default();
                     str::from_utf8(&text).ok().and_then(|text| with_base(text.trim(), base as u32))
                 } else {
-                    return Err(error("the base of a number is from 2 to 36".to_owned()));
+                    return Err(error("base out of range, must be 2 to 36".to_owned()));
                 };
                 parsed.map_or(Value::Nil, Value::Number)
             }
@@ -302,12 +309,12 @@ fn array(items: Vec<Value>) -> Evaluated<Value> {
         if let Value::Array(inner) = item {
             len += inner.len();
             if inner.iter().any(|item| matches!(item, Value::Array(_))) {
-                return Err(refusal("arrays have at most two levels".to_owned()));
+                return Err(refusal("arrays cannot be nested more than two levels deep".to_owned()));
             }
         }
     }
     if len > ITEMS_MAX {
-        return Err(refusal(format!("an array has more than {ITEMS_MAX} items")));
+        return Err(refusal(format!("array too long, maximum {ITEMS_MAX} items")));
     }
     Ok(Value::Array(items.into()))
 }
@@ -315,10 +322,10 @@ fn array(items: Vec<Value>) -> Evaluated<Value> {
 /// Returns the request of a call.
 fn request(arguments: &[Value]) -> Evaluated<Request> {
     if arguments.is_empty() {
-        return Err(error("a call needs at least the name of a command".to_owned()));
+        return Err(error("redis.call requires a command name".to_owned()));
     }
     let word = |value: &Value| {
-        value.argument().ok_or_else(|| error("the arguments of a command must be strings or numbers".to_owned()))
+        value.argument().ok_or_else(|| error("command arguments must be strings or numbers".to_owned()))
     };
     arguments.iter().map(word).collect()
 }
@@ -334,9 +341,9 @@ fn binary(operator: &str, left: &Value, right: &Value) -> Evaluated<Value> {
     }
     if operator == ".." {
         let texts = left.text().zip(right.text());
-        let (left, right) = texts.ok_or_else(|| error("only strings and numbers can be joined".to_owned()))?;
+        let (left, right) = texts.ok_or_else(|| error("only strings and numbers can be concatenated".to_owned()))?;
         if left.len() + right.len() > TEXT_BYTES_MAX {
-            return Err(refusal(format!("a string has more than {TEXT_BYTES_MAX} bytes")));
+            return Err(refusal(format!("string too long, maximum {TEXT_BYTES_MAX} bytes")));
         }
         return Ok(Value::Text([left, right].concat().into()));
     }
@@ -346,7 +353,7 @@ fn binary(operator: &str, left: &Value, right: &Value) -> Evaluated<Value> {
             (Value::Text(left), Value::Text(right)) => Some(left.cmp(right)),
             _ => {
                 let types = format!("{} and {}", left.type_name(), right.type_name());
-                return Err(error(format!("a comparison of {types} is not possible")));
+                return Err(error(format!("cannot compare {types}")));
             }
         };
         return Ok(Value::Bool(order.is_some_and(|order| match operator {
@@ -367,17 +374,17 @@ fn binary(operator: &str, left: &Value, right: &Value) -> Evaluated<Value> {
 }
 
 fn number(value: &Value) -> Evaluated<f64> {
-    value.number().ok_or_else(|| error(format!("a {} is no number", value.type_name())))
+    value.number().ok_or_else(|| error(format!("expected a number, got a {} value", value.type_name())))
 }
 
 /// Returns an error in the script itself.
 fn error(reason: String) -> Stop {
-    Stop::Error(format!("ERR the script has failed: {reason}"))
+    Stop::Error(format!("ERR script failed: {reason}"))
 }
 
 /// Returns an error that Redis would not raise.
 fn refusal(reason: String) -> Stop {
-    Stop::Refusal(format!("ERR the script has failed: {reason}"))
+    Stop::Refusal(format!("ERR script failed: {reason}"))
 }
 
 /// Returns the error for a value that is used as an array. In Redis, status and error replies are tables too.
@@ -442,10 +449,10 @@ mod tests {
             ("while true do end", "while is not supported"),
             ("for k, v in pairs(KEYS) do end", "ipairs"),
             ("return (1", "expected )"),
-            ("local 1", "1 is not expected"),
+            ("local 1", "unexpected number 1"),
             ("return a.b", "a.b is not supported"),
             ("1 = 2", "only variables"),
-            ("end", "end is not expected"),
+            ("end", "unexpected symbol end"),
         ] {
             let found = parse(code.as_bytes()).unwrap_err();
             assert!(found.contains(reason), "{code}: {found}");
@@ -459,11 +466,11 @@ mod tests {
         assert!(parse("(".repeat(1000).as_bytes()).unwrap_err().contains("too long"));
         assert!(parse(format!("return 1{}", " + 1".repeat(1000)).as_bytes()).unwrap_err().contains("too long"));
         for (code, reason) in [
-            ("x = 1", "the variable x does not exist"),
-            ("return 1 < 'a'", "comparison of number and string"),
-            ("return {} + 1", "a table is no number"),
+            ("x = 1", "undefined variable x"),
+            ("return 1 < 'a'", "cannot compare number and string"),
+            ("return {} + 1", "expected a number, got a table value"),
             ("local a = {1} for i = 1, 9 do a = {a, a} end", "two levels"),
-            ("local a = 'x' for i = 1, 99 do a = a .. a end", "more than 1048576 bytes"),
+            ("local a = 'x' for i = 1, 99 do a = a .. a end", "maximum 1048576 bytes"),
             ("return string.len('a')", "string.len is not supported"),
         ] {
             let Err(Stop::Error(found) | Stop::Refusal(found)) = result(code, &[]) else { panic!("{code}") };

@@ -110,5 +110,5 @@ async fn server_that_stops_does_not_wait_for_elements() {
 async fn command_waits_for_a_limited_number_of_lists() {
     let mut client = new_client().await;
     let reply = client.ask(&format!("BLPOP{} 0", " list".repeat(101))).await;
-    assert_eq!(reply, "-ERR a command waits for at most 100 lists");
+    assert_eq!(reply, "-ERR too many keys for a blocking command, maximum 100");
 }

@@ -76,10 +76,10 @@ async fn unsupported_commands_are_named() {
 #[tokio::test]
 async fn keys_and_values_of_the_server_itself_are_reserved() {
     let mut client = new_client().await;
-    assert_eq!(client.ask("SET !redis!h1:af 1").await, "-ERR keys that begin with !redis! are reserved");
-    assert_eq!(client.ask("GET !redis!").await, "-ERR keys that begin with !redis! are reserved");
+    assert_eq!(client.ask("SET !redis!h1:af 1").await, "-ERR keys starting with !redis! are reserved");
+    assert_eq!(client.ask("GET !redis!").await, "-ERR keys starting with !redis! are reserved");
     let reply = client.ask("SET a \"\\x00redis hash\\x00\"").await;
-    assert_eq!(reply, "-ERR the value is reserved: it marks a collection");
+    assert_eq!(reply, "-ERR this value is reserved as a collection marker");
 }
 
 #[tokio::test]

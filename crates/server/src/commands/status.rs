@@ -291,7 +291,7 @@ mod tests {
         assert_eq!((&json[0]["no_space"], &json[0]["disk_slow"]), (&Json::Null, &json!(true)));
         assert_eq!(json[1]["no_space"], lacks);
         let table = table(&views, &[]);
-        assert!(table.contains("longer than its limit") && table.contains(lacks), "{table}");
+        assert!(table.contains("a log write is overdue") && table.contains(lacks), "{table}");
     }
 
     #[test]
@@ -304,7 +304,7 @@ mod tests {
             (&json!("repairing"), &json!(3))
         );
         let table = table(&[view], &[]);
-        assert!(table.contains("repairing") && table.contains("3 damaged entries are left"), "{table}");
+        assert!(table.contains("repairing") && table.contains("3 corrupt entries left"), "{table}");
     }
 
     #[test]
@@ -318,7 +318,7 @@ mod tests {
         assert_eq!((&json[0]["state_behind"], &json[0]["lost"]), (&json!(true), &Json::Null));
         assert_eq!(json[1]["lost"], 7);
         let table = table(&views, &[]);
-        assert!(table.contains("waits for a snapshot") && table.contains("entry 7 of its log"), "{table}");
+        assert!(table.contains("waits for a snapshot") && table.contains("log entry 7 is corrupt"), "{table}");
     }
 
     #[test]

@@ -102,7 +102,7 @@ fn decode<M: Message + Default>(message: &[u8]) -> OperatorResult<M> {
 }
 
 fn invalid_request() -> ClusterError {
-    Error::Protocol("a member has forwarded a request that this version does not support".to_owned()).into()
+    Error::Protocol("another member forwarded a request that this version does not support".to_owned()).into()
 }
 
 /// Returns the bytes of an answer: the response, or the code and the details of the error's gRPC status.
@@ -118,7 +118,7 @@ fn encode_answer(response: OperatorResult<Vec<u8>>) -> Bytes {
 }
 
 fn decode_answer<A: Message + Default>(answer: &[u8]) -> OperatorResult<A> {
-    let invalid = || ClusterError::from(Error::Unknown("the leader has sent an invalid answer".to_owned()));
+    let invalid = || ClusterError::from(Error::Unknown("invalid response from the leader".to_owned()));
     match answer {
         [DONE, response @ ..] => A::decode(response).map_err(|_| invalid()),
         [FAILED, code, details @ ..] => {

@@ -190,7 +190,7 @@ impl LocalNode {
             Some((to, Some(member))) if member.role != "voter" => {
                 return Err(refused(
                     RefusalKind::Refused,
-                    format!("node {to} is a {}; only a voter can lead", member.role),
+                    format!("node {to} is a {}; only voters can become leader", member.role),
                 ));
             }
             _ => {}
@@ -213,7 +213,7 @@ impl LocalNode {
     }
 
     fn no_space(&self) -> Error {
-        Error::NoSpace(self.node.no_space().unwrap_or_else(|| "there is no space for the log".to_owned()))
+        Error::NoSpace(self.node.no_space().unwrap_or_else(|| "no disk space left for the log".to_owned()))
     }
 
     fn not_joined(&self, error: JoinError) -> ClusterError {
@@ -230,26 +230,22 @@ impl LocalNode {
 
     fn failed(&self, error: &RequestError) -> ClusterError {
         let RequestError::Rejected(reason) = error else {
-            return Error::Unknown(
-                "the leader changed or the node stopped before the operation was complete".to_owned(),
-            )
-            .into();
+            return Error::Unknown("the leader changed or the node stopped before the operation completed".to_owned())
+                .into();
         };
         match reason {
             RejectReason::NotLeader { .. } => self.not_leader(),
             RejectReason::Busy => Error::Busy { retry_after: RETRY_AFTER }.into(),
             RejectReason::Stopped => Error::Closed.into(),
             RejectReason::NoSpace => self.no_space().into(),
-            RejectReason::NoQuorum => {
-                Error::Unavailable("no majority of the nodes responded in time".to_owned()).into()
-            }
+            RejectReason::NoQuorum => Error::Unavailable("timed out waiting for a quorum".to_owned()).into(),
             RejectReason::ChangeInProgress => {
                 refused(RefusalKind::ChangeInProgress, "another membership change is in progress")
             }
             RejectReason::Membership { why } => {
-                refused(RefusalKind::Refused, format!("the requested membership is invalid: {why}"))
+                refused(RefusalKind::Refused, format!("invalid membership change: {why}"))
             }
-            other => Error::Unavailable(format!("rejected: {other:?}")).into(),
+            _ => Error::Unavailable("the node rejected the request".to_owned()).into(),
         }
     }
 }

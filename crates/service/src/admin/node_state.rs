@@ -36,23 +36,23 @@ pub fn is_ready(node: &StatusResponse) -> bool {
 pub fn problem(status: &StatusResponse) -> Option<String> {
     match (status.stopped.as_str(), status.damaged_entries) {
         ("", 0) if !status.no_space.is_empty() => {
-            Some(format!("{}; the node rejects writes until there is space", status.no_space))
+            Some(format!("{}; writes are rejected until space is freed", status.no_space))
         }
         ("", 0) if status.is_disk_slow => Some(
-            "a write to its log takes longer than its limit; the node does not campaign until the write is complete"
+            "slow disk: a log write is overdue; the node will not campaign until it completes"
                 .to_owned(),
         ),
         ("", 0) if status.is_state_behind => Some(
-            "the node's state was damaged or ends before its log begins; the node serves no reads while it replays its log or waits for a snapshot from the leader".to_owned(),
+            "the state machine is corrupt or behind the start of the log; reads are unavailable while the node replays its log or waits for a snapshot from the leader".to_owned(),
         ),
         ("", 0) => None,
         ("", missing) => Some(match status.lost_entry {
             Some(lost) => format!(
-                "entry {lost} of its log is damaged, and no other member has a copy; the other members can continue as soon as they elect a leader without this node: start enough of them, or restore this node's file from a backup"
+                "log entry {lost} is corrupt and no other member has a copy; start enough other members to elect a leader without this node, or restore this node's log file from a backup"
             ),
             None => {
                 format!(
-                    "the node repairs its log with entries from its peers, and does not vote until then; {missing} damaged entries are left"
+                    "repairing its log from peers, and not voting until that is done; {missing} corrupt entries left"
                 )
             }
         }),

@@ -47,13 +47,11 @@ impl Login {
     fn user(&self, table: &UserTable) -> Result<Arc<User>> {
         match self {
             Login::Anyone if table.is_empty() => Ok(Arc::new(User::anyone())),
-            Login::Anyone => Err(denied("the cluster has users now, and the client has sent no credentials")),
-            Login::Operator => {
-                Err(Error::PermissionDenied("a token for recovery only allows to change users".to_owned()))
-            }
+            Login::Anyone => Err(denied("no credentials provided, and authentication is now required")),
+            Login::Operator => Err(Error::PermissionDenied("a recovery token can only manage users".to_owned())),
             Login::User { name, id, proof } => {
                 let user = table.get(name).filter(|user| user.id == *id && proof.holds(user)).cloned();
-                user.ok_or_else(|| denied("the user was removed, or has other credentials now"))
+                user.ok_or_else(|| denied("credentials revoked: the user was removed or its credentials changed"))
             }
         }
     }
@@ -118,7 +116,7 @@ impl Caller {
         if is_latest {
             return Ok(());
         }
-        let why = "the leader does not respond, or there is none: without it, the node cannot check who may do this";
+        let why = "cannot check permissions: no leader is reachable";
         Err(Error::Unavailable(why.to_owned()))
     }
 
@@ -138,7 +136,7 @@ impl Caller {
         if self.user()?.is_admin() {
             Ok(())
         } else {
-            Err(Error::PermissionDenied("this needs the role `admin`".to_owned()))
+            Err(Error::PermissionDenied("this operation requires the admin role".to_owned()))
         }
     }
 

@@ -93,7 +93,7 @@ impl AccessControl {
     /// # Errors
     /// [`Error::Unsupported`] if the store has none.
     pub(crate) fn users(&self) -> Result<&dyn Users> {
-        self.users.as_deref().ok_or_else(|| Error::Unsupported("this store has no users".to_owned()))
+        self.users.as_deref().ok_or_else(|| Error::Unsupported("this store does not support users".to_owned()))
     }
 
     fn table(&self) -> Arc<UserTable> {
@@ -122,12 +122,13 @@ impl AccessControl {
             None => {
                 let name = peer.certified_user()?;
                 let user = table.get(name).filter(|user| user.has_certificate);
-                let unknown = || denied("the client's certificate names no user who may log in with one");
+                let unknown =
+                    || denied("the client certificate does not match a user with certificate authentication enabled");
                 Ok(Login::new(name, user.ok_or_else(unknown)?, Proof::Certificate))
             }
             Some(Credentials::Password { user, password }) => self.check_password(&table, user, password).await,
             Some(Credentials::Token(token)) => self.check_token(&table, token),
-            Some(_) => Err(denied("this version does not support these credentials")),
+            Some(_) => Err(denied("unsupported credential type")),
         }
     }
 
@@ -139,7 +140,7 @@ impl AccessControl {
         if self.directory.as_ref().is_some_and(|directory| recovery::is_valid(directory, token)) {
             return Ok(Login::Operator);
         }
-        Err(denied("the token belongs to no user"))
+        Err(denied("invalid token"))
     }
 
     /// Checks a password. A token is accepted in its place, for protocols that only have passwords, and needs no name.
@@ -157,7 +158,7 @@ impl AccessControl {
         let is_valid = self.passwords.is_valid(name, password, &stored).await?;
         match user.filter(|_| is_valid) {
             Some(user) => Ok(Login::new(name, user, Proof::Password(stored))),
-            None => Err(denied("wrong user or password")),
+            None => Err(denied("invalid user name or password")),
         }
     }
 }
@@ -181,5 +182,5 @@ pub(crate) fn from_authorization(header: &[u8]) -> Result<Credentials> {
         let (user, password) = text.split_once(':')?;
         Some(Credentials::Password { user: user.to_owned(), password: password.to_owned() })
     };
-    parse().ok_or_else(|| denied("`authorization` is neither \"Bearer TOKEN\" nor \"Basic\" and Base64"))
+    parse().ok_or_else(|| denied("invalid authorization header; expected \"Bearer TOKEN\" or Basic credentials"))
 }

@@ -67,7 +67,7 @@ impl PasswordChecks {
             drop(permit);
             is_valid
         });
-        check.await.map_err(|error| Error::Unavailable(format!("the check of a password ended: {error}")))
+        check.await.map_err(|error| Error::Unavailable(format!("password check failed: {error}")))
     }
 
     fn known(&self, mark: &str) -> Option<bool> {

@@ -85,11 +85,11 @@ async fn wrong_credentials_reveal_nothing() {
         access.log_in(&peer, Some(&password(name, TOKEN))).await.unwrap();
     }
     let wrong = reason(&access, &peer, Some(password("ada", "wrong password"))).await;
-    assert_eq!(wrong, "wrong user or password");
+    assert_eq!(wrong, "invalid user name or password");
     assert_eq!(reason(&access, &peer, Some(password("bob", "right password"))).await, wrong);
-    assert_eq!(reason(&access, &peer, Some(token("x"))).await, "the token belongs to no user");
+    assert_eq!(reason(&access, &peer, Some(token("x"))).await, "invalid token");
     assert!(
-        reason(&access, &Peer::with(true, Some("ada")), None).await.contains("no user"),
+        reason(&access, &Peer::with(true, Some("ada")), None).await.contains("does not match a user"),
         "a certificate has to be allowed"
     );
 }
@@ -172,7 +172,7 @@ async fn operator_with_the_directory_may_change_users_only() {
         assert!(matches!(result, Err(Error::PermissionDenied(_))), "{result:?}");
     }
     drop(recovery);
-    assert_eq!(reason(&access, &peer, Some(credentials)).await, "the token belongs to no user");
+    assert_eq!(reason(&access, &peer, Some(credentials)).await, "invalid token");
 }
 
 /// Store of a node that waits for a leader.

@@ -9,25 +9,23 @@ use serde_json::{Value as Json, json};
 /// Returns an event of this node for the page, with its kind and the time in milliseconds since 1970. Returns `None` for observations that the page does not list.
 pub(super) fn describe(node: NodeId, observation: &Observation, at: u64) -> Option<Json> {
     let (kind, text) = match observation {
-        Observation::RoleChanged { role: Role::Leader, term } => ("election", format!("is the leader of term {term}")),
-        Observation::HeartbeatTimeout { .. } => {
-            ("election", "has no leader, and asks whether it would be elected".into())
-        }
-        Observation::ElectionStarted { term } => ("election", format!("requests votes for term {term}")),
+        Observation::RoleChanged { role: Role::Leader, term } => ("election", format!("became leader in term {term}")),
+        Observation::HeartbeatTimeout { .. } => ("election", "started a pre-vote".into()),
+        Observation::ElectionStarted { term } => ("election", format!("started an election for term {term}")),
         Observation::LeaderChanged { term, leader: Some(leader) } if *leader != node => {
-            ("election", format!("follows {leader} in term {term}"))
+            ("election", format!("is following {leader} in term {term}"))
         }
-        Observation::MemberJoined(member) => ("member", format!("has a new member: {}", member.id)),
-        Observation::MemberLeft(member) => ("member", format!("has lost a member: {}", member.id)),
-        Observation::PeerConnected { peer } => ("connection", format!("is connected to {peer}")),
-        Observation::PeerReconnected { peer } => ("connection", format!("is connected to {peer} again")),
-        Observation::PeerDisconnected { peer } => ("connection", format!("has lost the connection to {peer}")),
-        Observation::SnapshotTaken { index } => ("snapshot", format!("has taken a snapshot up to entry {index}")),
-        Observation::SnapshotSent { peer } => ("snapshot", format!("has sent a snapshot to {peer}")),
-        Observation::SnapshotInstalled { index } => ("snapshot", format!("uses a snapshot up to entry {index}")),
+        Observation::MemberJoined(member) => ("member", format!("saw {} join the cluster", member.id)),
+        Observation::MemberLeft(member) => ("member", format!("saw {} leave the cluster", member.id)),
+        Observation::PeerConnected { peer } => ("connection", format!("connected to {peer}")),
+        Observation::PeerReconnected { peer } => ("connection", format!("reconnected to {peer}")),
+        Observation::PeerDisconnected { peer } => ("connection", format!("lost its connection to {peer}")),
+        Observation::SnapshotTaken { index } => ("snapshot", format!("took a snapshot at index {index}")),
+        Observation::SnapshotSent { peer } => ("snapshot", format!("sent a snapshot to {peer}")),
+        Observation::SnapshotInstalled { index } => ("snapshot", format!("installed a snapshot at index {index}")),
         Observation::Warning(event) | Observation::Error(event) => ("warning", problem(event)),
         Observation::Event(NodeEvent::Replica(event)) => replica_event(event)?,
-        Observation::Stopped(reason) => ("warning", format!("has stopped: {reason}")),
+        Observation::Stopped(reason) => ("warning", format!("stopped: {reason}")),
         _ => return None,
     };
     Some(json!({ "at": at, "node": node.to_string(), "kind": kind, "text": text }))
@@ -35,33 +33,35 @@ pub(super) fn describe(node: NodeId, observation: &Observation, at: u64) -> Opti
 
 fn replica_event(event: &Event) -> Option<(&'static str, String)> {
     Some(match event {
-        Event::Compacted { index } => ("snapshot", format!("has compacted its log up to entry {index}")),
-        Event::Truncated { from, last } => {
-            ("election", format!("replaces the entries {from} to {last}, which were never committed"))
-        }
-        Event::DiskRecovered => ("disk", "has a fast disk again".to_owned()),
-        Event::SpaceFound => ("disk", "has space on its disk again".to_owned()),
-        Event::StateRebuilt { .. } => ("disk", "has rebuilt its state".to_owned()),
-        Event::Repaired => ("disk", "has repaired its log".to_owned()),
+        Event::Compacted { index } => ("snapshot", format!("compacted its log up to index {index}")),
+        Event::Truncated { from, last } => ("election", format!("discarded uncommitted entries {from} to {last}")),
+        Event::DiskRecovered => ("disk", "recovered from a slow disk".to_owned()),
+        Event::SpaceFound => ("disk", "has disk space again".to_owned()),
+        Event::StateRebuilt { .. } => ("disk", "rebuilt its state".to_owned()),
+        Event::Repaired => ("disk", "repaired its log".to_owned()),
         _ => return None,
     })
 }
 
 fn problem(event: &NodeEvent) -> String {
     match event {
-        NodeEvent::Replica(Event::DiskFull) => "has no space for its log, and rejects writes".to_owned(),
-        NodeEvent::Replica(Event::DiskSlow) => "has a slow disk, and does not campaign".to_owned(),
-        NodeEvent::Replica(Event::Damaged { at }) => format!("repairs its log from entry {at} on"),
-        NodeEvent::Replica(Event::StateDamaged) => "has found damaged data, and is rebuilding its state".to_owned(),
-        NodeEvent::Replica(Event::Irreparable { at }) => format!("finds no copy of the damaged entry {at}"),
+        NodeEvent::Replica(Event::DiskFull) => "ran out of disk space and is rejecting writes".to_owned(),
+        NodeEvent::Replica(Event::DiskSlow) => "has a slow disk and will not campaign".to_owned(),
+        NodeEvent::Replica(Event::Damaged { at }) => format!("is repairing its log from index {at}"),
+        NodeEvent::Replica(Event::StateDamaged) => "found corrupt data and is rebuilding its state".to_owned(),
+        NodeEvent::Replica(Event::Irreparable { at }) => format!("found no intact copy of corrupt entry {at}"),
         NodeEvent::Replica(Event::ChangeCalledOff(CalledOff { reason, .. })) => {
-            format!("has aborted a membership change: {reason}")
+            format!("aborted a membership change: {reason}")
         }
-        NodeEvent::Replica(Event::TransferAborted { .. }) => "stays the leader: nobody has taken over".to_owned(),
+        NodeEvent::Replica(Event::TransferAborted { .. }) => {
+            "remains leader: the leadership transfer failed".to_owned()
+        }
         NodeEvent::Replica(Event::PeerFault { peer, fault }) => format!("ignored a message from {peer}: {fault}"),
-        NodeEvent::SnapshotGivenUp { what } => format!("has no space for a snapshot: {what}"),
+        NodeEvent::SnapshotGivenUp { what } => format!("has no disk space for a snapshot: {what}"),
         NodeEvent::Removed => "was removed from the cluster".to_owned(),
-        NodeEvent::Copied => "finds another process with its identity".to_owned(),
-        other => format!("reports {other:?}"),
+        NodeEvent::Copied => "found another process with its node ID".to_owned(),
+        NodeEvent::StateFailing(_) => "is retrying a failed call to its external state".to_owned(),
+        NodeEvent::StateRefused { reason } => format!("discarded its refreshed external state: {reason}"),
+        _ => "reported a problem; see its log".to_owned(),
     }
 }

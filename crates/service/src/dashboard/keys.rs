@@ -56,7 +56,7 @@ pub(super) async fn page(kv: &dyn Kv, range: &KeyRange) -> Result<(Revision, Jso
 
 /// Returns the value of a key, with its revisions. Reads the state of this node.
 pub(super) async fn value(kv: &dyn Kv, query: &Query) -> Result<Json> {
-    let missing = || Error::Protocol("expected the parameter `key`".to_owned());
+    let missing = || Error::Protocol("missing query parameter \"key\"".to_owned());
     let key = query.bytes("key").ok_or_else(missing)?;
     let name = text::line(&key);
     let read = kv.get_many(ReadAt::Stale, vec![key]).await?;

@@ -46,7 +46,7 @@ impl Connection {
                 return Ok(caller);
             }
         }
-        let reason = format!("\"{requested}\" is not a name of this node; use its IP address, or log in");
+        let reason = format!("unrecognized host \"{requested}\"; use the node's IP address, or authenticate");
         Err(Error::PermissionDenied(reason))
     }
 

@@ -63,7 +63,8 @@ pub(super) async fn respond(connection: &Connection, head: &Parts) -> Response {
     response
 }
 
-const NO_CLUSTER: &str = "this node does not belong to a cluster yet; `coracle bootstrap` names the missing nodes";
+const NO_CLUSTER: &str =
+    "this node has not joined a cluster yet; run `coracle bootstrap` to see which peers it is waiting for";
 
 /// Responds to a request that needs a login once there are users.
 async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<Response> {
@@ -75,7 +76,7 @@ async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<
         "/key" => with_type("application/json", printable(keys::value(&*caller.kv(), &query).await?)),
         path => match page::file(path) {
             Some((kind, content)) => with_type(kind, content.to_owned()),
-            None => text(StatusCode::NOT_FOUND, "there is no such page; the dashboard is at /"),
+            None => text(StatusCode::NOT_FOUND, "page not found; the dashboard is at /"),
         },
     })
 }
@@ -84,14 +85,18 @@ async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<
 fn metrics(served: &Served) -> Metrics {
     let (mut metrics, resources) = (served.local.node.metrics(), served.local.resources.latest());
     let gauges = [
-        ("process_resident_memory_bytes", "Resident memory of the process.", resources.memory_bytes),
-        ("process_open_fds", "Open files of the process.", resources.open_files),
-        ("coracle_disk_used_bytes", "Size of the node's directory.", resources.disk_used_bytes),
-        ("coracle_disk_free_bytes", "Free space on the disk of the node's directory.", resources.disk_free_bytes),
-        ("coracle_disk_size_bytes", "Size of the disk of the node's directory.", resources.disk_size_bytes),
+        ("process_resident_memory_bytes", "Resident memory size in bytes.", resources.memory_bytes),
+        ("process_open_fds", "Number of open file descriptors.", resources.open_files),
+        ("coracle_disk_used_bytes", "Data directory size in bytes.", resources.disk_used_bytes),
+        ("coracle_disk_free_bytes", "Free space on the data volume in bytes.", resources.disk_free_bytes),
+        ("coracle_disk_size_bytes", "Data volume size in bytes.", resources.disk_size_bytes),
     ];
     metrics.0.extend(gauges.map(|(name, help, value)| Metric::gauge(name, help, value as f64)));
-    let cpu = Metric::counter("process_cpu_seconds_total", "Processor time of the process.", resources.cpu_seconds);
+    let cpu = Metric::counter(
+        "process_cpu_seconds_total",
+        "Total user and system CPU time in seconds.",
+        resources.cpu_seconds,
+    );
     metrics.0.push(cpu);
     metrics
 }
@@ -103,7 +108,7 @@ fn health(check: &str, served: Option<&Served>) -> Response {
     let problem = match (check, node) {
         ("live", node) => node.map(|node| node.stopped).filter(|reason| !reason.is_empty()),
         ("ready" | "leader", None) => Some(NO_CLUSTER.to_owned()),
-        ("ready" | "leader", Some(_)) if is_shutting_down => Some("this node shuts down".to_owned()),
+        ("ready" | "leader", Some(_)) if is_shutting_down => Some("this node is shutting down".to_owned()),
         ("ready", Some(node)) => unready(&node).map(str::to_owned),
         ("leader", Some(node)) => (node.role() != Role::Leader).then(|| "this node is not the leader".to_owned()),
         _ => return text(StatusCode::NOT_FOUND, "expected /health/live, /health/ready or /health/leader"),
@@ -121,7 +126,7 @@ fn unready(node: &StatusResponse) -> Option<&'static str> {
     }
     Some(match node.role() {
         Role::Removed => "this node was removed from the cluster",
-        _ if node.is_state_behind => "this node is rebuilding its state, or waits for a snapshot from the leader",
+        _ if node.is_state_behind => "this node is rebuilding its state or waiting for a snapshot from the leader",
         _ => "this node has no leader",
     })
 }

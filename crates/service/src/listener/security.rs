@@ -1,4 +1,4 @@
-//! Connections of the ports for clients: TLS, and the facts that a connection shows about its client.
+//! TLS for client connections, and what a connection proves about its client.
 //!
 //! All ports use the same [`PortSecurity`], whatever their protocol is.
 
@@ -111,11 +111,11 @@ async fn secure(tls: Tls, stream: TcpStream, peer: Peer) -> io::Result<Box<dyn I
 #[cfg(feature = "tls")]
 fn describe(fault: &TlsError) -> String {
     match fault {
-        TlsError::Expired { on } => format!("the client's certificate expired on {on}"),
-        TlsError::NotYet { until } => format!("the client's certificate is not valid before {until}"),
-        TlsError::Issuer => "the client's certificate is not of the CA of this cluster".to_owned(),
-        TlsError::Certificate { reason } => format!("the client's certificate cannot be used: {reason}"),
-        other => format!("the client's certificate cannot be used: {other}"),
+        TlsError::Expired { on } => format!("client certificate expired on {on}"),
+        TlsError::NotYet { until } => format!("client certificate is not valid before {until}"),
+        TlsError::Issuer => "client certificate is not signed by this cluster's CA".to_owned(),
+        TlsError::Certificate { reason } => format!("invalid client certificate: {reason}"),
+        other => format!("invalid client certificate: {other}"),
     }
 }
 
@@ -155,7 +155,9 @@ impl Peer {
     /// [`Error::Unauthenticated`], as for the other methods.
     pub(crate) fn check_tls(&self) -> Result<()> {
         match self.handshake.get() {
-            Some(Handshake::MissingTls) | None => denied("this port requires TLS, and the client does not use it"),
+            Some(Handshake::MissingTls) | None => {
+                denied("this port requires TLS, but the client connected in plaintext")
+            }
             Some(_) => Ok(()),
         }
     }
@@ -168,7 +170,7 @@ impl Peer {
             _ if self.is_trusted => Ok(()),
             Some(Handshake::Invalid(fault)) => denied(fault),
             _ => denied(
-                "the cluster has no users yet, so clients on other machines need a certificate of its CA; this client has none",
+                "client certificate required: until the cluster has users, remote clients need a certificate signed by its CA",
             ),
         }
     }
@@ -177,9 +179,9 @@ impl Peer {
     pub(crate) fn certified_user(&self) -> Result<&str> {
         match self.handshake.get() {
             Some(Handshake::Certified(Some(name))) => Ok(name),
-            Some(Handshake::Certified(None)) => denied("the client's certificate names no user"),
+            Some(Handshake::Certified(None)) => denied("client certificate has no common name to use as the user name"),
             Some(Handshake::Invalid(fault)) => denied(fault),
-            _ => denied("this cluster has users, and the client has sent no credentials"),
+            _ => denied("no credentials provided"),
         }
     }
 }

@@ -15,7 +15,7 @@ const P99 = 2;
 
 const CHARTS = [
   {
-    title: "Per second",
+    title: "Throughput per second",
     format: formatNumber,
     lines: [
       ["entries", (rates) => rates[0]],
@@ -24,7 +24,7 @@ const CHARTS = [
     ],
   },
   {
-    title: "Half take less than",
+    title: "p50 latency",
     format: formatMillis,
     lines: [
       ["writes", (rates) => rates[WRITES + P50]],
@@ -33,7 +33,7 @@ const CHARTS = [
     ],
   },
   {
-    title: "99 % take less than",
+    title: "p99 latency",
     format: formatMillis,
     lines: [
       ["writes", (rates) => rates[WRITES + P99]],

@@ -25,9 +25,9 @@ export function showKeys(list) {
   shown = list;
   const { keys = [], more, error } = list;
   const prefix = byId("key-search").value;
-  const none = prefix === "" ? "There are no keys." : `No key begins with "${prefix}".`;
+  const none = prefix === "" ? "No keys." : `No keys with prefix "${prefix}".`;
   const number = keys.length === 1 ? "1 key" : `${formatNumber(keys.length)} keys`;
-  const count = keys.length === 0 ? none : `${number}${more ? ", and more on the next page" : ""}`;
+  const count = keys.length === 0 ? none : `${number}${more ? ", more on the next page" : ""}`;
   setText(byId("key-state"), error ?? count);
   byId("key-next").disabled = !more;
   byId("key-first").disabled = pages.length === 0;
@@ -57,10 +57,10 @@ async function showValue(key) {
   const found = response?.ok ? await response.json() : null;
   setText(byId("value-title"), key === "" ? "(empty)" : key);
   const facts = found?.value == null
-    ? "The key does not exist any more, or the node does not respond."
-    : `${formatNumber(found.bytes)} bytes, written ${formatNumber(found.version)} times, created at revision ${found.created}, changed at ${found.modified}`;
+    ? "The key no longer exists, or the node is unreachable."
+    : `${formatNumber(found.bytes)} bytes, version ${formatNumber(found.version)}, created at revision ${found.created}, modified at revision ${found.modified}`;
   const isCut = found?.is_complete === false;
-  setText(byId("value-facts"), isCut ? `${facts}. The page shows only the beginning.` : facts);
+  setText(byId("value-facts"), isCut ? `${facts}. Value truncated.` : facts);
   setText(byId("value-text"), found?.value ?? "");
   byId("value").showModal();
 }

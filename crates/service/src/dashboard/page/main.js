@@ -10,10 +10,10 @@ const byId = (id) => document.getElementById(id);
 const time = new Intl.DateTimeFormat("en", { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
 
 function summaryOf({ isConnected, leader, members, nodes }) {
-  if (!isConnected) return "The node does not respond. Connecting again …";
+  if (!isConnected) return "Connection lost. Reconnecting…";
   const up = nodes.filter((node) => node.isUp && members.some((member) => member.id === node.id)).length;
-  const responding = up === members.length ? `All ${up} members respond.` : `${up} of ${members.length} members respond.`;
-  return leader ? `${nameOf(leader.id)} leads in term ${leader.term}. ${responding}` : `There is no leader. ${responding}`;
+  const responding = `${up} of ${members.length} members up.`;
+  return leader ? `${nameOf(leader.id)} is the leader (term ${leader.term}). ${responding}` : `No leader. ${responding}`;
 }
 
 let shownEvents = null;

@@ -1,4 +1,4 @@
-// State of the cluster, as the stream of events reports it. `src/node_state.rs` has the fields of a node.
+// State of the cluster, as the stream of events reports it. `admin/node_state.rs` has the fields of a node.
 
 /** Time in milliseconds after which the state of a silent node is old. */
 const SILENT_AFTER = 3500;

@@ -13,12 +13,12 @@ const PROBLEM_SHOWN_FOR = 2500;
 const ROLES = {
   leader: "Leader",
   follower: "Follower",
-  "pre-candidate": "Asks for support",
+  "pre-candidate": "Pre-candidate",
   candidate: "Candidate",
   learner: "Learner",
   joining: "Joining",
   removed: "Removed",
-  repairing: "Repairs its log",
+  repairing: "Repairing log",
   stopped: "Stopped",
 };
 
@@ -46,14 +46,14 @@ function updateCard(card, node, cluster, window) {
   const role = node.isUp ? node.role : "unreachable";
   setAttribute(card, "data-role", role);
   setText(part("name"), nameOf(node.id));
-  setText(part("role"), node.isUp ? (ROLES[role] ?? role) : "Does not respond");
+  setText(part("role"), node.isUp ? (ROLES[role] ?? role) : "Unreachable");
   const isKnown = node.last !== undefined;
-  setText(part("term"), node.isUp ? `Term ${node.term}, ${voteOf(node)}` : isKnown ? "This is its last state." : "");
+  setText(part("term"), node.isUp ? `Term ${node.term}, ${voteOf(node)}` : isKnown ? "Last known state" : "");
   setText(part("problem"), problemOf(node));
   updateLog(part("log"), node, window);
   const { installing } = progressOf(node, cluster);
   const entries = isKnown ? appliedOf(node) : "";
-  setText(part("entries"), installing ? "Receives a snapshot …" : entries);
+  setText(part("entries"), installing ? "Installing snapshot…" : entries);
   card.classList.toggle("installing", installing);
   setText(part("facts"), factsOf(node));
   if (part("details").parentElement.open) updateDetails(part("details"), node, cluster);
@@ -71,8 +71,8 @@ function problemOf({ id, isUp, problem }) {
 }
 
 function voteOf(node) {
-  if (!node.vote) return "has not voted";
-  return node.vote === node.id ? "votes for itself" : `votes for ${nameOf(node.vote)}`;
+  if (!node.vote) return "no vote cast";
+  return node.vote === node.id ? "voted for itself" : `voted for ${nameOf(node.vote)}`;
 }
 
 /** Returns the progress of a node's log as the leader sees it. */
@@ -100,16 +100,16 @@ function updateDetails(list, node, cluster) {
   const rows = [
     ["ID", node.id],
     ["Membership", node.member.role],
-    ["Address for peers", node.member.addresses?.join(", ")],
-    ["Address for clients", node.member.client_address],
-    ["Compacted up to", node.compacted],
-    ["Last entry", node.last],
-    ["Stored up to", node.durable],
-    ["Committed up to", node.commit],
-    ["Applied up to", node.applied],
-    ["Equal to the leader up to", match],
-    ["Free space on the disk", node.disk_free ? formatBytes(node.disk_free) : ""],
-    ["Storage", node.storage && `${node.storage}, writes survive ${node.durability}`],
+    ["Peer address", node.member.addresses?.join(", ")],
+    ["Client address", node.member.client_address],
+    ["Compacted index", node.compacted],
+    ["Last index", node.last],
+    ["Durable index", node.durable],
+    ["Commit index", node.commit],
+    ["Applied index", node.applied],
+    ["Match index", match],
+    ["Free disk space", node.disk_free ? formatBytes(node.disk_free) : ""],
+    ["Storage", node.storage && `${node.storage}, durability: ${node.durability}`],
     ["Version", node.version],
   ].filter(([, value]) => value !== undefined && value !== null && value !== "");
   const create = ([name]) => element("div", {}, element("dt", {}, name), element("dd"));
@@ -140,7 +140,7 @@ function updateLog(log, node, { size, last, first }) {
     if (cell.className !== name) cell.className = name;
   });
   const missing = last - (node.last ?? 0);
-  const label = `Log: applied up to ${node.applied ?? 0}, ${missing > 0 ? `${missing} entries are missing` : "complete"}`;
+  const label = `Log: applied up to ${node.applied ?? 0}, ${missing > 0 ? `${missing} entries behind` : "up to date"}`;
   // Screen readers get the state of the log on request, and not with each entry.
   setAttribute(log, "aria-label", label);
 }
@@ -149,5 +149,5 @@ export function showNodes(list, scale, cluster) {
   const rate = Math.max(0, ...cluster.nodes.map((node) => (node.isUp ? (node.rates?.[0] ?? 0) : 0)));
   const window = windowOf(cluster.nodes, rate);
   keepChildren(list, cluster.nodes, (node) => node.id, createCard, (card, node) => updateCard(card, node, cluster, window));
-  setText(scale, window.size === 1 ? "A bar is one entry." : `A bar is ${formatNumber(window.size)} entries.`);
+  setText(scale, window.size === 1 ? "Each bar is one entry." : `Each bar is ${formatNumber(window.size)} entries.`);
 }

@@ -1,5 +1,8 @@
 //! Binds the client ports and serves a node on them.
 
+#[cfg(test)]
+mod tests;
+
 use std::{collections::BTreeMap, fmt, io, net::SocketAddr, sync::Arc};
 
 #[cfg(feature = "tls")]
@@ -56,7 +59,7 @@ impl Builder {
     /// Requires TLS on every port. Only health checks are still answered in plaintext.
     ///
     /// Clients can authenticate with a certificate signed by the same CA. Peer connections are configured separately,
-    /// with [`coracle::Builder::tls`].
+    /// on the node's builder.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: Tls) -> Builder {
         self.security.tls = Some(tls);

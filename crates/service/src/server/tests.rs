@@ -1,0 +1,73 @@
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
+
+use super::*;
+
+const ANY_PORT: &str = "127.0.0.1:0";
+
+/// Sends a request, and returns everything that arrives until the server closes the connection.
+async fn exchange(address: Option<SocketAddr>, request: &str) -> String {
+    let (mut stream, mut response) = (TcpStream::connect(address.unwrap()).await.unwrap(), String::new());
+    stream.write_all(request.as_bytes()).await.unwrap();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[test]
+fn plaintext_beyond_loopback_needs_insecure() {
+    for address in ["0.0.0.0:0", "[::]:0", "192.0.2.1:1"] {
+        for port in [Port::Grpc, Port::Redis, Port::Http] {
+            let builder = Server::builder().grpc(ANY_PORT).port(port, &address);
+            assert!(matches!(builder.checked_addresses(), Err(Error::Plaintext { port: open, .. }) if open == port));
+            builder.insecure(true).checked_addresses().unwrap();
+        }
+    }
+    Server::builder().grpc("[::1]:0").checked_addresses().unwrap();
+}
+
+#[tokio::test]
+async fn configuration_errors_name_the_port() {
+    assert!(matches!(Server::builder().bind().await, Err(Error::NoPorts)));
+    let error = Server::builder().redis("localhost").bind().await.unwrap_err();
+    assert!(error.to_string().starts_with("invalid Redis listen address \"localhost\""), "{error}");
+    let first = Server::builder().http(ANY_PORT).bind().await.unwrap();
+    let second = Server::builder().grpc(ANY_PORT).http(first.address(Port::Http).unwrap()).bind().await;
+    assert!(matches!(second, Err(Error::Bind { port: Port::Http, .. })), "{second:?}");
+}
+
+#[tokio::test]
+async fn ports_answer_before_the_node_starts_and_the_node_outlives_them() {
+    let listeners = Server::builder().redis(ANY_PORT).http(ANY_PORT).bind().await.unwrap();
+    let [grpc, redis, http] = [Port::Grpc, Port::Redis, Port::Http].map(|port| listeners.address(port));
+    assert_eq!(grpc, None);
+    assert!(exchange(redis, "").await.starts_with("-LOADING "));
+    assert!(exchange(http, "GET /health/live HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.0 200"));
+    assert!(exchange(http, "GET /health/ready HTTP/1.0\r\n\r\n").await.starts_with("HTTP/1.0 503"));
+
+    let node = listeners.configure(Node::builder().address("/memory/9711").storage("memory:")).build().await.unwrap();
+    let server = listeners.serve(&node).await.unwrap();
+    node.db().put("boat", "coracle").await.unwrap();
+    assert_eq!(exchange(redis, "GET boat\r\nQUIT\r\n").await, "$7\r\ncoracle\r\n+OK\r\n");
+    server.shutdown().await;
+    node.db().put("boat", "canoe").await.unwrap();
+}
+
+#[tokio::test]
+async fn dropped_server_releases_its_node() {
+    let node = Node::builder().address("/memory/9712").storage("memory:").build().await.unwrap();
+    let server = Server::builder().grpc(ANY_PORT).redis(ANY_PORT).http(ANY_PORT).serve(&node).await.unwrap();
+    let mut observer = node.observe(coracle::Detail::Changes);
+    drop((server, node));
+    let stopped = async { while observer.next().await.is_some() {} };
+    tokio::time::timeout(std::time::Duration::from_secs(60), stopped).await.expect("the node is still running");
+}
+
+#[tokio::test]
+async fn advertised_address_replaces_the_bound_one() {
+    let listeners = Server::builder().grpc(ANY_PORT).advertise("localhost:1").bind().await.unwrap();
+    let node = listeners.configure(Node::builder().address("/memory/9713").storage("memory:")).build().await.unwrap();
+    node.db().put("a", "1").await.unwrap();
+    assert_eq!(node.status().members[0].client_address, "localhost:1");
+}
