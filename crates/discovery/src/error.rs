@@ -1,33 +1,33 @@
-//! Errors of a discovery.
+//! Discovery errors.
 
-/// Reasons why a discovery does not start.
+/// Why discovery failed to start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The name of the cluster does not fit into an announcement.
-    #[error("the cluster's name has {got} bytes; discovery needs 1 to {max}")]
+    /// The cluster name is empty or too long to announce.
+    #[error("invalid cluster name for discovery: {got} bytes, expected 1 to {max}")]
     ClusterName {
-        /// Length of the name in bytes.
+        /// The name's length in bytes.
         got: usize,
         /// Maximum length.
         max: usize,
     },
     /// The node has too many addresses, or none.
-    #[error("discovery announces 1 to {max} addresses of a node, not {got}")]
+    #[error("cannot announce {got} addresses: discovery supports 1 to {max} per node")]
     AddressCount {
         /// Number of addresses.
         got: usize,
         /// Maximum number.
         max: usize,
     },
-    /// Other machines cannot use an address.
-    #[error("discovery cannot announce {address}: expected an IP address or a name, and a port other than 0")]
+    /// An address is not usable from other machines.
+    #[error("discovery cannot announce {address}: expected an IP address or host name with a non-zero port")]
     Address {
         /// The address.
         address: String,
     },
-    /// The mDNS service does not start.
-    #[error("the mDNS service does not start: {reason}")]
+    /// The mDNS service failed to start.
+    #[error("failed to start mDNS: {reason}")]
     Service {
         /// The reason.
         reason: String,

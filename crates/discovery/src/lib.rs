@@ -1,7 +1,7 @@
-//! Finds the nodes of a Coracle cluster on the local network, by mDNS.
+//! Zero-configuration peer discovery for Coracle clusters on a local network, using mDNS.
 //!
-//! [`Discovery`] announces a node, and supplies the addresses of all others with the same cluster name.
-//! It decides nothing: the node asks at each address, and only joins or bootstraps a cluster with those that answer.
+//! [`Discovery`] announces a node and reports the addresses of other nodes with the same cluster name.
+//! The results are only hints: the node contacts each address, and joins or bootstraps a cluster only with nodes that respond.
 //!
 //! ```no_run
 //! # async fn start() -> Result<(), Box<dyn std::error::Error>> {
@@ -11,7 +11,7 @@
 //! let address = "/ip4/10.0.0.1/tcp/9490".parse()?;
 //! let discovery = Discovery::start("chat", &[address])?;
 //!
-//! // Three such nodes bootstrap the cluster, and each later one joins it.
+//! // The first three nodes bootstrap the cluster, and later ones join it.
 //! let node = Node::builder()
 //!     .address("/ip4/10.0.0.1/tcp/9490")
 //!     .cluster("chat")
@@ -23,8 +23,8 @@
 //! # }
 //! ```
 //!
-//! Announcements are neither secret nor authenticated, and every program on the network can send some.
-//! The number and the length of the addresses is limited, and a node whose own addresses use TLS only gets others with TLS.
+//! Announcements are neither encrypted nor authenticated, and any host on the network can send them.
+//! The number and length of addresses are limited, and a node that uses TLS only accepts TLS addresses.
 
 mod error;
 mod interfaces;
@@ -51,22 +51,22 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before the search is started again, if it has ended by itself.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// Announcement of a node, and search for the others of its cluster. Both end when this is dropped.
+/// Announces a node and browses for its peers until dropped.
 ///
-/// A member should keep it for as long as the node runs, because later nodes find the cluster through its members.
+/// Keep it alive while the node runs, because new nodes find the cluster through its existing members.
 pub struct Discovery {
     service: ServiceDaemon,
     addresses: watch::Receiver<Vec<Address>>,
 }
 
 impl Discovery {
-    /// Announces the node at `addresses` as one of the cluster with the name `cluster`, and searches for the others.
+    /// Announces the node at `addresses` as part of `cluster`, and starts browsing for its peers.
     /// Must be called within a tokio runtime.
     ///
-    /// The mDNS messages only go to the networks in which the node has these addresses. Those of a node on a loopback address do not leave the machine.
+    /// mDNS traffic is sent only on the networks that these addresses belong to. With a loopback address, it stays on localhost.
     ///
     /// # Errors
-    /// Returns an error if the name or an address cannot be announced, or the operating system refuses a thread.
+    /// Fails if the name or an address cannot be announced, or the mDNS thread cannot be spawned.
     pub fn start(cluster: &str, addresses: &[Address]) -> Result<Discovery, Error> {
         let properties = record::encode(cluster, addresses)?;
         let mut hasher = DefaultHasher::new();
@@ -87,12 +87,12 @@ impl Discovery {
         Ok(discovery)
     }
 
-    /// Returns the current addresses of the other nodes, in a channel that also receives later changes.
+    /// Returns a channel with the other nodes' current addresses.
     pub fn addresses(&self) -> watch::Receiver<Vec<Address>> {
         self.addresses.clone()
     }
 
-    /// Withdraws the announcement, and waits until that is done. If the process ends without it, others keep the address for about two minutes.
+    /// Withdraws the announcement and waits for that to complete. If the process exits without calling this, peers cache the address for about two minutes.
     pub async fn stop(self) {
         if let Ok(stopped) = self.service.shutdown() {
             // Without an answer in time, the others notice by themselves that the node is gone.
@@ -122,14 +122,14 @@ async fn follow(
             Ok(ServiceEvent::ServiceRemoved(_, name)) => table.remove(&name),
             // The service repeats its questions. The first event shows whether it can use the intended interfaces.
             Ok(ServiceEvent::SearchStarted(search)) if mem::take(&mut is_first) => {
-                tracing::info!(search, "searching for nodes by mDNS");
+                tracing::info!(search, "browsing for peers with mDNS");
             }
             Ok(_) => {}
             Err(_) => match service.browse(SERVICE) {
                 Ok(again) => events = again,
                 Err(mdns_sd::Error::DaemonShutdown) => return,
                 Err(error) => {
-                    tracing::warn!(%error, "the search by mDNS has ended, and is started again");
+                    tracing::warn!(%error, "mDNS browsing stopped; restarting it");
                     time::sleep(RESTART_PAUSE).await;
                 }
             },

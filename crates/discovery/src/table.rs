@@ -38,10 +38,10 @@ impl Table {
             if self.nodes.insert(name.to_owned(), addresses).is_none()
                 && let Some(suppressed) = self.log.permit()
             {
-                tracing::info!(addresses = texts.join(", "), suppressed, "found a node with the cluster's name");
+                tracing::info!(addresses = texts.join(", "), suppressed, "discovered a peer");
             }
         } else {
-            tracing::debug!(node = name, max = NODES_MAX, "ignored a node: there are too many with the cluster's name");
+            tracing::debug!(node = name, max = NODES_MAX, "ignored a discovered peer: too many peers");
         }
     }
 

@@ -259,7 +259,7 @@ impl Driver {
 
     fn fail(&mut self, sent: Instant, error: Error) -> ControlFlow<()> {
         if self.failing_since.is_none() {
-            tracing::warn!(%error, "the store does not execute requests");
+            tracing::warn!(%error, "the store is unavailable");
             let reason = match &error {
                 Error::Unavailable(reason) | Error::Refused(reason) => reason.clone(),
                 other => other.to_string(),
@@ -329,7 +329,7 @@ impl Driver {
         match self.ready.take() {
             Some(ready) => end(ready, Error::Duplicate(node.id)),
             None => {
-                tracing::warn!(node = node.id, "another process has taken the ID of this node");
+                tracing::warn!(node = node.id, "another process has taken this node's ID");
                 self.members.apply(Event::Replaced(node));
                 ControlFlow::Break(())
             }
@@ -340,7 +340,7 @@ impl Driver {
     fn rejoin(&mut self) {
         let Some(node) = &self.node else { return };
         let dead = node.borrow().clone();
-        tracing::warn!(node = dead.id, "this process was declared dead, and joins again");
+        tracing::warn!(node = dead.id, "this process was declared dead; rejoining");
         node.send_modify(|node| node.incarnation = Incarnation::random());
         self.registration = Registration::Joining { is_back: true, owner: None };
         self.beat_at = Instant::now();

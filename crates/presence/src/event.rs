@@ -10,7 +10,7 @@ use crate::{Incarnation, Node};
 /// Number of events that a subscriber may lag behind.
 const EVENTS_KEPT: usize = 1024;
 
-/// Change of the cluster, or of the connection to the store. All processes receive all changes of the cluster.
+/// A change in membership or store connectivity. Every process receives every membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
@@ -18,27 +18,27 @@ pub enum Event {
     Up(Node),
     /// A process was declared dead. One process also receives the [death](crate::Presence::next_death).
     Down(Node),
-    /// A process has left by itself. This is not a death.
+    /// A process left gracefully. This does not count as a death.
     Left(Node),
-    /// A process that was declared dead has returned. It has a new incarnation.
+    /// A process that was declared dead has returned with a new incarnation.
     Recovered(Node),
     /// This process was declared dead, for example because it was suspended. Other processes may have deleted its data.
-    /// It joins again by itself, with a new incarnation.
+    /// It rejoins automatically with a new incarnation.
     ///
-    /// This event also comes if the store has lost its data.
+    /// This event is also sent if the store has lost its data.
     DeclaredDead(Node),
-    /// This process was declared dead, and another one has taken its node ID. No further event follows.
+    /// This process was declared dead and another has taken its node ID. This is the last event.
     Replaced(Node),
-    /// The store does not respond, for this reason. There are no reports until it does.
+    /// The store is unavailable for the given reason. No changes are reported until it returns.
     Unavailable(String),
-    /// The store responds again.
+    /// The store is available again.
     Available,
-    /// Some events are missing, because the subscriber was slow or the connection was interrupted for long.
-    /// The current nodes are those of [`Presence::nodes`](crate::Presence::nodes).
+    /// Events were missed because the subscriber lagged or the connection was down for too long.
+    /// Call [`Presence::nodes`](crate::Presence::nodes) to resynchronize.
     Missed,
 }
 
-/// Subscription to events. It ends when the process leaves.
+/// An event subscription, which ends when the process leaves.
 #[derive(Debug)]
 pub struct Events {
     receiver: broadcast::Receiver<Event>,

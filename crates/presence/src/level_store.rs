@@ -248,7 +248,7 @@ impl LevelSession {
         // Without an owner, an earlier attempt was executed, and the node was declared dead since.
         let Some(owner) = owner else { return Ok(Outcome::Unknown) };
         let Some((owner, _)) = parse_node_value(&owner) else {
-            return Err(Error::Refused(format!("the key {} contains other data", key.escape_ascii())));
+            return Err(Error::Refused(format!("key {} holds data that is not presence data", key.escape_ascii())));
         };
         let lease = found.get(1).cloned().flatten().and_then(|lease| lease.parse().ok());
         let remaining = match lease {

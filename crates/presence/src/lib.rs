@@ -1,8 +1,8 @@
-//! Reports which processes are up, have left or have died.
+//! Heartbeat-based failure detection: reports which processes are up, have left or have died.
 //!
-//! Each process [joins](Presence::join) a cluster, and sends heartbeats to a [`Store`] that all of them share.
-//! Every process receives the [changes](Event) of the cluster.
-//! Each [death](Presence::next_death) also goes to one process, which cleans up after the dead one and confirms that.
+//! Each process [joins](Presence::join) a cluster and sends heartbeats to a shared [`Store`].
+//! Every process receives all membership [events](Event).
+//! In addition, each [death](Presence::next_death) is delivered to one process, which cleans up and confirms it.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -13,7 +13,7 @@
 //! let first = Presence::join(&store, Options::for_port(8001)).await?;
 //! let second = Presence::join(&store, Options::for_port(8002)).await?;
 //!
-//! // Without `leave`, this is a death, as a crash would be.
+//! // Dropping without `leave` counts as a death, like a crash.
 //! drop(second);
 //! while let Some(death) = first.next_death().await {
 //!     println!("clean up after {}", death.node().id);
@@ -34,10 +34,10 @@
 //!
 //! # Guarantees
 //!
-//! - A process that is killed is declared dead within 1.6 s, with the default options and an available store. Longer timeouts extend this in proportion.
-//! - Each death is declared once, by one atomic operation of the store. It stays there until it is confirmed.
-//! - The clocks of the processes have no effect.
-//! - While the store is unavailable, no death is declared. Afterwards, all processes have the full timeout to return.
+//! - With the default options and an available store, a killed process is declared dead within 1.6 s. Longer timeouts scale this proportionally.
+//! - Each death is declared once, atomically, and stays in the store until it is confirmed.
+//! - Clock skew between processes has no effect.
+//! - No deaths are declared while the store is unavailable. When it returns, every process gets a full timeout to reconnect.
 
 #[cfg(not(any(feature = "memory", feature = "redis", feature = "level")))]
 compile_error!("coracle-presence needs a store: enable the feature `memory`, `redis` or `level`");

@@ -6,18 +6,18 @@ use std::{
     str::FromStr,
 };
 
-/// Process that reports its presence.
+/// A process that reports its presence.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Node {
-    /// ID from the [options](crate::Options::node_id). At most one process has it at a time.
+    /// The ID from [`Options::node_id`](crate::Options::node_id). At most one process holds it at a time.
     pub id: String,
-    /// Number of this run of the node.
+    /// Identifies this run of the node.
     pub incarnation: Incarnation,
 }
 
-/// Random number that distinguishes the runs of a node. A node gets another one when it restarts, and when it returns after it was declared dead.
+/// A random number that identifies one run of a node. It changes on restart, and when the node returns after being declared dead.
 ///
-/// Data that other processes delete after a death should contain it. Otherwise they could delete the data of the next run.
+/// Include it in any data that other processes clean up after a death, so that they cannot delete the next run's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub(crate) u64);
 

@@ -1,6 +1,6 @@
 //! Options, and the checks of them.
 
-use std::{env, fs, process::Command, time::Duration};
+use std::{env, time::Duration};
 
 use crate::{Error, Result};
 
@@ -11,7 +11,7 @@ const TIMEOUT_RANGE: [Duration; 2] = [Duration::from_millis(200), Duration::from
 /// Shortest interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// Identity and intervals of a process. All processes of a cluster should have the same intervals.
+/// A process's identity and timing. All processes in a cluster should use the same intervals.
 ///
 /// ```
 /// use coracle_presence::Options;
@@ -21,15 +21,15 @@ const INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// ID of this process. Default: the host name, and the port in the environment variable `PORT` if it is set, such as `web-1:8080`.
+    /// This process's ID. Default: the host name, plus the `PORT` environment variable if set, such as `web-1:8080`.
     pub node_id: String,
-    /// Name of the cluster. Processes of different clusters do not see each other, even on one store. Default: `default`.
+    /// The cluster name. Processes in different clusters do not see each other, even on the same store. Default: `default`.
     pub cluster_id: String,
-    /// Interval between the heartbeats of this process. Default: 500 ms.
+    /// Heartbeat interval. Default: 500 ms.
     pub heartbeat_interval: Duration,
-    /// Maximum interval between the requests for changes and deaths. It has no effect above a quarter of the timeout. Default: 500 ms.
+    /// Maximum interval between polls for changes and deaths, capped at a quarter of the timeout. Default: 500 ms.
     pub poll_interval: Duration,
-    /// Time without a heartbeat after which a process is declared dead. At least twice the other intervals. Default: 1 s.
+    /// How long a process may miss heartbeats before it is declared dead. Must be at least twice the other intervals. Default: 1 s.
     pub timeout: Duration,
 }
 
@@ -47,7 +47,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the default options for the process that listens on `port` of this machine.
+    /// Returns the default options for a process that listens on `port`.
     pub fn for_port(port: u16) -> Options {
         Options { node_id: format!("{}:{port}", host_name()), ..Options::default() }
     }
@@ -83,12 +83,13 @@ impl Options {
     }
 }
 
-/// Returns the name of this machine, or `localhost` if the system does not show it.
+/// Returns the host name, or `localhost` if the system has none.
 fn host_name() -> String {
-    let by_program = || Command::new("hostname").output().ok().and_then(|output| String::from_utf8(output.stdout).ok());
-    let name = fs::read_to_string("/proc/sys/kernel/hostname").ok().or_else(by_program).unwrap_or_default();
-    let name = name.trim();
-    if name.is_empty() { "localhost".to_owned() } else { name.to_owned() }
+    #[cfg(unix)]
+    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    #[cfg(not(unix))]
+    let name = env::var("COMPUTERNAME").unwrap_or_default();
+    if name.is_empty() { "localhost".to_owned() } else { name }
 }
 
 #[cfg(test)]

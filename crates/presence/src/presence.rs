@@ -10,18 +10,18 @@ use crate::{
     event::Members,
 };
 
-/// Presence of this process in its cluster. Clones are the same process.
+/// This process's presence in a cluster. Clones refer to the same process.
 ///
-/// A background task sends the heartbeats. The process must therefore not block the threads of the tokio runtime for longer than the timeout.
+/// A background task sends the heartbeats, so do not block the tokio runtime for longer than the timeout.
 ///
-/// If the last clone is dropped without [`leave`](Presence::leave), the heartbeats end, and the process is declared dead.
+/// If the last clone is dropped without calling [`leave`](Presence::leave), heartbeats stop and the process is declared dead.
 #[derive(Clone, Debug)]
 pub struct Presence {
     observer: Observer,
     node: watch::Receiver<Node>,
 }
 
-/// View of a cluster, for a process that is not a part of it.
+/// A read-only view of a cluster, for a process that is not a member.
 #[derive(Clone, Debug)]
 pub struct Observer {
     members: Arc<Members>,
@@ -31,51 +31,51 @@ pub struct Observer {
 impl Presence {
     /// Registers this process.
     ///
-    /// If an earlier process with the same node ID has died without notice, this waits until it is declared dead.
+    /// If a previous process with the same node ID has crashed, this waits until it is declared dead.
     ///
     /// # Errors
-    /// - [`Error::InvalidOptions`] if the options do not fit together.
-    /// - [`Error::Duplicate`] if another process has the node ID. If both start at the same time, one of them gets this error. It comes after about two timeouts.
+    /// - [`Error::InvalidOptions`] if the options are inconsistent.
+    /// - [`Error::Duplicate`], after about two timeouts, if another live process has the node ID. If both start together, one of them gets this error.
     /// - [`Error::Refused`] if the store rejects the request, and [`Error::Unavailable`] if it does not respond for 10 s.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub async fn join(store: &Store, options: Options) -> Result<Presence> {
         let (sender, node) = watch::channel(Node { id: options.node_id.clone(), incarnation: Incarnation::random() });
         Ok(Presence { observer: start(store, options, Some(sender)).await?, node })
     }
 
-    /// Returns this process. It has another incarnation after it was declared dead.
+    /// Returns this process. Its incarnation changes if it is declared dead.
     pub fn node(&self) -> Node {
         self.node.borrow().clone()
     }
 
-    /// Returns the processes that are up, this one included, in the order of their IDs.
+    /// Returns the live processes, including this one, ordered by ID.
     ///
-    /// The list is as old as the last response of the store. That is at most the poll interval, unless the store is [unavailable](crate::Event::Unavailable).
+    /// The list reflects the store's last response, so it is at most one poll interval old unless the store is [unavailable](crate::Event::Unavailable).
     pub fn nodes(&self) -> Vec<Node> {
         self.observer.nodes()
     }
 
-    /// Subscribes to the changes from now on. Subscribe before you read [`nodes`](Presence::nodes), so that no change is missing.
+    /// Subscribes to future changes. Subscribe before calling [`nodes`](Presence::nodes), so that you miss none.
     pub fn events(&self) -> Events {
         self.observer.events()
     }
 
-    /// Waits for the death of a process. Returns `None` if this process does not report its presence any more.
+    /// Waits for a process to die. Returns `None` once this process has stopped reporting its presence.
     ///
-    /// Each death goes to one process that waits here. If this process dies before it has [confirmed](Death::confirm) the death, another one receives it.
-    /// So a death is handled at least once, and only once if its handler finishes.
+    /// Each death is delivered to one waiting process. If that process dies before [confirming](Death::confirm) it, another one receives it.
+    /// A death is therefore handled at least once, and exactly once if its handler finishes.
     pub async fn next_death(&self) -> Option<Death> {
         let (caller, death) = oneshot::channel();
         self.observer.commands.send(Command::NextDeath(caller)).ok()?;
         death.await.ok()
     }
 
-    /// Removes this process. The others receive [`Event::Left`](crate::Event::Left).
+    /// Leaves the cluster. Other processes receive [`Event::Left`](crate::Event::Left).
     ///
     /// # Errors
-    /// [`Error::Unavailable`] or [`Error::Refused`] if the store did not execute the request. The process remains registered then, and can try again.
+    /// [`Error::Unavailable`] or [`Error::Refused`] if the store did not execute the request. The process stays registered and can retry.
     /// [`Error::Closed`] if it has already left.
     pub async fn leave(&self) -> Result<()> {
         let (caller, left) = oneshot::channel();
@@ -85,23 +85,23 @@ impl Presence {
 }
 
 impl Observer {
-    /// Connects to the store. The node ID in the options is not used, and processes are declared dead after their own timeout.
+    /// Connects to the store. The node ID in `options` is ignored, and each process is judged by its own timeout.
     ///
     /// # Errors
     /// As for [`Presence::join`], except for [`Error::Duplicate`].
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     pub async fn start(store: &Store, options: Options) -> Result<Observer> {
         start(store, options, None).await
     }
 
-    /// Returns the processes that are up, as [`Presence::nodes`] does.
+    /// Returns the live processes, like [`Presence::nodes`].
     pub fn nodes(&self) -> Vec<Node> {
         self.members.nodes()
     }
 
-    /// Subscribes to the changes from now on, as [`Presence::events`] does.
+    /// Subscribes to future changes, like [`Presence::events`].
     pub fn events(&self) -> Events {
         self.members.subscribe()
     }
@@ -119,9 +119,9 @@ async fn start(store: &Store, options: Options, node: Option<watch::Sender<Node>
     Ok(Observer { members, commands })
 }
 
-/// Death of a process, which this process has to handle.
+/// A death that this process must handle.
 ///
-/// If it is dropped without [`confirm`](Death::confirm), it is delivered again, to this process or to another one.
+/// If it is dropped without [`confirm`](Death::confirm), it is redelivered to this or another process.
 #[derive(Debug)]
 pub struct Death {
     node: Node,
@@ -136,20 +136,20 @@ impl Death {
         Death { node, claimer, commands, is_settled: false }
     }
 
-    /// Returns the dead process. Another process may have its ID by now.
+    /// Returns the dead process. Its ID may already have been reused.
     pub fn node(&self) -> &Node {
         &self.node
     }
 
-    /// Returns the ID of the death: the incarnation that has died.
+    /// Returns the death's ID, which is the incarnation that died.
     pub fn id(&self) -> Incarnation {
         self.node.incarnation
     }
 
-    /// Deletes the death, so that it is not delivered again. Waits while the store is unavailable.
+    /// Acknowledges the death so that it is not redelivered. Waits while the store is unavailable.
     ///
     /// # Errors
-    /// [`Error::Closed`] if this process leaves meanwhile. The death may be delivered again then.
+    /// [`Error::Closed`] if this process leaves first, in which case the death may be redelivered.
     pub async fn confirm(mut self) -> Result<()> {
         let (caller, confirmed) = oneshot::channel();
         let commands = self.commands.upgrade().ok_or(Error::Closed)?;

@@ -137,7 +137,7 @@ fn parse((outcome, version, deaths, timeout, kind, news): RawReply) -> Result<(i
         _ => news.chunks(2).map(|pair| node(pair.first()?, pair.get(1)?)).collect::<Option<_>>().map(News::Nodes),
     });
     let Some((outcome, news)) = parsed else {
-        return Err(Error::Refused(format!("the keys of this cluster contain other data: {outcome:?}, {news:?}")));
+        return Err(Error::Refused("this cluster's Redis keys hold data that is not presence data".to_owned()));
     };
     let update = Update { news, has_deaths: deaths > 0 };
     Ok((version, Reply { outcome, update, timeout: Duration::from_millis(timeout) }))

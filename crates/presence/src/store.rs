@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use crate::session::Backend;
 
-/// Store that the processes of a cluster share. Clones are the same store.
+/// The store that a cluster's processes share. Clones refer to the same store.
 #[derive(Clone)]
 pub struct Store {
     pub(crate) backend: Arc<dyn Backend>,
@@ -17,13 +17,13 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    /// Returns a new store in memory, for the tests of a program.
+    /// Returns a new in-memory store, for tests.
     #[cfg(feature = "memory")]
     pub fn in_memory() -> Store {
         Store { backend: Arc::new(crate::memory_store::MemoryStore::new()) }
     }
 
-    /// Returns the store on a Redis server, such as `redis://:password@host:6379/0`, `rediss://host` or `redis+unix:///run/redis.sock`. It connects on the first use.
+    /// Returns a Redis store for a URL such as `redis://:password@host:6379/0`, `rediss://host` or `redis+unix:///run/redis.sock`. It connects on first use.
     ///
     /// # Errors
     /// [`Error::InvalidOptions`](crate::Error::InvalidOptions) if the URL is invalid.
@@ -34,13 +34,13 @@ impl Store {
         redis::Client::open(url).map(Store::from_redis_client).map_err(invalid)
     }
 
-    /// Returns the store on the Redis server of an existing client. Each process opens a connection of its own.
+    /// Returns a Redis store that uses an existing client. Each process opens its own connection.
     #[cfg(feature = "redis")]
     pub fn from_redis_client(client: redis::Client) -> Store {
         Store { backend: Arc::new(crate::redis_store::RedisStore::new(client)) }
     }
 
-    /// Returns the store in a Coracle database. Its keys are in the sublevel `presence`.
+    /// Returns a store backed by a Coracle database, in the `presence` sublevel.
     #[cfg(feature = "level")]
     pub fn level(db: &coracle_level::Level) -> Store {
         Store { backend: Arc::new(crate::level_store::LevelStore::new(db.kv().clone())) }

@@ -15,9 +15,9 @@ use coracle_transport::session::SessionError;
 /// The reason why a received message is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Malformed {
-    #[error("{message} lacks its {field}")]
+    #[error("{message} is missing its {field}")]
     Missing { message: &'static str, field: &'static str },
-    #[error("the role {role} of node {node:016x} is unknown")]
+    #[error("unknown role {role} for node {node:016x}")]
     Role { node: u64, role: i32 },
     #[error(transparent)]
     Entries(#[from] DecodeError),

@@ -157,9 +157,9 @@ impl CheckedIo {
         }
         self.reason.set(SessionError::OtherProtocol(match protocol {
             Some(protocol) => protocol.instead_of(Spoken::Http2, &self.address),
-            None => "the other side does not speak gRPC".to_owned(),
+            None => "the peer does not speak gRPC".to_owned(),
         }));
-        Err(io::Error::new(io::ErrorKind::InvalidData, "the other side uses another protocol"))
+        Err(io::Error::new(io::ErrorKind::InvalidData, "the peer uses another protocol"))
     }
 }
 

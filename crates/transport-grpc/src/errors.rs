@@ -53,5 +53,5 @@ pub(crate) fn check_len(what: &str, len: usize, bytes_max: usize) -> Result<(), 
     if len <= bytes_max {
         return Ok(());
     }
-    Err(SessionError::Oversized(format!("{what} has {len} bytes, {bytes_max} are allowed")))
+    Err(SessionError::Oversized(format!("{what} is too large: {len} bytes, maximum {bytes_max}")))
 }

@@ -1,15 +1,15 @@
-//! Coracle's transport over gRPC.
+//! Coracle's gRPC peer transport.
 //!
-//! [`GrpcTransport`] is the transport, and [`GrpcOptions`] are its limits and timeouts.
+//! [`GrpcTransport`] is the transport, and [`GrpcOptions`] holds its limits and timeouts.
 //! `proto/coracle/v1/raft.proto` defines the messages.
-//! Each process sends frames on streams that it opens itself, one for each remote process and each on a connection of its own, and receives frames on streams that others open.
-//! Over TLS, the name of the protocol (ALPN) is `h2`.
+//! Each process opens one stream per remote process, on a dedicated connection, and sends frames only on its outbound streams.
+//! With TLS, the ALPN protocol is `h2`.
 //!
 //! # Copies
 //!
-//! Entries are encoded once, in the encoding of the log, and copied once more into the message.
-//! A received message is collected in one buffer, and the data of its entries are slices of that buffer.
-//! All frames that wait for the next write are sent as one message.
+//! Entries are encoded once, in the log's encoding, and copied once more into the message.
+//! A received message is collected in one buffer, and its entries are zero-copy slices of that buffer.
+//! All queued frames are sent as one message.
 
 mod convert;
 mod dial;

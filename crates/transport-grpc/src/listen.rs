@@ -41,7 +41,7 @@ pub(crate) async fn serve(grpc: Arc<Grpc>, (listeners, address): (TcpListeners, 
     };
     let ((), served) = tokio::join!(accepting, serving);
     if let Err(error) = served {
-        tracing::error!(%error, "the transport serves no more connections");
+        tracing::error!(%error, "the transport stopped accepting connections");
     }
 }
 
@@ -93,10 +93,10 @@ async fn begin(
         Some(protocol) => {
             // The other side can recognize gRPC by it.
             part(&mut stream, &HTTP2_SETTINGS).await;
-            let text = format!("the other side speaks {}, and this is an address of gRPC", protocol.name());
+            let text = format!("the peer speaks {}, but this is a gRPC address", protocol.name());
             Err(SessionError::OtherProtocol(text))
         }
-        None => Err(SessionError::OtherProtocol("the other side does not speak gRPC".to_owned())),
+        None => Err(SessionError::OtherProtocol("the peer does not speak gRPC".to_owned())),
     }
 }
 

@@ -2,45 +2,45 @@
 
 use std::time::Duration;
 
-/// Limits and timeouts of a [`GrpcTransport`](crate::GrpcTransport).
+/// Limits and timeouts for a [`GrpcTransport`](crate::GrpcTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcOptions {
-    /// Maximum bytes of a message, sent or received: a frame and its envelope. A message whose items would take far more memory than that is rejected before it is decoded.
+    /// Maximum message size in bytes, sent or received, including the envelope. A message that would take far more memory than this is rejected before decoding.
     pub message_bytes_max: usize,
-    /// Maximum bytes of the frames that wait for one remote process.
+    /// Maximum bytes queued per remote process.
     pub queue_bytes_max: usize,
-    /// Maximum number of frames that wait for one remote process.
+    /// Maximum frames queued per remote process.
     pub queue_frames_max: usize,
-    /// Maximum bytes of the frames in one message. A larger frame is sent alone.
+    /// Maximum bytes batched into one message. A larger frame is sent on its own.
     pub batch_bytes_max: usize,
-    /// Maximum bytes of a hello. A group takes about 50 bytes. A process that has not been admitted can make this one hold this much.
+    /// Maximum hello size in bytes, at about 50 bytes per group. This bounds the memory that an unadmitted process can use.
     pub hello_bytes_max: usize,
-    /// Maximum bytes of a question, and of an answer.
+    /// Maximum question or answer size in bytes.
     pub question_bytes_max: usize,
-    /// Maximum number of connections that other processes hold. Each carries one stream of frames.
+    /// Maximum number of inbound connections, each of which carries one stream.
     pub connections_max: usize,
-    /// Maximum number of those that have not finished the handshake.
+    /// Maximum number of inbound connections that have not completed the handshake.
     pub handshakes_max: usize,
-    /// Bytes that another process may send before this one has read them: the HTTP/2 window of a stream, and of its connection.
+    /// HTTP/2 flow-control window for each stream and connection, in bytes.
     pub window_bytes: u32,
-    /// Time limit for connecting to one IP address.
+    /// Connect timeout per IP address.
     pub connect_timeout: Duration,
-    /// Time limit of the handshake, of the TLS handshake before it, and of a question with its answer.
+    /// Timeout for the TLS handshake, the peer handshake, and a question with its answer.
     pub handshake_timeout: Duration,
-    /// Time limit of a write, and of the answer to a ping. The connection is closed afterwards.
+    /// Timeout for a write or a ping, after which the connection is closed.
     pub write_timeout: Duration,
-    /// Interval of the pings that check whether the other side is alive.
+    /// Interval between keepalive pings.
     pub keep_alive_interval: Duration,
-    /// A stream that delivers nothing for this long is closed. The process that opened it closes it after half of this time.
+    /// Idle timeout. The dialling side closes an idle stream after half this time.
     pub idle_timeout: Duration,
-    /// First wait after a failed connection. It doubles with each further failure; the actual wait is random between half of it and all of it.
+    /// Initial reconnect delay. It doubles with each failure, and is randomized between half and all of that value.
     pub backoff_min: Duration,
-    /// Longest wait after a failed connection.
+    /// Maximum reconnect delay.
     pub backoff_max: Duration,
     /// Certificates for addresses that end with `/tls/http`. Other addresses do not use them.
     #[cfg(feature = "tls")]
     pub tls: Option<coracle_transport::tls::Tls>,
-    /// Time for which [`shutdown`](coracle_transport::Transport::shutdown) continues to write queued frames.
+    /// Time that [`shutdown`](coracle_transport::Transport::shutdown) allows for flushing queued frames.
     pub shutdown_timeout: Duration,
 }
 

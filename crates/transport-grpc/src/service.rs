@@ -43,7 +43,7 @@ impl pb::peer_server::Peer for PeerService {
         const ANSWERS_MAX: usize = 4;
         let connection = connection(request.extensions())?;
         let Some(permit) = connection.clone().open_stream() else {
-            let error = SessionError::Overload("too many streams: a connection carries one");
+            let error = SessionError::Overload("too many streams: only one per connection is allowed");
             self.server.report(&connection.from, &error);
             return Err(to_status(&error));
         };

@@ -160,7 +160,7 @@ impl Connection for EnvelopeStream {
         match self.receive().await? {
             Content::Greeting(greeting) => Ok(greeting),
             Content::RefusedOtherwise(reason) => Err(SessionError::RefusedThereOtherwise(reason)),
-            Content::Frames(_) => Err(SessionError::Malformed("frames instead of a greeting".to_owned())),
+            Content::Frames(_) => Err(SessionError::Malformed("expected a greeting, got frames".to_owned())),
         }
     }
 

@@ -13,16 +13,16 @@ use coracle_transport::{
 
 use crate::{GrpcOptions, dial, listen, stream::EnvelopeStream};
 
-/// gRPC streams between processes. Dropping it ends all its tasks.
+/// A peer transport over gRPC streams. Dropping it stops its tasks.
 pub struct GrpcTransport {
     endpoint: Endpoint<Grpc>,
 }
 
 impl GrpcTransport {
-    /// Creates a transport that does not listen yet.
+    /// Creates a transport that is not listening yet.
     ///
     /// # Panics
-    /// Outside of a tokio runtime, because the transport's tasks run on the current one.
+    /// Panics if called outside a tokio runtime, on which the transport spawns its tasks.
     pub fn new(options: GrpcOptions) -> GrpcTransport {
         let GrpcOptions { queue_bytes_max, queue_frames_max, message_bytes_max: frame_bytes_max, .. } = options;
         let session_options = SessionOptions {
@@ -40,7 +40,7 @@ impl GrpcTransport {
         GrpcTransport { endpoint: Endpoint::new(Grpc::new(options), session_options) }
     }
 
-    /// Returns the counters of the faults of other processes.
+    /// Returns the counters for faults caused by remote processes.
     pub fn faults(&self) -> Arc<FaultCounters> {
         self.endpoint.faults()
     }

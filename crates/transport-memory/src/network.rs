@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::transport::{MemoryTransport, Shared};
 
-/// A network inside this process. Clones share it.
+/// An in-process network. Clones share it.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     state: Arc<Mutex<State>>,
@@ -40,12 +40,12 @@ pub(crate) struct Listener {
 }
 
 impl MemoryNetwork {
-    /// Creates a network without transports.
+    /// Creates an empty network.
     pub fn new() -> MemoryNetwork {
         MemoryNetwork::default()
     }
 
-    /// Creates a transport in this network.
+    /// Creates a transport on this network.
     pub fn transport(&self) -> MemoryTransport {
         MemoryTransport::new(self.clone())
     }
@@ -61,7 +61,7 @@ impl MemoryNetwork {
         self.change(|state| state.cut.remove(&(a.min(b), a.max(b))));
     }
 
-    /// Cuts all connections of `/memory/id`, and prevents new ones.
+    /// Cuts all connections to and from `/memory/id`, and prevents new ones.
     pub fn isolate(&self, id: u64) {
         self.change(|state| state.isolated.insert(id));
         self.drop_broken();

@@ -21,7 +21,7 @@ use crate::network::{Listener, MemoryNetwork};
 /// Maximum bytes of a question, and of an answer, according to the trait.
 const QUESTION_BYTES_MAX: usize = 1024 * 1024;
 
-/// A transport of a [`MemoryNetwork`]. Dropping it shuts it down.
+/// A transport on a [`MemoryNetwork`]. Dropping it shuts it down.
 pub struct MemoryTransport {
     shared: Arc<Shared>,
 }
@@ -79,7 +79,7 @@ impl Transport for MemoryTransport {
         let id = memory_id(bind).ok_or_else(|| unsupported(bind))?;
         let mut state = self.shared.state();
         if state.own.is_some() {
-            let source = std::io::Error::other("this transport listens already");
+            let source = std::io::Error::other("this transport is already listening");
             return Err(TransportError::Listen { address: bind.to_string(), source });
         }
         let id = self.shared.network.bind(id, host.clone(), &self.shared)?;
@@ -285,7 +285,7 @@ fn shake_hands(host: &dyn Host, listener: Listener, peer: &Peer) -> Option<Arc<C
 
 fn check_size(what: &str, bytes: &Bytes) -> Result<(), String> {
     if bytes.len() > QUESTION_BYTES_MAX {
-        return Err(format!("the {what} has {} bytes, more than {QUESTION_BYTES_MAX}", bytes.len()));
+        return Err(format!("the {what} is too large: {} bytes, maximum {QUESTION_BYTES_MAX}", bytes.len()));
     }
     Ok(())
 }

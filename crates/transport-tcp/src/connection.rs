@@ -61,7 +61,7 @@ impl TcpConnection {
                 Ok(Some((Kind::Frame, body))) => self.decode(&body).map(|frame| (frame, body.len())),
                 Ok(Some((Kind::Greeting, body))) => break Some(decode_greeting(&body).map(Received::Greeting)),
                 Ok(Some((Kind::Raw, _))) => {
-                    break Some(Err(SessionError::Malformed("a question among frames".to_owned())));
+                    break Some(Err(SessionError::Malformed("unexpected question in a frame stream".to_owned())));
                 }
                 Ok(None) => break None,
                 Err(error) => break Some(Err(error)),
@@ -82,7 +82,7 @@ impl TcpConnection {
         // The buffer also accepts greetings, whose limit may be higher.
         if body.len() > self.frame_bytes_max {
             let (len, max) = (body.len(), self.frame_bytes_max);
-            return Err(SessionError::Oversized(format!("a frame has {len} bytes, {max} are allowed")));
+            return Err(SessionError::Oversized(format!("frame too large: {len} bytes, maximum {max}")));
         }
         decode_frame(body)
     }
@@ -114,7 +114,7 @@ impl Connection for TcpConnection {
         }
         match self.packets.read(&mut self.stream, self.hello_bytes_max).await? {
             (Kind::Greeting, body) => decode_greeting(&body),
-            (kind, _) => Err(SessionError::Malformed(format!("{kind:?} instead of a greeting"))),
+            _ => Err(SessionError::Malformed("expected a greeting".to_owned())),
         }
     }
 

@@ -12,13 +12,13 @@ use tokio::{net::lookup_host, time::timeout};
 
 use crate::transport::Tcp;
 
-/// Resolves the names of hosts. Called for each connection, because the addresses of a name can change, and for the name at which a transport listens.
+/// A host name resolver. It is called for the listen address and for every connection, because DNS records can change.
 #[async_trait]
 pub trait Resolve: Send + Sync {
     /// Returns the IP addresses of `host`, in the order to try. `host` can also be an IP address.
     ///
     /// # Errors
-    /// If the name has no address, or the lookup fails.
+    /// Fails if the lookup fails or returns no address.
     async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>>;
 }
 
@@ -49,9 +49,11 @@ impl Tcp {
                 let stream = connect_within(options.connect_timeout, tokio::net::UnixStream::connect(path)).await?;
                 Ok(Box::new(stream))
             }
-            _ => {
-                Err(io::Error::new(io::ErrorKind::Unsupported, "this system cannot connect to such an address").into())
-            }
+            _ => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "this kind of address is not supported on this platform",
+            )
+            .into()),
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Coracle's MessagePack transport over TCP and Unix sockets.
+//! Coracle's default peer transport: MessagePack over TCP and Unix sockets.
 //!
-//! [`TcpTransport`] is the transport, and [`TcpOptions`] are its limits and timeouts.
-//! Each process sends frames on connections that it makes itself, one for each remote process, and receives frames on connections that others make.
+//! [`TcpTransport`] is the transport, and [`TcpOptions`] holds its limits and timeouts.
+//! Each process opens one connection per remote process, and sends frames only on its outbound connections.
 //!
-//! # On the wire
+//! # Wire format
 //!
 //! Integers are big-endian.
 //! A connection begins with a preamble in both directions, which is the same in all versions: eight bytes of magic, the version as `u32`, and the purpose as one byte.
@@ -11,15 +11,15 @@
 //!
 //! | Kind | Body | Allowed |
 //! |---|---|---|
-//! | 0 | a frame in MessagePack, with fields by position | after the handshake |
-//! | 1 | a greeting (hello, refusal, welcome) in MessagePack, with fields by name | in the handshake, and when a process hosts other groups than before |
-//! | 2 | a question or an answer, which the node encodes itself | on connections for a question |
+//! | 0 | a frame, as a positional MessagePack array | after the handshake |
+//! | 1 | a greeting (hello, refusal, welcome), as a MessagePack map | during the handshake, and when a process's groups change |
+//! | 2 | a question or an answer, encoded by the node | on question connections |
 //!
-//! A process that connects to send frames sends its hello first.
-//! The other process answers with its own hello or a refusal.
-//! The first process then sends a welcome or a refusal.
-//! Over TLS, all of this is encrypted, and the name of the protocol (ALPN) is `coracle-msgpack`.
-//! Only builds with the same version in the preamble read fields by position; `docs/internals/decisions/messagepack-arrays.md` gives the reason.
+//! The dialling process sends its hello first.
+//! The listener replies with its own hello or a refusal.
+//! The dialler then sends a welcome or a refusal.
+//! With TLS, all of this is encrypted, and the ALPN protocol is `coracle-msgpack`.
+//! Positional fields are only read between builds with the same preamble version; see `docs/internals/decisions/messagepack-arrays.md`.
 
 mod connection;
 mod dial;

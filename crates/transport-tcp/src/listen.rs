@@ -40,7 +40,13 @@ pub(crate) async fn bind(address: &Address, resolver: &dyn Resolve) -> Result<(L
         }
         #[cfg(unix)]
         Route::Unix { path } => (Socket::Unix(unix::Socket::bind(path).await?), address.clone()),
-        _ => return Err(io::Error::new(io::ErrorKind::Unsupported, "this system has no such sockets").into()),
+        _ => {
+            return Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "this kind of address is not supported on this platform",
+            )
+            .into());
+        }
     };
     Ok((Listener { socket, address: address.clone() }, address))
 }

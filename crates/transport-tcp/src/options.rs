@@ -2,41 +2,41 @@
 
 use std::time::Duration;
 
-/// Limits and timeouts of a [`TcpTransport`](crate::TcpTransport).
+/// Limits and timeouts for a [`TcpTransport`](crate::TcpTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpOptions {
-    /// Maximum bytes of a frame, sent or received.
+    /// Maximum frame size in bytes, sent or received.
     pub frame_bytes_max: usize,
-    /// Maximum bytes of the frames that wait for one remote process.
+    /// Maximum bytes queued per remote process.
     pub queue_bytes_max: usize,
-    /// Maximum number of frames that wait for one remote process.
+    /// Maximum frames queued per remote process.
     pub queue_frames_max: usize,
-    /// Maximum bytes of the frames in one write. A larger frame is written alone.
+    /// Maximum bytes per write. A larger frame is written on its own.
     pub batch_bytes_max: usize,
-    /// Maximum bytes of a hello. A group takes about 100 bytes. A process that has not been admitted can make this one hold this much.
+    /// Maximum hello size in bytes, at about 100 bytes per group. This bounds the memory that an unadmitted process can use.
     pub hello_bytes_max: usize,
-    /// Maximum bytes of a question, and of an answer.
+    /// Maximum question or answer size in bytes.
     pub question_bytes_max: usize,
-    /// Maximum number of connections that other processes hold.
+    /// Maximum number of inbound connections.
     pub connections_max: usize,
-    /// Maximum number of those that have not finished the handshake.
+    /// Maximum number of inbound connections that have not completed the handshake.
     pub handshakes_max: usize,
-    /// Time limit for connecting to one IP address.
+    /// Connect timeout per IP address.
     pub connect_timeout: Duration,
-    /// Time limit of the handshake, which includes the one of TLS on accepted connections, and of a question with its answer.
+    /// Timeout for the handshake (including TLS on inbound connections), and for a question with its answer.
     pub handshake_timeout: Duration,
-    /// Time limit of a write, and for the acknowledgement of written bytes. The connection is closed afterwards.
+    /// Timeout for a write and its TCP acknowledgement, after which the connection is closed.
     pub write_timeout: Duration,
-    /// A connection that delivers nothing for this long is closed. The process that made it closes it after half of this time.
+    /// Idle timeout. The dialling side closes an idle connection after half this time.
     pub idle_timeout: Duration,
-    /// First wait after a failed connection. It doubles with each further failure; the actual wait is random between half of it and all of it.
+    /// Initial reconnect delay. It doubles with each failure, and is randomized between half and all of that value.
     pub backoff_min: Duration,
-    /// Longest wait after a failed connection.
+    /// Maximum reconnect delay.
     pub backoff_max: Duration,
     /// Certificates for addresses that end with `/tls`. Other addresses do not use them.
     #[cfg(feature = "tls")]
     pub tls: Option<coracle_transport::tls::Tls>,
-    /// Time for which [`shutdown`](coracle_transport::Transport::shutdown) continues to write queued frames.
+    /// Time that [`shutdown`](coracle_transport::Transport::shutdown) allows for flushing queued frames.
     pub shutdown_timeout: Duration,
 }
 

@@ -45,6 +45,6 @@ pub(crate) async fn answer(stream: &mut impl Io, host: &dyn Host, bytes_max: usi
 async fn read_raw(stream: &mut impl Io, bytes_max: usize) -> Result<Bytes, SessionError> {
     match PacketBuffer::default().read(stream, bytes_max).await? {
         (Kind::Raw, body) => Ok(body),
-        (kind, _) => Err(SessionError::Malformed(format!("{kind:?} instead of a question or an answer"))),
+        _ => Err(SessionError::Malformed("expected a question or an answer".to_owned())),
     }
 }

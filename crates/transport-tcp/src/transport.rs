@@ -19,21 +19,21 @@ use crate::{
     question,
 };
 
-/// MessagePack over TCP and Unix sockets. Dropping it ends all its tasks.
+/// A peer transport for MessagePack over TCP and Unix sockets. Dropping it stops its tasks.
 pub struct TcpTransport {
     endpoint: Endpoint<Tcp>,
 }
 
 impl TcpTransport {
-    /// Creates a transport that does not listen yet.
+    /// Creates a transport that is not listening yet.
     ///
     /// # Panics
-    /// Outside of a tokio runtime, because the transport's tasks run on the current one.
+    /// Panics if called outside a tokio runtime, on which the transport spawns its tasks.
     pub fn new(options: TcpOptions) -> TcpTransport {
         TcpTransport::with_resolver(options, Arc::new(SystemResolver))
     }
 
-    /// Creates a transport that resolves names with `resolver` instead of the system.
+    /// Creates a transport that resolves host names with `resolver` instead of the system resolver.
     ///
     /// # Panics
     /// Like [`TcpTransport::new`].
@@ -54,7 +54,7 @@ impl TcpTransport {
         TcpTransport { endpoint: Endpoint::new(Tcp::new(options, resolver), session_options) }
     }
 
-    /// Returns the counters of the faults of other processes.
+    /// Returns the counters for faults caused by remote processes.
     pub fn faults(&self) -> Arc<FaultCounters> {
         self.endpoint.faults()
     }

@@ -66,14 +66,12 @@ impl Preamble {
         match self {
             Preamble::Purpose(1) => Ok(Purpose::Frames),
             Preamble::Purpose(2) => Ok(Purpose::Question),
-            Preamble::Purpose(other) => {
-                Err(SessionError::Malformed(format!("the connection's purpose {other} is unknown")))
-            }
+            Preamble::Purpose(other) => Err(SessionError::Malformed(format!("unknown connection purpose {other}"))),
             Preamble::OtherVersion(theirs) => {
                 Err(SessionError::Refused(Refusal::Version { ours: PROTOCOL_VERSION, theirs }))
             }
             Preamble::OtherProtocol(start) => Err(SessionError::OtherProtocol(format!(
-                "the other side does not speak MessagePack over TCP: it begins with {start:02x?}{}",
+                "the peer does not speak MessagePack over TCP: it sent {start:02x?}{}",
                 explain(&start)
             ))),
         }
@@ -134,11 +132,11 @@ fn is_http2_server(start: &[u8; MAGIC.len()]) -> bool {
 /// Returns the name of the protocol that begins like this, for an error text; an empty text if it is unknown.
 fn explain(start: &[u8; MAGIC.len()]) -> &'static str {
     if start == HTTP2_PREFACE || is_http2_server(start) {
-        ": it is gRPC (HTTP/2), whose addresses end with /http, or a node's address for clients instead of the one for peers"
+        ", which is gRPC (HTTP/2); use an address that ends with /http, or the peer port rather than the client port"
     } else if start.starts_with(HTTP1_RESPONSE) {
-        ": it is HTTP"
+        ", which is HTTP"
     } else if TLS_RECORDS.iter().any(|record| start.starts_with(record)) {
-        ": it is TLS, whose addresses have /tls in them"
+        ", which is TLS; add /tls to the address"
     } else {
         ""
     }
@@ -175,7 +173,7 @@ fn put_packet(
         let len = out.len() - start - LENGTH_LEN;
         let fits = len <= packet_bytes_max(bytes_max);
         let len = u32::try_from(len).ok().filter(|_| fits).ok_or_else(|| {
-            SessionError::Oversized(format!("a packet has {} bytes, {bytes_max} are allowed", len - 1))
+            SessionError::Oversized(format!("packet too large: {} bytes, maximum {bytes_max}", len - 1))
         })?;
         out[start..start + LENGTH_LEN].copy_from_slice(&len.to_be_bytes());
         Ok(())
@@ -212,7 +210,7 @@ impl PacketBuffer {
         };
         let len = u32::from_be_bytes(*header) as usize;
         if len > packet_bytes_max(bytes_max) {
-            let text = format!("a packet of {} bytes was announced, {bytes_max} are allowed", len - 1);
+            let text = format!("packet too large: {} bytes announced, maximum {bytes_max}", len - 1);
             return Err(SessionError::Oversized(text));
         }
         if len == 0 {
@@ -229,7 +227,7 @@ impl PacketBuffer {
             0 => Kind::Frame,
             1 => Kind::Greeting,
             2 => Kind::Raw,
-            other => return Err(malformed(format!("its kind {other} is unknown"))),
+            other => return Err(malformed(format!("unknown packet kind {other}"))),
         };
         Ok(Some((kind, packet)))
     }

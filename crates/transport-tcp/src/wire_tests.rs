@@ -137,10 +137,6 @@ fn hello() -> Hello {
     Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 4, groups: vec![group] }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn encoded(frame: &Frame) -> Vec<u8> {
     let mut out = Vec::new();
     put_frame(&mut out, frame, MAX).unwrap();
@@ -154,15 +150,15 @@ fn frames_have_their_golden_bytes() {
         let bytes = encoded(&frame);
         // Length and kind, then (group, (from, to, term, body)).
         let whole = format!("{:08x}00920194020303{expected}", bytes.len() - LENGTH_LEN);
-        assert_eq!(hex(&bytes), whole, "{:?}", frame.message.body);
+        assert_eq!(hex::encode(&bytes), whole, "{:?}", frame.message.body);
         assert_eq!(decode_frame(&bytes[LENGTH_LEN + 1..]).unwrap(), frame);
     }
 }
 
 #[test]
 fn preamble_and_greetings_have_their_golden_bytes() {
-    assert_eq!(hex(&preamble(Purpose::Frames)), "c05241434c450d0a0000000301");
-    assert_eq!(hex(&preamble(Purpose::Question)), "c05241434c450d0a0000000302");
+    assert_eq!(hex::encode(&preamble(Purpose::Frames)), "c05241434c450d0a0000000301");
+    assert_eq!(hex::encode(&preamble(Purpose::Question)), "c05241434c450d0a0000000302");
     for (greeting, expected) in [
         (
             Greeting::Hello(hello().into()),
@@ -176,7 +172,7 @@ fn preamble_and_greetings_have_their_golden_bytes() {
     ] {
         let mut out = Vec::new();
         put_greeting(&mut out, &greeting, MAX).unwrap();
-        assert_eq!(hex(&out), expected);
+        assert_eq!(hex::encode(&out), expected);
         assert_eq!(decode_greeting(&out[LENGTH_LEN + 1..]).unwrap(), greeting);
     }
 }
@@ -357,9 +353,9 @@ async fn other_protocols_are_named_in_the_error() {
         (&HTTP2_PREFACE[..], "gRPC (HTTP/2)"),
         (&HTTP2_SETTINGS, "gRPC (HTTP/2)"),
         (settings, "gRPC (HTTP/2)"),
-        (b"HTTP/1.1 400 Bad Request\r\n", "it is HTTP"),
-        (b"\x16\x03\x01\x02\0\x01\0\x01", "it is TLS"),
-        (b"\x15\x03\x03\0\x02\x02\x0a", "it is TLS"),
+        (b"HTTP/1.1 400 Bad Request\r\n", "which is HTTP"),
+        (b"\x16\x03\x01\x02\0\x01\0\x01", "which is TLS"),
+        (b"\x15\x03\x03\0\x02\x02\x0a", "which is TLS"),
     ] {
         assert!(error_after(bytes).await.contains(name), "{name}: {}", error_after(bytes).await);
     }

@@ -1,4 +1,4 @@
-//! Addresses of nodes, which also name the transport.
+//! Node addresses. An address also selects the transport.
 
 use std::{
     fmt,
@@ -10,9 +10,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 use crate::address_parse::{checked_name, checked_path, checked_text, encode_path, parse};
 
-/// Address of a node: a multiaddr, an equivalent URL, or `custom:` with any text. A multiaddr or URL with an unknown part is rejected.
+/// A node address: a multiaddr, an equivalent URL, or `custom:` followed by arbitrary text. Unknown components are rejected.
 ///
-/// The text is canonical: a URL becomes the equivalent multiaddr, so that equal addresses compare equal.
+/// Addresses are canonicalized: a URL becomes the equivalent multiaddr, so equal addresses compare equal.
 ///
 /// ```
 /// use coracle_transport::{Address, Route};
@@ -21,7 +21,7 @@ use crate::address_parse::{checked_name, checked_path, checked_text, encode_path
 /// assert_eq!(address.to_string(), "/ip6/::1/tcp/9490");
 /// assert!(address.is_loopback());
 ///
-/// // The text after `custom:` has a meaning only for the program's own transport.
+/// // Only the application's own transport interprets the text after `custom:`.
 /// let address: Address = "custom:room 7, seat 3".parse()?;
 /// assert_eq!(address.route(), &Route::Custom { text: "room 7, seat 3".to_owned() });
 /// # Ok::<(), coracle_transport::AddressError>(())
@@ -34,15 +34,15 @@ pub struct Address {
     tls: bool,
 }
 
-/// The transport and the place of an address. [`Address::is_tls`] returns whether the transport uses TLS.
+/// The transport and endpoint that an address selects. See [`Address::is_tls`] for whether it uses TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Route {
     /// MessagePack over TCP.
     Tcp {
-        /// An IP address or a name.
+        /// IP address or host name.
         host: String,
-        /// The port; 0 lets the system choose when listening.
+        /// The port. Listening on port 0 picks a free port.
         port: u16,
     },
     /// MessagePack over a Unix socket.
@@ -50,21 +50,21 @@ pub enum Route {
         /// The socket's path.
         path: String,
     },
-    /// The network inside this process.
+    /// The in-process network.
     Memory {
-        /// The address in that network.
+        /// The node's address on that network.
         id: u64,
     },
     /// gRPC over TCP.
     Grpc {
-        /// An IP address or a name.
+        /// IP address or host name.
         host: String,
         /// The port.
         port: u16,
     },
-    /// A transport of the program itself, such as a [`DatagramTransport`](crate::datagram::DatagramTransport).
+    /// An application-defined transport, such as a [`DatagramTransport`](crate::datagram::DatagramTransport).
     Custom {
-        /// The address in that transport, of any form.
+        /// The address, in whatever form that transport expects.
         text: String,
     },
 }
@@ -80,33 +80,33 @@ pub(crate) enum Family {
 /// The reason why a text is not an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "\"{text}\" is not an address: {reason}; expected /ip4/1.2.3.4/tcp/9490, /dns4/host/tcp/9490/tls, /unix/%2Frun%2Fc.sock, /memory/7 or tcp+msgpack://host:port"
+    "invalid address \"{text}\": {reason}; expected /ip4/1.2.3.4/tcp/9490, /dns4/host/tcp/9490/tls, /unix/%2Frun%2Fc.sock, /memory/7 or tcp+msgpack://host:port"
 )]
 pub struct AddressError {
-    /// The text.
+    /// The rejected input.
     pub text: String,
-    /// The wrong part and its fault.
+    /// What is wrong with it.
     pub reason: String,
 }
 
 impl Address {
-    /// Returns the address of MessagePack over TCP at an IP address or a name.
+    /// Returns a MessagePack-over-TCP address.
     ///
     /// # Errors
-    /// If `host` is neither.
+    /// Fails if `host` is neither an IP address nor a host name.
     pub fn tcp(host: &str, port: u16) -> Result<Address, AddressError> {
         Address::from_host(host, port, false).map_err(|reason| AddressError { text: host.to_owned(), reason })
     }
 
-    /// Returns the address of gRPC over TCP at an IP address or a name.
+    /// Returns a gRPC address.
     ///
     /// # Errors
-    /// If `host` is neither.
+    /// Fails if `host` is neither an IP address nor a host name.
     pub fn grpc(host: &str, port: u16) -> Result<Address, AddressError> {
         Address::from_host(host, port, true).map_err(|reason| AddressError { text: host.to_owned(), reason })
     }
 
-    /// Returns the same address over TLS. Unix sockets and the network inside this process have no such form and are returned unchanged.
+    /// Returns the TLS form of this address. Unix socket and in-process addresses have none and are returned unchanged.
     #[must_use]
     pub fn over_tls(&self) -> Address {
         Address { tls: self.host().is_some(), ..self.clone() }.canonical()
@@ -127,7 +127,7 @@ impl Address {
         self.tls
     }
 
-    /// Returns the IP address or the name of the host; `None` for addresses without a host.
+    /// Returns the IP address or host name, if the address has one.
     pub fn host(&self) -> Option<&str> {
         match &self.route {
             Route::Tcp { host, .. } | Route::Grpc { host, .. } => Some(host),
@@ -135,30 +135,30 @@ impl Address {
         }
     }
 
-    /// Returns the address `id` in the network inside this process.
+    /// Returns the in-process address `id`.
     pub fn memory(id: u64) -> Address {
         Address::from_route(Route::Memory { id }, Family::Any)
     }
 
-    /// Returns the address of MessagePack over the Unix socket at `path`.
+    /// Returns the address of the Unix socket at `path`.
     ///
     /// # Errors
-    /// If `path` is empty or contains a NUL.
+    /// Fails if `path` is empty or contains a NUL byte.
     pub fn unix(path: &str) -> Result<Address, AddressError> {
         checked_path(path).map_err(|reason| AddressError { text: path.to_owned(), reason })?;
         Ok(Address::from_route(Route::Unix { path: path.to_owned() }, Family::Any))
     }
 
-    /// Returns the address `text` in a transport of the program itself. It is written as `custom:TEXT`.
+    /// Returns an address for an application-defined transport, written `custom:TEXT`.
     ///
     /// # Errors
-    /// If `text` is empty, too long or contains control characters.
+    /// Fails if `text` is empty, too long or contains control characters.
     pub fn custom(text: &str) -> Result<Address, AddressError> {
         checked_text(text).map_err(|reason| AddressError { text: text.to_owned(), reason })?;
         Ok(Address::from_route(Route::Custom { text: text.to_owned() }, Family::Any))
     }
 
-    /// Returns the same address with another port. An address without a port is returned unchanged.
+    /// Returns this address with a different port. An address without a port is returned unchanged.
     #[must_use]
     pub fn with_port(&self, port: u16) -> Address {
         let route = match &self.route {
@@ -169,14 +169,14 @@ impl Address {
         Address { route, ..self.clone() }.canonical()
     }
 
-    /// Returns the transport and the place.
+    /// Returns the transport and endpoint.
     pub fn route(&self) -> &Route {
         &self.route
     }
 
-    /// Returns whether the address can only be on this machine: a loopback IP address, the name `localhost`, a Unix socket, or the network inside this process.
+    /// Returns whether the address is always local: a loopback IP address, `localhost`, a Unix socket or an in-process address.
     ///
-    /// Returns `false` for all other names, even if they resolve to a loopback address, and for addresses of the program's own transport.
+    /// Returns `false` for other host names, even if they resolve to loopback, and for custom addresses.
     pub fn is_loopback(&self) -> bool {
         match &self.route {
             Route::Unix { .. } | Route::Memory { .. } => true,
@@ -187,7 +187,7 @@ impl Address {
         }
     }
 
-    /// Returns whether an IP address of the host can be used: `/dns4` allows only IPv4, and `/dns6` only IPv6.
+    /// Returns whether a resolved IP address may be used: `/dns4` allows only IPv4, and `/dns6` only IPv6.
     pub fn accepts(&self, ip: IpAddr) -> bool {
         match self.family {
             Family::Any => true,
@@ -342,8 +342,8 @@ mod tests {
             ("/ip4/1.2.3.4/tcp/1/tls/https", "\"/https\""),
             ("/ip4/1.2.3.4/tcp/1/http/tls", "\"/tls\""),
             ("/ip4/1.2.3.4/tls/tcp/1", "\"/tls\""),
-            ("/unix/a/tls", "TLS is for TCP"),
-            ("/memory/1/tls", "TLS is for TCP"),
+            ("/unix/a/tls", "TLS is only supported over TCP"),
+            ("/memory/1/tls", "TLS is only supported over TCP"),
             ("/ip4/1.2.3.4/tcp/1/http/ws", "\"/ws\""),
             ("/ip4/1.2.3.4/tcp/1/tcp/2", "\"/tcp/2\""),
             ("/ip4/1.2.3.4/udp/1", "\"/udp/1\""),

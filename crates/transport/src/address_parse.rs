@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use multiaddr::Protocol;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::address::{Address, Family};
 
@@ -12,7 +13,7 @@ const TEXT_BYTES_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 253;
 /// Begins the addresses of a program's own transport.
 const CUSTOM: &str = "custom:";
-const NO_TLS: &str = "TLS is for TCP; this address stays on the machine";
+const NO_TLS: &str = "TLS is only supported over TCP";
 
 /// Parses an address.
 ///
@@ -20,7 +21,7 @@ const NO_TLS: &str = "TLS is for TCP; this address stays on the machine";
 /// The wrong part and its fault.
 pub(crate) fn parse(text: &str) -> Result<Address, String> {
     if text.len() > TEXT_BYTES_MAX {
-        return Err(format!("it has {} bytes, more than {TEXT_BYTES_MAX}", text.len()));
+        return Err(format!("too long: {} bytes, maximum {TEXT_BYTES_MAX}", text.len()));
     }
     if text.is_empty() || text == "/" {
         return Err("it is empty".to_owned());
@@ -40,7 +41,7 @@ fn parse_url(scheme: &str, rest: &str) -> Result<Address, String> {
         "tcp+tls+msgpack" => (false, true),
         "grpc" => (true, false),
         "grpcs" => (true, true),
-        _ => return Err(format!("the scheme \"{scheme}\" is unknown")),
+        _ => return Err(format!("unknown scheme \"{scheme}\"")),
     };
     let address = parse_authority(rest, grpc)?;
     Ok(if tls { address.over_tls() } else { address })
@@ -54,13 +55,13 @@ fn parse_authority(rest: &str, grpc: bool) -> Result<Address, String> {
     }
     let (host, port) = rest.split_once(':').ok_or_else(|| format!("\"{rest}\" has no port"))?;
     if port.contains(':') {
-        return Err(format!("\"{rest}\" is not host:port; an IPv6 address is written in brackets"));
+        return Err(format!("\"{rest}\" is not host:port; enclose an IPv6 address in brackets"));
     }
     Address::from_host(host, parse_port(port)?, grpc)
 }
 
 fn parse_port(text: &str) -> Result<u16, String> {
-    text.parse().map_err(|_| format!("\"{text}\" is not a port"))
+    text.parse().map_err(|_| format!("invalid port \"{text}\""))
 }
 
 /// Iterates over the protocols of a multiaddr.
@@ -72,7 +73,7 @@ struct Parts<'a> {
 
 impl<'a> Parts<'a> {
     fn new(text: &'a str) -> Result<Parts<'a>, String> {
-        let body = text.strip_prefix('/').ok_or("it does not start with \"/\" or with a scheme")?;
+        let body = text.strip_prefix('/').ok_or("it must start with \"/\" or a URL scheme")?;
         if body.ends_with('/') {
             return Err("it ends with \"/\"".to_owned());
         }
@@ -96,7 +97,7 @@ impl<'a> Parts<'a> {
         let text = format!("/{}", remaining[..taken].join("/"));
         match parsed {
             Ok(protocol) => Ok(Some((protocol, text))),
-            Err(error) => Err(format!("\"{text}\" does not parse: {error}")),
+            Err(error) => Err(format!("cannot parse \"{text}\": {error}")),
         }
     }
 
@@ -110,7 +111,7 @@ impl<'a> Parts<'a> {
 }
 
 fn unexpected(text: &str) -> String {
-    format!("\"{text}\" is not expected there")
+    format!("unexpected \"{text}\"")
 }
 
 fn parse_multiaddr(text: &str) -> Result<Address, String> {
@@ -124,7 +125,7 @@ fn parse_multiaddr(text: &str) -> Result<Address, String> {
         Protocol::Dns6(name) => return parse_tcp(checked_name(&name)?, Family::V6, parts),
         Protocol::Memory(id) => Address::memory(id),
         Protocol::Unix(path) => Address::unix(&decode_path(&path)?).map_err(|error| error.reason)?,
-        _ => return Err(format!("an address does not begin with \"{first_text}\"")),
+        _ => return Err(format!("an address cannot start with \"{first_text}\"")),
     };
     match parts.next()? {
         None => Ok(address),
@@ -136,8 +137,8 @@ fn parse_multiaddr(text: &str) -> Result<Address, String> {
 fn parse_tcp(host: String, family: Family, mut parts: Parts<'_>) -> Result<Address, String> {
     let port = match parts.next()? {
         Some((Protocol::Tcp(port), _)) => port,
-        Some((_, text)) => return Err(format!("\"{text}\" is there instead of \"/tcp/PORT\"")),
-        None => return Err("\"/tcp/PORT\" is missing at its end".to_owned()),
+        Some((_, text)) => return Err(format!("expected \"/tcp/PORT\", found \"{text}\"")),
+        None => return Err("missing \"/tcp/PORT\"".to_owned()),
     };
     let (grpc, tls) = match parts.next()? {
         None => (false, false),
@@ -158,19 +159,19 @@ fn parse_tcp(host: String, family: Family, mut parts: Parts<'_>) -> Result<Addre
 /// Checks the name of a host, and returns it in lower case.
 pub(crate) fn checked_name(name: &str) -> Result<String, String> {
     if name.parse::<IpAddr>().is_ok() {
-        return Err(format!("\"{name}\" is an IP address: write /ip4 or /ip6"));
+        return Err(format!("\"{name}\" is an IP address; use /ip4 or /ip6"));
     }
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(allowed) {
-        return Err(format!("\"{name}\" is not the name of a host"));
+        return Err(format!("invalid host name \"{name}\""));
     }
     Ok(name.to_ascii_lowercase())
 }
 
 pub(crate) fn checked_path(path: &str) -> Result<(), String> {
     match path {
-        "" => Err("the socket's path is empty".to_owned()),
-        _ if path.contains('\0') => Err("the socket's path contains a NUL".to_owned()),
+        "" => Err("the socket path is empty".to_owned()),
+        _ if path.contains('\0') => Err("the socket path contains a NUL byte".to_owned()),
         _ => Ok(()),
     }
 }
@@ -179,7 +180,7 @@ pub(crate) fn checked_path(path: &str) -> Result<(), String> {
 pub(crate) fn checked_text(text: &str) -> Result<(), String> {
     match text {
         "" => Err("it is empty".to_owned()),
-        _ if text.len() > TEXT_BYTES_MAX - CUSTOM.len() => Err(format!("it has {} bytes", text.len())),
+        _ if text.len() > TEXT_BYTES_MAX - CUSTOM.len() => Err(format!("too long: {} bytes", text.len())),
         _ if text.contains(char::is_control) => Err("it contains a control character".to_owned()),
         _ => Ok(()),
     }
@@ -187,32 +188,16 @@ pub(crate) fn checked_text(text: &str) -> Result<(), String> {
 
 /// Encodes a path as one segment of a multiaddr. All characters but the unreserved ones of RFC 3986 are percent-encoded.
 pub(crate) fn encode_path(path: &str) -> String {
-    let mut out = String::with_capacity(path.len());
-    for byte in path.bytes() {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~') {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(path, RESERVED).to_string()
 }
 
 fn decode_path(segment: &str) -> Result<String, String> {
-    let mut out = Vec::with_capacity(segment.len());
-    let mut rest = segment.as_bytes();
-    while let Some((&byte, tail)) = rest.split_first() {
-        rest = tail;
-        if byte != b'%' {
-            out.push(byte);
-            continue;
-        }
-        let digits = tail.get(..2).and_then(|digits| str::from_utf8(digits).ok());
-        // `from_str_radix` would also accept a sign.
-        let digits = digits.filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        let decoded = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        out.push(decoded.ok_or_else(|| format!("\"{segment}\" is not percent-encoded"))?);
-        rest = &tail[2..];
+    // The library passes malformed escapes through.
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !segment.split('%').skip(1).all(is_escape) {
+        return Err(format!("\"{segment}\" is not percent-encoded"));
     }
-    String::from_utf8(out).map_err(|_| format!("\"{segment}\" is not UTF-8 once decoded"))
+    let decoded = percent_decode_str(segment).decode_utf8();
+    decoded.map(String::from).map_err(|_| format!("\"{segment}\" is not UTF-8 once decoded"))
 }

@@ -1,4 +1,4 @@
-//! Checks of the process at the other end of a connection.
+//! Admission checks for the remote end of a connection.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -16,7 +16,7 @@ use crate::{
     check_message,
 };
 
-/// The nodes that a process hosts, as its [`Hello`] lists them.
+/// The nodes that a process hosts, as listed in its [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Hosted {
     nodes: HashMap<(GroupId, NodeId), Incarnation>,
@@ -36,7 +36,7 @@ impl Hosted {
     /// Checks that the process hosts this incarnation of the node.
     ///
     /// # Errors
-    /// A refusal if the node is absent or has another incarnation.
+    /// Returns a refusal if the node is absent or its incarnation differs.
     pub fn expect(&self, group: GroupId, node: NodeId, incarnation: Incarnation) -> Result<(), Refusal> {
         match self.nodes.get(&(group, node)) {
             None => Err(Refusal::NotHosted { group, node }),
@@ -46,18 +46,18 @@ impl Hosted {
     }
 }
 
-/// Checks the introduction of another process: its version must be the same, and `host` must admit at least one of its groups. Its other groups are checked again when they send a frame.
+/// Checks a remote process's hello: the protocol version must match, and `host` must admit at least one of its groups. The remaining groups are checked again when they send a frame.
 ///
 /// # Errors
-/// The refusal of the version or of the first group.
+/// Returns a version mismatch, or the first group's refusal.
 pub fn check_hello(host: &dyn Host, hello: &Hello) -> Result<(), Refusal> {
     check_process(host, hello, &Process::new(hello, &[]))
 }
 
-/// Checks the introduction of another process as [`check_hello`] does, and passes its addresses to `host`.
+/// Like [`check_hello`], but also passes the announced addresses to `host`.
 ///
 /// # Errors
-/// The errors of [`check_hello`].
+/// See [`check_hello`].
 pub fn check_introduction(host: &dyn Host, introduction: &Introduction) -> Result<(), Refusal> {
     let Introduction { hello, addresses } = introduction;
     check_process(host, hello, &Process::new(hello, addresses))
@@ -101,12 +101,12 @@ fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> Result<(), 
     host.admit_format(theirs, process.format_max)
 }
 
-/// The reason why a frame of an admitted process is not passed to the host. [`FrameError::is_fatal`] returns whether to close the connection.
+/// Why a frame from an admitted process was not delivered. [`FrameError::is_fatal`] tells whether to close the connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
     /// The process does not host the sender.
-    #[error("it is from node {node} of group {group}, which the sending process does not host")]
+    #[error("the remote process does not host its sender, node {node} in group {group}")]
     Sender {
         /// The frame's group.
         group: GroupId,
@@ -114,15 +114,15 @@ pub enum FrameError {
         node: NodeId,
     },
     /// This process does not host the receiver.
-    #[error("it is for node {node} of group {group}, which this process does not host")]
+    #[error("this process does not host its receiver, node {node} in group {group}")]
     Receiver {
         /// The frame's group.
         group: GroupId,
         /// The frame's receiver.
         node: NodeId,
     },
-    /// The sender's group is refused, although another group of the process is admitted.
-    #[error("it is from node {node} of group {group}, which is refused here: {refusal}")]
+    /// The sender's group is refused, although the process is admitted for another group.
+    #[error("its sender, node {node} in group {group}, is not admitted: {refusal}")]
     Refused {
         /// The frame's group.
         group: GroupId,
@@ -137,8 +137,8 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// Returns whether to close the connection, because no correct process sends such a frame.
-    /// Otherwise only the frame is dropped, so that the other groups of the process are not affected: the group may have ended here, or its sender may have been removed.
+    /// Returns whether the connection should be closed, because a correct process never sends such a frame.
+    /// Otherwise only the frame is dropped and the process's other groups are unaffected: the group may have been closed locally, or the sender may have been removed.
     pub fn is_fatal(&self) -> bool {
         match self {
             FrameError::Sender { .. } | FrameError::Impossible(_) => true,
@@ -157,7 +157,7 @@ impl FrameError {
     }
 }
 
-/// An admitted process that sends frames here. Checks each of its frames.
+/// An admitted remote process. Validates each frame that it sends.
 pub struct Inbound {
     host: Arc<dyn Host>,
     /// Number of the connection, counted over all connections that this process has admitted.
@@ -181,15 +181,15 @@ impl Inbound {
     /// Admits a process if `host` admits at least one of its groups.
     ///
     /// # Errors
-    /// The reason for a refusal.
+    /// Returns the reason for refusing it.
     pub fn admit(host: Arc<dyn Host>, hello: &Hello) -> Result<Inbound, Refusal> {
         Inbound::from_introduction(host, &hello.clone().into())
     }
 
-    /// Admits a process as [`Inbound::admit`] does, and passes its addresses to `host`.
+    /// Like [`Inbound::admit`], but also passes the announced addresses to `host`.
     ///
     /// # Errors
-    /// The errors of [`Inbound::admit`].
+    /// See [`Inbound::admit`].
     pub fn from_introduction(host: Arc<dyn Host>, introduction: &Introduction) -> Result<Inbound, Refusal> {
         static CONNECTIONS: AtomicU64 = AtomicU64::new(1);
         let connection = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
@@ -199,15 +199,15 @@ impl Inbound {
         Ok(inbound)
     }
 
-    /// Returns the connection's number, which is higher than that of every earlier connection of the same process.
+    /// Returns the connection number, which increases with each new connection from the same process.
     pub fn connection(&self) -> u64 {
         self.connection
     }
 
-    /// Does the whole handshake between two hosts in one process: `far` admits `near`, and must host the `peer` that `near` wants to reach. Reports a refusal by `far` to `near`.
+    /// Performs the whole handshake between two in-process hosts: `far` admits `near`, and must host the `peer` that `near` wants to reach. A refusal by `far` is reported to `near`.
     ///
     /// # Errors
-    /// The refusal of either side.
+    /// Returns either side's refusal.
     pub fn introduce(near: &dyn Host, far: &Arc<dyn Host>, peer: &Peer) -> Result<Inbound, Refusal> {
         let admitted = Inbound::from_introduction(far.clone(), &Introduction::from_host(near));
         let inbound = admitted.inspect_err(|refusal| near.refused(peer.group, peer.id, refusal))?;
@@ -217,10 +217,10 @@ impl Inbound {
         Ok(inbound)
     }
 
-    /// Replaces the hello of the process, after it opened or closed groups. Its addresses stay the same as long as it runs.
+    /// Replaces the process's hello after it has opened or closed groups. Its addresses never change while it runs.
     ///
     /// # Errors
-    /// The reason why the process is no longer admitted.
+    /// Returns the reason why the process is no longer admitted.
     pub fn announce(&mut self, hello: &Hello) -> Result<(), Refusal> {
         let process = Process::new(hello, &self.process.addresses);
         check_process(self.host.as_ref(), hello, &process)?;
@@ -238,7 +238,7 @@ impl Inbound {
     /// Checks a frame before it is passed to the host.
     ///
     /// # Errors
-    /// The reason not to pass it on. Count it; then drop the frame or close the connection, depending on [`FrameError::is_fatal`].
+    /// Returns why the frame must not be delivered. Count the fault, then drop the frame or close the connection, depending on [`FrameError::is_fatal`].
     pub fn check(&mut self, frame: &Frame) -> Result<(), FrameError> {
         let (group, message) = (frame.group, &frame.message);
         let Some(sender) = self.senders.get_mut(&(group, message.from)) else {

@@ -1,10 +1,10 @@
-//! Greetings, frames and questions as bytes, for adapters that carry bytes.
+//! Wire encoding for greetings, frames and questions, for adapters that carry raw bytes.
 //!
-//! [`encode_packet`] adds a packet to a buffer, whose bytes can be sent in pieces of any size.
-//! A [`PacketDecoder`] takes the pieces in the same order, and returns the packets.
-//! Adapters with a format of their own for packets can use the functions for single greetings and frames.
+//! [`encode_packet`] appends a packet to a buffer, which can be sent in chunks of any size.
+//! A [`PacketDecoder`] consumes the chunks in order and yields the packets.
+//! Adapters with their own framing can encode individual greetings and frames instead.
 //!
-//! The encoding is MessagePack: frames by position, and greetings by name, so that a greeting of another version can be read.
+//! The encoding is MessagePack. Frames are positional arrays; greetings use field names, so that other versions can read them.
 
 mod elements;
 
@@ -25,9 +25,9 @@ const HEADER_LEN: usize = 5;
 pub enum Packet {
     /// A frame.
     Frame(Frame),
-    /// A part of the handshake.
+    /// A handshake message.
     Greeting(Greeting),
-    /// A question that belongs to no group.
+    /// A request outside any group, such as a bootstrap or join request.
     Question(Bytes),
     /// The answer to a question.
     Answer(Bytes),
@@ -45,10 +45,10 @@ impl Packet {
     }
 }
 
-/// Adds a packet to `out`, and returns its size in bytes. If the packet is larger than `bytes_max`, `out` stays as it was.
+/// Appends a packet to `out` and returns its size in bytes.
 ///
 /// # Errors
-/// If the packet is too large.
+/// Fails, leaving `out` unchanged, if the packet exceeds `bytes_max`.
 pub fn encode_packet(packet: &Packet, bytes_max: usize, out: &mut Vec<u8>) -> Result<usize, SessionError> {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_LEN]);
@@ -74,22 +74,22 @@ pub fn encode_packet(packet: &Packet, bytes_max: usize, out: &mut Vec<u8>) -> Re
     }
 }
 
-/// Restores packets from received bytes.
+/// Reassembles packets from a byte stream.
 #[derive(Debug, Default)]
 pub struct PacketDecoder {
     bytes: BytesMut,
 }
 
 impl PacketDecoder {
-    /// Adds received bytes, in the order in which they were sent.
+    /// Appends received bytes, which must arrive in order.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Takes the next packet, with its size in bytes; `None` if it is incomplete. Rejects a packet above `bytes_max` as soon as its length has arrived.
+    /// Returns the next packet and its size in bytes, or `None` if it is incomplete. A packet larger than `bytes_max` is rejected as soon as its length prefix arrives.
     ///
     /// # Errors
-    /// If the packet is too large or does not decode. The connection cannot be used any longer.
+    /// Fails if the packet is too large or malformed. The connection must then be closed.
     pub fn next(&mut self, bytes_max: usize) -> Result<Option<(Packet, usize)>, SessionError> {
         let Some(&[kind, length @ ..]) = self.bytes.first_chunk::<HEADER_LEN>() else { return Ok(None) };
         let len = u32::from_be_bytes(length) as usize;
@@ -108,7 +108,7 @@ impl PacketDecoder {
             1 => Packet::Greeting(decode_greeting(&content)?),
             2 => Packet::Question(content),
             3 => Packet::Answer(content),
-            other => return Err(malformed(format!("its kind {other} is unknown"))),
+            other => return Err(malformed(format!("unknown packet kind {other}"))),
         };
         Ok(Some((packet, size)))
     }
@@ -117,31 +117,31 @@ impl PacketDecoder {
 /// Returns the length of a packet's content, if it is allowed.
 fn check_len(len: usize, bytes_max: usize) -> Result<u32, SessionError> {
     let allowed = u32::try_from(len).ok().filter(|_| len <= bytes_max);
-    allowed.ok_or_else(|| SessionError::Oversized(format!("a packet has {len} bytes, {bytes_max} are allowed")))
+    allowed.ok_or_else(|| SessionError::Oversized(format!("packet too large: {len} bytes, maximum {bytes_max}")))
 }
 
-/// Adds an encoded frame to `out`.
+/// Appends an encoded frame to `out`.
 ///
 /// # Errors
-/// If the frame does not encode.
+/// Fails if the frame cannot be encoded.
 pub fn encode_frame(frame: &Frame, out: &mut Vec<u8>) -> Result<(), SessionError> {
     rmp_serde::encode::write(out, &(frame.group, &frame.message)).map_err(malformed)
 }
 
-/// Decodes a frame. Rejects one that would need far more memory than its bytes.
+/// Decodes a frame, rejecting any that would take far more memory than its encoded size.
 ///
 /// # Errors
-/// If `bytes` are anything else than one frame.
+/// Fails unless `bytes` is exactly one frame.
 pub fn decode_frame(bytes: &[u8]) -> Result<Frame, SessionError> {
     elements::check(bytes)?;
     let (group, message) = decode::<(GroupId, Message)>(bytes)?;
     Ok(Frame { group, message })
 }
 
-/// Adds an encoded greeting to `out`.
+/// Appends an encoded greeting to `out`.
 ///
 /// # Errors
-/// If the greeting does not encode.
+/// Fails if the greeting cannot be encoded.
 pub fn encode_greeting(greeting: &Greeting, out: &mut Vec<u8>) -> Result<(), SessionError> {
     rmp_serde::encode::write_named(out, greeting).map_err(malformed)
 }
@@ -149,19 +149,19 @@ pub fn encode_greeting(greeting: &Greeting, out: &mut Vec<u8>) -> Result<(), Ses
 /// Decodes a greeting.
 ///
 /// # Errors
-/// If `bytes` are anything else than one greeting.
+/// Fails unless `bytes` is exactly one greeting.
 pub fn decode_greeting(bytes: &[u8]) -> Result<Greeting, SessionError> {
     decode(bytes)
 }
 
-/// Decodes one value, and fails if bytes follow it.
+/// Decodes one value, and fails if trailing bytes.
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, SessionError> {
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
     let value = T::deserialize(&mut deserializer).map_err(malformed)?;
     // Another value fails to decode at its first byte only if there is none.
     match u8::deserialize(&mut deserializer) {
         Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
-        _ => Err(malformed("bytes follow it")),
+        _ => Err(malformed("trailing bytes")),
     }
 }
 

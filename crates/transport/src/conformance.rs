@@ -1,16 +1,16 @@
-//! The test suite that every transport must pass, for authors of adapters.
+//! The conformance suite that every transport must pass.
 //!
-//! [`transport`] takes a [`Factory`] and runs each check with new transports on new addresses.
-//! It panics with the name of the first check that fails and the rule that the transport breaks.
-//! It needs a tokio runtime with time and I/O, of either flavor.
-//! Each condition has a deadline that is far longer than a transport needs, so that a busy machine does not look like a broken transport.
+//! [`transport`] takes a [`Factory`] and runs each check with fresh transports on fresh addresses.
+//! On failure it panics with the name of the check and the rule that was broken.
+//! It needs a tokio runtime of either flavor, with time and I/O enabled.
+//! Deadlines are generous, so that a busy machine does not look like a broken transport.
 //!
-//! Any frame may be lost, as Raft tolerates that.
-//! A transport that loses none while a connection lasts can return `true` from [`Factory::is_reliable`], and the suite then requires it.
+//! Raft tolerates message loss, so a transport may drop any frame.
+//! One that never drops frames on a live connection can return `true` from [`Factory::is_reliable`], and the suite then verifies that.
 //!
 //! Some checks cut or delay connections.
 //! For TCP addresses, the suite does that with a proxy; other transports can implement [`Factory::cut`].
-//! [`Report::skipped`] has the checks that were not possible. Compare it in your test, so that you notice a change.
+//! [`Report::skipped`] lists the checks that could not run. Assert on it, so that you notice when it changes.
 //!
 //! ```no_run
 //! # use std::sync::Arc;
@@ -49,29 +49,29 @@ use std::{any::Any, future::Future, sync::Arc, time::Duration};
 
 use crate::{Address, Transport};
 
-/// Creates the transports under test, and describes them.
+/// Creates and describes the transports under test.
 pub trait Factory: Send + Sync {
-    /// Returns a transport that does not listen yet, as if in a process of its own.
-    /// Its waits between attempts to connect should be short, because the suite cuts many connections.
+    /// Returns a new transport that is not listening yet, standing in for a separate process.
+    /// Keep its reconnect backoff short, because the suite cuts many connections.
     fn transport(&self) -> Arc<dyn Transport>;
 
-    /// Returns an unused address to listen on. With port 0, the system chooses the port.
+    /// Returns an unused address to listen on. Port 0 picks a free port.
     fn bind(&self) -> Address;
 
-    /// Returns the approximate maximum bytes of a frame: a frame of half this size must arrive, and one of twice this size must not.
+    /// Returns the approximate maximum frame size: a frame of half this size must arrive, and one of twice this size must not.
     /// Returns `None` if there is no limit, because the transport does not copy frames.
     fn frame_bytes_max(&self) -> Option<usize> {
         Some(8 << 20)
     }
 
-    /// Returns whether the transport has room for 1,000 small frames, and delivers each queued frame and each question as long as the connection lasts. The suite then requires that.
-    /// The default is `false`: the suite repeats what is lost.
+    /// Returns whether the transport can queue 1,000 small frames, and delivers every queued frame and question while the connection is up. If so, the suite verifies it.
+    /// Defaults to `false`, in which case the suite resends whatever is lost.
     fn is_reliable(&self) -> bool {
         false
     }
 
-    /// Cuts the connections between the processes at two addresses, and prevents new ones until [`Factory::mend`].
-    /// Returns whether that is possible. The default returns `false`, and the suite then uses a proxy for TCP addresses.
+    /// Cuts the connections between two addresses and blocks new ones until [`Factory::mend`].
+    /// Returns whether this is supported. The default returns `false`, and the suite then uses a proxy for TCP addresses.
     fn cut(&self, a: &Address, b: &Address) -> bool {
         let _ = (a, b);
         false
@@ -83,12 +83,12 @@ pub trait Factory: Send + Sync {
     }
 }
 
-/// The result of the suite.
+/// Conformance suite results.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Report {
-    /// The names of the checks that passed.
+    /// Checks that passed.
     pub passed: Vec<&'static str>,
-    /// The names of the checks that need cuts or delays, which are not possible here.
+    /// Checks that were skipped because connections could not be cut or delayed.
     pub skipped: Vec<&'static str>,
 }
 
@@ -117,10 +117,10 @@ macro_rules! run {
     };
 }
 
-/// Runs every check with transports of `factory`.
+/// Runs every check against transports from `factory`.
 ///
 /// # Panics
-/// If a transport breaks a rule. The message names the check and the rule.
+/// Panics if the transport breaks a rule, naming the check and the rule.
 pub async fn transport(factory: impl Factory + 'static) -> Report {
     let factory: Arc<dyn Factory> = Arc::new(factory);
     let mut report = Report::default();

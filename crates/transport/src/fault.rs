@@ -1,4 +1,4 @@
-//! Faults of other processes: always counted, and logged within limits.
+//! Faults caused by remote processes. They are always counted, and logged at a limited rate.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -7,34 +7,34 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// The reason why a transport closed or refused a connection, or dropped a frame.
+/// Why a transport closed or refused a connection, or dropped a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 #[repr(usize)]
 pub enum Fault {
-    /// The other side uses another protocol.
+    /// The remote side uses a different protocol.
     Garbage,
-    /// The other side uses another version of the protocol.
+    /// The remote side uses a different protocol version.
     Version,
-    /// A message is larger than the limit.
+    /// A message exceeds the size limit.
     Oversized,
-    /// A message does not decode.
+    /// A message is malformed.
     Malformed,
-    /// This process refused the other one.
+    /// This process refused the remote one.
     Refused,
-    /// The other process refused this one.
+    /// The remote process refused this one.
     RefusedThere,
-    /// A frame names a sender that the other process does not host.
+    /// A frame names a sender that the remote process does not host.
     Sender,
     /// A frame names a receiver that this process does not host.
     Receiver,
     /// No correct replica sends the message.
     Impossible,
-    /// The handshake, an answer or a write took too long.
+    /// A handshake, response or write timed out.
     Timeout,
-    /// There are more connections than the limit.
+    /// The connection limit was reached.
     Overload,
-    /// The TLS handshake failed: one side refused the other's certificate, or does not use TLS.
+    /// The TLS handshake failed: one side rejected the other's certificate, or does not use TLS.
     Tls,
 }
 
@@ -42,7 +42,7 @@ impl Fault {
     const COUNT: usize = Fault::Tls as usize + 1;
 }
 
-/// Counts the faults of each kind.
+/// Fault counts by kind.
 #[derive(Debug, Default)]
 pub struct FaultCounters {
     counts: [AtomicU64; Fault::COUNT],
@@ -59,13 +59,13 @@ impl FaultCounters {
         self.counts[fault as usize].load(Ordering::Relaxed)
     }
 
-    /// Returns the number of all faults.
+    /// Returns the total number of faults.
     pub fn total(&self) -> u64 {
         self.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 }
 
-/// Limits the log lines in each interval, so that no other process can flood the log.
+/// A rate limiter for log lines, so that a remote process cannot flood the log.
 #[derive(Debug)]
 pub struct LogLimit {
     lines_max: u32,
@@ -87,7 +87,7 @@ impl LogLimit {
         LogLimit { lines_max, interval, state: Mutex::new(window) }
     }
 
-    /// Returns whether a line may be written: if so, the number of lines that were suppressed since the last one.
+    /// If a line may be logged now, returns how many were suppressed since the previous one.
     pub fn permit(&self) -> Option<u64> {
         let mut window = self.state.lock();
         if window.since.elapsed() >= self.interval {

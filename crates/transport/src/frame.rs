@@ -4,10 +4,10 @@ use coracle_core::{GroupId, Incarnation, Message, NodeId};
 
 use crate::Address;
 
-/// A message and its group. The message names its sender and its receiver.
+/// A Raft message and its group. The message names its sender and receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// The group of the sender and the receiver.
+    /// The group that the sender and receiver belong to.
     pub group: GroupId,
     /// The message.
     pub message: Message,
@@ -20,7 +20,7 @@ pub struct Peer {
     pub group: GroupId,
     /// The node's ID.
     pub id: NodeId,
-    /// The node's expected incarnation. A process that hosts another incarnation at one of the addresses receives nothing.
+    /// The expected incarnation. A process that hosts a different incarnation at one of the addresses receives nothing.
     pub incarnation: Incarnation,
     /// The node's addresses, in the order to try.
     pub addresses: Vec<Address>,

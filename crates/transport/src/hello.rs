@@ -1,21 +1,21 @@
-//! The messages of the handshake between two processes.
+//! Handshake messages.
 
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{Address, Host};
 
-/// Version of the messages between processes: frames, and the snapshots in them. A process refuses any other version, so that no node installs a snapshot that it cannot read.
+/// The peer protocol version, which covers frames and the snapshots in them. A process refuses any other version, so that a node never installs a snapshot that it cannot read.
 pub const PROTOCOL_VERSION: u32 = 3;
 
-/// Introduction of a process, sent before anything else.
+/// The first message that a process sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     /// The sender's [`PROTOCOL_VERSION`].
     pub version: u32,
     /// The highest cluster format that the process supports, in the lower 32 bits: read it with [`Hello::format_max`]. The other bits are 0.
     pub features: u64,
-    /// A random number that the process draws at each start.
+    /// A random number generated at each process start.
     pub boot_nonce: u64,
     /// The groups that the process hosts.
     pub groups: Vec<GroupHello>,
@@ -31,15 +31,15 @@ impl Hello {
 /// Most addresses that are read from an introduction. A node has a few, and a process that is not admitted yet must not make this one hold more.
 const ADDRESSES_MAX: usize = 64;
 
-/// First message of a process on a connection: its hello, and the addresses at which it can be reached.
+/// The first message on a connection: the process's hello and its advertised addresses.
 ///
-/// The addresses are a hint for peers that have others for the process. Version 0.1.0 neither sends nor reads them.
+/// The addresses are a hint for peers whose records are out of date. Version 0.1.0 neither sends nor reads them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "IntroductionFields", into = "IntroductionFields")]
 pub struct Introduction {
     /// The hello.
     pub hello: Hello,
-    /// The addresses of the process. They lack those that this version cannot parse.
+    /// The advertised addresses, omitting any that this version cannot parse.
     pub addresses: Vec<Address>,
 }
 
@@ -55,12 +55,12 @@ struct IntroductionFields {
 }
 
 impl Introduction {
-    /// Returns the current introduction of a host.
+    /// Returns the host's current introduction.
     pub fn from_host(host: &dyn Host) -> Introduction {
         Introduction { hello: host.hello(), addresses: host.advertised() }
     }
 
-    /// Parses the addresses of an introduction. Later versions may have kinds of addresses that this one cannot parse.
+    /// Parses announced addresses, skipping kinds that only later versions understand.
     pub fn parse_addresses<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<Address> {
         texts.into_iter().take(ADDRESSES_MAX).filter_map(|text| text.parse().ok()).collect()
     }
@@ -89,14 +89,14 @@ impl From<Introduction> for IntroductionFields {
     }
 }
 
-/// Introduction of one group of a process.
+/// Describes one group that a process hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupHello {
     /// The group.
     pub group: GroupId,
-    /// The name of its cluster.
+    /// The cluster name.
     pub cluster_name: String,
-    /// The ID of its cluster; `None` before the cluster is bootstrapped.
+    /// The cluster ID, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
     /// The node that hosts the group in this process.
     pub node: NodeId,
@@ -105,41 +105,43 @@ pub struct GroupHello {
 }
 
 impl Refusal {
-    /// Returns the refusal of a process that supports cluster formats up to `supported`, while `format` is in force.
+    /// Returns the refusal for a process that supports cluster formats up to `supported` when the cluster uses `format`.
     ///
-    /// Each format after the first counts as one more protocol version: version 0.1.0 decodes no other refusal that would tell its operator to install a newer version.
+    /// Each format after the first is reported as a higher protocol version, because that is the only refusal that makes version 0.1.0 tell its operator to upgrade.
     pub fn unsupported_format(format: u32, supported: u32) -> Refusal {
         let version = |format: u32| PROTOCOL_VERSION.saturating_add(format - 1);
         Refusal::Version { ours: version(format), theirs: version(supported.max(1)) }
     }
 }
 
-/// The reason why a process refuses another one. `ours` is always the refusing process's value, `theirs` the refused one's.
+/// Why one process refuses another. `ours` is always the refusing process's value, and `theirs` the refused one's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
     /// The protocol versions differ.
-    #[error("protocol version {theirs} is not supported: the refusing node has version {ours}")]
+    #[error("protocol version {theirs} is not supported: the refusing node uses version {ours}")]
     Version {
-        /// Version of the refusing process.
+        /// The refusing process's version.
         ours: u32,
-        /// Version of the refused process.
+        /// The refused process's version.
         theirs: u32,
     },
     /// The cluster names differ.
-    #[error("the node belongs to cluster \"{theirs}\", and the refusing one to cluster \"{ours}\"")]
+    #[error("cluster name mismatch: the node belongs to \"{theirs}\", the refusing node to \"{ours}\"")]
     ClusterName {
-        /// Cluster name of the refusing process.
+        /// The refusing process's cluster name.
         ours: String,
-        /// Cluster name of the refused process.
+        /// The refused process's cluster name.
         theirs: String,
     },
-    /// The cluster names are equal, and the cluster IDs differ.
-    #[error("the node belongs to another cluster of the same name: its ID is {theirs}, and this one's is {ours}")]
+    /// The cluster names match but the cluster IDs differ.
+    #[error(
+        "cluster ID mismatch: the node belongs to another cluster with the same name (ID {theirs}, expected {ours})"
+    )]
     Cluster {
-        /// Cluster ID of the refusing process.
+        /// The refusing process's cluster ID.
         ours: ClusterId,
-        /// Cluster ID of the refused process.
+        /// The refused process's cluster ID.
         theirs: ClusterId,
     },
     /// The node is not a member of the refusing process's cluster.
@@ -148,20 +150,20 @@ pub enum Refusal {
         /// The refused node.
         node: NodeId,
     },
-    /// The node has the ID of a member and another incarnation.
-    #[error("node {node} is a member in another incarnation: its directory was wiped or copied")]
+    /// The node has a member's ID but a different incarnation.
+    #[error("node {node} is a member with a different incarnation: its data directory was wiped or copied")]
     Incarnation {
         /// The refused node.
         node: NodeId,
     },
-    /// The node announces other addresses than its record has, and the refusing process is still checking that no other process answers at the recorded ones. Only processes that announce addresses get this refusal.
-    #[error("node {node} has moved: the refusing node first checks its earlier addresses")]
+    /// The node announced new addresses, and the refusing process is still checking that nothing answers at the old ones. Only sent to processes that announce addresses.
+    #[error("node {node} has moved: the refusing node is checking its old addresses first")]
     Moved {
         /// The refused node.
         node: NodeId,
     },
-    /// Another process runs with the node's identity: one of the two data directories is a copy.
-    #[error("another process runs as node {node}: one of their data directories is a copy of the other")]
+    /// Another process is running with the node's identity, so one of the two data directories is a copy.
+    #[error("another process is running as node {node}: one data directory is a copy of the other")]
     Copied {
         /// The refused node.
         node: NodeId,
@@ -174,15 +176,15 @@ pub enum Refusal {
         /// The expected node.
         node: NodeId,
     },
-    /// A member's certificate is not for the host of any of its addresses.
+    /// A member's certificate does not match any of its addresses.
     #[error(
-        "the certificate is for {}, and node {node} is at {}: a name in it must be the host of one of its addresses",
+        "the certificate is valid for {}, but node {node} is at {}: it must name a host in the node's addresses",
         presented.join(", "), expected.join(", ")
     )]
     Certificate {
         /// The refused node.
         node: NodeId,
-        /// Hosts of the member's addresses.
+        /// Hosts in the member's addresses.
         expected: Vec<String>,
         /// Names in the certificate.
         presented: Vec<String>,

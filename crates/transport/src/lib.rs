@@ -1,15 +1,15 @@
-//! Transports between the processes of a cluster: the trait, addresses, frames and the handshake.
+//! The peer transport interface: the [`Transport`] trait, addresses, frames and the handshake.
 //!
-//! An adapter implements [`Transport`], and an [`Address`] names the adapter that it is for.
-//! One transport carries the messages of many groups: a [`Frame`] names its group, and its message names the sender and the receiver.
+//! An adapter implements [`Transport`], and each [`Address`] selects an adapter.
+//! One transport multiplexes many Raft groups: a [`Frame`] names its group, and its message names the sender and receiver.
 //!
-//! For transports of your own:
-//! - [`datagram`] makes a transport of two functions: send bytes to an address, and receive bytes.
-//! - [`codec`] encodes frames and greetings, and restores them from pieces of any size.
-//! - [`session`] does everything but the bytes for adapters that make connections.
-//! - [`Hosted`] and [`Inbound`] check the process at the other end; [`session`] uses them.
-//! - [`links`] has the queues of frames and other parts that [`session`] consists of.
-//! - The feature `conformance` adds a module of that name, with the test suite that every adapter must pass.
+//! To write your own transport:
+//! - [`datagram`] builds one from two functions, send and receive.
+//! - [`codec`] encodes frames and greetings, and reassembles them from a byte stream.
+//! - [`session`] handles everything except I/O for connection-oriented adapters.
+//! - [`Hosted`] and [`Inbound`] validate the remote process; [`session`] uses them.
+//! - [`links`] exposes the send queues and other building blocks behind [`session`].
+//! - The `conformance` feature adds the test suite that every adapter must pass.
 
 mod address;
 mod address_parse;

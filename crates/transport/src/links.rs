@@ -1,7 +1,7 @@
-//! Queues of frames and other parts of [`session`](crate::session), for adapters that need more control than it gives.
+//! Send queues and other building blocks, for adapters that need more control than [`session`](crate::session) offers.
 //!
-//! [`Peers`] has the peers, and a [`Link`] for each remote process.
-//! A link has the queue of frames for its process; one task connects to the process, takes the frames and writes them.
+//! [`Peers`] tracks the peers and holds a [`Link`] for each remote process.
+//! A link queues frames for its process, and one task connects, drains the queue and writes them.
 
 mod backoff;
 mod closing;
@@ -24,13 +24,13 @@ pub use socket::{
 
 use crate::{Hello, Hosted, Refusal};
 
-/// The interval of the [`LogLimit`](crate::LogLimit)s of links.
+/// The interval for each link's [`LogLimit`](crate::LogLimit).
 pub const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Checks that a process hosts at least one of the expected `members`. The others may be opened later.
 ///
 /// # Errors
-/// A wrong incarnation of a member, if there is one; otherwise that the first member is absent.
+/// Reports a member with the wrong incarnation if there is one, and otherwise that the first member is absent.
 pub fn expect_any(theirs: &Hello, members: &[Arc<Member>]) -> Result<(), Refusal> {
     let theirs = Hosted::of(theirs);
     let mut first = None;

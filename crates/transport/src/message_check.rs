@@ -4,7 +4,7 @@ use coracle_core::{
     AppendResult, Body, EntryBatch, EntryKind, Forwarded, Index, InstallSnapshot, Membership, Message, Term,
 };
 
-/// The reason why no correct replica can have sent a message: it is forged or damaged.
+/// Why a message cannot have come from a correct replica, and so is forged or corrupt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Impossible {
@@ -20,7 +20,7 @@ pub enum Impossible {
         /// The index.
         index: Index,
     },
-    /// The term decreases, within a log or from one message of a sender to the next.
+    /// The term decreases, within a log or between a sender's consecutive messages.
     #[error("the term decreases from {from} to {to}")]
     Falls {
         /// The earlier term.
@@ -28,15 +28,15 @@ pub enum Impossible {
         /// The later term.
         to: Term,
     },
-    /// A membership does not decode.
-    #[error("the membership does not decode")]
+    /// A membership is malformed.
+    #[error("malformed membership")]
     Membership,
 }
 
 /// Checks that a correct replica could have sent `message`: its terms and indexes are in range, its terms never decrease, and its memberships decode.
 ///
 /// # Errors
-/// The first violation.
+/// Returns the first violation.
 pub fn check_message(message: &Message) -> Result<(), Impossible> {
     check_term(message.term)?;
     match &message.body {

@@ -1,4 +1,4 @@
-//! The peers of a transport without queues, and their counters.
+//! Peer bookkeeping for transports without send queues.
 
 use std::collections::HashMap;
 
@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{Host, Peer, PeerStats};
 
-/// The peers of a transport that sends each frame at once. Keeps their addresses and counters, and reports each loss to the host once.
+/// Peer addresses and counters for a transport that sends frames immediately. Reports each lost peer to the host once.
 #[derive(Default)]
 pub struct PeerTable {
     peers: Mutex<HashMap<(GroupId, NodeId), Entry>>,
@@ -21,7 +21,7 @@ struct Entry {
 }
 
 impl PeerTable {
-    /// Adds or replaces a peer, as [`set_peer`](crate::Transport::set_peer) asks. Its counters stay, and its connection if nothing has changed.
+    /// Implements [`set_peer`](crate::Transport::set_peer). Counters are kept, and so is the connection state if nothing changed.
     pub fn set(&self, peer: Peer) {
         let mut peers = self.lock();
         let entry = peers.remove(&(peer.group, peer.id));
@@ -40,12 +40,12 @@ impl PeerTable {
         self.lock().get(&(group, id)).map(|entry| entry.peer.clone())
     }
 
-    /// Returns the counters of a peer.
+    /// Returns a peer's counters.
     pub fn stats(&self, group: GroupId, id: NodeId) -> PeerStats {
         self.lock().get(&(group, id)).map(|entry| entry.stats).unwrap_or_default()
     }
 
-    /// Counts a frame that reached the peer, which is connected from now on.
+    /// Counts a delivered frame and marks the peer as connected.
     pub fn sent(&self, group: GroupId, id: NodeId, bytes: u64) {
         if let Some(entry) = self.lock().get_mut(&(group, id)) {
             entry.stats.is_connected = true;
@@ -71,7 +71,7 @@ impl PeerTable {
         self.lost(host, |peer| (peer.group, peer.id) == (group, id));
     }
 
-    /// Marks peers as unreachable, and reports each to the host, once until it is reached again.
+    /// Marks peers as unreachable and reports each to the host, once per outage.
     pub fn lost(&self, host: &dyn Host, which: impl Fn(&Peer) -> bool) {
         // Collected first, so that no lock is held while the host is called.
         let mut lost = Vec::new();

@@ -8,53 +8,53 @@ use coracle_core::{GroupId, NodeId};
 
 use crate::{Address, Frame, GroupHello, Hello, Peer, Refusal};
 
-/// The process that a transport serves: it introduces itself, admits other processes and receives their frames.
+/// The process that a transport serves. It introduces itself, admits remote processes and receives their frames.
 /// A transport calls these methods from its own tasks, so they must not block.
 pub trait Host: Send + Sync + 'static {
-    /// Returns the current introduction of this process.
+    /// Returns this process's current hello.
     fn hello(&self) -> Hello;
 
-    /// Returns the addresses at which other processes reach this one. Each [`Introduction`](crate::Introduction) contains them.
+    /// Returns the advertised addresses, which are sent in each [`Introduction`](crate::Introduction).
     fn advertised(&self) -> Vec<Address> {
         Vec::new()
     }
 
-    /// Returns the node that currently hosts the group in this process; `None` if there is none. Called for each received frame.
+    /// Returns the local node for the group, if any. Called for every received frame.
     fn hosts(&self, group: GroupId) -> Option<NodeId>;
 
-    /// Checks whether a group of another process may exchange messages with the same group in this one. Each group is checked separately, so a process can be admitted for one group and refused for another.
+    /// Decides whether a remote group may exchange messages with the same local group. Groups are checked separately, so a process can be admitted for one and refused for another.
     ///
     /// # Errors
-    /// The reason for a refusal. It is logged, and sent to the other process if none of its groups is admitted.
+    /// Returns the refusal. It is logged, and sent to the remote process if none of its groups is admitted.
     fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal>;
 
-    /// Checks the process in which another one's group runs: it may be a copy of a member, or a member that has moved. `boot_nonce` is the number that the process drew at its start. `addresses` are those that it announces; none from version 0.1.0.
+    /// Checks whether the remote process is a copy of a member, or a member that has moved. `boot_nonce` is generated at each process start, and `addresses` are the ones it announces (version 0.1.0 announces none).
     /// Called after [`admit`](Host::admit) has accepted the group.
     ///
     /// # Errors
-    /// A refusal if another process has the node's identity, or this is not known yet.
+    /// Returns a refusal if another process has the node's identity, or if that has not been ruled out yet.
     fn admit_process(&self, theirs: &GroupHello, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
         let _ = (theirs, boot_nonce, addresses);
         Ok(())
     }
 
-    /// Checks whether a process that supports cluster formats up to `format_max` may exchange messages with this one about a group. Called after [`admit`](Host::admit) and [`admit_process`](Host::admit_process) have accepted the group, with the data of the latest hello.
+    /// Decides whether a process that supports cluster formats up to `format_max` may take part in a group. Called with the latest hello, after [`admit`](Host::admit) and [`admit_process`](Host::admit_process) have accepted the group.
     ///
     /// # Errors
-    /// A refusal if a later format is in force.
+    /// Returns a refusal if the cluster uses a later format.
     fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
         let _ = (theirs, format_max);
         Ok(())
     }
 
-    /// Returns the addresses of a member of the group; none if the node is not a member or its addresses are unknown. Over TLS, the member's certificate must be for the host of one of them.
+    /// Returns a member's addresses, or none if the node is not a member or they are unknown. With TLS, the member's certificate must match a host in these addresses.
     fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {
         let _ = (group, node);
         Vec::new()
     }
 
-    /// Receives frames of one process, in order. The transport has checked that the process hosts each sender, and that the sender's group was admitted.
-    /// The host drops frames that it has no room for: Raft sends them again.
+    /// Receives frames from one process, in order. The transport has verified that the process hosts each sender and that its group is admitted.
+    /// The host may drop frames when it is full; Raft retransmits them.
     fn receive(&self, frames: Vec<Frame>);
 
     /// Receives a single frame, like [`receive`](Host::receive).
@@ -62,30 +62,30 @@ pub trait Host: Send + Sync + 'static {
         self.receive(vec![frame]);
     }
 
-    /// Reports that the connection to a node was lost or could not be made.
+    /// Reports that a connection to a node was lost or could not be established.
     fn unreachable(&self, group: GroupId, peer: NodeId);
 
-    /// Reports that the process of `peer` refused this one, and the reason. [`unreachable`](Host::unreachable) is called as well.
+    /// Reports that `peer`'s process refused this one. [`unreachable`](Host::unreachable) is called as well.
     fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
         let _ = (group, peer, refusal);
     }
 
-    /// Answers a question that belongs to no group, as processes ask when they bootstrap or join a cluster. The host encodes questions and answers itself; each has at most 1 MiB.
+    /// Answers a request outside any group, as used to bootstrap or join a cluster. The host defines the encoding. Requests and responses are limited to 1 MiB.
     fn answer(&self, question: Bytes) -> Bytes;
 }
 
 /// The result of sending a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sent {
-    /// The frame waits to be written.
+    /// The frame was queued.
     Queued,
-    /// The frame was dropped, because the queue to its process is full.
+    /// The frame was dropped because the send queue is full.
     Full,
-    /// The frame was dropped, because there is no connection.
+    /// The frame was dropped because there is no connection.
     Unreachable,
 }
 
-/// Counters of a transport for one peer.
+/// Transport counters for one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct PeerStats {
     /// Whether there is a connection.
@@ -102,7 +102,7 @@ pub struct PeerStats {
     pub bytes_received: u64,
 }
 
-/// The reason why a transport could not do its work.
+/// A transport error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransportError {
@@ -111,19 +111,19 @@ pub enum TransportError {
     Listen {
         /// The address.
         address: String,
-        /// The error of the system.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// The address is for another transport.
-    #[error("{address} is not an address of the {transport} transport")]
+    #[error("the {transport} transport does not support the address {address}")]
     Unsupported {
         /// The address.
         address: String,
-        /// The name of this transport.
+        /// This transport's name.
         transport: &'static str,
     },
-    /// The address requires TLS, and the transport has no certificates.
-    #[error("{address} is over TLS: {reason}")]
+    /// The address requires TLS, but the transport has no certificates.
+    #[error("{address} requires TLS: {reason}")]
     Tls {
         /// The address.
         address: String,
@@ -131,9 +131,9 @@ pub enum TransportError {
         reason: String,
     },
     /// A question was not answered.
-    #[error("no answer from {address}: {reason}")]
+    #[error("no response from {address}: {reason}")]
     Unanswered {
-        /// The address of the process that was asked.
+        /// The remote address.
         address: String,
         /// The reason.
         reason: String,
@@ -146,36 +146,36 @@ pub enum TransportError {
 /// Carries frames between processes.
 #[async_trait]
 pub trait Transport: Send + Sync {
-    /// Listens on `bind` and passes received frames to `host`. Returns the bound address, with the port that the system chose.
+    /// Listens on `bind` and delivers received frames to `host`. Returns the bound address, including the assigned port.
     /// Called before the other methods.
     ///
     /// # Errors
-    /// If the transport cannot listen on the address, does not support it, listens already or was shut down.
+    /// Fails if the address is unsupported or cannot be bound, or if the transport is already listening or shut down.
     async fn listen(&self, bind: &Address, host: Arc<dyn Host>) -> Result<Address, TransportError>;
 
-    /// Sets or replaces the addresses of a node. The transport connects when there is a frame to send.
+    /// Sets or replaces a node's addresses. The transport connects when it has a frame to send.
     fn set_peer(&self, peer: Peer);
 
     /// Removes a node.
     fn remove_peer(&self, group: GroupId, id: NodeId);
 
-    /// Connects to a node although no frame waits for it, so that the node gets the introduction of this process. The default does nothing: the next frame connects.
+    /// Connects to a node even though no frame is queued, so that it receives this process's introduction. The default does nothing, leaving that to the next frame.
     fn greet(&self, group: GroupId, id: NodeId) {
         let _ = (group, id);
     }
 
-    /// Sends a frame, and never blocks. Frames to one node arrive in order or not at all: Raft sends lost ones again.
+    /// Sends a frame without blocking. Frames to one node arrive in order or not at all; Raft retransmits lost ones.
     fn send(&self, frame: Frame) -> Sent;
 
-    /// Asks the process at `address` a question that belongs to no group. Waits a few seconds at most. A question and an answer have at most 1 MiB.
+    /// Sends a request outside any group to the process at `address`, waiting a few seconds at most. Requests and responses are limited to 1 MiB.
     ///
     /// # Errors
-    /// If there is no answer, the transport does not support the address, or it was shut down.
+    /// Fails if there is no response, the address is unsupported, or the transport is shut down.
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError>;
 
-    /// Returns the counters of a node. Those of an unknown node are 0.
+    /// Returns a node's counters, which are all zero for an unknown node.
     fn stats(&self, group: GroupId, peer: NodeId) -> PeerStats;
 
-    /// Stops listening, writes the queued frames for a short while, and closes all connections. All nodes are unreachable afterwards, and the address is free.
+    /// Stops listening, briefly flushes queued frames and closes all connections. Afterwards every node is unreachable and the address can be reused.
     async fn shutdown(&self);
 }

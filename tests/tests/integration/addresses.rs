@@ -178,7 +178,7 @@ fn node_waits_until_its_own_name_resolves_and_is_reachable_with_debians_address(
     create_script(&script, &command);
     node.program = Some(script);
     node.start();
-    node.wait_for_log("waiting until this node's own name resolves");
+    node.wait_for_log("waiting for this node's host name to resolve");
     // The file is changed in place, because the process has mounted it.
     fs::write(&hosts, "127.0.0.1 localhost\n127.0.1.1 own-name.test\n").unwrap();
     node.expect_ready();

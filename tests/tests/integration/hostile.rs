@@ -75,14 +75,14 @@ fn invalid_messages(node: &Value, other: &Value) -> Vec<(Vec<u8>, &'static str)>
     vec![
         (b"GET / HTTP/1.1\r\nHost: a\r\n\r\n".to_vec(), "does not speak MessagePack over TCP"),
         ((0..=255).cycle().take(1 << 20).collect(), "does not speak MessagePack over TCP"),
-        (oversized(u32::MAX), "a packet of 4294967294 bytes was announced"),
-        (oversized(1 << 30), "a packet of 1073741823 bytes was announced"),
-        (malformed, "a packet does not decode"),
-        (preamble(PROTOCOL_VERSION + 1), "refused here: protocol version"),
-        (handshake(&hello("other", None, 7, 7)), "the node belongs to cluster \\\"other\\\""),
-        (handshake(&hello("coracle", Some(7), 7, 7)), "another cluster of the same name"),
+        (oversized(u32::MAX), "4294967294 bytes announced"),
+        (oversized(1 << 30), "1073741823 bytes announced"),
+        (malformed, "malformed packet"),
+        (preamble(PROTOCOL_VERSION + 1), "refused the peer: protocol version"),
+        (handshake(&hello("other", None, 7, 7)), "the node belongs to \\\"other\\\""),
+        (handshake(&hello("coracle", Some(7), 7, 7)), "another cluster with the same name"),
         (handshake(&hello("coracle", Some(cluster), 7, 7)), "is not a member of this cluster"),
-        (handshake(&hello("coracle", Some(cluster), member, 7)), "is a member in another incarnation"),
+        (handshake(&hello("coracle", Some(cluster), member, 7)), "is a member with a different incarnation"),
     ]
 }
 

@@ -58,8 +58,8 @@ fn certificate_of_another_ca_is_rejected_by_both_nodes() {
     set_certificate(&mut cluster.nodes[fourth], &other, "127.0.0.1");
     cluster.nodes[fourth].extra.extend(["--join".to_owned(), join]);
     cluster.nodes[fourth].start();
-    cluster.nodes[fourth].wait_for_log("the other side's certificate is not of this node's CA");
-    cluster.nodes[0].wait_for_log("it is not of the CA that is trusted there");
+    cluster.nodes[fourth].wait_for_log("the peer's certificate is not signed by this node's CA");
+    cluster.nodes[0].wait_for_log("it is not signed by a CA that the peer trusts");
     cluster.wait_for_voters(&[0, 1, 2]);
 }
 
@@ -75,8 +75,8 @@ fn member_with_a_certificate_for_another_host_is_rejected_with_the_reason() {
     cluster.nodes[member].set_host("localhost");
     cluster.nodes[member].start();
     // The other members reject it when it requests votes, and when the leader connects to it.
-    cluster.nodes.iter().for_each(|node| node.wait_for_log("the certificate is for localhost, and node"));
-    cluster.nodes[leader].wait_for_log("is for localhost, not for 127.0.0.1, which was dialled");
+    cluster.nodes.iter().for_each(|node| node.wait_for_log("the certificate is valid for localhost, but node"));
+    cluster.nodes[leader].wait_for_log("is valid for localhost, not 127.0.0.1");
     set_certificate(&mut cluster.nodes[member], &folder, "127.0.0.1");
     cluster.nodes[member].set_host("127.0.0.1");
     cluster.nodes[member].kill();

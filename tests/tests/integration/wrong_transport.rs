@@ -104,7 +104,7 @@ async fn check_mistake(a: Side, b: Side, mistaken: Address, expected: &str) {
 async fn messagepack_client_at_a_grpc_address_gets_the_reason() {
     let (a, b) = (Side::tcp(1).await, Side::grpc(2).await);
     let mistaken = b.address.to_string().strip_suffix("/http").unwrap().parse().unwrap();
-    check_mistake(a, b, mistaken, "it is gRPC (HTTP/2), whose addresses end with /http").await;
+    check_mistake(a, b, mistaken, "which is gRPC (HTTP/2); use an address that ends with /http").await;
 }
 
 #[tokio::test]

@@ -158,7 +158,7 @@ fn node_without_free_file_descriptors_accepts_connections_later() {
     let mut peer = TcpStream::connect(format!("127.0.0.1:{port}")).unwrap();
     let mut client = TcpStream::connect(&node.api).unwrap();
     client.write_all(PREFACE).unwrap();
-    for part in ["failed to accept a client connection", "could not accept a connection of another process"] {
+    for part in ["failed to accept a client connection", "failed to accept a peer connection"] {
         wait_until(part, || node.log().contains(part));
     }
     node.limit(files);

@@ -1,71 +1,9 @@
-//! Admission and refusal of processes, and questions.
+//! Responses from other protocols, and oversized ones.
 
-use crate::common::{GROUP, Process, eventually, grpc_address, options, pair};
 use bytes::Bytes;
-use coracle_core::{Incarnation, NodeId};
-use coracle_transport::{Fault, Peer, Transport, TransportError};
-use coracle_transport_grpc::{GrpcOptions, GrpcTransport};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpListener,
-};
+use coracle_transport::Fault;
 
-/// Waits until `a` has counted `fault` and reported node 2 as unreachable.
-async fn fails_with(a: &Process, fault: Fault) {
-    eventually("a fault", || {
-        a.send(2, 1);
-        a.transport.faults().of(fault) > 0 && a.lost() > 0
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn a_process_of_another_cluster_is_refused_on_both_sides() {
-    let (a, b) = pair().await;
-    *a.host.cluster.lock().unwrap() = "other".to_owned();
-    fails_with(&a, Fault::RefusedThere).await;
-    assert!(b.transport.faults().of(Fault::Refused) > 0);
-    assert!(b.rounds().is_empty());
-    *a.host.cluster.lock().unwrap() = "test".to_owned();
-    a.reaches(&b).await;
-}
-
-#[tokio::test]
-async fn c01_another_incarnation_is_refused_on_both_sides() {
-    let (a, b) = pair().await;
-    let expected =
-        Peer { group: GROUP, id: NodeId(2), incarnation: Incarnation(99), addresses: vec![b.address.clone()] };
-    a.transport.set_peer(expected);
-    fails_with(&a, Fault::Refused).await;
-    eventually("the other process counts the refusal", || b.transport.faults().of(Fault::RefusedThere) > 0).await;
-    assert!(b.rounds().is_empty());
-    a.add_peer(&b);
-    a.reaches(&b).await;
-}
-
-#[tokio::test]
-async fn another_node_at_the_address_is_refused() {
-    let (a, b) = pair().await;
-    let c = Process::start(3).await;
-    a.add_peer_at(&b, vec![c.address.clone()]);
-    fails_with(&a, Fault::Refused).await;
-    assert!(c.rounds().is_empty());
-}
-
-/// Starts a listener that answers every connection with `bytes`. Returns its address.
-async fn listener_with(bytes: Vec<u8>) -> coracle_transport::Address {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = grpc_address(&listener);
-    tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let _ = stream.write_all(&bytes).await;
-            // Closing with unread bytes would discard the answer.
-            let _ = stream.shutdown().await;
-            let _ = stream.read_to_end(&mut Vec::new()).await;
-        }
-    });
-    address
-}
+use crate::common::{Process, fails_with, listener_with, pair, unanswered};
 
 /// First bytes of the MessagePack transport.
 const MESSAGEPACK: &[u8] = b"\xC0RACLE\r\n\x00\x00\x00\x01\x01";
@@ -89,52 +27,9 @@ async fn error_names_the_transport_at_the_address() {
 }
 
 #[tokio::test]
-async fn a_process_that_never_answers_times_out() {
-    let hasty = GrpcOptions { handshake_timeout: std::time::Duration::from_millis(20), ..options() };
-    let a = Process::start_at(1, 1, "/ip4/127.0.0.1/tcp/0/http", hasty).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addresses = vec![grpc_address(&listener)];
-    a.transport.set_peer(Peer { group: GROUP, id: NodeId(2), incarnation: Incarnation(2), addresses });
-    fails_with(&a, Fault::Timeout).await;
-}
-
-#[tokio::test]
-async fn questions_are_answered_without_admission() {
+async fn oversized_answers_are_rejected() {
     let b = Process::start(2).await;
-    *b.host.cluster.lock().unwrap() = "other".to_owned();
-    let outsider = GrpcTransport::new(options());
-    let answer = outsider.ask(&b.address, Bytes::from_static(b"who?")).await.unwrap();
-    assert_eq!(answer, "re: who?");
-    let large = Bytes::from(vec![1; (1 << 20) - 4]);
-    assert_eq!(outsider.ask(&b.address, large).await.unwrap().len(), 1 << 20, "the largest answer");
-    assert_eq!(b.transport.faults().total(), 0);
-}
-
-async fn unanswered(to: &coracle_transport::Address, question: Bytes) -> String {
-    match GrpcTransport::new(options()).ask(to, question).await {
-        Err(TransportError::Unanswered { address, reason }) => {
-            assert_eq!(address, to.to_string());
-            reason
-        }
-        other => panic!("{other:?}"),
-    }
-}
-
-#[tokio::test]
-async fn questions_and_answers_above_the_limit_are_rejected() {
-    let b = Process::start(2).await;
-    let question = unanswered(&b.address, vec![0; (1 << 20) + 1].into()).await;
-    assert!(question.contains("1048577 bytes") && question.contains("1048576 are allowed"), "{question}");
     let own = unanswered(&b.address, vec![0; 1 << 20].into()).await;
-    assert!(own.contains("1048580 bytes") && own.contains("1048576 are allowed"), "the answer is too large: {own}");
+    assert!(own.contains("1048580 bytes") && own.contains("maximum 1048576"), "the answer is too large: {own}");
     assert_eq!(b.transport.faults().of(Fault::Oversized), 1);
-}
-
-#[tokio::test]
-async fn a_question_to_an_absent_process_fails_with_its_address() {
-    let b = Process::start(2).await;
-    b.transport.shutdown().await;
-    assert!(unanswered(&b.address, Bytes::new()).await.contains("refused"), "the error of the system");
-    let memory = GrpcTransport::new(options()).ask(&coracle_transport::Address::memory(1), Bytes::new()).await;
-    assert!(matches!(memory, Err(TransportError::Unsupported { .. })));
 }

@@ -43,7 +43,7 @@ pub(crate) fn check(body: &[u8]) -> Result<(), SessionError> {
         };
         count = count.saturating_add(elements);
         if count > max {
-            let text = format!("a packet has {count} elements or more, {max} are allowed");
+            let text = format!("packet too large: at least {count} elements, maximum {max}");
             return Err(SessionError::Oversized(text));
         }
         rest = rest.get(skipped..).ok_or_else(truncated)?;

@@ -48,7 +48,7 @@ impl DatagramConnection {
         self.write().await?;
         match self.next(OTHER_BYTES_MAX).await? {
             (Packet::Answer(answer), _) => Ok(answer),
-            _ => Err(SessionError::Malformed("it is not an answer".to_owned())),
+            _ => Err(SessionError::Malformed("expected an answer".to_owned())),
         }
     }
 
@@ -111,7 +111,7 @@ impl Connection for DatagramConnection {
     async fn read_greeting(&mut self) -> Result<Greeting, SessionError> {
         match self.next(OTHER_BYTES_MAX).await? {
             (Packet::Greeting(greeting), _) => Ok(greeting),
-            _ => Err(SessionError::Malformed("it is not a greeting".to_owned())),
+            _ => Err(SessionError::Malformed("expected a greeting".to_owned())),
         }
     }
 
@@ -119,7 +119,7 @@ impl Connection for DatagramConnection {
         match self.next(self.frame_bytes_max.max(OTHER_BYTES_MAX)).await? {
             (Packet::Greeting(greeting), _) => Ok(Received::Greeting(greeting)),
             (Packet::Frame(frame), size) => Ok(Received::Frames(vec![(frame, size)])),
-            _ => Err(SessionError::Malformed("a question among frames".to_owned())),
+            _ => Err(SessionError::Malformed("unexpected question in a frame stream".to_owned())),
         }
     }
 

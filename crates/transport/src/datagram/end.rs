@@ -187,7 +187,7 @@ impl End {
             State::Open => None,
             State::Closing | State::Closed => Some(SessionError::Closed),
             State::Lost => {
-                let reason = self.send_error.as_deref().unwrap_or("the other process does not answer");
+                let reason = self.send_error.as_deref().unwrap_or("the remote process is not responding");
                 Some(io::Error::new(io::ErrorKind::TimedOut, reason).into())
             }
         }

@@ -1,8 +1,8 @@
-//! A transport of two functions: send bytes to an address, and receive bytes.
+//! Builds a transport from two functions: send a datagram and receive a datagram.
 //!
-//! Implement [`Datagrams`], and a [`DatagramTransport`] makes a [`Transport`] of it.
-//! It does the handshake, splits frames of any size, and restores them although datagrams are lost, repeated or reordered.
-//! The addresses of such a transport are `custom:TEXT`, with a text of any form: [`Address::custom`].
+//! Implement [`Datagrams`], and [`DatagramTransport`] turns it into a [`Transport`].
+//! It performs the handshake, fragments frames of any size, and reassembles them despite lost, duplicated or reordered datagrams.
+//! Its addresses have the form `custom:TEXT`, where the text is up to you; see [`Address::custom`].
 //!
 //! ```
 //! use std::io;
@@ -26,27 +26,27 @@
 //! }
 //! ```
 //!
-//! # On the wire
+//! # Wire format
 //!
-//! A process makes a connection to each process for which it has frames.
-//! Each connection has two ends with random numbers, and a stream of [packets](crate::codec) in each direction.
-//! The stream is cut into numbered segments.
+//! A process opens a connection to each process that it has frames for.
+//! Each end of a connection has a random ID, and each direction carries a stream of [packets](crate::codec).
+//! The stream is split into numbered segments.
 //!
-//! | Bytes of a datagram | Content |
+//! | Bytes | Field |
 //! |---|---|
-//! | 1 | The number 1, for this format |
-//! | 1 | Flags: 1 if the sending end is closed, 2 if it has no room for new segments |
-//! | 8 | Number of the receiving end; 0 in a request for a connection |
-//! | 8 | Number of the sending end |
-//! | 8 | Number of the first segment that the sending end has not received |
-//! | 8 | One bit for each of the 64 segments after it: 1 if the sending end has received it |
-//! | 8 | Number of the segment in this datagram |
-//! | rest | The segment; empty if there is none |
+//! | 1 | Format version: 1 |
+//! | 1 | Flags: 1 if the sender has closed, 2 if its receive window is full |
+//! | 8 | Receiver ID; 0 in a connection request |
+//! | 8 | Sender ID |
+//! | 8 | Cumulative acknowledgement: the first segment that the sender has not received |
+//! | 8 | Selective acknowledgement: one bit for each of the next 64 segments |
+//! | 8 | Segment number |
+//! | rest | Segment data, possibly empty |
 //!
 //! Integers are big-endian.
-//! A lost segment is sent again, and the number of segments in flight adapts to the losses.
-//! If the other end does not answer for [`DatagramOptions::timeout`], the connection ends and its unfinished frames are dropped.
-//! An end holds at most about 1 MiB of segments, in addition to one frame.
+//! Lost segments are retransmitted, and the congestion window adapts to loss.
+//! If the remote end is silent for [`DatagramOptions::timeout`], the connection closes and partial frames are dropped.
+//! Each end buffers at most about 1 MiB of segments, plus one frame.
 
 mod adapter;
 mod channel;
@@ -74,33 +74,33 @@ use crate::{
 };
 use adapter::DatagramAdapter;
 
-/// Sends and receives datagrams: pieces of bytes that may be lost, repeated or reordered.
+/// Sends and receives datagrams, which may be lost, duplicated or reordered.
 ///
-/// Addresses are the texts after `custom:`, such as `10.0.0.1:9490` for `custom:10.0.0.1:9490`.
+/// An address is the text after `custom:`, such as `10.0.0.1:9490` for `custom:10.0.0.1:9490`.
 pub trait Datagrams: Send + Sync + 'static {
     /// Sends a datagram of at most [`DatagramOptions::datagram_bytes_max`] bytes to the process at an address.
-    /// After an error, the datagram counts as lost and is sent again.
+    /// A datagram that fails to send is treated as lost and retransmitted.
     ///
-    /// Several calls can be in progress at once. A call that takes longer than [`DatagramOptions::timeout`] is cancelled.
+    /// Calls may run concurrently. A call that exceeds [`DatagramOptions::timeout`] is cancelled.
     fn send(&self, to: &str, datagram: &[u8]) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Waits for the next datagram. Returns it with an address at which [`send`](Datagrams::send) reaches its sender. Only one call is in progress at a time.
+    /// Waits for the next datagram and returns it with its sender's address, in a form that [`send`](Datagrams::send) accepts. Never called concurrently.
     fn receive(&self) -> impl Future<Output = io::Result<(String, Vec<u8>)>> + Send;
 
-    /// Listens at an address, and returns the address at which other processes reach this one. By default, the object listens since it was created.
+    /// Starts listening and returns the address that other processes should use. The default assumes that the socket is already bound.
     fn listen(&self, address: &str) -> impl Future<Output = io::Result<String>> + Send {
         async move { Ok(address.to_owned()) }
     }
 }
 
-/// Limits and timeouts of a [`DatagramTransport`].
+/// Limits and timeouts for a [`DatagramTransport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DatagramOptions {
-    /// Maximum bytes of a datagram, at least 100. The default of 1,200 passes every network of the Internet in one piece.
+    /// Maximum datagram size in bytes, at least 100. The default, 1,200, avoids IP fragmentation on the Internet.
     pub datagram_bytes_max: usize,
-    /// A process that does not answer for about this long is unreachable.
+    /// A process that is silent for about this long is considered unreachable.
     pub timeout: Duration,
-    /// Limits and timeouts of the sessions over the datagrams.
+    /// Session limits and timeouts.
     pub session: SessionOptions,
 }
 
@@ -120,21 +120,21 @@ impl DatagramOptions {
     }
 }
 
-/// A transport over the program's own [`Datagrams`]. Dropping it ends all its tasks.
+/// A transport over application-provided [`Datagrams`]. Dropping it stops its tasks.
 pub struct DatagramTransport<D> {
     endpoint: Endpoint<DatagramAdapter<D>>,
 }
 
 impl<D: Datagrams> DatagramTransport<D> {
-    /// Creates a transport that does not listen yet.
+    /// Creates a transport that is not listening yet.
     ///
     /// # Panics
-    /// Outside of a tokio runtime, because the transport's tasks run on the current one.
+    /// Panics if called outside a tokio runtime, on which the transport spawns its tasks.
     pub fn new(datagrams: D) -> DatagramTransport<D> {
         DatagramTransport::with_options(datagrams, DatagramOptions::default())
     }
 
-    /// Creates a transport with other limits and timeouts.
+    /// Creates a transport with custom limits and timeouts.
     ///
     /// # Panics
     /// Like [`DatagramTransport::new`].
@@ -142,7 +142,7 @@ impl<D: Datagrams> DatagramTransport<D> {
         DatagramTransport { endpoint: Endpoint::new(DatagramAdapter::new(datagrams, options), options.session) }
     }
 
-    /// Returns the counters of the faults of other processes.
+    /// Returns the counters for faults caused by remote processes.
     pub fn faults(&self) -> Arc<FaultCounters> {
         self.endpoint.faults()
     }

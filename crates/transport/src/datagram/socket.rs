@@ -80,7 +80,7 @@ impl<D: Datagrams> Socket<D> {
         let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
         match self.shared.accepted.set(sender) {
             Ok(()) => Ok((bound, accepted)),
-            Err(_) => Err(io::Error::other("this transport listens already")),
+            Err(_) => Err(io::Error::other("this transport is already listening")),
         }
     }
 
@@ -109,7 +109,7 @@ impl<D: Datagrams> Socket<D> {
     fn handle(&self, from: String, bytes: &[u8]) {
         let Some(datagram) = Datagram::decode(bytes) else {
             if let Some(suppressed) = self.shared.log.permit() {
-                tracing::warn!(%from, suppressed, "ignored a datagram of another protocol");
+                tracing::warn!(%from, suppressed, "ignored a datagram with an unknown protocol");
             }
             return;
         };

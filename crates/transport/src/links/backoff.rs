@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Exponential backoff: the wait doubles with each failure in a row.
+/// Exponential backoff with jitter: the delay doubles with each consecutive failure.
 #[derive(Debug)]
 pub struct Backoff {
     min: Duration,
@@ -11,17 +11,17 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Begins with `min` and ends with `max`.
+    /// Creates a backoff that grows from `min` to `max`.
     pub fn new(min: Duration, max: Duration) -> Backoff {
         Backoff { min, max, next: min }
     }
 
-    /// Returns to the shortest wait, after a success.
+    /// Resets the delay to its minimum, after a success.
     pub fn reset(&mut self) {
         self.next = self.min;
     }
 
-    /// Returns the next wait. It is random between half of the current wait and all of it, so that processes that failed together do not try again together.
+    /// Returns the next delay, randomized between half and all of the current step so that processes do not retry in lockstep.
     pub fn next_wait(&mut self) -> Duration {
         let whole = self.next.min(self.max);
         self.next = (whole * 2).min(self.max);

@@ -2,7 +2,7 @@
 
 use tokio::sync::{mpsc, watch};
 
-/// Tells a task when to end. Each task of a transport holds one for as long as it runs.
+/// A shutdown signal. Each transport task holds one while it runs.
 #[derive(Clone, Debug)]
 pub struct Closing {
     signal: watch::Receiver<bool>,
@@ -10,7 +10,7 @@ pub struct Closing {
 }
 
 impl Closing {
-    /// `signal` becomes true, or its sender is dropped, when the tasks have to end. The receiver of `alive` is closed once the last task has ended.
+    /// Tasks must exit when `signal` becomes true or its sender is dropped. The receiver for `alive` closes once the last task has exited.
     pub fn new(signal: watch::Receiver<bool>, alive: mpsc::Sender<()>) -> Closing {
         Closing { signal, _alive: alive }
     }

@@ -15,14 +15,14 @@ use tokio::sync::Notify;
 
 use crate::{Address, Frame, LogLimit, PeerStats, Sent, links::LOG_INTERVAL};
 
-/// Limits of the queue for one remote process.
+/// Send queue limits for one remote process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkLimits {
-    /// Maximum bytes of the queued frames.
+    /// Maximum total size of queued frames, in bytes.
     pub queue_bytes_max: usize,
     /// Maximum number of queued frames.
     pub queue_frames_max: usize,
-    /// Maximum bytes of a single frame.
+    /// Maximum frame size in bytes.
     pub frame_bytes_max: usize,
 }
 
@@ -39,7 +39,7 @@ pub struct Member {
     pub counters: Arc<Counters>,
 }
 
-/// Counters of a node. They stay when its addresses change.
+/// Per-peer counters, which survive address changes.
 #[derive(Debug, Default)]
 pub struct Counters {
     is_connected: AtomicBool,
@@ -109,14 +109,14 @@ enum Phase {
     Closed,
 }
 
-/// The nodes of one remote process, and the frames that wait for them.
+/// A remote process: the nodes it hosts and the frames queued for them.
 #[derive(Debug)]
 pub struct Link {
-    /// Addresses of the process, in the order to try.
+    /// The process's addresses, in the order to try.
     pub addresses: Vec<Address>,
-    /// Limits log lines about faults.
+    /// Rate limit for fault log lines.
     pub log: LogLimit,
-    /// Limits log lines about absent processes, so that these do not suppress lines about faults.
+    /// A separate rate limit for unreachable-peer log lines, so that they do not suppress faults.
     pub absence_log: LogLimit,
     limits: LinkLimits,
     queue: Mutex<Queue>,
@@ -136,7 +136,7 @@ struct Queue {
     bytes: usize,
 }
 
-/// A frame that waits to be written.
+/// A queued frame.
 #[derive(Debug)]
 pub struct Queued {
     /// The frame.
@@ -182,14 +182,14 @@ impl Link {
         Sent::Queued
     }
 
-    /// Causes a connection without a frame, unless the last attempt has just failed.
+    /// Triggers a connection attempt without a frame, unless the last attempt has just failed.
     pub fn greet(&self) {
         let mut queue = self.queue.lock();
         queue.is_greeting = queue.phase == Phase::Ready;
         self.changed.notify_one();
     }
 
-    /// Waits for frames, or for a call of [`Link::greet`]. Returns `false` if the link is closed. Cancel safe.
+    /// Waits for frames or a call to [`Link::greet`]. Returns `false` if the link is closed. Cancel safe.
     pub async fn ready(&self) -> bool {
         loop {
             {
@@ -202,7 +202,7 @@ impl Link {
         }
     }
 
-    /// Returns whether frames wait.
+    /// Returns whether any frames are queued.
     pub fn is_waiting(&self) -> bool {
         !self.queue.lock().frames.is_empty()
     }
@@ -222,7 +222,7 @@ impl Link {
         queue.bytes -= bytes;
     }
 
-    /// Drops all frames after a failure, including new ones until [`Link::up`].
+    /// Marks the link as failed, dropping queued frames and any new ones until [`Link::up`].
     pub fn down(&self) {
         self.clear(Phase::Down);
         for member in self.members() {
@@ -230,7 +230,7 @@ impl Link {
         }
     }
 
-    /// Queues frames again, so that the next one causes an attempt to connect.
+    /// Accepts frames again, so that the next one triggers a connection attempt.
     pub fn up(&self) {
         let mut queue = self.queue.lock();
         if queue.phase == Phase::Down {
@@ -238,7 +238,7 @@ impl Link {
         }
     }
 
-    /// Closes the link, which ends its task.
+    /// Closes the link, which stops its task.
     pub fn close(&self) {
         self.clear(Phase::Closed);
         self.changed.notify_one();
@@ -257,23 +257,23 @@ impl Link {
         frames.iter().for_each(|queued| queued.member.counters.dropped());
     }
 
-    /// Returns the nodes of the process.
+    /// Returns the nodes that the process hosts.
     pub fn members(&self) -> Vec<Arc<Member>> {
         self.members.lock().values().cloned().collect()
     }
 
-    /// Adds a node of the process.
+    /// Adds a node.
     pub fn join(&self, member: Arc<Member>) {
         self.members.lock().insert((member.group, member.id), member);
         self.joined.notify_one();
     }
 
-    /// Waits until a node is added. Returns at once if one was added since the last call. Cancel safe.
+    /// Waits until a node is added, returning immediately if one was added since the last call. Cancel safe.
     pub async fn joined(&self) {
         self.joined.notified().await;
     }
 
-    /// Removes a node. Returns whether no other is left.
+    /// Removes a node and returns whether it was the last.
     pub fn leave_member(&self, group: GroupId, id: NodeId) -> bool {
         let mut members = self.members.lock();
         members.remove(&(group, id));

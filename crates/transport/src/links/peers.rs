@@ -41,7 +41,7 @@ impl Peers {
         Peers { limits, is_supported, registry: RwLock::default(), delivering: RwLock::default() }
     }
 
-    /// Adds or replaces a peer. Returns its link if that is new, so that the caller starts its task.
+    /// Adds or replaces a peer. If that creates a link, returns it so that the caller can start its task.
     pub fn set(&self, peer: Peer) -> Option<Arc<Link>> {
         let mut registry = self.registry.write();
         let addresses: Vec<Address> = peer.addresses.into_iter().filter(self.is_supported).collect();
@@ -71,7 +71,7 @@ impl Peers {
         self.registry.write().remove(group, id);
     }
 
-    /// Causes a connection to the process of a peer, without a frame.
+    /// Triggers a connection to the peer's process without sending a frame.
     pub fn greet(&self, group: GroupId, id: NodeId) {
         let registry = self.registry.read();
         if let Some(link) = registry.nodes.get(&(group, id)).and_then(|entry| entry.link.as_ref()) {
@@ -79,7 +79,7 @@ impl Peers {
         }
     }
 
-    /// Queues a frame for the process of its receiver.
+    /// Queues a frame for the process that hosts its receiver.
     pub fn send(&self, frame: Frame) -> Sent {
         let registry = self.registry.read();
         let Some(entry) = registry.nodes.get(&(frame.group, frame.message.to)) else { return Sent::Unreachable };
@@ -103,9 +103,9 @@ impl Peers {
         }
     }
 
-    /// Passes the frames of a connection to the host and counts them. Each frame comes with its size in bytes.
+    /// Delivers a connection's frames to the host and counts them. Each frame comes with its size in bytes.
     ///
-    /// Drops a frame if a later connection has already delivered frames of the same sender: the task of a broken connection may still hold frames when the next connection delivers its first.
+    /// Drops a frame if a newer connection has already delivered frames from the same sender, since a broken connection's task may still hold some.
     pub fn deliver(&self, connection: u64, mut frames: Vec<(Frame, usize)>, host: &dyn Host) {
         if self.is_later(connection, &frames) {
             // Waits until earlier connections have passed on the frames that they selected below.
@@ -135,13 +135,13 @@ impl Peers {
         senders.any(|counters| counters.connection() < connection)
     }
 
-    /// Returns the counters of a peer.
+    /// Returns a peer's counters.
     pub fn stats(&self, group: GroupId, id: NodeId) -> PeerStats {
         let registry = self.registry.read();
         registry.nodes.get(&(group, id)).map(|entry| entry.member.counters.stats()).unwrap_or_default()
     }
 
-    /// Makes all peers unreachable and rejects new ones. The tasks of the links still write the queued frames.
+    /// Marks all peers unreachable and rejects new ones. Link tasks still flush their queued frames.
     pub fn close(&self) {
         let mut registry = self.registry.write();
         registry.is_closed = true;

@@ -1,28 +1,28 @@
 //! Recognizes a protocol by its first bytes, so that errors about a wrong address can name it.
 
-/// First bytes of a MessagePack connection, in both directions.
-/// The first byte is not ASCII, so no text protocol begins like this. The line end reveals programs that convert line ends.
+/// Magic bytes that open a MessagePack connection in both directions.
+/// The first byte is not ASCII, so no text protocol starts this way. The line ending detects newline conversion.
 pub const MESSAGEPACK_MAGIC: [u8; 8] = *b"\xC0RACLE\r\n";
 
-/// First bytes of an HTTP/2 client (RFC 9113 §3.4), and therefore of gRPC.
+/// The HTTP/2 client preface (RFC 9113 §3.4), which also opens gRPC connections.
 pub const HTTP2_PREFACE: [u8; 24] = *b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A valid beginning of an HTTP/2 server (RFC 9113 §6.5): a settings frame without settings.
+/// A minimal HTTP/2 server preface (RFC 9113 §6.5): an empty settings frame.
 pub const HTTP2_SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
-/// A protocol between nodes.
+/// A peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spoken {
     /// MessagePack over TCP, at addresses with `/tcp/N`.
     MessagePack,
     /// HTTP/2, and therefore gRPC, at addresses with `/tcp/N/http`.
     Http2,
-    /// TLS with either of them inside, at addresses with `/tcp/N/tls` or `/tcp/N/tls/http`.
+    /// Either protocol over TLS, at addresses with `/tcp/N/tls` or `/tcp/N/tls/http`.
     Tls,
 }
 
 impl Spoken {
-    /// Returns the protocol that begins with `first`; `None` if it is none of these or `first` is too short.
+    /// Detects the protocol from a connection's `first` bytes. Returns `None` if it is unknown or `first` is too short.
     pub fn of(first: &[u8]) -> Option<Spoken> {
         /// Bytes of the HTTP/2 preface that no other protocol begins with.
         const PREFACE_LEN: usize = 4;
@@ -48,7 +48,7 @@ impl Spoken {
         }
     }
 
-    /// Returns an error text: `address` uses this protocol instead of `expected`, with the right address for each.
+    /// Returns an error message saying that `address` uses this protocol rather than `expected`, with the correct address for each.
     pub fn instead_of(self, expected: Spoken, address: &str) -> String {
         let place = address.strip_suffix("/http").unwrap_or(address);
         format!(

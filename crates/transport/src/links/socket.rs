@@ -17,15 +17,15 @@ use tokio::{
 
 use crate::{Address, LogLimit, links::LOG_INTERVAL};
 
-/// A stream of bytes in both directions: a TCP or Unix socket, or TLS over one.
+/// A bidirectional byte stream: a TCP or Unix socket, optionally wrapped in TLS.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// Connects to `host` and `port` of `address`. Resolves a name each time, and tries each of its IP addresses for `connect_timeout`.
+/// Connects to `host` and `port`. A host name is resolved on every call, and each IP address is tried for up to `connect_timeout`.
 ///
 /// # Errors
-/// The error of the last IP address.
+/// Returns the last attempt's error.
 pub async fn connect_tcp(
     address: &Address,
     (host, port): (&str, u16),
@@ -36,10 +36,10 @@ pub async fn connect_tcp(
     connect_resolved(address, resolved, connect_timeout, write_timeout).await
 }
 
-/// Connects to the first of the `resolved` IP addresses that accepts a connection. Skips those of another family than `address` asks for.
+/// Connects to the first `resolved` IP address that accepts, skipping address families that `address` excludes.
 ///
 /// # Errors
-/// The error of the last IP address.
+/// Returns the last attempt's error.
 pub async fn connect_resolved(
     address: &Address,
     resolved: impl IntoIterator<Item = SocketAddr>,
@@ -59,10 +59,10 @@ pub async fn connect_resolved(
     Err(last)
 }
 
-/// Listens on `host` and `port` of `address`. Returns the bound address, with the port that the system chose.
+/// Listens on `host` and `port`. Returns the bound address, including the assigned port.
 ///
 /// # Errors
-/// If the system cannot listen on any IP address of the host.
+/// Fails if none of the host's IP addresses can be bound.
 pub async fn bind_tcp(address: &Address, (host, port): (&str, u16)) -> io::Result<(TcpListener, Address)> {
     let resolved = lookup_host((host, port)).await?;
     let sockets: Vec<SocketAddr> = resolved.filter(|socket| address.accepts(socket.ip())).collect();
@@ -74,7 +74,7 @@ pub async fn bind_tcp(address: &Address, (host, port): (&str, u16)) -> io::Resul
     Ok((listener, bound))
 }
 
-/// Sockets at all IP addresses of a host, with the same port.
+/// Listening sockets for all of a host's IP addresses, on the same port.
 #[derive(Debug)]
 pub struct TcpListeners(Vec<TcpListener>);
 
@@ -82,7 +82,7 @@ impl TcpListeners {
     /// Waits for the next connection. Cancel safe.
     ///
     /// # Errors
-    /// If the system could not accept one.
+    /// Returns the error from `accept`.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         poll_fn(|context| {
             let mut accepted = self.0.iter().map(|listener| listener.poll_accept(context));
@@ -92,10 +92,10 @@ impl TcpListeners {
     }
 }
 
-/// Listens at every IP address at which peers may reach `host` and `port` of `address`, as [`listen_resolved`] does. The system resolves a name.
+/// Resolves `host` with the system resolver and listens like [`listen_resolved`].
 ///
 /// # Errors
-/// The errors of [`listen_resolved`].
+/// See [`listen_resolved`].
 pub async fn listen_tcp(address: &Address, (host, port): (&str, u16)) -> io::Result<(TcpListeners, Address)> {
     listen_resolved(address, (host, port), || resolve_by_system(host, port)).await
 }
@@ -104,13 +104,13 @@ async fn resolve_by_system(host: &str, port: u16) -> io::Result<Vec<SocketAddr>>
     Ok(lookup_host((host, port)).await?.collect())
 }
 
-/// Listens at every IP address that `resolve` returns for `host`, as far as this machine has it. Returns the bound address, with the port that the system chose.
+/// Listens on every local IP address that `resolve` returns for `host`. Returns the bound address, including the assigned port.
 ///
-/// A name that does not resolve yet is resolved again until it does: some systems publish the name of a process only after its start.
-/// If the name resolves to 127.0.1.1, as a machine's own name does on Debian, no other machine reaches the process there. It then listens at all IPv4 addresses.
+/// Resolution is retried until it succeeds, because some systems publish a process's DNS name only after it starts.
+/// If the name resolves to 127.0.1.1, as the local host name does on Debian, other machines could not connect, so it listens on all IPv4 addresses instead.
 ///
 /// # Errors
-/// If the system can listen at none of the IP addresses.
+/// Fails if none of the IP addresses can be bound.
 pub async fn listen_resolved<F>(
     address: &Address,
     (host, mut port): (&str, u16),
@@ -134,11 +134,11 @@ where
                 listeners.push(listener);
             }
             Err(failed) if failed.kind() == io::ErrorKind::AddrInUse && is_given => {
-                tracing::warn!(%address, %ip, "another process has this port at one of the host's IP addresses: peers that try it first do not reach this node");
+                tracing::warn!(%address, %ip, "port is in use on one of the host's IP addresses; peers that try it first will not reach this node");
                 error = failed;
             }
             Err(failed) => {
-                tracing::debug!(%address, %ip, error = %failed, "cannot listen at an IP address of this host");
+                tracing::debug!(%address, %ip, error = %failed, "cannot listen on one of the host's IP addresses");
                 error = failed;
             }
         }
@@ -160,7 +160,7 @@ where
             Err(error) => error.to_string(),
         };
         if log.permit().is_some() {
-            tracing::warn!(host, reason, "waiting until this node's own name resolves");
+            tracing::warn!(host, reason, "waiting for this node's host name to resolve");
         }
         sleep(INTERVAL).await;
     }
@@ -176,10 +176,10 @@ fn reachable_addresses(mut resolved: Vec<SocketAddr>) -> Vec<SocketAddr> {
     resolved
 }
 
-/// Configures a connection: small frames are sent at once, and the connection fails if the peer acknowledges no data for `write_timeout`.
+/// Disables Nagle's algorithm, and makes the connection fail if sent data stays unacknowledged for `write_timeout`.
 ///
 /// # Errors
-/// If the system does not allow it.
+/// Fails if a socket option cannot be set.
 pub fn prepare_tcp(stream: &TcpStream, write_timeout: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     // Without this timeout, the pauses between retransmissions grow during a partition, and the connection stays blocked for minutes after it.
@@ -190,7 +190,7 @@ pub fn prepare_tcp(stream: &TcpStream, write_timeout: Duration) -> io::Result<()
     Ok(())
 }
 
-/// Writes `last` and waits, within limits, until the other side closes the connection. Closing it at once, with unread bytes, could discard `last` before the other side reads it.
+/// Writes `last`, then waits briefly for the remote side to close. Closing with unread data would reset the connection and could discard `last`.
 pub async fn part(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
     const DISCARDED_BYTES_MAX: usize = 64 << 10;
     if stream.write_all(last).await.is_err() || stream.shutdown().await.is_err() {
@@ -208,16 +208,16 @@ pub async fn part(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8
 
 fn no_address(address: &Address) -> io::Error {
     let host = address.host().unwrap_or_default();
-    io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address of the requested kind"))
+    io::Error::new(io::ErrorKind::NotFound, format!("{host} has no address in the requested family"))
 }
 
-/// Limits the time of an attempt to connect.
+/// Applies a timeout to a connection attempt.
 ///
 /// # Errors
-/// The attempt's error, or [`TimedOut`](io::ErrorKind::TimedOut).
+/// Returns the attempt's error, or [`TimedOut`](io::ErrorKind::TimedOut).
 pub async fn connect_within<T>(timeout: Duration, attempt: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     match tokio::time::timeout(timeout, attempt).await {
         Ok(result) => result,
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {timeout:?}"))),
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("connection timed out after {timeout:?}"))),
     }
 }

@@ -15,7 +15,7 @@ use tokio::{
 use super::{Adapter, Server, SessionError, SessionOptions, outgoing, shared::Shared};
 use crate::{Address, FaultCounters, Frame, Host, Peer, PeerStats, Sent, Transport, TransportError, links::Closing};
 
-/// A transport whose bytes an [`Adapter`] sends and receives. Dropping it ends all its tasks.
+/// A transport that delegates I/O to an [`Adapter`]. Dropping it stops its tasks.
 pub struct Endpoint<A> {
     adapter: Arc<A>,
     shared: Arc<Shared>,
@@ -34,10 +34,10 @@ struct State {
 }
 
 impl<A: Adapter> Endpoint<A> {
-    /// Creates a transport that does not listen yet.
+    /// Creates a transport that is not listening yet.
     ///
     /// # Panics
-    /// Outside of a tokio runtime, because the transport's tasks run on the current one.
+    /// Panics if called outside a tokio runtime, on which the transport spawns its tasks.
     pub fn new(adapter: A, options: SessionOptions) -> Endpoint<A> {
         let (close, signal) = watch::channel(false);
         let (alive, ended) = mpsc::channel(1);
@@ -51,7 +51,7 @@ impl<A: Adapter> Endpoint<A> {
         }
     }
 
-    /// Returns the counters of the faults of other processes.
+    /// Returns the counters for faults caused by remote processes.
     pub fn faults(&self) -> Arc<FaultCounters> {
         self.shared.faults.clone()
     }
@@ -65,7 +65,7 @@ impl<A: Adapter> Endpoint<A> {
         let mut state = self.state();
         let closing = state.closing.clone().ok_or(TransportError::Closed)?;
         if std::mem::replace(&mut state.is_listening, true) {
-            let source = io::Error::other("this transport listens already");
+            let source = io::Error::other("this transport is already listening");
             return Err(TransportError::Listen { address: bind.to_string(), source });
         }
         Ok(closing)
@@ -107,7 +107,7 @@ impl<A: Adapter> Transport for Endpoint<A> {
     fn set_peer(&self, peer: Peer) {
         if !peer.addresses.iter().any(A::supports) {
             let Peer { group, id, addresses, .. } = &peer;
-            tracing::warn!(%group, %id, ?addresses, "the {} transport supports no address of this peer", A::NAME);
+            tracing::warn!(%group, %id, ?addresses, "the {} transport supports none of this peer's addresses", A::NAME);
         }
         let new = self.shared.peers.set(peer);
         if let (Some(link), Some(closing)) = (new, self.state().closing.clone()) {
@@ -154,7 +154,7 @@ impl<A: Adapter> Transport for Endpoint<A> {
         let limit = self.shared.options.shutdown_timeout * 2;
         let mut ended = self.ended.lock().await;
         if timeout(limit, ended.recv()).await.is_err() {
-            tracing::warn!("some connections did not end in time");
+            tracing::warn!("timed out waiting for connections to close");
         }
     }
 }

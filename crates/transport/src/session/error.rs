@@ -6,54 +6,54 @@ use std::io;
 use crate::tls::TlsError;
 use crate::{Fault, FrameError, Refusal};
 
-/// The reason why a session cannot begin, or ends.
+/// Why a session failed to start or was closed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
     /// The connection failed.
     #[error(transparent)]
     Io(io::Error),
-    /// The other side closed the connection.
-    #[error("the other side closed the connection")]
+    /// The remote side closed the connection.
+    #[error("connection closed by peer")]
     Closed,
-    /// The other side did not answer, or did not read, in time.
-    #[error("no answer in time")]
+    /// The remote side did not respond, or stopped reading.
+    #[error("timed out")]
     Timeout,
     /// The TLS handshake failed.
     #[cfg(feature = "tls")]
-    #[error("no secure connection: {0}")]
+    #[error("TLS error: {0}")]
     Tls(#[from] TlsError),
-    /// The address requires TLS, and the transport has no certificates.
-    #[error("the address is over TLS: {0}")]
+    /// The address requires TLS, but the transport has no certificates.
+    #[error("the address requires TLS: {0}")]
     NoCertificates(&'static str),
-    /// The other side uses another protocol.
+    /// The remote side uses a different protocol.
     #[error("{0}")]
     OtherProtocol(String),
-    /// A message is larger than its limit.
+    /// A message exceeds its size limit.
     #[error("{0}")]
     Oversized(String),
-    /// A message does not decode, or is not allowed at this point.
-    #[error("a packet does not decode: {0}")]
+    /// A message is malformed or unexpected.
+    #[error("malformed packet: {0}")]
     Malformed(String),
-    /// This process refused the other one.
-    #[error("refused here: {0}")]
+    /// This process refused the remote one.
+    #[error("refused the peer: {0}")]
     Refused(Refusal),
-    /// The other process refused this one.
-    #[error("refused by the other side: {0}")]
+    /// The remote process refused this one.
+    #[error("refused by peer: {0}")]
     RefusedThere(Refusal),
-    /// The other process refused this one for a reason that this version does not know.
-    #[error("refused by the other side: {0}")]
+    /// The remote process refused this one for a reason that this version does not recognize.
+    #[error("refused by peer: {0}")]
     RefusedThereOtherwise(String),
     /// No correct process sends this frame.
-    #[error("a frame is refused: {0}")]
+    #[error("invalid frame: {0}")]
     Frame(#[from] FrameError),
-    /// The other process uses more connections or streams than allowed.
+    /// The remote process exceeded a connection or stream limit.
     #[error("{0}")]
     Overload(&'static str),
 }
 
 impl SessionError {
-    /// Returns the kind of fault; `None` for an end that can happen between correct processes.
+    /// Returns the kind of fault, or `None` for errors that can occur between correct processes.
     pub fn fault(&self) -> Option<Fault> {
         Some(match self {
             SessionError::Io(_) | SessionError::Closed => return None,

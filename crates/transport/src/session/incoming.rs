@@ -11,7 +11,7 @@ use tokio::{
 use super::{Connection, Greeting, Received, SessionError, idle::IdleTimer, refuse, shared::Shared};
 use crate::{Frame, FrameError, Host, Inbound, Introduction, links::Closing};
 
-/// Serves the connections that other processes make. [`Adapter::serve`](super::Adapter::serve) receives one.
+/// Serves inbound connections. Passed to [`Adapter::serve`](super::Adapter::serve).
 #[derive(Clone)]
 pub struct Server {
     pub(super) shared: Arc<Shared>,
@@ -19,18 +19,18 @@ pub struct Server {
     pub(super) closing: Closing,
 }
 
-/// A process that has just connected.
+/// A newly accepted connection.
 pub struct Visitor {
-    /// Its address, for the log.
+    /// The remote address, for logging.
     pub from: String,
-    /// Its place among all connections, to be held as long as the connection is open.
+    /// A connection permit. Hold it while the connection is open.
     pub connection: OwnedSemaphorePermit,
-    /// Its place among the unfinished handshakes, to be dropped after the handshake.
+    /// A handshake permit. Drop it when the handshake completes.
     pub handshake: OwnedSemaphorePermit,
 }
 
 impl Server {
-    /// Returns the host of this transport.
+    /// Returns the transport's host.
     pub fn host(&self) -> &Arc<dyn Host> {
         &self.host
     }
@@ -40,8 +40,8 @@ impl Server {
         self.closing.closed().await;
     }
 
-    /// Waits for the next connection, which `accept` returns together with the address of the other process. Returns `None` when the transport closes.
-    /// Closes connections above the limits, and tries again if `accept` fails.
+    /// Waits for the next connection from `accept`, which also returns the remote address. Returns `None` when the transport closes.
+    /// Connections over the limits are closed, and `accept` errors are retried.
     pub async fn accept<T, F>(&mut self, mut accept: impl FnMut() -> F) -> Option<(T, Visitor)>
     where
         F: Future<Output = io::Result<(T, String)>>,
@@ -70,7 +70,7 @@ impl Server {
         }
     }
 
-    /// Runs a conversation in a task until it ends or the transport closes. Counts and logs its error.
+    /// Spawns a task that runs a conversation until it finishes or the transport closes. Errors are counted and logged.
     pub fn spawn(&self, from: String, conversation: impl Future<Output = Result<(), SessionError>> + Send + 'static) {
         let mut server = self.clone();
         tokio::spawn(async move {
@@ -84,15 +84,15 @@ impl Server {
         });
     }
 
-    /// Counts and logs the reason why a connection of another process has ended.
+    /// Counts and logs the error that closed an inbound connection.
     pub fn report(&self, from: &str, error: &SessionError) {
         self.shared.incoming_ended(from, error);
     }
 
-    /// Does the handshake on a new connection. `host` is [`Server::host`], or a wrapper that also checks the certificate of the process. The caller limits the time.
+    /// Performs the handshake on a new connection. `host` is [`Server::host`], or a wrapper that also checks the remote certificate. The caller applies the timeout.
     ///
     /// # Errors
-    /// If one of the processes refuses the other, or the connection fails.
+    /// Fails if either side refuses the other, or on an I/O error.
     pub async fn introduce<C: Connection>(
         &self,
         mut connection: C,
@@ -110,13 +110,13 @@ impl Server {
         match connection.read_greeting().await? {
             Greeting::Welcome => {}
             Greeting::Refused(refusal) => return Err(SessionError::RefusedThere(refusal)),
-            Greeting::Hello(_) => return Err(SessionError::Malformed("a hello instead of a welcome".to_owned())),
+            Greeting::Hello(_) => return Err(SessionError::Malformed("expected a welcome, got a hello".to_owned())),
         }
         Ok(Incoming { shared: self.shared.clone(), host, connection, inbound, absent: HashSet::new() })
     }
 }
 
-/// A session after its handshake.
+/// An established inbound session.
 pub struct Incoming<C> {
     shared: Arc<Shared>,
     host: Arc<dyn Host>,
@@ -127,10 +127,10 @@ pub struct Incoming<C> {
 }
 
 impl<C: Connection> Incoming<C> {
-    /// Passes frames to the host until the other process closes the connection or sends nothing for too long.
+    /// Delivers frames to the host until the remote process disconnects or the idle timeout expires.
     ///
     /// # Errors
-    /// The fault of the other process, or the failure of the connection.
+    /// Returns a protocol violation or an I/O error.
     pub async fn receive(mut self) -> Result<(), SessionError> {
         let mut idle = IdleTimer::new(self.shared.options.idle_timeout);
         loop {

@@ -1,13 +1,13 @@
-//! Sessions between processes, for adapters that make connections.
+//! Peer sessions for connection-oriented adapters.
 //!
-//! An adapter only handles bytes: an [`Adapter`] connects and listens, and its [`Connection`] sends and receives [`Greeting`]s and frames.
-//! An [`Endpoint`] makes a [`Transport`](crate::Transport) of it and does the rest:
+//! The adapter only does I/O: an [`Adapter`] connects and listens, and its [`Connection`] sends and receives [`Greeting`]s and frames.
+//! [`Endpoint`] turns it into a [`Transport`](crate::Transport) and handles the rest:
 //!
-//! - It has a queue for each remote process, connects when a frame waits, tries each address, and backs off after failures.
-//! - Both processes introduce themselves, check each other, and repeat that whenever one of them opens or closes a group.
-//! - It checks received frames, keeps the frames of a peer in order when its connection is replaced, and counts and logs faults.
+//! - It keeps a send queue per remote process, connects on demand, tries each address and backs off after failures.
+//! - It runs the handshake, and repeats it whenever either side opens or closes a group.
+//! - It validates received frames, preserves their order across reconnects, and counts and logs faults.
 //!
-//! A process sends frames only on connections that it made itself. On connections that others made, it sends only greetings.
+//! A process sends frames only on outbound connections. On inbound connections it sends only greetings.
 //!
 //! `examples/own_transport.rs` is a complete transport.
 
@@ -34,9 +34,9 @@ pub use security::Security;
 
 use crate::{Address, Frame, Introduction, Refusal};
 
-/// The part of a transport that depends on its protocol. [`Endpoint`] does the rest.
+/// The protocol-specific part of a transport. [`Endpoint`] does the rest.
 pub trait Adapter: Send + Sync + 'static {
-    /// Name of the transport in errors.
+    /// The transport's name in error messages.
     const NAME: &'static str;
     /// A connection to another process.
     type Connection: Connection;
@@ -46,48 +46,48 @@ pub trait Adapter: Send + Sync + 'static {
     /// Returns whether the adapter can connect to the address.
     fn supports(address: &Address) -> bool;
 
-    /// Connects to a process. The session begins afterwards.
+    /// Opens a connection, on which the session then starts.
     fn connect(&self, address: &Address) -> impl Future<Output = Result<Self::Connection, SessionError>> + Send;
 
-    /// Binds a listener. Returns it with the bound address, which has the port that the system chose.
+    /// Binds a listener and returns it with the bound address, including the assigned port.
     fn bind(&self, address: &Address) -> impl Future<Output = Result<(Self::Listener, Address), SessionError>> + Send;
 
-    /// Accepts connections with [`Server::accept`] until the transport closes, and begins a session on each with [`Server::introduce`].
+    /// Accepts connections with [`Server::accept`] until the transport closes, and starts a session on each with [`Server::introduce`].
     fn serve(self: Arc<Self>, listener: Self::Listener, server: Server) -> impl Future<Output = ()> + Send;
 
-    /// Asks a process a question that belongs to no group, on a connection of its own. Limits the time.
+    /// Sends a request outside any group, on a dedicated connection. Must apply a timeout.
     fn ask(&self, address: &Address, question: Bytes) -> impl Future<Output = Result<Bytes, SessionError>> + Send;
 }
 
 /// A connection that carries [`Greeting`]s and frames.
 ///
-/// Greetings and frames are first added and then written together, so that many small frames cost one system call.
-/// The session limits the time of each call. Dropping a connection closes it.
+/// Greetings and frames are buffered and written together, so that many small frames cost one system call.
+/// The session applies a timeout to each call. Dropping a connection closes it.
 pub trait Connection: Send {
     /// Adds a greeting to the next write.
     ///
     /// # Errors
-    /// If the greeting is too large.
+    /// Fails if the greeting is too large.
     fn add_greeting(&mut self, greeting: Greeting) -> Result<(), SessionError>;
 
     /// Adds a frame to the next write. Returns its size in bytes.
     ///
     /// # Errors
-    /// If the frame is too large. The session drops the frame and continues.
+    /// Fails if the frame is too large. The session drops the frame and continues.
     fn add_frame(&mut self, frame: Frame) -> Result<usize, SessionError>;
 
-    /// Writes everything that was added.
+    /// Flushes everything that was added.
     fn write(&mut self) -> impl Future<Output = Result<(), SessionError>> + Send;
 
     /// Waits for a greeting, and fails if a frame comes instead. Must be cancel safe after the first greeting.
     ///
-    /// The other process may not be admitted yet, so the adapter has to reject messages that are too large for a greeting.
+    /// The remote process may not be admitted yet, so the adapter must reject messages that are too large for a greeting.
     fn read_greeting(&mut self) -> impl Future<Output = Result<Greeting, SessionError>> + Send;
 
-    /// Waits for frames or a greeting. Returns an error only after all frames before it.
+    /// Waits for frames or a greeting. An error is returned only after all preceding frames.
     fn read(&mut self) -> impl Future<Output = Result<Received, SessionError>> + Send;
 
-    /// Writes a refusal. Called before the connection is dropped, so an adapter that may have unread bytes should wait until the other process has read the refusal.
+    /// Writes a refusal just before the connection is dropped. An adapter that may have unread data should wait until the remote process has read the refusal.
     fn refuse(&mut self, refusal: Refusal) -> impl Future<Output = ()> + Send {
         async {
             if self.add_greeting(Greeting::Refused(refusal)).is_ok() {
@@ -97,7 +97,7 @@ pub trait Connection: Send {
         }
     }
 
-    /// Closes the connection so that the other process can still read everything that was written.
+    /// Closes the connection gracefully, so that the remote process can still read everything that was written.
     fn close(self) -> impl Future<Output = ()> + Send
     where
         Self: Sized,
@@ -106,16 +106,16 @@ pub trait Connection: Send {
     }
 }
 
-/// A message between two processes that is not a frame.
+/// A handshake message.
 ///
-/// The MessagePack transport encodes the names of the variants.
+/// The MessagePack transport encodes variants by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Greeting {
-    /// Introduces the sender. Each side sends one first, and again when it hosts other groups than before.
+    /// Introduces the sender. Each side sends one first, and another whenever its groups change.
     Hello(Introduction),
     /// Refuses the receiver. The sender closes the connection.
     Refused(Refusal),
-    /// Accepts the hello of the process that was dialled. Frames follow.
+    /// Accepts the dialled process's hello. Frames follow.
     Welcome,
 }
 

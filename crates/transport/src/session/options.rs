@@ -4,28 +4,28 @@ use std::time::Duration;
 
 use crate::links::LinkLimits;
 
-/// Limits and timeouts of an [`Endpoint`](super::Endpoint).
+/// Limits and timeouts for an [`Endpoint`](super::Endpoint).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionOptions {
-    /// Limits of the queue for each remote process.
+    /// Send queue limits for each remote process.
     pub queue: LinkLimits,
-    /// Maximum bytes of the frames in one write. A larger frame is written alone.
+    /// Maximum bytes per write. A larger frame is written on its own.
     pub batch_bytes_max: usize,
-    /// Maximum number of connections that other processes hold.
+    /// Maximum number of inbound connections.
     pub connections_max: usize,
-    /// Maximum number of those that have not finished the handshake.
+    /// Maximum number of inbound connections that have not completed the handshake.
     pub handshakes_max: usize,
-    /// Time limit of the handshake on a connection that this process made. The adapter limits it on other connections.
+    /// Handshake timeout for outbound connections. The adapter applies its own to inbound ones.
     pub handshake_timeout: Duration,
-    /// Time limit of a write.
+    /// Write timeout.
     pub write_timeout: Duration,
-    /// A connection that delivers nothing for this long is closed. The process that made it closes it after half of this time.
+    /// Idle timeout. The dialling side closes an idle connection after half this time.
     pub idle_timeout: Duration,
-    /// First wait after a failed connection. It doubles with each further failure; the actual wait is random between half of it and all of it.
+    /// Initial reconnect delay. It doubles with each failure, and is randomized between half and all of that value.
     pub backoff_min: Duration,
-    /// Longest wait after a failed connection.
+    /// Maximum reconnect delay.
     pub backoff_max: Duration,
-    /// Time for which a shutdown continues to write queued frames.
+    /// Time allowed for flushing queued frames at shutdown.
     pub shutdown_timeout: Duration,
 }
 

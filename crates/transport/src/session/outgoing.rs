@@ -203,7 +203,7 @@ impl<'a, C: Connection> Session<'a, C> {
         self.shared.faults.count(Fault::Refused);
         if let Some(suppressed) = self.link.log.permit() {
             let addresses = &self.link.addresses;
-            tracing::warn!(?addresses, %refusal, suppressed, "a peer is not at its address");
+            tracing::warn!(?addresses, %refusal, suppressed, "peer not found at its address");
         }
         self.host.unreachable(member.group, member.id);
     }
@@ -278,7 +278,7 @@ impl<'a, C: Connection> Session<'a, C> {
             Ok(()) => self.ours = ours,
             Err(error) => {
                 if let Some(suppressed) = self.link.log.permit() {
-                    tracing::warn!(%error, suppressed, "cannot announce the groups of this process");
+                    tracing::warn!(%error, suppressed, "cannot announce this process's groups");
                 }
             }
         }
@@ -295,6 +295,6 @@ fn expect_hello(greeting: Greeting) -> Result<Introduction, SessionError> {
     match greeting {
         Greeting::Hello(theirs) => Ok(theirs),
         Greeting::Refused(refusal) => Err(SessionError::RefusedThere(refusal)),
-        Greeting::Welcome => Err(SessionError::Malformed("a welcome instead of a hello".to_owned())),
+        Greeting::Welcome => Err(SessionError::Malformed("expected a hello, got a welcome".to_owned())),
     }
 }

@@ -7,7 +7,7 @@ use super::SessionError;
 use crate::tls::{Certified, PeerCertificate, Tls, TlsError};
 use crate::{Address, Host, links::Io};
 
-/// Secures the connections at addresses that require TLS. The default has no certificates and rejects such addresses.
+/// Wraps connections in TLS when their address requires it. The default has no certificates and rejects such addresses.
 #[derive(Clone, Default)]
 pub struct Security {
     #[cfg(feature = "tls")]
@@ -15,16 +15,16 @@ pub struct Security {
 }
 
 /// Instructions for a transport without certificates.
-const MISSING: &str = "it needs certificates: a CA, a certificate of it and its key (the option `tls` of the transport, with the feature \"tls\"; serve --tls-ca, --tls-cert, --tls-key)";
+const MISSING: &str = "no certificates are configured; pass --tls-ca, --tls-cert and --tls-key to serve, or set the transport's `tls` option (feature \"tls\")";
 
 impl Security {
-    /// Uses these certificates, if there are any. `protocol` is the name of the adapter's protocol inside TLS (ALPN).
+    /// Uses the given certificates, if any. `protocol` is the adapter's ALPN protocol name.
     #[cfg(feature = "tls")]
     pub fn new(tls: Option<&Tls>, protocol: &[u8]) -> Security {
         Security { tls: tls.map(|tls| tls.speaking(protocol)) }
     }
 
-    /// Checks that there are certificates if the address requires TLS.
+    /// Checks that certificates are configured if the address requires TLS.
     ///
     /// # Errors
     /// [`SessionError::NoCertificates`].
@@ -43,15 +43,15 @@ impl Security {
             /// Enough time to make new certificates.
             const SOON: std::time::Duration = std::time::Duration::from_secs(30 * 86_400);
             for expiry in tls.expiring(SOON) {
-                tracing::warn!("{expiry}: other nodes refuse this one from then on; replace the files before");
+                tracing::warn!("{expiry}; renew it before then, or peers will refuse this node");
             }
         }
     }
 
-    /// Secures a stream that was accepted at `address`, if the address requires TLS. The returned host also checks the certificate of the other process.
+    /// Secures a stream accepted on `address`, if the address requires TLS. The returned host also checks the remote certificate.
     ///
     /// # Errors
-    /// The reason why the stream cannot be secured.
+    /// Fails if certificates are missing or the TLS handshake fails.
     pub async fn accept(
         &self,
         address: &Address,
@@ -73,7 +73,7 @@ impl Security {
     /// Secures a stream to `address`, if the address requires TLS.
     ///
     /// # Errors
-    /// The reason why the stream cannot be secured.
+    /// Fails if certificates are missing or the TLS handshake fails.
     pub async fn connect(&self, address: &Address, stream: Box<dyn Io>) -> Result<Box<dyn Io>, SessionError> {
         if !address.is_tls() {
             return Ok(stream);

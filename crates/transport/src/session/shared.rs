@@ -45,12 +45,12 @@ impl Shared {
     /// Counts and logs the reason why a connection of another process has ended.
     pub(super) fn incoming_ended(&self, from: &str, error: &SessionError) {
         let Some(fault) = error.fault() else {
-            tracing::debug!(from, %error, "connection of another process ended");
+            tracing::debug!(from, %error, "inbound peer connection closed");
             return;
         };
         self.faults.count(fault);
         if let Some(suppressed) = self.log.permit() {
-            tracing::warn!(from, %error, suppressed, "closed a connection of another process");
+            tracing::warn!(from, %error, suppressed, "closed an inbound peer connection");
         }
     }
 
@@ -59,18 +59,18 @@ impl Shared {
         self.faults.count(error.fault());
         if matches!(error, FrameError::Receiver { .. }) {
             // Normal after a group was closed here: the other process learns it from the next hello.
-            tracing::debug!(%error, "dropped a frame of another process");
+            tracing::debug!(%error, "dropped an inbound frame");
             return;
         }
         if let Some(suppressed) = self.log.permit() {
-            tracing::warn!(%error, suppressed, "dropped a frame of another process");
+            tracing::warn!(%error, suppressed, "dropped an inbound frame");
         }
     }
 
     /// Logs that the system could not accept a connection, for example because too many files are open.
     pub(super) fn accept_failed(&self, error: &io::Error) {
         if let Some(suppressed) = self.log.permit() {
-            tracing::warn!(%error, suppressed, "could not accept a connection of another process");
+            tracing::warn!(%error, suppressed, "failed to accept a peer connection");
         }
     }
 
@@ -84,7 +84,7 @@ impl Shared {
                 connections_max,
                 handshakes_max,
                 suppressed,
-                "closed a connection: there are too many"
+                "rejected a peer connection: too many connections"
             );
         }
     }
@@ -93,13 +93,13 @@ impl Shared {
     pub(super) fn outgoing_ended(&self, link: &Link, address: &Address, error: &SessionError) {
         let Some(fault) = error.fault() else {
             if let Some(suppressed) = link.absence_log.permit() {
-                tracing::info!(%address, %error, suppressed, "no connection to a peer");
+                tracing::info!(%address, %error, suppressed, "peer unreachable");
             }
             return;
         };
         self.faults.count(fault);
         if let Some(suppressed) = link.log.permit() {
-            tracing::warn!(%address, %error, suppressed, "no connection to a peer");
+            tracing::warn!(%address, %error, suppressed, "peer unreachable");
         }
     }
 }

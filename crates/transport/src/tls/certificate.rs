@@ -15,7 +15,7 @@ use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude
 /// Maximum number of names in an error text.
 const NAMES_SHOWN_MAX: usize = 8;
 
-/// The certificate of one side of a connection, which was verified to be of the CA.
+/// A certificate presented on a connection and verified against the CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerCertificate(CertificateDer<'static>);
 
@@ -25,17 +25,17 @@ impl PeerCertificate {
         PeerCertificate(chain.first().map_or_else(|| Vec::new().into(), |first| first.clone().into_owned()))
     }
 
-    /// Returns the certificate of the other side; `None` if it has none, which [`Tls`](crate::tls::Tls) does not accept.
+    /// Returns the remote certificate, or `None` if there is none, which [`Tls`](crate::tls::Tls) does not allow between nodes.
     pub fn of<S>(stream: &TlsStream<S>) -> Option<PeerCertificate> {
         stream.get_ref().1.peer_certificates().map(PeerCertificate::new)
     }
 
-    /// Returns the names and IP addresses in the certificate, and only some of them if there are many.
+    /// Returns the certificate's DNS names and IP addresses, truncated if there are many.
     pub fn names(&self) -> Vec<String> {
         names(&self.0)
     }
 
-    /// Returns the common name of the certificate's subject, which names a user in the certificate of a client.
+    /// Returns the subject's common name, which identifies the user in a client certificate.
     pub fn common_name(&self) -> Option<String> {
         let (_, certificate) = X509Certificate::from_der(&self.0).ok()?;
         let name = certificate.subject().iter_common_name().next()?;
@@ -43,7 +43,7 @@ impl PeerCertificate {
     }
 }
 
-/// Returns whether the certificate is valid for at least one of these hosts, each a name or an IP address.
+/// Returns whether the certificate is valid for at least one of these host names or IP addresses.
 pub fn names_fit(certificate: &PeerCertificate, hosts: &[impl AsRef<str>]) -> bool {
     let Ok(certificate) = EndEntityCert::try_from(&certificate.0) else { return false };
     let fits = |host: &str| {
@@ -84,7 +84,7 @@ pub(crate) fn validity(certificate: &CertificateDer<'_>) -> Option<(u64, u64)> {
     Some((u64::try_from(not_before).ok()?, u64::try_from(not_after).ok()?))
 }
 
-/// The end of a certificate's validity.
+/// A certificate's expiry date.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiry {
     /// The certificate's file.

@@ -8,16 +8,16 @@ use coracle_core::{GroupId, NodeId};
 use super::{PeerCertificate, names_fit};
 use crate::{Address, Frame, GroupHello, Hello, Host, Refusal};
 
-/// A host for connections of one process. It admits a member only if the certificate of the process is valid for the host of one of the member's addresses.
+/// A [`Host`] wrapper for one remote process. It admits a member only if the process's certificate is valid for a host in that member's addresses.
 ///
-/// Any certificate of the CA is enough for a node that is not a member, as during a bootstrap or a join, and for a member whose addresses have no host.
+/// Any certificate signed by the CA is accepted for non-members, as during bootstrap or a join, and for members whose addresses have no host.
 pub struct Certified {
     host: Arc<dyn Host>,
     certificate: PeerCertificate,
 }
 
 impl Certified {
-    /// Wraps `host` for connections of the process with this certificate.
+    /// Wraps `host` for the process that presented this certificate.
     pub fn new(host: Arc<dyn Host>, certificate: PeerCertificate) -> Certified {
         Certified { host, certificate }
     }

@@ -13,22 +13,22 @@ use tokio_rustls::TlsStream;
 
 use super::{PeerCertificate, Tls, TlsError, accept, certificate::is_for_servers, error::from_rustls};
 
-/// A secured connection of a client.
+/// A client connection secured with TLS.
 #[derive(Debug)]
 pub struct SecuredClient<S> {
     /// The connection.
     pub stream: TlsStream<S>,
-    /// The client's certificate if it is of the CA and valid now, `None` without one, or the fault of an invalid one.
+    /// The client certificate if it is signed by the CA and currently valid, `None` if there is none, or why it is invalid.
     pub certificate: Result<Option<PeerCertificate>, TlsError>,
 }
 
 impl Tls {
-    /// Secures an accepted connection of a client, also if the client has no certificate or an invalid one. The caller limits the time.
+    /// Performs the TLS handshake with a client, even if its certificate is missing or invalid. The caller applies the timeout.
     ///
-    /// A client can then log in by other means, or receive the fault of its certificate in its own protocol, which has more details than an alert of TLS.
+    /// The client can then authenticate in another way, or receive an application-level error, which is more informative than a TLS alert.
     ///
     /// # Errors
-    /// The reason for the failure, which was also sent to the client.
+    /// Returns the handshake error, which was also sent to the client.
     pub async fn accept_client<S>(&self, stream: S) -> Result<SecuredClient<S>, TlsError>
     where
         S: AsyncRead + AsyncWrite + Unpin,

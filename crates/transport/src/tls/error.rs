@@ -6,69 +6,67 @@ use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerInco
 
 use super::{certificate::date, load::UNSUPPORTED_SIGNATURE};
 
-/// The reason why a TLS handshake failed.
+/// Why a TLS handshake failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// The other side does not use TLS.
-    #[error("the other side does not speak TLS here")]
+    /// The peer does not use TLS.
+    #[error("the peer does not speak TLS on this port")]
     NotTls,
-    /// The other side has no certificate.
-    #[error("the other side has no certificate; one of this node's CA is required")]
+    /// The peer presented no certificate.
+    #[error("the peer presented no certificate; one signed by this node's CA is required")]
     NoCertificate,
-    /// The other side's certificate is of another CA.
-    #[error("the other side's certificate is not of this node's CA")]
+    /// The peer's certificate is signed by a different CA.
+    #[error("the peer's certificate is not signed by this node's CA")]
     Issuer,
-    /// The other side's certificate has expired.
-    #[error("the other side's certificate expired on {on}")]
+    /// The peer's certificate has expired.
+    #[error("the peer's certificate expired on {on}")]
     Expired {
-        /// The date and time of its expiry.
+        /// When it expired.
         on: String,
     },
-    /// The other side's certificate is not valid yet.
-    #[error(
-        "the other side's certificate is not valid before {until}: one of the two clocks is wrong, or the certificate was made for later"
-    )]
+    /// The peer's certificate is not yet valid.
+    #[error("the peer's certificate is not valid before {until}: check both clocks and the certificate's start date")]
     NotYet {
-        /// The date and time from which it is valid.
+        /// When it becomes valid.
         until: String,
     },
-    /// The other side's certificate is for other hosts.
-    #[error("the other side's certificate is for {}, not for {expected}, which was dialled", list(.presented))]
+    /// The peer's certificate is for other hosts.
+    #[error("the peer's certificate is valid for {}, not {expected}", list(.presented))]
     Name {
         /// The host that was dialled.
         expected: String,
         /// The names in the certificate.
         presented: Vec<String>,
     },
-    /// The other side's certificate has another fault.
-    #[error("the other side's certificate is refused: {reason}")]
+    /// The peer's certificate is invalid for another reason.
+    #[error("invalid peer certificate: {reason}")]
     Certificate {
-        /// The fault.
+        /// The reason.
         reason: String,
     },
-    /// The other side uses another protocol inside TLS.
-    #[error("the other side speaks another protocol inside TLS")]
+    /// The peer negotiated a different application protocol.
+    #[error("the peer speaks a different protocol over TLS")]
     Protocol,
-    /// The other side refuses this node's certificate or handshake.
-    #[error("the other side refuses this node's certificate or handshake: {reason}")]
+    /// The peer rejected this node's certificate or handshake.
+    #[error("the peer rejected this node's certificate or handshake: {reason}")]
     RefusedThere {
         /// The reason.
         reason: String,
     },
-    /// The other side closed the connection.
-    #[error("the other side closed the connection during the TLS handshake; it may not speak TLS")]
+    /// The peer closed the connection.
+    #[error("the peer closed the connection during the TLS handshake; it may not speak TLS")]
     Closed,
-    /// The host to dial is neither a name nor an IP address.
-    #[error("\"{host}\" is neither a name nor an IP address, so that no certificate can be for it")]
+    /// The host to dial is neither a DNS name nor an IP address.
+    #[error("\"{host}\" is not a valid TLS server name or IP address")]
     Host {
         /// The host.
         host: String,
     },
-    /// The handshake has another fault.
+    /// The handshake failed for another reason.
     #[error("the TLS handshake failed: {reason}")]
     Handshake {
-        /// The fault.
+        /// The reason.
         reason: String,
     },
     /// The connection failed.
@@ -88,7 +86,7 @@ impl TlsError {
         }
     }
 
-    /// Returns the TLS error inside an error of reading or writing, if there is one. A refusal by the other side can arrive with the first read after the handshake.
+    /// Extracts the TLS error from a read or write error, if there is one. The peer's rejection can arrive with the first read after the handshake.
     pub fn within(error: &io::Error) -> Option<TlsError> {
         error.get_ref()?.downcast_ref::<Error>().map(from_rustls)
     }
@@ -108,7 +106,7 @@ pub(super) fn from_rustls(error: &Error) -> TlsError {
         Error::NoCertificatesPresented => TlsError::NoCertificate,
         Error::InvalidCertificate(error) => from_certificate_error(error),
         Error::PeerIncompatible(PeerIncompatible::ServerDoesNotSupportTls12Or13) => {
-            TlsError::Handshake { reason: "the other side does not speak TLS 1.3".to_owned() }
+            TlsError::Handshake { reason: "the peer does not speak TLS 1.3".to_owned() }
         }
         other => TlsError::Handshake { reason: other.to_string() },
     }
@@ -136,20 +134,20 @@ fn from_certificate_error(error: &CertificateError) -> TlsError {
     }
 }
 
-const WRONG_PURPOSE: &str = "it may not be used for this purpose (extended key usage)";
+const WRONG_PURPOSE: &str = "its extended key usage does not allow this use";
 
 /// Explains an alert of the other side about this node's certificate.
 fn explain(alert: AlertDescription) -> String {
     match alert {
-        AlertDescription::UnknownCA => "it is not of the CA that is trusted there",
+        AlertDescription::UnknownCA => "it is not signed by a CA that the peer trusts",
         AlertDescription::DecryptError => {
-            "it is not of the CA that is trusted there, or is signed in a way that is not supported there"
+            "it is not signed by a CA that the peer trusts, or uses an unsupported signature algorithm"
         }
-        AlertDescription::CertificateExpired => "it has expired, or is not valid yet, by the clock there",
-        AlertDescription::CertificateRequired => "a certificate is required there, and this node has none",
-        AlertDescription::BadCertificate => "it is not for the host that was dialled, or it is damaged",
+        AlertDescription::CertificateExpired => "it has expired or is not yet valid, according to the peer's clock",
+        AlertDescription::CertificateRequired => "the peer requires a certificate, but this node has none",
+        AlertDescription::BadCertificate => "it does not match the host name, or is corrupt",
         AlertDescription::UnsupportedCertificate => WRONG_PURPOSE,
-        AlertDescription::ProtocolVersion => "TLS 1.3 is not spoken there",
+        AlertDescription::ProtocolVersion => "the peer does not support TLS 1.3",
         other => return format!("{other:?}"),
     }
     .to_owned()

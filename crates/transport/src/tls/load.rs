@@ -17,22 +17,22 @@ use webpki::{EndEntityCert, KeyUsage};
 use super::certificate::{Expiry, date, validity};
 
 /// Explains a certificate whose signature cannot be checked.
-pub(super) const UNSUPPORTED_SIGNATURE: &str = "its CA signs in a way that is not supported, such as with a key on the curve P-521, or with ECDSA and SHA-512; supported are ECDSA on P-256 and P-384 with SHA-256 and SHA-384, Ed25519, and RSA with at least 2048 bits";
+pub(super) const UNSUPPORTED_SIGNATURE: &str = "its CA uses an unsupported signature algorithm, such as P-521 or ECDSA with SHA-512; use ECDSA on P-256 or P-384 with SHA-256 or SHA-384, Ed25519, or RSA with at least 2048 bits";
 /// Maximum bytes of a file with certificates or a key.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Paths of a node's certificate, its key and the CA, each in PEM.
+/// Paths to a node's certificate, private key and CA certificate, all PEM-encoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The certificate of the CA, or several while the CA is replaced.
+    /// The CA certificate, or several during a CA rotation.
     pub ca: PathBuf,
-    /// The node's certificate, followed by the intermediate ones if there are any.
+    /// The node's certificate, followed by any intermediates.
     pub certificate: PathBuf,
-    /// The node's key.
+    /// The node's private key.
     pub key: PathBuf,
 }
 
-/// The reason why the files cannot be used.
+/// Why the TLS files cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsFileError {
@@ -41,51 +41,51 @@ pub enum TlsFileError {
     Unreadable {
         /// The file.
         file: PathBuf,
-        /// The error of the system.
+        /// The I/O error.
         source: io::Error,
     },
     /// A file is not PEM.
-    #[error("{} is not PEM: {reason}; expected a text with \"-----BEGIN ...-----\"", file.display())]
+    #[error("{} is not PEM: {reason}; expected a line like \"-----BEGIN ...-----\"", file.display())]
     NotPem {
         /// The file.
         file: PathBuf,
-        /// The fault.
+        /// The parse error.
         reason: String,
     },
-    /// A file contains something else.
-    #[error("there is no {expected} in {}", file.display())]
+    /// A file lacks the expected PEM section.
+    #[error("no {expected} found in {}", file.display())]
     Nothing {
         /// The file.
         file: PathBuf,
         /// The expected content.
         expected: &'static str,
     },
-    /// A certificate is damaged, or not for this purpose.
+    /// A certificate is corrupt or not valid for this purpose.
     #[error("the certificate in {} cannot be used: {reason}", file.display())]
     Certificate {
         /// The file.
         file: PathBuf,
-        /// The fault.
+        /// The reason.
         reason: String,
     },
-    /// The key is damaged or unsupported.
+    /// The key is corrupt or unsupported.
     #[error("the key in {} cannot be used: {reason}", file.display())]
     Key {
         /// The file.
         file: PathBuf,
-        /// The fault.
+        /// The reason.
         reason: String,
     },
-    /// The key belongs to another certificate.
-    #[error("the key in {} does not belong to the certificate in {}", key.display(), certificate.display())]
+    /// The key does not match the certificate.
+    #[error("the key in {} does not match the certificate in {}", key.display(), certificate.display())]
     KeyMismatch {
         /// The key's file.
         key: PathBuf,
         /// The certificate's file.
         certificate: PathBuf,
     },
-    /// The node's certificate is of another CA.
-    #[error("the certificate in {} is not of the CA in {}", certificate.display(), ca.display())]
+    /// The node's certificate is signed by a different CA.
+    #[error("the certificate in {} is not signed by the CA in {}", certificate.display(), ca.display())]
     Issuer {
         /// The certificate's file.
         certificate: PathBuf,
@@ -97,15 +97,15 @@ pub enum TlsFileError {
     Expired {
         /// The file.
         file: PathBuf,
-        /// The date and time of its expiry.
+        /// When it expired.
         on: String,
     },
     /// A certificate is not valid yet.
-    #[error("the certificate in {} is not valid before {until}: the clock is wrong, or the certificate was made for later", file.display())]
+    #[error("the certificate in {} is not valid before {until}: check the clock and the certificate's start date", file.display())]
     NotYet {
         /// The file.
         file: PathBuf,
-        /// The date and time from which it is valid.
+        /// When it becomes valid.
         until: String,
     },
 }
@@ -193,7 +193,7 @@ fn nothing(file: &Path, bytes: &[u8], expected: &'static str) -> TlsFileError {
     if bytes.windows(BEGIN.len()).any(|window| window == BEGIN) {
         return TlsFileError::Nothing { file: file.to_owned(), expected };
     }
-    TlsFileError::NotPem { file: file.to_owned(), reason: "there is no section in it".to_owned() }
+    TlsFileError::NotPem { file: file.to_owned(), reason: "no PEM section found".to_owned() }
 }
 
 fn not_pem(file: &Path, error: &pem::Error) -> TlsFileError {
@@ -232,7 +232,7 @@ fn check_key(
     let signer = default_provider().key_provider.load_private_key(key.clone_key());
     let signer = signer.map_err(|error| TlsFileError::Key {
         file: files.key.clone(),
-        reason: format!("{error}; supported are keys for ECDSA on P-256 and P-384, Ed25519, and RSA"),
+        reason: format!("{error}; use an ECDSA P-256 or P-384, Ed25519 or RSA key"),
     })?;
     match CertifiedKey::new(chain.to_vec(), signer).keys_match() {
         Err(rustls::Error::InconsistentKeys(_)) => {
@@ -264,7 +264,9 @@ fn check_chain(
                 | webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_),
             ) => return Err(files.unusable(UNSUPPORTED_SIGNATURE)),
             Err(webpki::Error::RequiredEkuNotFoundContext(_)) => {
-                return Err(files.unusable(&format!("it is only for {only}, and a node is both a client and a server")));
+                return Err(
+                    files.unusable(&format!("it is only for {only}, but a node acts as both client and server"))
+                );
             }
             Err(error) => return Err(damaged(file, &error)),
         }

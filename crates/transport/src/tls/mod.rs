@@ -1,8 +1,8 @@
-//! TLS with certificates of the cluster's CA.
+//! Mutual TLS with certificates signed by the cluster's CA.
 //!
-//! [`Tls::load`] reads the files, and reads them again after they have changed.
-//! [`Tls::accept`] and [`Tls::connect`] secure a stream between nodes, where each side needs a certificate. [`Tls::accept_client`] also accepts clients without one.
-//! [`Certified`] checks that the certificate of a process is valid for the nodes that the process hosts.
+//! [`Tls::load`] reads the certificate files and reloads them when they change.
+//! [`Tls::accept`] and [`Tls::connect`] secure peer connections, where both sides need a certificate. [`Tls::accept_client`] also accepts clients without one.
+//! [`Certified`] checks that a process's certificate is valid for the nodes it hosts.
 
 mod certificate;
 mod certified;
@@ -40,11 +40,11 @@ use load::Identity;
 use renewal::Renewal;
 use verifier::NamingVerifier;
 
-/// A node's certificate, its key, and the CA for the certificates of other nodes. Cheap to clone.
+/// A node's certificate and key, and the CA that it trusts. Cheap to clone.
 ///
-/// Supports only TLS 1.3. Sessions are never resumed, so that every connection checks whether a certificate has expired.
+/// Only TLS 1.3 is supported. Sessions are never resumed, so every connection checks certificate expiry.
 ///
-/// New connections use new certificates within a second after their files were replaced. Files that cannot be used are logged, and the last valid certificates stay in use.
+/// New connections pick up replaced files within a second. If the new files are invalid, the error is logged and the previous certificates stay in use.
 #[derive(Clone)]
 pub struct Tls {
     server: Arc<ServerConfig>,
@@ -60,10 +60,10 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Reads the files, and checks that they belong together and are valid now.
+    /// Reads the files and checks that they match and are currently valid.
     ///
     /// # Errors
-    /// The first file that is unreadable or wrong, and its fault.
+    /// Returns the first unreadable or invalid file.
     pub fn load(files: &TlsFiles) -> Result<Tls, TlsFileError> {
         let renewal = Renewal::new(files);
         Ok(Tls { renewal: Some(Arc::new(renewal)), ..Tls::read(files)? })
@@ -74,7 +74,7 @@ impl Tls {
         configure(load::read(files)?).map_err(|error| files.unusable(&error.to_string()))
     }
 
-    /// Returns a copy for one protocol inside TLS (ALPN). The handshake with a side that uses another one fails.
+    /// Returns a copy that negotiates the given ALPN protocol, and fails the handshake with peers that use another.
     #[must_use]
     pub fn speaking(&self, protocol: &[u8]) -> Tls {
         self.with_protocols(&[protocol.to_vec()])
@@ -95,7 +95,7 @@ impl Tls {
         latest.map_or_else(|| self.clone(), |latest| latest.with_protocols(&self.server.alpn_protocols))
     }
 
-    /// Returns the node's own certificate, as it was loaded first.
+    /// Returns the node's certificate as first loaded.
     pub fn certificate(&self) -> &PeerCertificate {
         &self.certificate
     }
@@ -105,10 +105,10 @@ impl Tls {
         self.latest().expiries.iter().filter(|expiry| expiry.is_within(within)).cloned().collect()
     }
 
-    /// Secures an accepted connection. The other side needs a certificate of the CA. The caller limits the time.
+    /// Performs the server handshake. The peer must present a certificate signed by the CA. The caller applies the timeout.
     ///
     /// # Errors
-    /// The reason for the failure, which was also sent to the other side.
+    /// Returns the handshake error, which was also sent to the peer.
     pub async fn accept<S>(&self, stream: S) -> Result<TlsStream<S>, TlsError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -116,12 +116,12 @@ impl Tls {
         accept(self.latest().server, stream).await
     }
 
-    /// Secures a connection to `host`, which is an IP address or a name. The other side needs a certificate of the CA for this host. The caller limits the time.
+    /// Performs the client handshake with `host`, an IP address or DNS name. The peer must present a certificate for that host, signed by the CA. The caller applies the timeout.
     ///
-    /// The other side checks this node's certificate last. Its refusal arrives with the first read, where [`TlsError::within`] finds it.
+    /// The peer verifies this node's certificate last, so its rejection arrives with the first read; see [`TlsError::within`].
     ///
     /// # Errors
-    /// The reason for the failure, which was also sent to the other side.
+    /// Returns the handshake error, which was also sent to the peer.
     pub async fn connect<S>(&self, host: &str, stream: S) -> Result<TlsStream<S>, TlsError>
     where
         S: AsyncRead + AsyncWrite + Unpin,

@@ -65,7 +65,7 @@ impl Renewal {
                 (state.read, state.unusable, state.latest) = (found, None, Some(tls));
             }
             Err(error) if state.unusable != Some(found) => {
-                tracing::warn!(%error, "could not load the changed certificates; the previous ones stay in use");
+                tracing::warn!(%error, "failed to reload certificates; keeping the previous ones");
                 state.unusable = Some(found);
             }
             Err(_) => {}

@@ -155,9 +155,9 @@ fn files_that_do_not_belong_together_are_rejected() {
     let (ca, other) = (Ca::new("a"), Ca::new("a"));
     let (a, b) = (ca.issue("a.example", unchanged), ca.issue("b.example", unchanged));
     let key = load_error(&TlsFiles { key: b.key, ..a.clone() });
-    assert!(key.contains("b.example.key does not belong to the certificate in"), "{key}");
+    assert!(key.contains("b.example.key does not match the certificate in"), "{key}");
     let foreign = load_error(&TlsFiles { ca: other.issue("x", unchanged).ca, ..a });
-    assert!(foreign.contains("is not of the CA in"), "{foreign}");
+    assert!(foreign.contains("is not signed by the CA in"), "{foreign}");
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn ca_with_an_unsupported_kind_of_signature_is_named_in_the_error() {
         assert!(reason.contains("on the curve P-521, or with ECDSA and SHA-512"), "{reason}");
     }
     let key = load_error(&TlsFiles { key: file("p521-own.key"), ..files("rsa-sha512") });
-    assert!(key.contains("p521-own.key cannot be used") && key.contains("P-256 and P-384"), "{key}");
+    assert!(key.contains("p521-own.key cannot be used") && key.contains("P-256 or P-384"), "{key}");
 }
 
 fn certificate_for(ca: &Ca, host: &str) -> PeerCertificate {
@@ -265,7 +265,7 @@ async fn another_ca_is_refused_on_both_sides_even_with_the_same_name() {
     for name in ["a", "b"] {
         let (ours, theirs) = (Ca::new("a"), Ca::new(name));
         let met = texts(shake_hands(&ours.load("a.example"), &theirs.load("b.example"), "a.example").await);
-        both(&met, ("it is not of the CA that is trusted there", "certificate is not of this node's CA"));
+        both(&met, ("it is not signed by a CA that the peer trusts", "certificate is not signed by this node's CA"));
     }
 }
 
@@ -276,7 +276,7 @@ async fn a_client_of_another_ca_gets_the_reason() {
     // It trusts the other side's CA, so that only its own certificate is refused.
     let trusting = Tls { client: trusting(&ours, &theirs), ..intruder };
     let met = texts(shake_hands(&ours.load("a.example"), &trusting, "a.example").await);
-    both(&met, ("certificate is not of this node's CA", "it is not of the CA that is trusted there"));
+    both(&met, ("certificate is not signed by this node's CA", "it is not signed by a CA that the peer trusts"));
 }
 
 /// Returns the settings of a client with a certificate of `theirs` that trusts `ours`.
@@ -298,7 +298,7 @@ fn trusting(ours: &Ca, theirs: &Ca) -> Arc<ClientConfig> {
 async fn a_client_without_a_certificate_gets_the_reason() {
     let ca = Ca::new("a");
     let met = texts(shake_hands(&ca.load("a.example"), &ca.anonymous(), "a.example").await);
-    both(&met, ("has no certificate", "a certificate is required there"));
+    both(&met, ("presented no certificate", "the peer requires a certificate"));
 }
 
 /// Connects a client to a node. Returns the node's view of the client's certificate, and the names in the node's certificate.
@@ -331,7 +331,7 @@ async fn certificate_of_a_user_is_only_for_clients() {
     let (node, user) = (ca.load("a.example"), ca.load_unchecked("b.example", for_clients));
     assert!(connect_client(&node, &user).await.0.unwrap().is_some());
     let met = texts(shake_hands(&node, &user, "a.example").await);
-    both(&met, ("may not be used for this purpose", "may not be used for this purpose"));
+    both(&met, ("extended key usage", "extended key usage"));
 }
 
 #[tokio::test]
@@ -364,7 +364,7 @@ async fn certificates_that_expire_after_loading_are_refused_on_both_sides() {
     let met = texts(shake_hands(&ca.load("a.example"), &ca.load_unchecked("b.example", expired), "a.example").await);
     both(&met, ("certificate expired on 2020-12-31", "it has expired"));
     let met = texts(shake_hands(&ca.load("a.example"), &ca.load_unchecked("b.example", ahead), "a.example").await);
-    both(&met, ("not valid before 2900-01-01", "is not valid yet"));
+    both(&met, ("not valid before 2900-01-01", "is not yet valid"));
 }
 
 #[tokio::test]
@@ -372,7 +372,7 @@ async fn a_certificate_for_another_host_is_refused_on_both_sides() {
     let ca = Ca::new("a");
     for (host, dialled) in [("a.example", "c.example"), ("a.example", "10.0.0.1"), ("10.0.0.1", "10.0.0.2")] {
         let met = texts(shake_hands(&ca.load(host), &ca.load("b.example"), dialled).await);
-        both(&met, ("not for the host that was dialled", &format!("is for {host}, not for {dialled}")));
+        both(&met, ("does not match the host name", &format!("is valid for {host}, not {dialled}")));
     }
     let nameless = ca.load("a.example").connect("no name", tokio::io::duplex(1).0).await.unwrap_err();
     assert!(nameless.to_string().contains("\"no name\" is neither"), "{nameless}");
@@ -383,7 +383,7 @@ async fn different_protocols_inside_tls_fail() {
     let ca = Ca::new("a");
     let (one, other) = (ca.load("a.example").speaking(b"one"), ca.load("b.example").speaking(b"other"));
     let met = texts(shake_hands(&one, &other, "a.example").await);
-    both(&met, ("another protocol inside TLS", "another protocol inside TLS"));
+    both(&met, ("a different protocol over TLS", "a different protocol over TLS"));
     shake_hands(&one, &other.speaking(b"one"), "a.example").await.1.unwrap();
 }
 

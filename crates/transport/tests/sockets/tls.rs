@@ -1,9 +1,7 @@
 //! Connections over TLS, and the errors on both sides if there is none.
-#![cfg(feature = "tls")]
 
 use std::{fs, sync::Arc, time::Duration};
 
-use crate::common::{GROUP, Process, eventually, grpc_address, options};
 use bytes::Bytes;
 use coracle_core::{Body, Index, InstallSnapshot, Membership, NodeId, SnapshotMeta, Term};
 use coracle_transport::{
@@ -11,15 +9,11 @@ use coracle_transport::{
     conformance::{self, Factory},
     tls::{Tls, TlsFiles},
 };
-use coracle_transport_grpc::{GrpcOptions, GrpcTransport};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-const TLS: &str = "/ip4/127.0.0.1/tcp/0/tls/http";
-const PLAIN: &str = "/ip4/127.0.0.1/tcp/0/http";
+use super::{GROUP, Process, address_of, connect, eventually, options};
+use crate::{Options, PLAIN, Subject, TLS, TLS_HINT, frame_bytes_max};
 
 /// A certificate authority.
 struct Ca {
@@ -38,7 +32,7 @@ impl Ca {
     }
 
     /// Returns options with a certificate for these hosts.
-    fn options(&self, hosts: &[&str]) -> GrpcOptions {
+    fn options(&self, hosts: &[&str]) -> Options {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name);
         let files = TlsFiles { ca: path("ca.pem"), certificate: path("node.pem"), key: path("node.key") };
@@ -47,7 +41,7 @@ impl Ca {
         fs::write(&files.ca, &self.pem).unwrap();
         fs::write(&files.certificate, params.signed_by(&key, &self.issuer).unwrap().pem()).unwrap();
         fs::write(&files.key, key.serialize_pem()).unwrap();
-        GrpcOptions { tls: Some(Tls::load(&files).unwrap()), ..options() }
+        Options { tls: Some(Tls::load(&files).unwrap()), ..options() }
     }
 
     async fn process(&self, node: u64, hosts: &[&str]) -> Process {
@@ -65,8 +59,8 @@ async fn fails_with(a: &Process, b: &Process, ours: Fault, theirs: Fault) {
     assert!(b.rounds().is_empty());
 }
 
-async fn unanswered(asking: GrpcOptions, to: &Address) -> String {
-    match GrpcTransport::new(asking).ask(to, Bytes::from_static(b"who?")).await {
+async fn unanswered(asking: Options, to: &Address) -> String {
+    match Subject::new(asking).ask(to, Bytes::from_static(b"who?")).await {
         Err(TransportError::Unanswered { reason, .. }) => reason,
         other => panic!("{other:?}"),
     }
@@ -76,27 +70,29 @@ async fn unanswered(asking: GrpcOptions, to: &Address) -> String {
 async fn members_exchange_frames_and_questions() {
     let ca = Ca::new("a");
     let (a, b) = (ca.process(1, &["127.0.0.1"]).await, ca.process(2, &["localhost", "127.0.0.1"]).await);
-    assert!(a.address.is_tls() && a.address.to_string().ends_with("/tls/http"));
+    assert!(a.address.is_tls() && a.address.to_string().ends_with(TLS.strip_prefix("/ip4/127.0.0.1/tcp/0").unwrap()));
     a.add_peer(&b);
     b.add_peer(&a);
     a.reaches(&b).await;
     b.reaches(&a).await;
-    let asking = GrpcTransport::new(ca.options(&["elsewhere.example"]));
+    let asking = Subject::new(ca.options(&["elsewhere.example"]));
     assert_eq!(asking.ask(&b.address, Bytes::from_static(b"who?")).await.unwrap(), "re: who?");
     assert_eq!(a.transport.faults().total() + b.transport.faults().total(), 0);
     a.transport.shutdown().await;
     b.transport.shutdown().await;
 }
 
+const FRAME_BYTES_MAX: usize = 2 << 20;
+
 /// Transports with certificates for the conformance suite.
 struct Secure {
-    options: GrpcOptions,
-    bind: &'static str,
+    options: Options,
+    bind: String,
 }
 
 impl Factory for Secure {
     fn transport(&self) -> Arc<dyn Transport> {
-        Arc::new(GrpcTransport::new(self.options.clone()))
+        Arc::new(Subject::new(self.options.clone()))
     }
 
     fn bind(&self) -> Address {
@@ -104,7 +100,7 @@ impl Factory for Secure {
     }
 
     fn frame_bytes_max(&self) -> Option<usize> {
-        Some(self.options.message_bytes_max)
+        Some(FRAME_BYTES_MAX)
     }
 
     fn is_reliable(&self) -> bool {
@@ -112,17 +108,21 @@ impl Factory for Secure {
     }
 }
 
-async fn passes(bind: &'static str, host: &str) {
+async fn passes(bind: String, host: &str) {
     // The suite cuts hundreds of connections, and waits after each.
     let backoff_max = Duration::from_millis(5);
-    let options = GrpcOptions { message_bytes_max: 2 << 20, backoff_max, ..Ca::new("a").options(&[host]) };
+    let mut options = Options { backoff_max, ..Ca::new("a").options(&[host]) };
+    *frame_bytes_max(&mut options) = FRAME_BYTES_MAX;
     let report = conformance::transport(Secure { options, bind }).await;
     assert_eq!(report.skipped, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_conformance_suite_passes_over_tls() {
-    tokio::join!(passes(TLS, "127.0.0.1"), passes("/dns4/localhost/tcp/0/tls/http", "localhost"));
+    tokio::join!(
+        passes(TLS.to_owned(), "127.0.0.1"),
+        passes(TLS.replace("/ip4/127.0.0.1", "/dns4/localhost"), "localhost")
+    );
 }
 
 fn chunk(len: usize) -> Body {
@@ -166,7 +166,7 @@ async fn a_certificate_of_another_ca_is_refused_on_both_sides() {
     a.add_peer(&b);
     fails_with(&a, &b, Fault::Tls, Fault::Tls).await;
     let reason = unanswered(theirs.options(&["127.0.0.1"]), &b.address).await;
-    assert!(reason.contains("certificate is not of this node's CA"), "{reason}");
+    assert!(reason.contains("certificate is not signed by this node's CA"), "{reason}");
 }
 
 #[tokio::test]
@@ -176,7 +176,7 @@ async fn a_certificate_for_another_host_is_refused_by_the_dialling_side() {
     a.add_peer(&b);
     fails_with(&a, &b, Fault::Tls, Fault::Tls).await;
     let reason = unanswered(ca.options(&["127.0.0.1"]), &b.address).await;
-    assert!(reason.contains("is for b.example, not for 127.0.0.1, which was dialled"), "{reason}");
+    assert!(reason.contains("is valid for b.example, not 127.0.0.1"), "{reason}");
 }
 
 #[tokio::test]
@@ -190,7 +190,7 @@ async fn a_member_with_the_certificate_of_another_host_gets_the_reason() {
     let (expected, presented) = (vec!["127.0.0.1".to_owned()], vec!["a.example".to_owned()]);
     assert_eq!(refusal, Refusal::Certificate { node: NodeId(1), expected, presented });
     // It can still ask questions, which bootstrapping and joining need: any certificate of the CA is enough.
-    GrpcTransport::new(ca.options(&["a.example"])).ask(&b.address, Bytes::new()).await.unwrap();
+    Subject::new(ca.options(&["a.example"])).ask(&b.address, Bytes::new()).await.unwrap();
     // It is admitted after the host of its certificate becomes one of its addresses.
     b.host.addresses.lock().unwrap().push((NodeId(1), "/dns4/a.example/tcp/1/tls".parse().unwrap()));
     a.reaches(&b).await;
@@ -206,10 +206,10 @@ async fn plaintext_and_tls_fail_with_a_reason_on_both_sides() {
     plain.add_peer_at(&secure, vec![plain_address.clone()]);
     fails_with(&plain, &secure, Fault::Garbage, Fault::Tls).await;
     let reason = unanswered(options(), &plain_address).await;
-    assert!(reason.contains("this address speaks TLS ("), "{reason}");
+    assert!(reason.contains(TLS_HINT), "{reason}");
     let tls_address = plain.address.over_tls();
     let reason = unanswered(ca.options(&["127.0.0.1"]), &tls_address).await;
-    assert!(reason.contains("the other side does not speak TLS here"), "{reason}");
+    assert!(reason.contains("the peer does not speak TLS"), "{reason}");
     eventually("the plain side counts the attempt", || plain.transport.faults().of(Fault::Garbage) > 1).await;
 }
 
@@ -218,17 +218,17 @@ async fn addresses_over_tls_without_certificates_fail_with_instructions() {
     let ca = Ca::new("a");
     let b = ca.process(2, &["127.0.0.1"]).await;
     let reason = unanswered(options(), &b.address).await;
-    assert!(reason.contains("the option `tls`") && reason.contains("--tls-cert"), "{reason}");
+    assert!(reason.contains("`tls` option") && reason.contains("--tls-cert"), "{reason}");
     let host = b.host.clone();
-    let error = GrpcTransport::new(options()).listen(&TLS.parse().unwrap(), host).await.unwrap_err();
+    let error = Subject::new(options()).listen(&TLS.parse().unwrap(), host).await.unwrap_err();
     assert!(matches!(error, TransportError::Tls { .. }));
-    assert!(error.to_string().contains("/ip4/127.0.0.1/tcp/0/tls/http is over TLS: it needs certificates"), "{error}");
+    assert!(error.to_string().contains(&format!("{TLS} requires TLS: no certificates")), "{error}");
 }
 
 #[tokio::test]
 async fn silence_in_the_tls_handshake_times_out() {
     let ca = Ca::new("a");
-    let hasty = GrpcOptions { handshake_timeout: Duration::from_millis(50), ..ca.options(&["127.0.0.1"]) };
+    let hasty = Options { handshake_timeout: Duration::from_millis(50), ..ca.options(&["127.0.0.1"]) };
     let b = Process::start_at(2, 2, TLS, hasty).await;
     let mut silent = connect(&b.address).await;
     assert_eq!(silent.read(&mut [0]).await.unwrap(), 0, "the connection is closed");
@@ -238,20 +238,15 @@ async fn silence_in_the_tls_handshake_times_out() {
     slow.write_all(&[0x16, 3, 1, 2, 0, 1]).await.unwrap();
     eventually("the second timeout is counted", || b.transport.faults().of(Fault::Timeout) == 2).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let silent_listener = grpc_address(&listener).over_tls();
-    let hasty = GrpcOptions { handshake_timeout: Duration::from_millis(50), ..ca.options(&["127.0.0.1"]) };
-    assert!(unanswered(hasty, &silent_listener).await.contains("no answer in time"));
-}
-
-async fn connect(address: &Address) -> TcpStream {
-    let coracle_transport::Route::Grpc { host, port } = address.route() else { panic!("{address}") };
-    TcpStream::connect((host.as_str(), *port)).await.unwrap()
+    let silent_listener = address_of(&listener).over_tls();
+    let hasty = Options { handshake_timeout: Duration::from_millis(50), ..ca.options(&["127.0.0.1"]) };
+    assert!(unanswered(hasty, &silent_listener).await.contains("timed out"));
 }
 
 #[tokio::test]
 async fn tls_handshakes_count_toward_the_limit() {
     let ca = Ca::new("a");
-    let narrow = GrpcOptions { handshakes_max: 1, ..ca.options(&["127.0.0.1"]) };
+    let narrow = Options { handshakes_max: 1, ..ca.options(&["127.0.0.1"]) };
     let (a, b) = (ca.process(1, &["127.0.0.1"]).await, Process::start_at(2, 2, TLS, narrow).await);
     let silent = connect(&b.address).await;
     a.add_peer(&b);

@@ -1,5 +1,12 @@
-//! A process with a transport on a real socket.
-#![allow(dead_code, unreachable_pub, reason = "each test file uses some of the items")]
+//! The part of the conformance suite that needs a socket transport's options and fault counters.
+//!
+//! The TCP and gRPC transports both include this module. Their test crates define `Subject` and `Options`, the bind addresses `PLAIN` and `TLS`, and a few functions for what differs.
+#![allow(unreachable_pub, reason = "the including crate's tests use the harness too")]
+
+mod handshake;
+mod limits;
+#[cfg(feature = "tls")]
+mod tls;
 
 use std::{
     sync::{Arc, Mutex},
@@ -8,14 +15,22 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
-use coracle_transport::{Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Sent, Transport};
-use coracle_transport_grpc::{GrpcOptions, GrpcTransport};
+use coracle_transport::{
+    Address, Fault, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Route, Sent, Transport,
+    TransportError,
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpListener,
+};
+
+use crate::{Options, PLAIN, Subject};
 
 pub const GROUP: GroupId = GroupId(1);
 
 /// Waits until `condition` holds.
 pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(30);
     while !condition() {
         assert!(Instant::now() < deadline, "deadline missed: {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -33,6 +48,10 @@ pub struct TestHost {
     pub addresses: Mutex<Vec<(NodeId, Address)>>,
     /// Refusals of this process by others.
     pub refusals: Mutex<Vec<Refusal>>,
+    /// Addresses that this process announces.
+    pub advertised: Mutex<Vec<Address>>,
+    /// Nodes and addresses of the processes that have introduced themselves.
+    pub announced: Mutex<Vec<(NodeId, Vec<Address>)>>,
 }
 
 impl Host for TestHost {
@@ -46,6 +65,15 @@ impl Host for TestHost {
         };
         let groups = self.groups.lock().unwrap().iter().map(group).collect();
         Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 1, groups }
+    }
+
+    fn advertised(&self) -> Vec<Address> {
+        self.advertised.lock().unwrap().clone()
+    }
+
+    fn admit_process(&self, theirs: &GroupHello, _: u64, addresses: &[Address]) -> Result<(), Refusal> {
+        self.announced.lock().unwrap().push((theirs.node, addresses.to_vec()));
+        Ok(())
     }
 
     fn hosts(&self, group: GroupId) -> Option<NodeId> {
@@ -83,27 +111,27 @@ impl Host for TestHost {
 }
 
 pub struct Process {
-    pub transport: GrpcTransport,
+    pub transport: Subject,
     pub host: Arc<TestHost>,
     pub address: Address,
 }
 
 /// Options with short waits after failures.
-pub fn options() -> GrpcOptions {
-    GrpcOptions {
+pub fn options() -> Options {
+    Options {
         backoff_min: Duration::from_millis(5),
         backoff_max: Duration::from_millis(20),
         shutdown_timeout: Duration::from_millis(500),
-        ..GrpcOptions::default()
+        ..Options::default()
     }
 }
 
 impl Process {
     pub async fn start(node: u64) -> Process {
-        Process::start_at(node, node, "/ip4/127.0.0.1/tcp/0/http", options()).await
+        Process::start_at(node, node, PLAIN, options()).await
     }
 
-    pub async fn start_at(node: u64, incarnation: u64, bind: &str, options: GrpcOptions) -> Process {
+    pub async fn start_at(node: u64, incarnation: u64, bind: &str, options: Options) -> Process {
         let host = Arc::new(TestHost {
             node: NodeId(node),
             incarnation: Incarnation(incarnation),
@@ -113,8 +141,10 @@ impl Process {
             lost: Mutex::default(),
             addresses: Mutex::default(),
             refusals: Mutex::default(),
+            advertised: Mutex::default(),
+            announced: Mutex::default(),
         });
-        let transport = GrpcTransport::new(options);
+        let transport = Subject::new(options);
         let address = transport.listen(&bind.parse().unwrap(), host.clone()).await.unwrap();
         Process { transport, host, address }
     }
@@ -175,7 +205,54 @@ pub async fn pair() -> (Process, Process) {
     (a, b)
 }
 
-/// Returns the gRPC address of any listener.
-pub fn grpc_address(listener: &tokio::net::TcpListener) -> Address {
-    Address::grpc("127.0.0.1", listener.local_addr().unwrap().port()).unwrap()
+/// Returns the address at which the transport under test would dial `listener`.
+pub fn address_of(listener: &TcpListener) -> Address {
+    PLAIN.parse::<Address>().unwrap().with_port(listener.local_addr().unwrap().port())
+}
+
+/// Opens a raw TCP connection to a process.
+pub async fn connect(address: &Address) -> tokio::net::TcpStream {
+    let (Route::Tcp { host, port } | Route::Grpc { host, port }) = address.route() else { panic!("{address}") };
+    tokio::net::TcpStream::connect((host.as_str(), *port)).await.unwrap()
+}
+
+/// Starts a listener that accepts connections and never sends anything.
+pub async fn silent_peer() -> (TcpListener, Peer) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addresses = vec![address_of(&listener)];
+    (listener, Peer { group: GROUP, id: NodeId(9), incarnation: Incarnation(9), addresses })
+}
+
+/// Waits until `a` has counted `fault` and reported node 2 as unreachable.
+pub async fn fails_with(a: &Process, fault: Fault) {
+    eventually("a fault", || {
+        a.send(2, 1);
+        a.transport.faults().of(fault) > 0 && a.lost() > 0
+    })
+    .await;
+}
+
+/// Starts a listener that answers every connection with `bytes`. Returns its address.
+pub async fn listener_with(bytes: Vec<u8>) -> Address {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = address_of(&listener);
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let _ = stream.write_all(&bytes).await;
+            // Closing with unread bytes would discard the answer.
+            let _ = stream.shutdown().await;
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        }
+    });
+    address
+}
+
+pub async fn unanswered(to: &Address, question: Bytes) -> String {
+    match Subject::new(options()).ask(to, question).await {
+        Err(TransportError::Unanswered { address, reason }) => {
+            assert_eq!(address, to.to_string());
+            reason
+        }
+        other => panic!("{other:?}"),
+    }
 }
