@@ -157,8 +157,8 @@ fn frames_have_their_golden_bytes() {
 
 #[test]
 fn preamble_and_greetings_have_their_golden_bytes() {
-    assert_eq!(hex::encode(&preamble(Purpose::Frames)), "c05241434c450d0a0000000301");
-    assert_eq!(hex::encode(&preamble(Purpose::Question)), "c05241434c450d0a0000000302");
+    assert_eq!(hex::encode(preamble(Purpose::Frames)), "c05241434c450d0a0000000301");
+    assert_eq!(hex::encode(preamble(Purpose::Question)), "c05241434c450d0a0000000302");
     for (greeting, expected) in [
         (
             Greeting::Hello(hello().into()),

@@ -69,7 +69,7 @@ fn frames_have_their_golden_bytes() {
     ] {
         let head = "080111020000000000000019030000000000000020 03";
         let whole = format!("{head}{expected}").replace(' ', "");
-        assert_eq!(hex::encode(&encoded(frame(body.clone()))), whole, "{body:?}");
+        assert_eq!(hex::encode(encoded(frame(body.clone()))), whole, "{body:?}");
     }
 }
 
@@ -84,7 +84,7 @@ fn greetings_have_their_golden_bytes() {
         (Greeting::Refused(Refusal::Stranger { node: NodeId(5) }), "1a0b22090905000000000000 00"),
     ] {
         let envelope = encode_greeting(greeting.clone());
-        assert_eq!(hex::encode(&envelope.encode_to_vec()), expected.replace(' ', ""), "{greeting:?}");
+        assert_eq!(hex::encode(envelope.encode_to_vec()), expected.replace(' ', ""), "{greeting:?}");
         assert_eq!(decode_envelope(envelope).unwrap(), Content::Greeting(greeting));
     }
     let unknown = pb::Envelope::decode(&b"\x1a\x03\x7a\x01x"[..]).unwrap();
