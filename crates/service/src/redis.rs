@@ -107,10 +107,11 @@ impl Rights for Caller {
 
 fn status(node: &Node) -> Status {
     let status = node.status();
+    let is_leader = status.role() == Some(coracle::NodeRole::Leader);
     let fields = vec![
         ("cluster_name", status.cluster_name),
         ("node_id", status.id.to_string()),
-        ("role", status.role.clone()),
+        ("role", status.role),
         ("term", status.term.to_string()),
         ("leader_id", status.leader.map(|leader| leader.to_string()).unwrap_or_default()),
         ("leader_client_address", status.leader_client_address.unwrap_or_default()),
@@ -120,5 +121,5 @@ fn status(node: &Node) -> Status {
         ("storage", status.engine),
         ("durability", status.durability.to_string()),
     ];
-    Status { is_leader: status.role == "leader", fields }
+    Status { is_leader, fields }
 }

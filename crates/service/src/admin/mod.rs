@@ -9,12 +9,12 @@ mod resources;
 use std::{sync::Arc, time::Duration};
 
 use coracle::{
-    JoinError, JoinRole, LatencyHistogram, MemberStatus, Node, NodeStatus, RequestError, TransferError,
+    JoinError, JoinRole, LatencyHistogram, MemberStatus, Node, NodeRole, NodeStatus, RequestError, TransferError,
     client::{
         ClusterError, Refusal, RefusalKind,
         pb::{self, Member, MemberMetadata, MembersResponse, MetadataResponse, Role, StatusResponse},
     },
-    core::{CallOff, CalledOff, Index, NodeId, RejectReason, Term},
+    core::{CallOff, CalledOff, Index, MemberRole, NodeId, RejectReason, Term},
     level::{Comparison, Error, ReadAt, Revision},
     storage::Durability,
     transport::Address,
@@ -187,7 +187,7 @@ impl LocalNode {
         match to.map(|to| (to, status.members.iter().find(|member| member.id == to))) {
             Some((to, None)) => return Err(not_member(to)),
             Some((to, Some(_))) if to == status.id => return Ok(to),
-            Some((to, Some(member))) if member.role != "voter" => {
+            Some((to, Some(member))) if member.role() != Some(MemberRole::Voter) => {
                 return Err(refused(
                     RefusalKind::Refused,
                     format!("node {to} is a {}; only voters can become leader", member.role),
@@ -205,7 +205,7 @@ impl LocalNode {
     /// Returns the status if this node is the leader.
     fn leader_status(&self) -> OperatorResult<NodeStatus> {
         let status = self.node.status();
-        if status.role == "leader" { Ok(status) } else { Err(self.not_leader()) }
+        if status.role() == Some(NodeRole::Leader) { Ok(status) } else { Err(self.not_leader()) }
     }
 
     fn not_leader(&self) -> ClusterError {
@@ -280,7 +280,7 @@ fn aborted_to_wire(aborted: &CalledOff) -> pb::CalledOff {
 }
 
 fn wire_members(status: &NodeStatus) -> Vec<Member> {
-    let leads = status.role == "leader";
+    let leads = status.role() == Some(NodeRole::Leader);
     let member = |member: &MemberStatus| {
         let own = (leads && member.is_self).then_some(status.last_index);
         Member {
@@ -308,13 +308,13 @@ fn state(member: &MemberStatus) -> &'static str {
 }
 
 fn status_to_wire(status: NodeStatus) -> StatusResponse {
-    let members = wire_members(&status);
+    let (members, role) = (wire_members(&status), status.role().map_or(Role::Unspecified, role_to_wire));
     StatusResponse {
         node_id: status.id.0,
         incarnation: status.incarnation.0,
         cluster_name: status.cluster_name,
         cluster_id: status.cluster.map(|id| id.0),
-        role: role(&status.role).into(),
+        role: role.into(),
         term: status.term.0,
         leader_id: status.leader.map(|id| id.0),
         leader_client_address: status.leader_client_address.unwrap_or_default(),
@@ -341,15 +341,15 @@ fn durability(durability: Durability, doubt: Option<&str>) -> String {
     doubt.map_or_else(|| durability.to_string(), |doubt| format!("{durability}, {doubt}"))
 }
 
-fn role(name: &str) -> Role {
-    match name {
-        "follower" => Role::Follower,
-        "pre-candidate" => Role::PreCandidate,
-        "candidate" => Role::Candidate,
-        "leader" => Role::Leader,
-        "learner" => Role::Learner,
-        "joining" => Role::Joining,
-        "removed" => Role::Removed,
+fn role_to_wire(role: NodeRole) -> Role {
+    match role {
+        NodeRole::Follower => Role::Follower,
+        NodeRole::PreCandidate => Role::PreCandidate,
+        NodeRole::Candidate => Role::Candidate,
+        NodeRole::Leader => Role::Leader,
+        NodeRole::Learner => Role::Learner,
+        NodeRole::Joining => Role::Joining,
+        NodeRole::Removed => Role::Removed,
         _ => Role::Unspecified,
     }
 }
