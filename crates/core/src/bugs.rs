@@ -9,27 +9,27 @@ use crate::{Config, NodeId};
 #[cfg(feature = "bugs")]
 use crate::{Membership, quorum::Quorum};
 
-/// Deliberate bug.
+/// A deliberately injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Bug {
-    /// The vote is not written.
+    /// The vote is not persisted.
     VoteNotPersisted,
-    /// The term is not written. After a restart, the term is that of the last entry.
+    /// The term is not persisted. After a restart, the node uses the term of its last entry.
     TermNotPersisted,
     /// A candidate requests votes before its own vote and its log are durable.
     CampaignBeforeDurable,
     /// A node votes for a candidate with an older log (Raft §5.4.1).
     VoteForOlderLog,
-    /// Each response to a vote request counts, even the second one of the same voter.
+    /// Every vote response counts, even a duplicate from the same voter.
     VoteCountedTwice,
-    /// Votes of earlier terms count.
+    /// Votes from earlier terms count.
     StaleVote,
-    /// A node enters the next term before its pre-vote (thesis §9.6).
+    /// A node increments its term before its pre-vote (thesis §9.6).
     PreVoteRaisesTerm,
-    /// Half of the voters are a quorum.
+    /// Exactly half of the voters count as a quorum.
     QuorumTooSmall,
-    /// A leader commits entries of earlier terms by counting replicas (Raft §5.4.2).
+    /// A leader commits entries from earlier terms by counting replicas (Raft §5.4.2).
     OldTermCommitted,
     /// A leader begins its term without a no-op (Raft §8).
     NoNoop,
@@ -37,27 +37,27 @@ pub enum Bug {
     CountUnwritten,
     /// A follower acknowledges entries that match the leader's but are not durable.
     AcknowledgeUnwritten,
-    /// After a truncation, the durable index stays as it was, and pending writes still raise it.
+    /// Truncation does not lower the durable index, and pending writes still raise it.
     OldTicketAcknowledges,
-    /// A follower truncates its log wherever entries arrive, even if they match.
+    /// A follower truncates its log on every append, even if the entries match.
     TruncateOnAppend,
     /// A follower commits up to its last entry, even if its log does not match the leader's (Raft §5.3).
     CommitBeyondVerified,
-    /// A heartbeat has the leader's commit index, even if the follower lacks those entries.
+    /// A heartbeat carries the leader's commit index, even if the follower lacks those entries.
     HeartbeatCommitUnchecked,
-    /// A leader sends entries that it read from disk without a check that they are still in the log.
+    /// A leader sends entries read from disk without checking that they are still in the log.
     UncheckedLogRead,
     /// A leader answers reads without a read round (thesis §6.4).
     ReadWithoutRound,
-    /// A leader answers reads before it has committed an entry of its term (thesis §6.4).
+    /// A leader serves reads before committing an entry in its own term (thesis §6.4).
     ReadBeforeOwnCommit,
-    /// Each heartbeat response counts for the newest round, even one from an earlier term.
+    /// Every heartbeat response counts toward the latest round, even one from an earlier term.
     StaleEcho,
     /// A follower accepts any response as the answer to its pending read request.
     UnmatchedReadAnswer,
     /// A leader ignores clock drift in vote holds.
     LeaseWithoutDrift,
-    /// A leader counts a vote hold from the arrival of the response instead of the start of the round.
+    /// A leader measures a vote hold from the response's arrival instead of the start of the round.
     LeaseFromAnswer,
     /// A restarted node forgets its vote holds.
     ForgottenPromise,
@@ -71,9 +71,9 @@ pub enum Bug {
     CompactUnflushed,
     /// A snapshot replaces a log that already covers it.
     SnapshotOverNewerLog,
-    /// A snapshot replaces the state before the log's new start is durable.
+    /// A snapshot replaces the state before the new log base is durable.
     InstallBeforeBase,
-    /// A snapshot has no members.
+    /// A snapshot omits the membership.
     SnapshotWithoutMembership,
     /// A node that is asked to campaign becomes the leader without an election.
     LeadWithoutElection,
@@ -81,26 +81,26 @@ pub enum Bug {
     UnknownIsRefused,
     /// A forwarded command that arrives twice is proposed twice.
     ForwardedTwice,
-    /// A membership is in force only when it is committed.
+    /// A membership takes effect only once it is committed.
     ChangeAtCommit,
-    /// A membership change can begin before the last one has finished.
+    /// A membership change can start before the previous one has finished.
     TwoChangesAtOnce,
-    /// In a joint configuration, the new half decides alone (Raft §6).
+    /// During joint consensus, the new configuration decides alone (Raft §6).
     JointByOneHalf,
-    /// The quorum size stays that of the first membership.
+    /// The quorum size is never updated after the first membership.
     QuorumOfOldSize,
-    /// Removed voters still count.
+    /// Removed voters still count toward the quorum.
     RemovedIsCounted,
-    /// Learners vote and count.
+    /// Learners vote and count toward the quorum.
     LearnerVotes,
     /// A membership change continues during a leadership transfer.
     ChangeDuringTransfer,
-    /// A new leader writes the time of its own clock into the log, instead of continuing the time there.
+    /// A new leader writes its own clock reading to the log instead of continuing from the log time.
     TimeOfOwnClock,
 }
 
 impl Config {
-    /// Returns whether `bug` is on.
+    /// Returns whether `bug` is enabled.
     #[doc(hidden)]
     #[inline]
     #[must_use]

@@ -4,30 +4,30 @@ use core::time::Duration;
 
 use crate::NodeId;
 
-/// Options of a replica's protocol.
+/// Raft configuration for one replica.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// ID of this node.
     pub id: NodeId,
-    /// Boot nonce: a new random number at each start. It marks this incarnation's read requests to a leader. Together with the ID, it seeds the random election timeouts, so that nodes with equal seeds do not split votes repeatedly.
+    /// Boot nonce, which must be a fresh random number on every start. It tags the read requests that this process sends to the leader. It also seeds the randomized election timeouts, together with the ID so that nodes with the same seed do not keep splitting the vote.
     pub seed: u64,
-    /// Interval between a leader's heartbeats. Default 100 ms.
+    /// Heartbeat interval. Default 100 ms.
     pub heartbeat_interval: Duration,
     /// Minimum election timeout. Default 500 ms.
     pub election_timeout_min: Duration,
-    /// Maximum election timeout. Each timeout is random between the two limits. It may be as long as [`Duration::MAX`]. Default 1 s.
+    /// Maximum election timeout, up to [`Duration::MAX`]. Each timeout is chosen at random between the minimum and the maximum. Default 1 s.
     pub election_timeout_max: Duration,
-    /// Duration of the vote hold: with each response to a leader, this node promises not to help elect another one for this long. Lease reads depend on it. At most `election_timeout_min`; zero disables leases. Default zero.
+    /// Length of the vote hold that lease reads rely on: each response to the leader is a promise not to help elect another leader for this long. Must not exceed `election_timeout_min`. Zero, the default, disables leases.
     ///
-    /// A restarted node neither votes nor campaigns for this long, because an earlier vote hold may still be valid. Lower the value only while no leader uses leases.
+    /// After a restart, a node neither votes nor campaigns for this long, because an earlier vote hold may still be in effect. Lower the value only while no leader is using leases.
     pub lease_duration: Duration,
-    /// Maximum drift between the clocks of two nodes, in percent, for lease reads. Lease reads can return old data if clocks drift more, or if a machine was suspended. Default 10.
+    /// Maximum clock drift between any two nodes, in percent. Lease reads can return stale data if clocks drift further or a machine is suspended. Default 10.
     pub clock_drift_percent: u32,
-    /// Aborts a change of voters if, for this long, a new voter is unreachable or makes no progress, or the new voters have no majority. Default 30 s.
+    /// A voter change is aborted if, for this long, a new voter is unreachable or makes no progress, or the new voters lack a quorum. Default 30 s.
     pub promotion_timeout: Duration,
-    /// Maximum time that a leader waits to send a new commit index together with the next entries. Followers lag by up to this much. Default 10 ms.
+    /// How long a leader may delay a new commit index in order to piggyback it on the next entries. Followers lag by up to this much. Default 10 ms.
     pub commit_news_delay: Duration,
-    /// Maximum duration of a log write. A leader steps down if its write takes longer. Default 2 s.
+    /// Log write timeout. A leader steps down if a write takes longer. Default 2 s.
     pub disk_write_max: Duration,
     /// Maximum size of the entries in one `AppendEntries`, in bytes. A larger entry is sent alone. Default 1 MiB.
     pub append_bytes_max: usize,
@@ -35,29 +35,29 @@ pub struct Config {
     pub inflight_messages_max: usize,
     /// Maximum size of the entries in flight to one peer, in bytes. Default 8 MiB.
     pub inflight_bytes_max: usize,
-    /// Maximum size of the entries that are appended but not committed, in bytes. Beyond it, proposals are rejected as `Busy`. Default 64 MiB.
+    /// Maximum size of appended but uncommitted entries, in bytes. Further proposals are rejected with `Busy`. Default 64 MiB.
     pub uncommitted_bytes_max: usize,
-    /// Maximum size of a leader's own proposals that are committed but not applied yet, in bytes. Beyond it, proposals are rejected as `Busy`. Default 64 MiB.
+    /// Maximum size of the leader's own committed but unapplied proposals, in bytes. Further proposals are rejected with `Busy`. Default 64 MiB.
     pub unapplied_bytes_max: usize,
-    /// Maximum size of the entries passed to the state machine but not applied yet, in bytes. Default 16 MiB.
+    /// Maximum size of entries handed to the state machine but not yet applied, in bytes. Default 16 MiB.
     pub apply_bytes_max: usize,
-    /// Maximum number of pending reads. Beyond it, reads are rejected as `Busy`. Default 65,536.
+    /// Maximum number of pending reads. Further reads are rejected with `Busy`. Default 65,536.
     pub reads_max: usize,
-    /// Maximum size of the recent entries kept in memory for slow peers, in bytes. Older entries are read from the log. Default 16 MiB.
+    /// Maximum size of the in-memory log tail kept for slow peers, in bytes. Older entries are read from storage. Default 16 MiB.
     pub tail_bytes_max: usize,
-    /// Deliberate bug in this replica, if any.
+    /// Bug to inject into this replica, if any.
     #[cfg(feature = "bugs")]
     #[doc(hidden)]
     pub bug: Option<crate::Bug>,
 }
 
-/// Error for options that contradict each other or the recovered data.
+/// Error returned when options conflict with each other or with the recovered data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The election timeout is not a range well above the heartbeat interval.
+    /// The election timeout range is empty or too close to the heartbeat interval.
     #[error(
-        "election_timeout_min must be at least twice heartbeat_interval, and less than election_timeout_max: got {min:?}, {heartbeat:?} and {max:?}"
+        "invalid election timeout {min:?} to {max:?} with heartbeat interval {heartbeat:?}: election_timeout_min must be at least twice heartbeat_interval, and less than election_timeout_max"
     )]
     ElectionTimeout {
         /// Value of `election_timeout_min`.
@@ -69,7 +69,7 @@ pub enum ConfigError {
     },
     /// The lease is longer than the minimum election timeout, or the clock drift is 100 % or more.
     #[error(
-        "lease_duration must be at most election_timeout_min, and clock_drift_percent below 100: got {lease:?}, {min:?} and {drift}"
+        "invalid lease duration {lease:?} or clock drift {drift}%: lease_duration must be at most election_timeout_min ({min:?}), and clock_drift_percent below 100"
     )]
     Lease {
         /// Value of `lease_duration`.
@@ -85,10 +85,10 @@ pub enum ConfigError {
         /// Name of the option.
         limit: &'static str,
     },
-    /// The recovered log needs a later cluster format.
-    #[error("the data is of cluster format {format}, this version supports up to {supported}: use a newer version")]
+    /// The recovered log requires a newer cluster format.
+    #[error("unsupported cluster format {format}: this version supports up to {supported}; use a newer version")]
     Format {
-        /// Format that the data may need.
+        /// Format that the data may require.
         format: u32,
         /// Highest supported format.
         supported: u32,
@@ -102,7 +102,7 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Returns the default options for the node `id`.
+    /// Returns the default configuration for node `id`.
     pub fn new(id: NodeId, seed: u64) -> Config {
         Config {
             id,

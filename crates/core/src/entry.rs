@@ -10,7 +10,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::{Index, Membership, Term};
 
-/// Type of an entry.
+/// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
@@ -22,35 +22,35 @@ pub enum EntryKind {
     Membership = 2,
 }
 
-/// Log entry. Its [`EntryBatch`] has the index and the term.
+/// A log entry. Its index and term are stored in the enclosing [`EntryBatch`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Entry {
-    /// Type of the entry.
+    /// Entry kind.
     pub kind: EntryKind,
-    /// Command, encoded membership or time; empty for the first entry of a leader.
+    /// The command, encoded membership or time. Empty for a leader's initial no-op.
     pub data: Bytes,
 }
 
 impl Entry {
-    /// Creates a leader's first entry.
+    /// Creates the no-op that a leader appends at the start of its term.
     pub fn noop() -> Entry {
         Entry { kind: EntryKind::Noop, data: Bytes::new() }
     }
 
-    /// Creates a command.
+    /// Creates a command entry.
     pub fn command(data: impl Into<Bytes>) -> Entry {
         Entry { kind: EntryKind::Command, data: data.into() }
     }
 
-    /// Returns the size that counts for limits: the data and the header of the encoded entry, in bytes.
+    /// Returns the encoded size in bytes, including the header. Size limits are based on this value.
     pub fn size(&self) -> usize {
         ENTRY_HEADER + self.data.len()
     }
 }
 
-/// Immutable batch of consecutive entries of one term. Clones and slices share the entries.
+/// An immutable batch of consecutive entries from one term. Clones and slices share the underlying entries.
 ///
-/// A run is a handle of 16 bytes, because it moves from the proposal to the log, into each message, to the disk and to the state machine.
+/// A batch is a 16-byte handle, so it is cheap to pass from the proposal to the log, each message, the disk and the state machine.
 #[derive(Clone)]
 pub struct EntryBatch {
     sealed: Arc<Sealed>,
@@ -117,7 +117,7 @@ impl Entries {
 }
 
 impl EntryBatch {
-    /// Creates a run of `entries`, with the first one at index `first`.
+    /// Creates a batch of `entries` starting at index `first`.
     ///
     /// # Panics
     /// Panics if `entries` is empty or has more than 2^32 - 1 elements.
@@ -160,7 +160,7 @@ impl EntryBatch {
         self.sealed.first.plus(u64::from(self.part.end()) - 1)
     }
 
-    /// Returns the term of all entries.
+    /// Returns the term that all entries share.
     #[inline]
     pub fn term(&self) -> Term {
         self.sealed.term
@@ -185,7 +185,7 @@ impl EntryBatch {
         self.entries().iter().enumerate().map(move |(i, entry)| (first.plus(i as u64), entry))
     }
 
-    /// Returns the entries from `from` to `to`, both inclusive, or `None` if the run has none of them.
+    /// Returns the entries in `from..=to`, or `None` if the batch contains none of them.
     pub fn slice(&self, from: Index, to: Index) -> Option<EntryBatch> {
         let part = self.part(from, to)?;
         Some(EntryBatch { sealed: self.sealed.clone(), part })
@@ -210,7 +210,7 @@ impl EntryBatch {
         (from <= to).then(|| Part::new(place(from), place(to) + 1))
     }
 
-    /// Returns the sum of the entries' sizes, in bytes.
+    /// Returns the total size of the entries, in bytes.
     #[inline]
     pub fn size(&self) -> usize {
         if self.len() == self.sealed.count as usize { self.sealed.size } else { size_of(self.entries()) }
@@ -222,7 +222,7 @@ impl EntryBatch {
         self.sealed.has_membership
     }
 
-    /// Returns the highest cluster format that a membership in the run switches to; 1 if there is none.
+    /// Returns the highest cluster format that any membership in the batch switches to, or 1 if there is none.
     pub fn format(&self) -> u32 {
         if !self.may_hold_membership() {
             return 1;
@@ -232,7 +232,7 @@ impl EntryBatch {
         decoded.map(|membership| membership.format()).max().unwrap_or(1)
     }
 
-    /// Returns whether `self` can come right after `earlier` in a log: no gap, and no lower term.
+    /// Returns whether `self` can directly follow `earlier` in a log, with no gap and no decrease in term.
     pub fn follows(&self, earlier: &EntryBatch) -> bool {
         self.first() == earlier.last().next() && self.term() >= earlier.term()
     }
@@ -271,45 +271,45 @@ const RUN_HEADER: usize = 8 + 8 + 4;
 /// Size of the checksum, the type and the length of the data.
 const ENTRY_HEADER: usize = 4 + 1 + 4;
 
-/// Error for bytes that are not an encoded list of runs.
+/// Error returned when decoding entry batches or a membership fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// The encoding has another version.
-    #[error("the entries are encoded in version {found}; this build reads version 1")]
+    /// The encoding version is not supported.
+    #[error("unsupported entry encoding version {found}, expected version 1")]
     Version {
-        /// Version of the encoding.
+        /// Version found.
         found: u8,
     },
-    /// The bytes end too early.
-    #[error("the entries end too early")]
+    /// The input is truncated.
+    #[error("the encoded entries are truncated")]
     Truncated,
-    /// Further bytes follow the last entry.
-    #[error("{bytes} bytes follow the entries")]
+    /// The input has trailing bytes after the last entry.
+    #[error("{bytes} trailing bytes after the last entry")]
     Trailing {
-        /// Number of these bytes.
+        /// Number of trailing bytes.
         bytes: usize,
     },
-    /// The type of an entry is unknown.
-    #[error("an entry has the unknown kind {kind}")]
+    /// An entry has an unknown kind.
+    #[error("unknown entry kind {kind}")]
     Kind {
-        /// Number of the type.
+        /// The unknown kind.
         kind: u8,
     },
     /// An entry does not match its checksum.
-    #[error("the entry at {index} does not match its checksum")]
+    #[error("checksum mismatch in entry {index}")]
     Checksum {
         /// Index of the entry.
         index: Index,
     },
-    /// The indexes or terms are not in the order of a log.
-    #[error("the entries are out of order at {index}")]
+    /// Indexes or terms are out of order.
+    #[error("entries out of order at index {index}")]
     Order {
         /// First index that is out of order.
         index: Index,
     },
     /// A membership is invalid.
-    #[error("the membership is invalid")]
+    #[error("invalid membership encoding")]
     Membership,
 }
 
@@ -318,10 +318,9 @@ pub fn encoded_len(runs: &[EntryBatch]) -> usize {
     BLOCK_HEADER + runs.iter().map(|run| RUN_HEADER + run.size()).sum::<usize>()
 }
 
-/// Appends the encoding of `runs` to `out`. It is the same on the wire and on disk, with little-endian integers.
+/// Appends the encoding of `runs` to `out`. The same encoding is used on the wire and on disk; integers are little-endian.
 ///
-/// `version u8, runs u32`, then for each run `first u64, term u64, entries u32`, then for each entry `checksum u32, kind u8, length u32, data`.
-/// The checksum (CRC-32, IEEE) covers index, term, kind, length and data, so that it also detects an entry in the wrong place.
+/// The layout is `version u8, batches u32`, then for each batch `first u64, term u64, entries u32`, then for each entry `checksum u32, kind u8, length u32, data`. The checksum (CRC-32, IEEE) covers the index, term, kind, length and data, so it also detects misplaced entries.
 pub fn encode_runs(runs: &[EntryBatch], out: &mut impl BufMut) {
     out.put_u8(VERSION);
     out.put_u32_le(runs.len() as u32);
@@ -338,7 +337,7 @@ pub fn encode_runs(runs: &[EntryBatch], out: &mut impl BufMut) {
     }
 }
 
-/// Decodes the result of [`encode_runs`]. The data of the entries are slices of `bytes`.
+/// Decodes the output of [`encode_runs`]. Entry data is sliced from `bytes` without copying.
 ///
 /// # Errors
 /// Returns an error if `bytes` is not exactly one encoded list, or if an entry does not match its checksum.
@@ -367,7 +366,7 @@ pub fn decode_runs(mut bytes: Bytes) -> Result<Vec<EntryBatch>, DecodeError> {
     Ok(runs)
 }
 
-/// Returns the undamaged entries of a damaged encoding of one run, with consecutive entries in one run each. Their indexes and terms are correct, because each checksum covers them.
+/// Recovers the intact entries from a damaged encoding of one entry batch, grouping consecutive entries into batches. Their indexes and terms can be trusted because each checksum covers them.
 pub fn salvage_run(mut bytes: Bytes) -> Vec<EntryBatch> {
     if bytes.len() < BLOCK_HEADER + RUN_HEADER || bytes[0] != VERSION {
         return Vec::new();

@@ -15,103 +15,102 @@ use crate::{
 #[derive(Clone, Debug)]
 #[repr(u8)]
 pub enum Input {
-    /// Message from a peer. The transport has checked that `from` is the node that completed the handshake.
+    /// A message from a peer. The transport must have verified that `from` is the node that completed the handshake.
     Message(Message),
-    /// Proposes commands with the IDs `first`, `first + 1` and so on. Each ends with exactly one [`Outcome`](crate::Outcome).
+    /// Proposes commands with consecutive IDs starting at `first`. Each produces exactly one [`Outcome`](crate::Outcome).
     Propose {
         /// ID of the first command.
         first: ProposalId,
         /// Commands, in order.
         commands: Vec<Bytes>,
     },
-    /// Requests `count` linearizable reads with the IDs `first`, `first + 1` and so on. Each ends with `ReadReady` or `ReadFailed`.
+    /// Requests `count` linearizable reads with consecutive IDs starting at `first`. Each produces `ReadReady` or `ReadFailed`.
     Read {
         /// ID of the first read.
         first: ReadId,
         /// Number of reads.
         count: u32,
-        /// Whether a leader may answer from its lease, without a message to its peers. Without a valid lease, it starts a read round as usual.
+        /// Whether a leader may serve the reads from its lease without contacting its peers. If it has no valid lease, it starts a normal read round.
         is_lease: bool,
     },
-    /// All writes up to this ticket are durable.
+    /// All writes up to this write sequence number are durable.
     Persisted {
-        /// Ticket of the newest durable write.
+        /// Sequence number of the latest durable write.
         ticket: WriteSeq,
     },
-    /// The pending write found no space and has written nothing. The driver retries it until there is space, and may report this any number of times before the `Persisted` of that write.
+    /// The pending write ran out of space and wrote nothing. The driver retries it until it succeeds, and may report this any number of times before reporting `Persisted`.
     NoSpace,
-    /// A write or a sync of the log failed. The group stops permanently.
+    /// A log write or sync failed. The group stops permanently.
     PersistFailed,
     /// Result of an [`Output::ReadEntries`](crate::Output::ReadEntries).
     EntriesRead {
-        /// Number of the request.
+        /// Request number.
         request: u64,
         /// Result of the read.
         result: LogRead,
     },
-    /// Progress of the state machine.
+    /// Reports state machine progress.
     Applied {
         /// Index of the last applied entry.
         applied: Index,
         /// Index of the last applied entry that survives a power loss.
         flushed: Index,
     },
-    /// Compacts the log, but keeps all entries that the state machine has not flushed, or that a snapshot in transfer still needs.
+    /// Compacts the log, retaining any entries that the state machine has not flushed or that a snapshot transfer still needs.
     Compact {
         /// Last index to delete.
         up_to: Index,
     },
-    /// Changes the membership. The [`Outcome`](crate::Outcome) `Committed` means that the intended change is in the log: each later leader continues it from there.
+    /// Changes the membership. An [`Outcome`](crate::Outcome) of `Committed` means that the intent is recorded in the log, and any later leader will carry on with it.
     ///
-    /// New voters are learners until they have caught up. Then all changes of voters take effect at once, through a joint configuration (Raft §6).
-    /// A change that cannot finish is aborted ([`Event::ChangeCalledOff`](crate::Event::ChangeCalledOff)): learners that did not catch up stay learners, and the voters that they were to replace keep their votes. Changes from other requests continue.
+    /// New voters start as learners. Once they have caught up, all voter changes take effect together through joint consensus (Raft §6). A change that cannot finish is aborted ([`Event::ChangeCalledOff`](crate::Event::ChangeCalledOff)): learners that did not catch up remain learners, and the voters they were meant to replace remain voters. Changes from other requests are unaffected.
     ChangeMembership {
-        /// ID that the driver chose for the request.
+        /// Request ID, chosen by the driver.
         id: ProposalId,
         /// Requested change.
         change: MembershipChange,
     },
-    /// Makes this node prefer other leaders for a while: it transfers leadership, declines to take it, and lets the other nodes campaign first. It still votes, and campaigns if no other node is elected. A duration of zero ends this state.
+    /// Makes this node avoid leadership for a while: it hands leadership over, declines transfers, and lets other nodes campaign first. It still votes, and campaigns if no other node is elected. A zero duration cancels this.
     Weaken {
-        /// Duration of this state.
+        /// How long to avoid leadership.
         duration: Duration,
     },
     /// Transfers leadership to a voter. Proposals are rejected during the transfer.
     Transfer {
-        /// Next leader. With `None`, the leader asks one voter after the other, beginning with the most complete log, until one takes over.
+        /// Transfer target. With `None`, the leader tries each voter in turn, starting with the most up to date, until one takes over.
         to: Option<NodeId>,
     },
-    /// The transfer of a snapshot to a peer failed or was aborted. The leader probes the peer again after a while.
+    /// A snapshot transfer to a peer failed or was aborted. The leader probes the peer again after a delay.
     SnapshotSendFailed {
         /// Receiver of the snapshot.
         peer: NodeId,
     },
-    /// A snapshot transfer began. The log above `index` has to stay until the transfer ends.
+    /// A snapshot transfer has started. Entries after `index` are retained until it finishes.
     SnapshotSending {
         /// Receiver of the snapshot.
         peer: NodeId,
         /// Last index that the snapshot covers.
         index: Index,
     },
-    /// A piece of a snapshot is stored or not needed. The core sends the response to the leader.
+    /// A snapshot chunk was stored or is not needed. The core responds to the leader.
     SnapshotStored {
-        /// Sender of the piece.
+        /// Sender of the chunk.
         from: NodeId,
-        /// Term of the message with the piece. The core sends no response in another term.
+        /// Term of the message that carried the chunk. No response is sent if the term has changed since.
         term: Term,
-        /// ID of the snapshot's content.
+        /// Snapshot content ID.
         content: u64,
         /// Offset of the first missing byte.
         offset: u64,
         /// Whether the leader can stop sending.
         done: bool,
     },
-    /// A snapshot is complete and durable, and its hash is correct.
+    /// A snapshot has been fully received, verified and made durable.
     SnapshotReceived {
-        /// Description of the snapshot.
+        /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
     },
-    /// The state machine has been durably replaced by the snapshot at `index`. Answers [`Output::InstallSnapshot`](crate::Output::InstallSnapshot).
+    /// The snapshot at `index` has durably replaced the state. Completes [`Output::InstallSnapshot`](crate::Output::InstallSnapshot).
     SnapshotInstalled {
         /// Last index that the snapshot covers.
         index: Index,
@@ -121,16 +120,16 @@ pub enum Input {
         /// ID of the peer.
         peer: NodeId,
     },
-    /// Time has passed. Only this input fires timers. It has to be the last input of a batch, so that messages which arrived in time are handled first.
+    /// Time has passed. This is the only input that fires timers. Pass it last in each batch of inputs, so that messages that arrived in time are handled first.
     Time,
 }
 
-/// Result of reading the log.
+/// Result of a log read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogRead {
-    /// Entries from the first requested index on: at least one, and as many as the byte limit allows.
+    /// Entries starting at the first requested index: at least one, and as many as fit within the byte limit.
     Entries(Vec<EntryBatch>),
-    /// The log does not hold the first requested entry: it was compacted, or truncated after the request.
+    /// The first requested entry is no longer in the log: it was compacted, or truncated after the request.
     Compacted,
     /// An entry does not match its checksum.
     Damaged {
@@ -139,31 +138,31 @@ pub enum LogRead {
     },
 }
 
-/// Contents of a node's store at startup.
+/// State recovered from a node's store at startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// Term, vote, and a commit index that is at most the true one.
+    /// Term, vote, and a lower bound on the commit index.
     pub hard_state: HardState,
-    /// Start of the log.
+    /// Log base: the last compacted position.
     pub base: Base,
     /// First index of each term in the retained log, in order.
     pub terms: Vec<(Index, Term)>,
-    /// Membership entries of the whole retained log, in order.
+    /// All membership entries in the retained log, in order.
     pub memberships: Vec<(Index, Membership)>,
-    /// Last index of the log, or the base's index if the log has no entries.
+    /// Last log index, or the base index if the log is empty.
     pub last_index: Index,
-    /// Most recent entries, up to `last_index`. The store chooses their number. They begin after the last damaged entry.
+    /// The most recent entries, ending at `last_index`. The store decides how many to return, but they must all follow the last damaged entry.
     pub tail: Vec<EntryBatch>,
-    /// Indexes of the damaged entries, in order. `terms` has their terms; their data must come from peers.
+    /// Indexes of damaged entries, in order. Their terms are in `terms`; their data must be fetched from peers.
     pub damaged: Vec<Index>,
     /// Whether a damaged entry may contain a membership that is missing from `memberships`.
     pub is_membership_damaged: bool,
-    /// Last index that the state machine has applied and that survives a power loss.
+    /// Last index that the state machine has durably applied.
     pub applied: Index,
 }
 
 impl Recovered {
-    /// Returns the contents of the store of a node that is joining `cluster`: an empty log without members. The node votes when asked, and campaigns only after its log has made it a voter.
+    /// Returns the initial state for a node that is joining `cluster`: an empty log with no members. The node votes when asked, but campaigns only once its log makes it a voter.
     pub fn joining(cluster: ClusterId) -> Recovered {
         let nobody = Membership::new(cluster, Vec::new());
         Recovered {
@@ -179,7 +178,7 @@ impl Recovered {
         }
     }
 
-    /// Returns the contents of the store of a newly bootstrapped node: a log that begins with `membership` at index 1, term 1.
+    /// Returns the initial state for a newly bootstrapped node: a log that begins with `membership` at index 1, term 1.
     pub fn founded(membership: Membership) -> Recovered {
         let entry = Entry { kind: EntryKind::Membership, data: membership.encode() };
         Recovered {

@@ -1,10 +1,8 @@
 //! Raft as a pure state machine.
 //!
-//! The crate has no I/O, clock, threads, async, global randomness or logger: time and a seed are arguments, and effects are return values.
-//! The same configuration and inputs give the same outputs, bit for bit.
+//! This crate uses no I/O, clocks, threads, async, global randomness or logging. The time and a random seed are passed in, and effects are returned as values. The same configuration and inputs always produce the same outputs, bit for bit.
 //!
-//! Read [`Raft`] first, then [`Input`] and [`Output`].
-//! A driver passes in everything that has arrived, then takes outputs until it gets [`Output::Wake`]:
+//! Start with [`Raft`], then see [`Input`] and [`Output`]. A driver passes in all pending inputs, then polls for outputs until it receives [`Output::Wake`]:
 //!
 //! ```
 //! use coracle_core::{Config, Input, Membership, NodeId, Output, Raft, Recovered, Time};
@@ -29,7 +27,7 @@
 //! # Ok::<(), coracle_core::ConfigError>(())
 //! ```
 //!
-//! A panic in this crate is a bug in this crate. Bad input never causes one.
+//! Bad input never causes a panic; any panic is a bug in this crate.
 #![no_std]
 
 extern crate alloc;

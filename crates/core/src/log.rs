@@ -55,7 +55,7 @@ impl Log {
     fn check(&self) -> Result<(), ConfigError> {
         let wrong = |what| Err(ConfigError::Recovered { what });
         if self.last_index < self.base.index {
-            return wrong("it ends before its start");
+            return wrong("its last index precedes its start");
         }
         let terms_rise = self.terms.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1);
         let first_term = self.terms.first();
@@ -64,14 +64,14 @@ impl Log {
             || first_term.is_none() != (self.last_index == self.base.index)
             || self.terms.last().is_some_and(|(index, _)| *index > self.last_index)
         {
-            return wrong("its terms are not in order");
+            return wrong("its terms are out of order");
         }
         if self.memberships.is_empty() && self.base.membership.is_none() {
             return wrong("it contains no membership");
         }
         let tail_follows = self.tail.iter().zip(self.tail.iter().skip(1)).all(|(a, b)| b.follows(a));
         if !tail_follows || self.tail.back().is_some_and(|run| run.last() != self.last_index) {
-            return wrong("its recent entries do not reach its end");
+            return wrong("its tail does not reach the last index");
         }
         Ok(())
     }

@@ -6,42 +6,41 @@ use bytes::Bytes;
 
 use crate::{Entry, EntryKind};
 
-/// Maximum age of the time at a command: less than this passes between the last time entry and the command.
+/// Upper bound on how stale the log time can be at a command: less than this elapses between the last time entry and the command.
 ///
-/// A deadline that must not come early is therefore the time at the command, plus this, plus the duration.
+/// To compute a deadline that never fires early, add both this and the duration to the command's log time.
 pub const TIME_RESOLUTION: Duration = Duration::from_millis(100);
 
 /// First cluster format with time entries.
 pub(crate) const TIME_FORMAT: u32 = 2;
 
-/// Time of a group, the same on all its replicas: the running time of its leaders since the group began to keep it.
+/// A group's replicated clock: the total time it has had a leader since it started keeping time. It is identical on all replicas.
 ///
-/// The leader writes it into the log as time entries. It never falls, does not depend on clock settings, and stands still without a leader.
-/// At an entry, the time is that of the last time entry up to there.
+/// The leader advances it by appending time entries. It never goes backwards, is independent of the wall clock, and pauses while there is no leader. The time at any index is the value of the latest time entry at or before that index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogTime(u64);
 
 impl LogTime {
-    /// The beginning, and the time of a group that keeps none yet.
+    /// The origin, and the time in a group that does not keep time yet.
     pub const ZERO: LogTime = LogTime(0);
 
-    /// Creates a time from milliseconds since the beginning.
+    /// Creates a time from milliseconds since the origin.
     pub const fn from_millis(millis: u64) -> LogTime {
         LogTime(millis)
     }
 
-    /// Returns the milliseconds since the beginning.
+    /// Returns the milliseconds since the origin.
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
-    /// Returns the time after `duration`, rounded up to milliseconds; at most the highest time.
+    /// Returns this time plus `duration`, rounded up to whole milliseconds. Saturates on overflow.
     pub fn after(self, duration: Duration) -> LogTime {
         let millis = duration.as_nanos().div_ceil(1_000_000);
         LogTime(self.0.saturating_add(u64::try_from(millis).unwrap_or(u64::MAX)))
     }
 
-    /// Returns the duration since `earlier`; zero if that is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     pub const fn since(self, earlier: LogTime) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
@@ -59,7 +58,7 @@ impl Entry {
         Entry { kind: EntryKind::Noop, data: Bytes::copy_from_slice(&time.0.to_be_bytes()) }
     }
 
-    /// Returns the time of a time entry.
+    /// Returns the time if this is a time entry.
     pub fn log_time(&self) -> Option<LogTime> {
         let data = (self.kind == EntryKind::Noop).then_some(&self.data[..])?;
         data.try_into().ok().map(u64::from_be_bytes).map(LogTime)

@@ -6,20 +6,20 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::{ClusterId, DecodeError, Incarnation, NodeId};
 
-/// Role of a node in a membership.
+/// A node's role in a membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[repr(u8)]
 pub enum Role {
-    /// Votes, and counts for majorities.
+    /// Votes and counts toward the quorum.
     Voter = 0,
-    /// Receives the log, but does not vote or count (thesis §4.2.1).
+    /// Receives the log, but neither votes nor counts toward the quorum (thesis §4.2.1).
     Learner = 1,
-    /// Learner that becomes a voter as soon as it has caught up. The role is in the log, so that a new leader continues the promotion.
+    /// A learner that is promoted to voter once it has caught up. The role is recorded in the log so that a new leader can continue the promotion.
     Promotable = 2,
-    /// Voter that leaves the group when its replacements are promoted. It votes until then, and in the old half of the joint configuration.
+    /// A voter that leaves the group once its replacements are promoted. It keeps voting until then, and in the old half of the joint configuration.
     Retiring = 3,
-    /// Voter that becomes a learner when its replacements are promoted. It votes as long as a `Retiring` node.
+    /// A voter that becomes a learner once its replacements are promoted. It keeps voting for as long as a `Retiring` node would.
     Demoting = 4,
 }
 
@@ -30,7 +30,7 @@ impl Role {
     }
 }
 
-/// Record of one node.
+/// A node's entry in the membership.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeRecord {
@@ -38,40 +38,39 @@ pub struct NodeRecord {
     pub id: NodeId,
     /// Incarnation of the node.
     pub incarnation: Incarnation,
-    /// Addresses for peers, in the order in which peers try them.
+    /// Peer addresses, in the order that peers try them.
     pub addresses: Vec<String>,
-    /// Address for clients. Leader hints contain it.
+    /// Client address, as reported in leader hints.
     pub client_address: String,
     /// Role of the node. In a joint configuration, this is its role in the new half.
     pub role: Role,
-    /// Data of the application.
+    /// Application-defined metadata.
     pub metadata: Bytes,
 }
 
-/// Change of a membership. It is relative to the target of the pending changes: it can extend or revert them.
+/// A membership change. It applies on top of any pending changes, so it can extend or revert them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct MembershipChange {
-    /// Records to add or replace, each of a voter or a learner. A record with a known ID must have the same incarnation.
+    /// Voter or learner records to add or replace. A record for an existing ID must have the same incarnation.
     pub set: Vec<NodeRecord>,
     /// Members to remove.
     pub remove: Vec<NodeId>,
 }
 
-/// Members of a group, in force as soon as the entry is appended (thesis §4.1).
+/// The members of a group. A membership takes effect as soon as its entry is appended (thesis §4.1).
 ///
-/// While `outgoing` is not empty, the group is in joint consensus (Raft §6): elections and commits need a majority of the voters and a majority of `outgoing`.
+/// While `outgoing` is non-empty, the group is in joint consensus (Raft §6): elections and commits require a majority of both the voters and `outgoing`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Membership {
     /// ID of the cluster.
     pub cluster: ClusterId,
-    /// Records of all nodes, sorted by ID.
+    /// All node records, sorted by ID.
     pub nodes: Vec<NodeRecord>,
-    /// Voters of the old half of a joint configuration, sorted; empty otherwise.
+    /// The old voters during joint consensus, sorted; empty otherwise.
     pub outgoing: Vec<NodeId>,
-    /// Pending changes that succeed or fail independently: the sorted nodes of each request. Empty unless several requests are pending.
-    /// The last list holds the cluster format if that is above 1: read it with [`Membership::format`].
+    /// Pending changes that succeed or fail independently, as one sorted list of nodes per request. Empty unless several requests are pending. If the cluster format is above 1, the last list encodes it; use [`Membership::format`] to read it.
     #[cfg_attr(feature = "serde", serde(default))]
     pub changes: Vec<Vec<NodeId>>,
 }
@@ -81,12 +80,11 @@ const VERSION: u8 = 1;
 
 /// Highest cluster format that this build supports.
 ///
-/// The cluster format numbers the versions of the log's, the snapshots' and the state's contents. Format 1 is that of version 0.1.0.
-/// A feature that writes anything else raises this number, and uses the new format only at log positions where [`Membership::format`] allows it.
+/// The cluster format versions the contents of the log, snapshots and state. Version 0.1.0 uses format 1. A feature that writes anything new increments this number, and uses the new format only at log positions where [`Membership::format`] allows it.
 ///
-/// Format 2 adds time entries ([`Entry::log_time`](crate::Entry::log_time)), and the commands, rows and snapshot contents of the key-value store for conditional updates, expiring keys, leases and pins.
+/// Format 2 adds time entries ([`Entry::log_time`](crate::Entry::log_time)), and key-value commands, rows and snapshot contents for conditional updates, TTLs, leases and pins.
 ///
-/// Format 3 adds the commands, rows and snapshot contents of the key-value store for users, and the steps of its transactions for collections, lists and rankings.
+/// Format 3 adds key-value commands, rows and snapshot contents for users, and transaction steps for collections, lists and rankings.
 ///
 /// Format 4 adds ordered writes within a session to the key-value store, and gives sessions, leases and pins an owner with a quota.
 ///
@@ -97,7 +95,7 @@ pub const FORMAT_MAX: u32 = 5;
 const FORMAT_MARK: NodeId = NodeId(u64::MAX);
 
 impl Membership {
-    /// Creates a membership of `voters` without addresses, for tests and for groups within one process.
+    /// Creates a membership of `voters` without addresses, for tests and in-process groups.
     pub fn of_voters(voters: impl IntoIterator<Item = NodeId>) -> Membership {
         let nodes = voters
             .into_iter()
@@ -113,14 +111,14 @@ impl Membership {
         Membership::new(ClusterId(0), nodes)
     }
 
-    /// Creates a membership outside of joint consensus.
+    /// Creates a non-joint membership.
     pub fn new(cluster: ClusterId, mut nodes: Vec<NodeRecord>) -> Membership {
         nodes.sort_by_key(|node| node.id);
         nodes.dedup_by_key(|node| node.id);
         Membership { cluster, nodes, outgoing: Vec::new(), changes: Vec::new() }
     }
 
-    /// Returns the voters of the new half, sorted by ID.
+    /// Returns the voters, sorted by ID. During joint consensus, these are the new voters.
     pub fn voters(&self) -> impl Iterator<Item = NodeId> {
         let is_joint = self.is_joint();
         let votes = move |role: Role| match role {
@@ -132,12 +130,12 @@ impl Membership {
         self.nodes.iter().filter(move |node| votes(node.role)).map(|node| node.id)
     }
 
-    /// Returns the record of the node `id`.
+    /// Returns the record for node `id`.
     pub fn node(&self, id: NodeId) -> Option<&NodeRecord> {
         self.nodes.binary_search_by_key(&id, |node| node.id).ok().map(|at| &self.nodes[at])
     }
 
-    /// Returns whether the node `id` votes in either half.
+    /// Returns whether node `id` is a voter in either the old or the new configuration.
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.voters().any(|voter| voter == id) || self.outgoing.contains(&id)
     }
@@ -147,14 +145,14 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
-    /// Returns the cluster format in force from this membership on: 1 unless the cluster has switched to a later one.
+    /// Returns the cluster format that applies from this membership onward. It is 1 until the cluster switches to a newer one.
     pub fn format(&self) -> u32 {
         self.split_changes().1
     }
 
     /// Returns the same membership in cluster format `format`.
     ///
-    /// A leader switches its cluster with [`Raft::switch_format`](crate::Raft::switch_format). This method is for callers that build a log without a leader.
+    /// Leaders switch formats with [`Raft::switch_format`](crate::Raft::switch_format). Use this method only to build a log without a leader.
     #[must_use]
     pub fn with_format(mut self, format: u32) -> Membership {
         self.changes.truncate(self.requests().len());
@@ -181,9 +179,9 @@ impl Membership {
         (&self.changes, 1)
     }
 
-    /// Returns the encoding for log entries and snapshots.
+    /// Encodes the membership for log entries and snapshots.
     ///
-    /// `version u8, cluster u64, nodes u32`, each `id u64, incarnation u64, role u8, addresses u32, (length u32, text)…, client address (length u32, text), metadata (length u32, bytes)`, then `outgoing u32`, each `u64`, and where several changes wait `changes u32`, each `u32` nodes, each `u64`; integers little-endian.
+    /// The layout is `version u8, cluster u64, nodes u32`, then for each node `id u64, incarnation u64, role u8, addresses u32, (length u32, text)…, client address (length u32, text), metadata (length u32, bytes)`, then `outgoing u32` and a `u64` for each. If several changes are pending, `changes u32` follows, each with a `u32` node count and a `u64` per node. Integers are little-endian.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         out.put_u8(VERSION);
@@ -208,10 +206,10 @@ impl Membership {
         out.into()
     }
 
-    /// Decodes the result of [`Membership::encode`].
+    /// Decodes the output of [`Membership::encode`].
     ///
     /// # Errors
-    /// Returns an error for any other bytes, and for a membership without voters.
+    /// Returns an error if the encoding is invalid or the membership has no voters.
     pub fn decode(mut bytes: Bytes) -> Result<Membership, DecodeError> {
         let membership = decode(&mut bytes).ok_or(DecodeError::Membership)?;
         if bytes.is_empty() && membership.is_valid() { Ok(membership) } else { Err(DecodeError::Membership) }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{Base, EntryBatch, EntryBatches, Index, Membership, NodeId, Term};
 
-/// Message between two replicas of a group.
+/// A message between two replicas in a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Message {
@@ -14,13 +14,13 @@ pub struct Message {
     pub from: NodeId,
     /// ID of the receiver.
     pub to: NodeId,
-    /// Term of the sender when it sent the message. A `PreVote` has the requested term in its body.
+    /// The sender's term at the time of sending. A `PreVote` carries the proposed term in its body.
     pub term: Term,
-    /// Contents of the message.
+    /// Message body.
     pub body: Body,
 }
 
-/// Contents of a message. Requests have the names from the Raft paper, and a response has the name of its request.
+/// A message body. Requests are named as in the Raft paper, and each response is named after its request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Body {
@@ -33,83 +33,83 @@ pub enum Body {
         /// Term of the sender's last entry.
         last_log_term: Term,
     },
-    /// Answers a `PreVote`.
+    /// Response to `PreVote`.
     PreVoteResponse {
         /// Requested term.
         next_term: Term,
         /// Whether the sender would grant its vote.
         granted: bool,
     },
-    /// Asks for a vote (Raft §5.2).
+    /// Requests a vote (Raft §5.2).
     RequestVote {
         /// Index of the candidate's last entry.
         last_log_index: Index,
         /// Term of the candidate's last entry.
         last_log_term: Term,
-        /// Whether the leader requested this campaign. If so, receivers vote even if they have a leader (thesis §4.2.3).
+        /// Whether the leader requested this election. If so, receivers vote even if they have a current leader (thesis §4.2.3).
         is_transfer: bool,
     },
-    /// Answers a `RequestVote`.
+    /// Response to `RequestVote`.
     RequestVoteResponse {
         /// Whether the vote is granted.
         granted: bool,
     },
     /// Replicates entries (Raft §5.3).
     AppendEntries {
-        /// Index of the entry just before the new ones.
+        /// Index of the entry immediately preceding the new ones.
         prev_log_index: Index,
-        /// Term of the entry just before the new ones.
+        /// Term of the entry immediately preceding the new ones.
         prev_log_term: Term,
-        /// Commit index of the leader.
+        /// The leader's commit index.
         leader_commit: Index,
-        /// New entries; empty if the leader only wants to know whether the logs match.
+        /// New entries. Empty if the leader is only probing whether the logs match.
         #[cfg_attr(feature = "serde", serde(with = "crate::entry::as_bytes"))]
         entries: EntryBatches,
     },
-    /// Answers an `AppendEntries`. A further response follows when more entries are durable.
+    /// Response to `AppendEntries`. Another response follows when more entries become durable.
     AppendEntriesResponse {
         /// Result of the request.
         result: AppendResult,
-        /// Whether the sender's state machine is behind the start of its log, and needs a snapshot.
+        /// Whether the sender needs a snapshot because its state machine is behind its log base.
         needs_snapshot: bool,
     },
-    /// Shows that the leader is alive. The paper uses an empty `AppendEntries` instead. With a message of its own, a read round never waits for entries to become durable.
+    /// Signals that the leader is alive. The Raft paper uses an empty `AppendEntries`; a separate message ensures that read rounds never wait for entries to become durable.
     Heartbeat {
-        /// Number of the leader's newest round; 0 requests no response.
+        /// The leader's latest round number, or 0 if no response is needed.
         round: u64,
         /// Minimum of the leader's commit index and the receiver's match index.
         leader_commit: Index,
     },
-    /// Answers a `Heartbeat`. Proves that the sender was in this term after the round began.
+    /// Response to `Heartbeat`. Proves that the sender was still in this term after the round started.
     HeartbeatResponse {
         /// Round of the request.
         round: u64,
-        /// Duration of the sender's vote hold in nanoseconds, counted from this response: until it ends, the sender does not help to elect another leader. 0 means no vote hold.
+        /// Length of the sender's vote hold in nanoseconds, starting at this response, or 0 for none. The sender will not help elect another leader until it expires.
         promise: u64,
     },
-    /// Asks the leader for the index from which a follower's read is linearizable (thesis §6.4).
+    /// Asks the leader for the index that a follower must apply before serving a linearizable read (thesis §6.4).
     ReadIndex {
-        /// Boot nonce of the sender.
+        /// The sender's boot nonce.
         nonce: u64,
-        /// Number of the request, counted by the sender.
+        /// Request sequence number, assigned by the sender.
         sequence: u64,
     },
-    /// Answers a `ReadIndex`.
+    /// Response to `ReadIndex`.
     ReadIndexResponse {
-        /// Boot nonce of the request.
+        /// Boot nonce from the request.
         nonce: u64,
-        /// Number of the request.
+        /// Sequence number from the request.
         sequence: u64,
-        /// Index for the read; `None` if the receiver could not determine it, so that the read has to be repeated.
+        /// The read index, or `None` if it could not be determined and the read must be retried.
         index: Option<Index>,
     },
-    /// Asks the receiver to campaign immediately. Its log is complete (thesis §3.10).
+    /// Tells the receiver, whose log is up to date, to start an election immediately (thesis §3.10).
     TimeoutNow,
-    /// Piece of a snapshot (Raft §7). Boxed because it is rare and larger than the other variants.
+    /// A snapshot chunk (Raft §7). Boxed because it is rare and larger than the other variants.
     InstallSnapshot(Box<InstallSnapshot>),
-    /// Answers an `InstallSnapshot` with the next piece that the sender needs.
+    /// Response to `InstallSnapshot`, naming the next chunk that the sender needs.
     InstallSnapshotResponse {
-        /// ID of the snapshot's content.
+        /// Snapshot content ID.
         content: u64,
         /// Offset of the first byte that the sender lacks.
         offset: u64,
@@ -125,30 +125,30 @@ pub enum Body {
         /// Term of all requested entries. Entries of another term do not match the request.
         entry_term: Term,
     },
-    /// Answers a `FetchEntries`.
+    /// Response to `FetchEntries`.
     FetchEntriesResponse {
         /// First requested index.
         first: Index,
-        /// Requested entries from `first` on, as far as the sender's log holds them; empty if it does not hold the first.
+        /// As many of the requested entries as the sender has, starting at `first`. Empty if it lacks the first one.
         #[cfg_attr(feature = "serde", serde(with = "crate::entry::as_bytes"))]
         entries: Vec<EntryBatch>,
-        /// Start of the sender's log, if it has compacted `first`.
+        /// The sender's log base, if `first` has been compacted.
         base: Option<Box<Base>>,
     },
-    /// Forwards commands of clients from a follower to the leader. A receiver in another term than the message's rejects it.
+    /// Forwards client commands from a follower to the leader. The receiver rejects them if it is in a different term.
     Propose {
-        /// Boot nonce of the sender.
+        /// The sender's boot nonce.
         nonce: u64,
-        /// Number of the first command. The other commands have the following numbers.
+        /// Sequence number of the first command. The rest are numbered consecutively.
         sequence: u64,
         /// Commands, in order.
         commands: Vec<Bytes>,
     },
-    /// Answers a `Propose`, completely or in part.
+    /// Full or partial response to `Propose`.
     ProposeResponse {
-        /// Boot nonce of the request.
+        /// Boot nonce from the request.
         nonce: u64,
-        /// Number of the first outcome's command. The other outcomes follow.
+        /// Sequence number of the command that the first outcome belongs to. The rest follow consecutively.
         sequence: u64,
         /// Outcomes of the commands.
         outcomes: Vec<Forwarded>,
@@ -164,9 +164,9 @@ pub enum AppendResult {
         /// Last matching index.
         index: Index,
     },
-    /// The receiver's log does not hold the entry before the new ones.
+    /// The receiver's log lacks the entry preceding the new ones.
     Rejected {
-        /// `prev_log_index` of the request. It lets the leader recognize a late response.
+        /// The request's `prev_log_index`, which lets the leader recognize stale responses.
         prev_log_index: Index,
         /// Largest index at which both logs may match.
         hint_index: Index,
@@ -183,7 +183,7 @@ pub enum Forwarded {
     Applied {
         /// Index of its entry.
         index: Index,
-        /// Reply of the state machine.
+        /// The state machine's reply.
         reply: Bytes,
     },
     /// The command was never appended: the receiver is not the leader of that term.
@@ -194,19 +194,19 @@ pub enum Forwarded {
     Unknown,
 }
 
-/// Description of a snapshot.
+/// Snapshot metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SnapshotMeta {
-    /// ID of the content: a hash of the bytes, the index and the term. An interrupted transfer resumes only with the same ID.
+    /// Content ID: a hash of the data, index and term. An interrupted transfer resumes only if the ID is unchanged.
     pub content: u64,
     /// Index of the last entry that the snapshot covers.
     pub last_included_index: Index,
     /// Term of the last entry that the snapshot covers.
     pub last_included_term: Term,
-    /// Index of the membership entry in force at `last_included_index`.
+    /// Index of the membership entry in effect at `last_included_index`.
     pub membership_index: Index,
-    /// Membership in force at `last_included_index`, with full records and both halves of a joint configuration.
+    /// The membership in effect at `last_included_index`, with full records and both halves of a joint configuration.
     pub membership: Membership,
     /// Size of the state, in bytes.
     pub size: u64,
@@ -214,14 +214,14 @@ pub struct SnapshotMeta {
     pub checksum: u32,
 }
 
-/// Piece of a snapshot.
+/// A snapshot chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct InstallSnapshot {
-    /// Description of the snapshot.
+    /// Snapshot metadata.
     pub meta: SnapshotMeta,
-    /// Offset of the bytes in the state.
+    /// Byte offset of this chunk.
     pub offset: u64,
-    /// Bytes of the state; empty if the leader only asks which bytes the receiver has.
+    /// Chunk data. Empty if the leader is only asking how much the receiver already has.
     pub data: Bytes,
 }

@@ -7,23 +7,23 @@ use crate::{
     Time, WriteSeq,
 };
 
-/// Action for the driver. Outputs have a fixed order: messages that need no durable write, the write, messages that waited for one, results and reads, entries to apply, events.
+/// An action for the driver to perform. Outputs come in a fixed order: messages that do not depend on a durable write, the write itself, messages that were waiting for a write, results and reads, entries to apply, and events.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Sends a message. The message may get lost.
+    /// Sends a message. Delivery need not be reliable.
     Send(Message),
-    /// Writes to the log. When the write is durable, the driver passes in [`Input::Persisted`](crate::Input::Persisted). Writes must be done in order.
+    /// Writes to the log. Once the write is durable, the driver passes in [`Input::Persisted`](crate::Input::Persisted). Writes must be performed in order.
     Persist(Persist),
-    /// Reports the outcome of `count` proposals, from `first` on.
+    /// Reports the outcome of `count` proposals starting at `first`.
     Done {
         /// ID of the first proposal.
         first: ProposalId,
         /// Number of proposals.
         count: u32,
-        /// Outcome of all of them.
+        /// The outcome that they share.
         outcome: Outcome,
     },
-    /// Allows `count` reads, from `first` on, to be answered from a state that has applied `index`.
+    /// Allows `count` reads starting at `first` to be served once the state machine has applied `index`.
     ReadReady {
         /// ID of the first read.
         first: ReadId,
@@ -32,7 +32,7 @@ pub enum Output {
         /// Index that the state machine must have applied before the reads.
         index: Index,
     },
-    /// Reports that this node cannot answer `count` reads, from `first` on.
+    /// Reports that this node cannot serve `count` reads starting at `first`.
     ReadFailed {
         /// ID of the first read.
         first: ReadId,
@@ -41,14 +41,14 @@ pub enum Output {
         /// Reason for the failure.
         reason: RejectReason,
     },
-    /// Applies entries that follow those of the last `Apply`. Afterwards, the driver passes in [`Input::Applied`](crate::Input::Applied).
+    /// Applies entries, continuing from the previous `Apply`. The driver then passes in [`Input::Applied`](crate::Input::Applied).
     Apply {
         /// Entries in order, including no-ops and memberships.
         entries: EntryBatches,
     },
-    /// Reads the entries `from..=to` of the log: at least one, and at most `bytes_max` bytes. Afterwards, the driver passes in [`Input::EntriesRead`](crate::Input::EntriesRead).
+    /// Reads log entries `from..=to`: at least one, and at most `bytes_max` bytes. The driver then passes in [`Input::EntriesRead`](crate::Input::EntriesRead).
     ReadEntries {
-        /// Number of the request.
+        /// Request number.
         request: u64,
         /// First index.
         from: Index,
@@ -67,63 +67,63 @@ pub enum Output {
         /// Receiver of the snapshot.
         peer: NodeId,
     },
-    /// Stores a piece of a snapshot from the leader. Afterwards, the driver passes in [`Input::SnapshotStored`](crate::Input::SnapshotStored).
+    /// Stores a snapshot chunk from the leader. The driver then passes in [`Input::SnapshotStored`](crate::Input::SnapshotStored).
     StoreSnapshot {
         /// ID of the leader.
         from: NodeId,
         /// Term of the message.
         term: Term,
-        /// Piece of the snapshot.
+        /// The snapshot chunk.
         piece: Box<InstallSnapshot>,
     },
-    /// Replaces the state machine by a snapshot that is completely stored. Afterwards, the driver passes in [`Input::SnapshotInstalled`](crate::Input::SnapshotInstalled).
+    /// Replaces the state with a fully stored snapshot. The driver then passes in [`Input::SnapshotInstalled`](crate::Input::SnapshotInstalled).
     InstallSnapshot {
-        /// Description of the snapshot.
+        /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
     },
     /// Reports an event for operators and tests.
     Event(Event),
-    /// Stops the group permanently. Afterwards there are only events, `Wake`, and rejections of later requests.
+    /// Stops the group permanently. Only events, `Wake` and rejections of later requests follow.
     Fatal(Fatal),
-    /// Ends the outputs: there is nothing to do before the next input or the time `at`.
+    /// Marks the end of the outputs: there is nothing to do until the next input or the time `at`.
     Wake {
-        /// Latest time for the next [`Input::Time`](crate::Input::Time).
+        /// Deadline for the next [`Input::Time`](crate::Input::Time).
         at: Option<Time>,
     },
 }
 
-/// Atomic write to the log. Its parts apply in this order: truncate, repair, append, set.
+/// An atomic log write. Its parts apply in this order: truncate, repair, append, set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Persist {
-    /// Ticket of the write.
+    /// Write sequence number.
     pub ticket: WriteSeq,
     /// Deletes this entry and all later ones.
     pub truncate_from: Option<Index>,
-    /// Replaces damaged entries of the log by entries with the same indexes and terms. They are in order, and none of them is truncated by this write.
+    /// Replaces damaged entries with intact copies that have the same indexes and terms. They are in order, and this write truncates none of them.
     pub repaired: EntryBatches,
     /// Appends these entries to the remaining log.
     pub entries: EntryBatches,
     /// Sets the hard state.
     pub hard_state: Option<HardState>,
-    /// Sets the start of the log: deletes this entry and all earlier ones. If the log does not hold the base's (index, term), `truncate_from` has deleted everything.
+    /// Sets the log base, deleting that entry and all earlier ones. If the log does not contain the base's index and term, `truncate_from` has already deleted everything.
     pub base: Option<Box<Base>>,
 }
 
-/// State that must survive a restart for safety, and a hint about the commit index.
+/// State that must survive a restart for safety, plus a commit index hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HardState {
     /// Current term.
     pub term: Term,
-    /// Node that got this node's vote in the current term.
+    /// The candidate that this node voted for in the current term.
     pub voted_for: Option<NodeId>,
     /// Index of an entry that is committed and in this log. The true commit index may be higher.
     pub commit_index: Index,
-    /// Whether entries of the log are damaged. This flag is durable no later than the write that hides the damage.
+    /// Whether the log has damaged entries. This flag becomes durable no later than the write that hides the damage.
     pub is_repairing: bool,
 }
 
-/// Start of a log: position and membership of the last compacted entry.
+/// The base of a log: the position and membership at the last compacted entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Base {
@@ -131,9 +131,9 @@ pub struct Base {
     pub index: Index,
     /// Term of the entry at `index`.
     pub term: Term,
-    /// Index of the membership entry in force at `index`.
+    /// Index of the membership entry in effect at `index`.
     pub membership_index: Index,
-    /// Membership in force at `index`; `None` only at index 0.
+    /// The membership in effect at `index`; `None` only at index 0.
     pub membership: Option<Membership>,
 }
 
@@ -147,7 +147,7 @@ pub enum Outcome {
     },
     /// The proposals were never appended.
     Rejected(RejectReason),
-    /// Leadership ended before the proposals were committed. They may or may not take effect.
+    /// Leadership was lost before the proposals were committed. They may or may not take effect.
     Unknown,
 }
 
@@ -160,24 +160,24 @@ pub enum RejectReason {
         /// Leader, if known.
         leader: Option<NodeId>,
     },
-    /// A limit is reached. The caller should try again later.
+    /// A limit was reached. Retry later.
     Busy,
-    /// The log has no space. Nothing is appended until there is space again.
+    /// The log is out of space. Nothing is appended until space is freed.
     NoSpace,
     /// The group has stopped.
     Stopped,
-    /// No majority responded in time.
+    /// No quorum responded in time.
     NoQuorum,
-    /// Another membership change is in progress, or the leader has not committed an entry of its term yet. The caller should try again later.
+    /// Another membership change is in progress, or the leader has not yet committed an entry in its term. Retry later.
     ChangeInProgress,
     /// The requested membership is invalid.
     Membership {
-        /// Reason.
+        /// Why it is invalid.
         why: &'static str,
     },
 }
 
-/// Aborted change of voters.
+/// An aborted voter change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct CalledOff {
@@ -185,11 +185,11 @@ pub struct CalledOff {
     pub index: Index,
     /// Reason for the abort.
     pub reason: CallOff,
-    /// Nodes that keep their former roles, in order.
+    /// Nodes that keep their previous roles, sorted.
     pub nodes: Vec<NodeId>,
 }
 
-/// Reason for aborting a change of voters (thesis §4.2.1).
+/// Why a voter change was aborted (thesis §4.2.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -201,7 +201,7 @@ pub enum CallOff {
         node: NodeId,
     },
     /// A new voter responded, but replicated no entries for the whole promotion timeout.
-    #[error("node {node} responds, but replicates no entries")]
+    #[error("node {node} is reachable but is not replicating entries")]
     Stalled {
         /// ID of the new voter.
         node: NodeId,
@@ -212,13 +212,13 @@ pub enum CallOff {
         /// ID of the new voter.
         node: NodeId,
     },
-    /// The new voters had no majority of reachable, up-to-date nodes for the whole promotion timeout.
-    #[error("the new voters have no majority of reachable, up-to-date nodes")]
+    /// Too few of the new voters were reachable and up to date to form a quorum, for the whole promotion timeout.
+    #[error("too few of the new voters are reachable and up to date to form a quorum")]
     NoMajority,
 }
 
 impl CallOff {
-    /// Returns the node that caused the abort, if it was a single one.
+    /// Returns the node that caused the abort, if a single node did.
     pub fn node(self) -> Option<NodeId> {
         match self {
             CallOff::Silent { node } | CallOff::Stalled { node } | CallOff::TooSlow { node } => Some(node),
@@ -240,31 +240,31 @@ pub enum Event {
         /// Leader, if known.
         leader: Option<NodeId>,
     },
-    /// Entries of a leader replaced uncommitted entries.
+    /// Uncommitted entries were overwritten by the leader's.
     Truncated {
         /// Index of the first replaced entry.
         from: Index,
         /// Index of the last replaced entry.
         last: Index,
     },
-    /// Another membership is in force.
+    /// A new membership took effect.
     Membership {
         /// Index of the membership entry.
         index: Index,
     },
-    /// The membership in force is committed.
+    /// The current membership was committed.
     MembershipCommitted {
         /// Index of the membership entry.
         index: Index,
     },
-    /// The cluster has switched to a later format. A version without support for that format can no longer be used.
+    /// The cluster switched to a newer format. Versions that do not support it can no longer be used.
     FormatCommitted {
         /// Index of the membership entry that switched the format, or of a later one if this node received the switch in a snapshot.
         index: Index,
-        /// Format in force from `index` on.
+        /// The format in effect from `index` onward.
         format: u32,
     },
-    /// A change of voters was aborted because it could not finish.
+    /// A voter change was aborted because it could not finish.
     ChangeCalledOff(CalledOff),
     /// The log was compacted.
     Compacted {
@@ -276,9 +276,9 @@ pub enum Event {
         /// Last index that the snapshot covers.
         index: Index,
     },
-    /// Leadership was not transferred in time. This node stays the leader.
+    /// A leadership transfer timed out. This node remains the leader.
     TransferAborted {
-        /// Intended next leader; `None` if no voter could take over.
+        /// Transfer target, or `None` if no voter could take over.
         to: Option<NodeId>,
     },
     /// The log is damaged. This node neither votes nor campaigns until the log is repaired.
@@ -286,12 +286,12 @@ pub enum Event {
         /// Index of the first damaged entry.
         at: Index,
     },
-    /// No other member has an undamaged copy of a damaged entry. The repair ends only if a leader that was elected without this node replaces the entry. If there is no majority without this node, only its own disk can restore the entry.
+    /// No other member has an intact copy of a damaged entry. The repair can finish only if a leader elected without this node overwrites the entry. If the other nodes cannot form a quorum, the entry can only be restored from this node's own disk.
     Irreparable {
         /// Index of the entry.
         at: Index,
     },
-    /// The log has no damaged entries any more.
+    /// All damaged log entries have been repaired.
     Repaired,
     /// The state is damaged. This node sets it aside and serves no reads until it is rebuilt, but still votes.
     StateDamaged,
@@ -300,15 +300,15 @@ pub enum Event {
         /// Applied index of the new state.
         index: Index,
     },
-    /// A log write takes longer than its limit.
+    /// A log write exceeded its timeout.
     DiskSlow,
     /// The slow log write has finished.
     DiskRecovered,
-    /// A log write found no space. Until it succeeds, proposals are rejected and this node does not campaign.
+    /// A log write ran out of space. Until it succeeds, this node rejects proposals and does not campaign.
     DiskFull,
-    /// The log write that had no space has succeeded.
+    /// The log write that ran out of space has now succeeded.
     SpaceFound,
-    /// Ignored an invalid message from a peer.
+    /// An invalid message from a peer was ignored.
     PeerFault {
         /// Sender of the message.
         peer: NodeId,
@@ -317,15 +317,15 @@ pub enum Event {
     },
 }
 
-/// Reason for permanently stopping a group. A group stops only because of its own disk or log, never because of a peer's state.
+/// Why a group stopped permanently. A group only ever stops because of its own disk or log, never because of a peer's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fatal {
     /// A log write or sync failed.
-    #[error("the log could not be written")]
+    #[error("cannot write to the log")]
     PersistFailed,
-    /// The log lacks an entry that it must hold, and no peer can provide it.
-    #[error("the entry at {at} is damaged, and no other node has it")]
+    /// A required log entry is missing, and no peer can provide it.
+    #[error("log entry {at} is damaged and no other node has a copy")]
     Damaged {
         /// Index of the entry.
         at: Index,
@@ -338,7 +338,7 @@ pub enum Fatal {
         /// Last index of the log.
         last_index: Index,
     },
-    /// The state is damaged, and there is nothing to rebuild it from, or the damage keeps returning.
+    /// The state is damaged, and either there is nothing to rebuild it from or the damage keeps recurring.
     #[error("cannot rebuild the damaged state")]
     StateDamaged,
 }

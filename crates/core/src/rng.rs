@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-/// SplitMix64 generator: small, fast, and the same on every platform. Not for secrets.
+/// A SplitMix64 generator: small, fast, and identical on every platform. Not cryptographically secure.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -12,7 +12,7 @@ impl Rng {
         Rng(seed)
     }
 
-    /// Returns the next number.
+    /// Returns the next random number.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;

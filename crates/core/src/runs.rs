@@ -64,7 +64,7 @@ impl FromIterator<EntryBatch> for EntryBatches {
     }
 }
 
-/// Iterator over the runs of a list.
+/// An owning iterator over a list of entry batches.
 pub struct IntoRuns(Remaining);
 
 enum Remaining {

@@ -39,7 +39,7 @@ macro_rules! hexadecimal {
 }
 
 number! {
-    /// Term of the protocol. Each term has at most one leader (Raft §5.1). The first term is 1; 0 means "before any term".
+    /// A Raft term. Each term has at most one leader (Raft §5.1). The first term is 1; 0 means "before any term".
     Term
 }
 decimal!(Term);
@@ -51,19 +51,19 @@ number! {
 decimal!(Index);
 
 number! {
-    /// Random ID of a node, chosen when its store is created. It is never derived from an address, and never reused.
+    /// A random node ID, generated when the node's store is created. It is never derived from an address and never reused.
     NodeId
 }
 hexadecimal!(NodeId);
 
 number! {
-    /// Random number that is chosen together with a node's ID. Members reject a node whose incarnation differs from the recorded one.
+    /// A random number generated along with a node's ID. Members reject a node whose incarnation differs from the recorded one.
     Incarnation
 }
 hexadecimal!(Incarnation);
 
 number! {
-    /// Random ID of a cluster, chosen at bootstrap.
+    /// A random cluster ID, generated at bootstrap.
     ClusterId
 }
 hexadecimal!(ClusterId);
@@ -75,19 +75,19 @@ number! {
 decimal!(GroupId);
 
 number! {
-    /// ID that the driver gives to a proposal. Proposals that are passed in together have consecutive IDs.
+    /// A proposal ID, assigned by the driver. Proposals submitted together have consecutive IDs.
     ProposalId
 }
 decimal!(ProposalId);
 
 number! {
-    /// ID that the driver gives to a read. Reads that are passed in together have consecutive IDs.
+    /// A read ID, assigned by the driver. Reads submitted together have consecutive IDs.
     ReadId
 }
 decimal!(ReadId);
 
 number! {
-    /// Sequence number of a log write. When a write is durable, all writes with lower numbers are durable too.
+    /// A write sequence number. Once a log write is durable, so are all writes with lower numbers.
     WriteSeq
 }
 decimal!(WriteSeq);
@@ -98,7 +98,7 @@ number! {
 }
 
 impl Term {
-    /// Largest term that is accepted from a peer. A frame with a larger one is forged or damaged.
+    /// Largest term accepted from a peer. A frame with a larger term is forged or corrupt.
     pub const MAX: Term = Term(u64::MAX >> 2);
 
     /// Returns the term after this one.
@@ -110,7 +110,7 @@ impl Term {
 impl Index {
     /// Position before the first entry.
     pub const ZERO: Index = Index(0);
-    /// Largest index that is accepted from a peer. A frame with a larger one is forged or damaged.
+    /// Largest index accepted from a peer. A frame with a larger index is forged or corrupt.
     pub const MAX: Index = Index(u64::MAX >> 2);
 
     /// Returns the index after this one.

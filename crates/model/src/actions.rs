@@ -13,44 +13,44 @@ use crate::{
     world::{Budget, World},
 };
 
-/// Possible action. Nodes and messages are given by their positions.
+/// A possible action. Nodes and messages are identified by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// A message arrives.
     Deliver(usize),
     /// A message is lost.
     Lose(usize),
-    /// A message arrives, and stays in flight.
+    /// A message is delivered but also stays in flight.
     Duplicate(usize),
-    /// All timers of a node fire that is not the leader.
+    /// All timers fire on a node that is not the leader.
     TimeOut(usize),
     /// A leader steps down after a long time without responses.
     Resign(usize),
-    /// The heartbeat of a leader is due.
+    /// A leader's heartbeat is due.
     Heartbeat(usize),
-    /// The write of a node becomes durable.
+    /// A node's pending write becomes durable.
     Written(usize),
     /// A node crashes and restarts.
     Crash {
         /// Position of the node.
         at: usize,
-        /// Whether the pending write is on disk.
+        /// Whether the pending write reached the disk.
         is_write_kept: bool,
     },
-    /// A leader gets a command.
+    /// A leader receives a command.
     Propose(usize),
-    /// A node gets a read request.
+    /// A node receives a read request.
     Read(usize),
-    /// A leader gets a request to transfer leadership.
+    /// A leader receives a leadership transfer request.
     Transfer(usize),
-    /// A leader gets a request to make a node a voter.
+    /// A leader receives a request to make a node a voter.
     Join {
         /// Position of the leader.
         at: usize,
         /// ID of the new voter.
         id: NodeId,
     },
-    /// A leader gets a request to remove a voter.
+    /// A leader receives a request to remove a voter.
     Remove {
         /// Position of the leader.
         at: usize,
@@ -259,10 +259,10 @@ impl Settings {
             Action::Deliver(at) => format!("delivered: {}", message(at)),
             Action::Lose(at) => format!("lost: {}", message(at)),
             Action::Duplicate(at) => format!("delivered, and still in flight: {}", message(at)),
-            Action::TimeOut(at) => format!("the timers of {} fire", name(at)),
+            Action::TimeOut(at) => format!("timers fire on {}", name(at)),
             Action::Resign(at) => format!("{} steps down without responses", name(at)),
-            Action::Heartbeat(at) => format!("the heartbeat of {} is due", name(at)),
-            Action::Written(at) => format!("the write of {} is durable", name(at)),
+            Action::Heartbeat(at) => format!("a heartbeat is due on {}", name(at)),
+            Action::Written(at) => format!("a write becomes durable on {}", name(at)),
             Action::Crash { at, is_write_kept } => {
                 let write = match (world.nodes[at].writing.is_some(), is_write_kept) {
                     (false, _) => "",
@@ -271,11 +271,11 @@ impl Settings {
                 };
                 format!("{} crashes and restarts{write}", name(at))
             }
-            Action::Propose(at) => format!("{} gets a command", name(at)),
-            Action::Read(at) => format!("{} gets a read request", name(at)),
-            Action::Transfer(at) => format!("{} gets a request to transfer leadership", name(at)),
-            Action::Join { at, id } => format!("{} gets a request to make node {} a voter", name(at), id.0),
-            Action::Remove { at, id } => format!("{} gets a request to remove node {}", name(at), id.0),
+            Action::Propose(at) => format!("{} receives a command", name(at)),
+            Action::Read(at) => format!("{} receives a read request", name(at)),
+            Action::Transfer(at) => format!("{} receives a leadership transfer request", name(at)),
+            Action::Join { at, id } => format!("{} receives a request to promote node {}", name(at), id.0),
+            Action::Remove { at, id } => format!("{} receives a request to remove node {}", name(at), id.0),
             Action::Compact(at) => format!("{} compacts its log", name(at)),
         }
     }

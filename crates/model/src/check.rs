@@ -14,7 +14,7 @@ use crate::{Settings, actions::Action, world::World};
 /// Maximum interval between progress reports.
 const PROGRESS_INTERVAL_MAX: Duration = Duration::from_millis(200);
 
-/// Limits of a check.
+/// Resource limits for a check.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Number of threads.
@@ -38,7 +38,7 @@ impl Default for Limits {
 pub struct Report {
     /// Name of the scope.
     pub scope: &'static str,
-    /// Number of different states.
+    /// Number of distinct states.
     pub states: usize,
     /// Number of steps that led to them.
     pub steps: usize,
@@ -46,24 +46,24 @@ pub struct Report {
     pub depth: usize,
     /// Duration of the check.
     pub time: Duration,
-    /// Part of the scope that was checked.
+    /// How much of the scope was checked.
     pub extent: Extent,
     /// Invariants, and whether each of them holds.
     pub invariants: BTreeMap<&'static str, bool>,
     /// Goals, and whether each of them was reached.
     pub goals: BTreeMap<&'static str, bool>,
-    /// Steps that lead to the first violation, one per line.
+    /// The steps leading to the first violation, one per line.
     pub counterexample: Vec<String>,
 }
 
-/// Part of a scope that was checked.
+/// How much of a scope was checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
     /// The whole scope.
     Whole,
-    /// All paths up to the maximum depth of the scope, except for some states that were first reached by a longer path: threads do not wait for each other.
+    /// All paths up to the scope's maximum depth, except for some states that were first reached by a longer path, since threads do not wait for each other.
     Depth,
-    /// Only a part, because of the limits on time and steps, or because of a violation.
+    /// Only part of the scope, because a time or step limit was hit or a violation was found.
     Part,
 }
 
@@ -110,7 +110,7 @@ impl fmt::Display for Report {
 /// Column headings for a [`Report`].
 pub const HEAD: &str = "scope            states       steps  depth extent      time  holds   goals";
 
-/// Checks all states of a scope within the limits. Regularly calls `progress` with the number of states so far.
+/// Explores all states in a scope, within the limits. Periodically calls `progress` with the number of states so far.
 pub fn check(settings: Settings, limits: &Limits, mut progress: impl FnMut(usize)) -> Report {
     let started = Instant::now();
     let scope = settings.scope.clone();

@@ -31,26 +31,26 @@ pub(crate) struct Reached {
     pub(crate) is_joint_left: bool,
 }
 
-/// Fault that a single step shows.
+/// A safety violation observed in a single step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fault {
     /// A term has a second leader.
     SecondLeader,
-    /// Another entry is committed at an index.
+    /// A different entry is committed at an already committed index.
     Recommitted,
     /// A leader commits an entry that is not durable on a majority.
     CommittedTooEarly,
-    /// A leader commits entries of earlier terms by counting replicas (Raft §5.4.2).
+    /// A leader commits entries from earlier terms by counting replicas (Raft §5.4.2).
     CommittedByCounting,
     /// A message or a response claims something that is not durable.
     ClaimedTooEarly,
     /// State machines apply different entries.
     AppliedDifferently,
-    /// A read returns less than what was committed before it.
+    /// A read misses entries that were committed before it.
     StaleRead,
     /// A node has stopped.
     Stopped,
-    /// A node reports a fault of a peer.
+    /// A node reports an invalid message from a peer.
     PeerFault(&'static str),
     /// The core panicked.
     Panicked,

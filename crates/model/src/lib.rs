@@ -1,10 +1,8 @@
-//! Exhaustive checks of Coracle's consensus in small scopes.
+//! An exhaustive model checker for Coracle's Raft implementation.
 //!
-//! The real core runs in a model of nodes, disks and a network. Everything that can happen does happen, in every order: messages arrive late or never, timers fire, and nodes crash between any two steps and restart from their disks.
-//! [`check()`] visits every state of such a world and checks its invariants. States with the same canonical form (C25) are visited once.
+//! The real core runs against a small model of nodes, disks and a network. Every possible event is explored in every order: messages are delayed or lost, timers fire, and nodes crash between any two steps and restart from disk. [`check()`] visits every reachable state and verifies the invariants. States with the same canonical form are visited only once.
 //!
-//! Read [`Scope`] first, then [`Action`].
-//! `docs/internals/testing.md` lists the parts that the model leaves out.
+//! Start with [`Scope`], then see [`Action`]. `docs/internals/testing.md` lists what the model leaves out.
 
 mod actions;
 mod check;
@@ -22,12 +20,12 @@ pub use ghost::Fault;
 pub use scope::{Goal, Scope};
 pub use world::World;
 
-/// Scope, and the way to check it.
+/// A scope and how to check it.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Scope to check.
     pub scope: Scope,
-    /// Deliberate bug, if any.
+    /// Bug to inject, if any.
     pub bug: Option<Bug>,
     /// Whether to compare complete states instead of their canonical forms. This shows how many states the canonical form saves.
     pub is_naive: bool,
@@ -40,11 +38,11 @@ impl From<Scope> for Settings {
     }
 }
 
-/// Deliberate bug in the model's driver. The checks have to find it.
+/// A bug injected into the model's driver, which the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// A node forgets its vote when it crashes.
     ForgetVote,
-    /// A disk reports a write as durable when it has only begun.
+    /// A disk reports a write as durable as soon as it starts.
     LyingDisk,
 }

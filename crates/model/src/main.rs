@@ -1,4 +1,4 @@
-//! `coracle-model`: exhaustive checks of the consensus in small scopes.
+//! `coracle-model`: exhaustively model-checks Coracle's Raft implementation.
 #![allow(clippy::print_stdout, reason = "a command line tool answers on standard output")]
 
 use std::{
@@ -17,28 +17,28 @@ const TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(600);
 #[derive(Parser)]
 #[command(name = "cargo xtask model", bin_name = "cargo xtask model")]
 struct Cli {
-    /// Check only this scope; can be given more than once
+    /// Check only this scope (can be repeated)
     #[arg(long, value_name = "NAME", value_parser = names())]
     scope: Vec<String>,
-    /// Time limit for each scope, in seconds; default: 600, or a day with --steps
+    /// Timeout per scope in seconds [default: 600, or one day with --steps]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
     seconds: Option<u64>,
-    /// Limit for the steps of each scope. Scopes whose goals need more steps have a higher limit
+    /// Step limit per scope, raised for scopes whose goals need more steps
     #[arg(long, value_name = "COUNT")]
     steps: Option<usize>,
-    /// Maximum length of a path in states, instead of the limit of each scope
+    /// Maximum path length in states, overriding each scope's own limit
     #[arg(long, value_name = "COUNT")]
     depth: Option<usize>,
     /// Check paths of any length
     #[arg(long, conflicts_with = "depth")]
     deep: bool,
-    /// Number of threads; default: all processors
+    /// Number of threads [default: all CPUs]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
     threads: Option<u16>,
-    /// Use a deliberate bug in the driver, which the checks have to find
+    /// Inject a driver bug that the checker must find
     #[arg(long)]
     bug: Option<BugName>,
-    /// Fail if all scopes together have fewer different states
+    /// Fail if fewer distinct states than this are explored in total
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     states_min: usize,
     /// List the scopes without checking them
@@ -63,7 +63,7 @@ impl Cli {
 enum BugName {
     /// A node forgets its vote when it crashes
     ForgetVote,
-    /// A disk reports a write as durable when it has only begun
+    /// A disk reports a write as durable as soon as it starts
     LyingDisk,
 }
 
@@ -84,7 +84,7 @@ fn main() -> ExitCode {
     let reports: Vec<Report> = Scope::all().into_iter().filter(chosen).map(|scope| run(&cli, scope)).collect();
     let states: usize = reports.iter().map(|report| report.states).sum();
     let seconds: f64 = reports.iter().map(|report| report.time.as_secs_f64()).sum();
-    println!("{states} different states in {seconds:.1} s");
+    println!("{states} distinct states in {seconds:.1} s");
     verdict(&cli, &reports, states)
 }
 
@@ -110,7 +110,7 @@ fn run(cli: &Cli, mut scope: Scope) -> Report {
     }
     println!("{report}");
     if report.time >= limits.time {
-        println!("  the time limit of {} s ended this scope", limits.time.as_secs());
+        println!("  this scope hit the {} s timeout", limits.time.as_secs());
     }
     for failure in report.failures() {
         println!("  FAILED: {failure}");
@@ -131,7 +131,7 @@ fn verdict(cli: &Cli, reports: &[Report], states: usize) -> ExitCode {
         (true, true) => println!("the bug was found"),
         (true, false) => println!("all invariants hold"),
         (false, true) => println!("FAILED: the bug was not found"),
-        (false, false) => println!("FAILED: a check failed, or there are fewer than {} states", cli.states_min),
+        (false, false) => println!("FAILED: a check failed, or fewer than {} states were explored", cli.states_min),
     }
     if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

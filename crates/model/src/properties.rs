@@ -19,7 +19,7 @@ pub(crate) fn of(scope: &Scope) -> Vec<Property<Settings>> {
         ("the latest leader has all committed entries", leader_completeness),
         ("committed entries never change", committed_entries_stay),
         ("committed entries are durable on a majority", committed_is_durable),
-        ("entries of earlier terms are committed only with one of the leader's term", committed_by_own_entries),
+        ("entries from earlier terms commit only with an entry from the leader's term", committed_by_own_entries),
         ("messages claim only durable state", claims_are_durable),
         ("state machines apply the same entries", machines_agree),
         ("reads return all committed entries", reads_are_linearizable),

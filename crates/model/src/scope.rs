@@ -1,19 +1,19 @@
 //! Scopes: limits for the nodes and events of a model.
 
-/// Scope: number of nodes, and how often each event can happen.
+/// The bounds of a model: how many nodes there are, and how often each event can happen.
 #[derive(Clone, Debug)]
 pub struct Scope {
     /// Name on the command line.
     pub name: &'static str,
     /// Description on the command line.
     pub about: &'static str,
-    /// Number of the first voters. They have the IDs from 1 on.
+    /// Number of initial voters. Their IDs start at 1.
     pub founders: u64,
-    /// Number of all nodes. The others are not members at first.
+    /// Total number of nodes, including those that are not initially members.
     pub nodes: u64,
-    /// Number of terms with campaigns.
+    /// Number of terms in which elections can start.
     pub terms: u64,
-    /// Number of times that election timers fire, for all nodes together; `None` for no limit.
+    /// Total number of election timeouts across all nodes, or `None` for no limit.
     pub timeouts: Option<u8>,
     /// Number of proposed commands. Each goes to a node that considers itself the leader.
     pub commands: u8,
@@ -25,9 +25,9 @@ pub struct Scope {
     pub losses: u8,
     /// Number of messages that arrive twice.
     pub duplicates: u8,
-    /// Number of heartbeat rounds, without those for reads.
+    /// Number of heartbeat rounds, excluding read rounds.
     pub heartbeats: u8,
-    /// Number of times that a leader steps down without responses of a majority.
+    /// Number of times that a leader steps down after losing contact with a quorum.
     pub resignations: u8,
     /// Number of leadership transfers.
     pub transfers: u8,
@@ -37,38 +37,38 @@ pub struct Scope {
     pub removals: u8,
     /// Number of times that a node flushes its state machine and compacts its log.
     pub compactions: u8,
-    /// Whether the messages of each link arrive in the order in which they were sent.
+    /// Whether each link delivers messages in order.
     pub is_ordered: bool,
     /// Whether other events can happen during a write. If not, each write is durable immediately.
     pub is_writing_slow: bool,
-    /// Whether pre-votes are messages like others. If not, they are answered immediately and never lost.
+    /// Whether pre-votes are treated like other messages. If not, they are answered immediately and never lost.
     pub is_pre_vote_slow: bool,
-    /// Maximum length of a path, in states; `None` for no limit.
+    /// Maximum path length in states, or `None` for no limit.
     pub depth_max: Option<usize>,
-    /// Goals that have to be reached.
+    /// Goals that must be reached.
     pub goals: &'static [Goal],
-    /// Number of steps that reach the goals. A lower limit does not apply.
+    /// Number of steps needed to reach the goals. Lower step limits are raised to this.
     pub steps_min: usize,
 }
 
-/// Goal that has to be reached in a scope. It shows that the scope covers the case.
+/// A situation that a scope must reach, to show that it covers that case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Goal {
     /// A leader is elected.
     Elected,
-    /// A command is committed, and its client gets the outcome.
+    /// A command is committed, and its client receives the outcome.
     Committed,
     /// A second leader is elected, in a later term.
     Deposed,
     /// Two nodes are leaders at the same time, in different terms.
     TwoLeaders,
-    /// A leader replaces entries of another one.
+    /// A leader overwrites another leader's entries.
     Overwritten,
     /// A read is answered.
     Read,
-    /// A snapshot replaces the state of a node.
+    /// A node installs a snapshot.
     Installed,
-    /// The end of a joint configuration is committed.
+    /// The entry that leaves joint consensus is committed.
     JointLeft,
 }
 
@@ -120,7 +120,7 @@ impl Scope {
     pub fn elections() -> Scope {
         Scope {
             name: "elections",
-            about: "votes and crashes, with writes that take time",
+            about: "elections and crashes, with slow writes",
             terms: 2,
             crashes: 1,
             is_writing_slow: true,
@@ -135,7 +135,7 @@ impl Scope {
     pub fn disks() -> Scope {
         Scope {
             name: "disks",
-            about: "commands and crashes, with writes that take time",
+            about: "commands and crashes, with slow writes",
             terms: 1,
             commands: 1,
             crashes: 1,
@@ -147,11 +147,11 @@ impl Scope {
         }
     }
 
-    /// Acknowledgements of entries that are replaced.
+    /// Acknowledgements for entries that are later overwritten.
     pub fn overwriting() -> Scope {
         Scope {
             name: "overwriting",
-            about: "two successive leaders, with writes that take time",
+            about: "two successive leaders, with slow writes",
             terms: 2,
             timeouts: Some(2),
             is_ordered: true,
@@ -161,11 +161,11 @@ impl Scope {
         }
     }
 
-    /// Commits of entries of earlier terms.
+    /// Committing entries from earlier terms.
     pub fn terms() -> Scope {
         Scope {
             name: "terms",
-            about: "three successive leaders, with only their first entries",
+            about: "three successive leaders, with only their no-op entries",
             terms: 3,
             timeouts: Some(3),
             is_ordered: true,
@@ -174,7 +174,7 @@ impl Scope {
         }
     }
 
-    /// Logs that diverge and become equal again.
+    /// Logs that diverge and converge again.
     pub fn replication() -> Scope {
         Scope {
             name: "replication",
@@ -204,11 +204,11 @@ impl Scope {
         }
     }
 
-    /// Consecutive rounds of reads, which do not go to all peers.
+    /// Consecutive read rounds, which are not sent to all peers.
     pub fn rounds() -> Scope {
         Scope {
             name: "rounds",
-            about: "consecutive rounds of reads",
+            about: "consecutive read rounds",
             terms: 1,
             reads: 2,
             is_ordered: true,
@@ -256,7 +256,7 @@ impl Scope {
     pub fn everything() -> Scope {
         Scope {
             name: "everything",
-            about: "three terms, three commands, two crashes, two losses, a duplicate, slow writes, no order",
+            about: "three terms, three commands, two crashes, two lost messages, a duplicate, slow writes, reordering",
             terms: 3,
             commands: 3,
             reads: 1,

@@ -16,7 +16,7 @@ use crate::{
     scope::Scope,
 };
 
-/// World of a model: nodes, network, and history.
+/// The state of a model: its nodes, network and history.
 #[derive(Clone, Debug)]
 pub struct World {
     /// Nodes, sorted by ID from 1 on.

@@ -4,8 +4,7 @@ use std::{fmt, sync::Arc};
 
 use coracle_core::Index;
 
-/// Decides when the log is compacted, and which of its entries stay for slow peers. It replaces the limits `log_entries_max` and `log_bytes_max`.
-/// `log_entries_kept` then applies only to snapshots on demand.
+/// Decides when to compact the log and how many entries to keep for slow peers. It replaces the `log_entries_max` and `log_bytes_max` limits, and `log_entries_kept` then applies only to on-demand snapshots.
 ///
 /// ```
 /// use coracle_core::Index;
@@ -19,7 +18,7 @@ pub struct CompactionPolicy(Arc<Decide>);
 
 type Decide = dyn Fn(&LogUse) -> Option<Index> + Send + Sync;
 
-/// Contents of a log, for a [`CompactionPolicy`].
+/// Log statistics passed to a [`CompactionPolicy`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogUse {
@@ -29,19 +28,18 @@ pub struct LogUse {
     pub bytes: u64,
     /// Last applied index.
     pub applied_index: Index,
-    /// Last applied index that survives a power loss. Compaction beyond it first makes the state durable, which takes a whole snapshot of a state in memory.
+    /// Last applied index that survives a power loss. Compacting beyond it first makes the state durable, which for an in-memory state means taking a full snapshot.
     pub durable_index: Index,
-    /// Size of the newest snapshot in bytes; 0 without one.
+    /// Size of the latest snapshot in bytes, or 0 if there is none.
     pub snapshot_bytes: u64,
 }
 
 impl CompactionPolicy {
-    /// Creates a policy from a function. It returns the last index to delete, or `None` to leave the log as it is.
+    /// Creates a policy from a function that returns the last index to delete, or `None` to leave the log unchanged.
     ///
-    /// The replica calls it after each step of the state machine, so it must be fast.
-    /// The replica keeps entries that are not durable in the state, and those that a snapshot in transfer needs.
-    /// A new snapshot of a state in memory would replace the one in transfer, so it waits until the log has grown by four times the size of the last one.
-    /// An index that rises with each call causes a compaction for each call. Delete many entries at once instead.
+    /// The function is called after every state machine step, so it must be fast. Avoid returning a slightly higher index on every call, since each one triggers a compaction; delete many entries at once instead.
+    ///
+    /// The replica always keeps entries that are not yet durable in the state, and those that a snapshot transfer needs. For an in-memory state, a new snapshot would replace the one being transferred, so it is postponed until the log has grown by four times the size of the last snapshot.
     pub fn new(decide: impl Fn(&LogUse) -> Option<Index> + Send + Sync + 'static) -> CompactionPolicy {
         CompactionPolicy(Arc::new(decide))
     }

@@ -9,10 +9,10 @@ use crate::{Wire, WireError};
 /// First byte of an envelope. Versions without envelopes take it for an unknown version, and send an empty response.
 const MARK: u8 = 0xa5;
 
-/// An [`Inquiry`](crate::Inquiry) or its response, with the sender's state machine.
+/// An [`Inquiry`](crate::Inquiry) or its response, tagged with the sender's state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
-    /// State machine of the sender; `None` if it does not host the group.
+    /// The sender's state machine, or `None` if it does not host the group.
     pub machine: Option<MachineId>,
     /// The encoded message; empty if the sender is not ready to respond.
     pub message: Bytes,
@@ -27,7 +27,7 @@ impl Wire for Envelope {
     }
 
     fn decode(bytes: &[u8]) -> Result<Envelope, WireError> {
-        let fields = bytes.strip_prefix(&[MARK]).ok_or_else(|| WireError::Undecodable("not an envelope".to_owned()))?;
+        let fields = bytes.strip_prefix(&[MARK]).ok_or_else(|| WireError::Undecodable("invalid message envelope".to_owned()))?;
         Wire::decode(fields).map(|(machine, message)| Envelope { machine, message })
     }
 }

@@ -7,7 +7,7 @@ use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError};
 
 use crate::store_format::StoreFormat;
 
-/// Log that raises the store's cluster format before it writes data of a later format. Older versions then refuse to open the store.
+/// A log wrapper that raises the store's cluster format before writing data in a newer format, so that older versions refuse to open the store.
 ///
 /// A node acknowledges entries and snapshots only after such a write. Raising the format too early is safe, but prevents a downgrade.
 pub struct FormatLog {
@@ -16,7 +16,7 @@ pub struct FormatLog {
 }
 
 impl FormatLog {
-    /// Wraps the log of a store. `raise` durably sets the format in the store's identity, unless the identity has a later one.
+    /// Wraps a store's log. `raise` must durably record the format in the store's identity, unless it already has a newer one.
     pub fn new(
         log: Arc<dyn LogStore>,
         raise: impl Fn(u32) -> Result<(), StorageError> + Send + Sync + 'static,

@@ -33,7 +33,7 @@ const DISAGREEMENT_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of further addresses of its own that a node learns from questions.
 const ALIASES_MAX: usize = 16;
 
-/// Description of a node that takes part in a bootstrap.
+/// A node that takes part in a bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Founder {
     /// The group.
@@ -42,11 +42,11 @@ pub struct Founder {
     pub id: NodeId,
     /// Incarnation of the node.
     pub incarnation: Incarnation,
-    /// Random number that is drawn at each start. It distinguishes the node from a copy of its data directory.
+    /// A random number generated on every start. It distinguishes the node from a copy of its data directory.
     pub boot_nonce: u64,
-    /// Name of the cluster that the node is configured for.
+    /// The node's configured cluster name.
     pub cluster_name: String,
-    /// Advertised peer addresses, in canonical text.
+    /// Advertised peer addresses, in canonical form.
     pub addresses: Vec<String>,
     /// Advertised client address.
     pub client_address: String,
@@ -65,7 +65,7 @@ impl Founder {
         }
     }
 
-    /// Returns this node's answer to `question`.
+    /// Returns this node's response to `question`.
     pub fn answer(&self, question: &Question, state: AnswerState) -> Answer {
         Answer {
             echo: question.incarnation,
@@ -80,82 +80,82 @@ impl Founder {
     }
 }
 
-/// Next step of a bootstrap.
+/// The next step in a bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Ask the peer at this address, and pass the result to [`Founding::answered`] or [`Founding::unanswered`].
+    /// Send the request to the peer at this address, and pass the result to [`Founding::answered`] or [`Founding::unanswered`].
     Ask {
         /// Address of the peer.
         address: String,
-        /// The question.
+        /// The request to send.
         question: Question,
     },
-    /// This node writes the first entry. Store it durably before you answer any question with it.
+    /// This node creates the first log entry. Store it durably before including it in any response.
     Found(Membership),
-    /// A peer has the first entry. Store these bytes durably.
+    /// A peer already has the first log entry. Store these bytes durably.
     Copy {
-        /// Data of the entry.
+        /// The encoded entry.
         first: Bytes,
-        /// Decoded data of the entry.
+        /// The decoded membership.
         membership: Membership,
     },
     /// This node cannot take part in the bootstrap.
     Refuse(FoundingRefusal),
-    /// There is nothing to do before `until` or the next answer.
+    /// There is nothing to do until `until` or the next response.
     Wait {
-        /// Time of the next question; `None` while all questions are in flight.
+        /// When the next request is due, or `None` while all requests are in flight.
         until: Option<Time>,
     },
 }
 
-/// Reason why a node cannot bootstrap a cluster with its peers.
+/// Why a node cannot bootstrap a cluster with its peers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FoundingRefusal {
-    /// The cluster has another node, or another incarnation of this node, at this node's address.
+    /// The cluster has a different node, or a different incarnation of this node, at this node's address.
     #[error(
-        "the member at this address is {member}, but this directory is new: run `coracle leave {member}` on the cluster, then `join` with this node"
+        "this address belongs to member {member}, but the data directory is new: run `coracle leave {member}` on the cluster, then `join` this node"
     )]
     Wiped {
-        /// Member that the cluster has at the address.
+        /// The member registered at that address.
         member: NodeId,
     },
     /// A peer belongs to a cluster that was bootstrapped without this node.
-    #[error("the cluster {cluster} at {address} was bootstrapped without this node: add the node with `join`")]
+    #[error("cluster {cluster} at {address} was bootstrapped without this node: add the node with `join`")]
     NotMember {
         /// Address of the peer.
         address: String,
         /// ID of its cluster.
         cluster: ClusterId,
     },
-    /// A peer is configured for a cluster of another name.
-    #[error("the node at {address} is of cluster \"{theirs}\", this one is of \"{ours}\"")]
+    /// A peer is configured with a different cluster name.
+    #[error("cluster name mismatch: the node at {address} belongs to \"{theirs}\", this node to \"{ours}\"")]
     ClusterName {
         /// Address of the peer.
         address: String,
-        /// Cluster name of the peer.
+        /// The peer's cluster name.
         theirs: String,
-        /// Cluster name of this node.
+        /// This node's cluster name.
         ours: String,
     },
-    /// A peer has another list.
+    /// A peer has a different peer list.
     #[error(
-        "the peer lists disagree: the node at {address} has [{theirs}], this one has [{ours}]; every node needs the same list"
+        "peer list mismatch: the node at {address} has [{theirs}], this node has [{ours}]; start all nodes with the same list"
     )]
     ListsDisagree {
         /// Address of the peer.
         address: String,
-        /// List of the peer.
+        /// The peer's list.
         theirs: String,
-        /// List of this node.
+        /// This node's list.
         ours: String,
     },
-    /// Another process uses a copy of this node's data directory.
-    #[error("the node at {address} has this node's id {id}: its directory is a copy of this one")]
+    /// Another process is using a copy of this node's data directory.
+    #[error("duplicate node ID {id}: the data directory of the node at {address} is a copy of this node's")]
     Copied {
         /// Address of the peer.
         address: String,
-        /// ID of both nodes.
+        /// The ID that both nodes share.
         id: NodeId,
     },
     /// A peer runs a different state machine.
@@ -165,39 +165,39 @@ pub enum FoundingRefusal {
     StateMachine {
         /// Address of the peer.
         address: String,
-        /// State machine of the peer.
+        /// The peer's state machine.
         theirs: MachineId,
-        /// State machine of this node.
+        /// This node's state machine.
         ours: MachineId,
     },
-    /// The first entry of a peer does not decode.
-    #[error("the first log entry of the node at {address} does not decode")]
+    /// A peer's first log entry cannot be decoded.
+    #[error("cannot decode the first log entry from the node at {address}")]
     Undecodable {
         /// Address of the peer.
         address: String,
     },
 }
 
-/// Reason why a peer cannot be left out of a bootstrap.
+/// Why a peer cannot be left out of a bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaveOutError {
-    /// This node's list does not have the address.
-    #[error("the list of this node does not have {address}; it waits for [{missing}]")]
+    /// The address is not in this node's peer list.
+    #[error("{address} is not in this node's peer list; it is waiting for [{missing}]")]
     NotListed {
         /// The address.
         address: String,
-        /// Addresses of the peers without an answer.
+        /// Addresses of the peers that have not responded.
         missing: String,
     },
-    /// The peer is there, so it has to take part.
-    #[error("the node at {address} answers: only an absent node can be left out")]
+    /// The peer is reachable, so it must take part.
+    #[error("the node at {address} is reachable: only unreachable nodes can be left out")]
     Present {
         /// Address of the peer.
         address: String,
     },
-    /// The node does not wait for listed peers.
-    #[error("this node does not wait for the nodes of a list")]
+    /// The node is not waiting to bootstrap from a peer list.
+    #[error("this node is not waiting to bootstrap from a peer list")]
     NotWaiting,
 }
 
@@ -217,7 +217,7 @@ struct PeerState {
     failure: String,
 }
 
-/// Bootstrap of a cluster, as one node sees it.
+/// One node's view of a cluster bootstrap from a static peer list.
 #[derive(Clone, Debug)]
 pub struct Founding {
     own: Founder,
@@ -233,7 +233,7 @@ pub struct Founding {
 }
 
 impl Founding {
-    /// Creates the bootstrap of a cluster of `own` and `peers`. The list may contain `own` or not. `cluster` is a new random ID.
+    /// Starts bootstrapping a cluster of `own` and `peers`. The list may include or omit `own`. `cluster` must be a fresh random ID.
     pub fn new(own: Founder, peers: impl IntoIterator<Item = String>, cluster: ClusterId, now: Time) -> Founding {
         let mut peers: BTreeSet<String> = peers.into_iter().collect();
         if !own.addresses.iter().any(|address| peers.contains(address)) {
@@ -249,24 +249,24 @@ impl Founding {
                 backoff: BACKOFF_MIN,
                 is_in_flight: false,
                 answer: None,
-                failure: "not asked yet".to_owned(),
+                failure: "not contacted yet".to_owned(),
             })
             .collect();
         Founding { own, peers, aliases: BTreeSet::new(), cluster, others, disagreement: None }
     }
 
-    /// Returns this node's list, with the node itself and without the peers that are left out. Answers contain it until the node is bootstrapped.
+    /// Returns this node's peer list, including itself and excluding peers that were left out. Responses carry it until the node is bootstrapped.
     pub fn peers(&self) -> Vec<String> {
         let left_out: Vec<&String> = self.left_out().collect();
         self.peers.iter().filter(|address| !left_out.contains(address)).cloned().collect()
     }
 
-    /// Leaves absent peers out of the bootstrap, as an operator demands. If one of them asks or answers before the cluster exists, it counts again.
+    /// Leaves unreachable peers out of the bootstrap at an operator's request. A peer is included again if it makes contact before the cluster exists.
     ///
-    /// Nothing shows whether such a peer already has a cluster with this node's former store. Then there are two histories.
+    /// There is no way to tell whether such a peer has already formed a cluster with this node's previous store. If it has, the result is two divergent histories.
     ///
     /// # Errors
-    /// Leaves out no peer if one of the addresses is not in the list, or its node answers.
+    /// Fails, leaving out no peers, if any address is not in the list or its node is reachable.
     pub fn leave_out(&mut self, absent: &[String]) -> Result<(), LeaveOutError> {
         for address in absent {
             match self.others.iter().find(|peer| peer.address == *address) {
@@ -302,10 +302,10 @@ impl Founding {
         Step::Wait { until: due }
     }
 
-    /// Handles the answer of the node at `address`.
+    /// Handles a response from the node at `address`.
     pub fn answered(&mut self, address: &str, answer: Answer, now: Time) {
         if answer.echo != self.own.incarnation {
-            self.unanswered(address, "the node answered an earlier question".to_owned(), now);
+            self.unanswered(address, "received a stale response".to_owned(), now);
             return;
         }
         if let Some(peer) = self.finish_question(address, now) {
@@ -314,7 +314,7 @@ impl Founding {
         }
     }
 
-    /// Records that the node at `address` did not answer. Its earlier answer no longer counts, because another node may now be there.
+    /// Records that the node at `address` did not respond. Its earlier response is discarded, because a different node may now have that address.
     pub fn unanswered(&mut self, address: &str, reason: String, now: Time) {
         if let Some(peer) = self.finish_question(address, now) {
             peer.answer = None;
@@ -322,7 +322,7 @@ impl Founding {
         }
     }
 
-    /// Handles a question from another node. The question discards an earlier answer from the same address if that came from another node.
+    /// Handles a request from another node. An earlier response from the same address is discarded if it came from a different node.
     pub fn asked_by(&mut self, question: &Question) {
         let is_known =
             self.own.addresses.contains(&question.at) || self.others.iter().any(|a| a.address == question.at);
@@ -339,20 +339,20 @@ impl Founding {
             };
             if peer.answer.as_ref().is_some_and(|answer| is_another(answer) && is_there(answer)) {
                 peer.answer = None;
-                peer.failure = "another node has replaced it".to_owned();
+                peer.failure = "replaced by another node".to_owned();
             }
         }
     }
 
-    /// Returns the address of each peer that this node waits for, and the reason.
+    /// Returns the address of each peer that this node is waiting for, and why.
     pub fn missing(&self) -> Vec<(String, String)> {
         let counted = self.others.iter().filter(|peer| !peer.is_left_out);
         let missing = counted.filter_map(|peer| {
             let reason = match &peer.answer {
                 None => peer.failure.clone(),
                 Some(answer) => match self.left_out_here_only(answer) {
-                    Some(address) => format!("it still waits for {address}"),
-                    None => format!("its list has {}, which is not in the list of this node", self.unlisted(answer)?),
+                    Some(address) => format!("it is still waiting for {address}"),
+                    None => format!("its peer list contains {}, which is not in this node's list", self.unlisted(answer)?),
                 },
             };
             Some((peer.address.clone(), reason))
@@ -387,7 +387,7 @@ impl Founding {
     }
 }
 
-/// Returns whether a list of peers and `membership` have different nodes. The list may omit the node itself.
+/// Returns whether a peer list and `membership` contain different nodes. The list may omit the node itself.
 pub fn list_differs(peers: &[String], own: NodeId, membership: &Membership) -> bool {
     let is_known = |address: &String| membership.nodes.iter().any(|node| node.addresses.contains(address));
     let is_listed = |node: &coracle_core::NodeRecord| node.addresses.iter().any(|address| peers.contains(address));

@@ -7,7 +7,7 @@ use coracle_storage::{LogBatch, LogStore, StorageError};
 
 use crate::{Completion, log_worker::complete};
 
-/// Pending log writes of several groups. A write stays until it has succeeded or failed.
+/// Pending log writes for several groups. A write remains pending until it succeeds or fails.
 #[derive(Debug, Default)]
 pub struct GroupWrites {
     batches: Vec<LogBatch>,
@@ -18,26 +18,26 @@ pub struct GroupWrites {
 /// Result of [`GroupWrites::write`].
 #[derive(Debug, Default)]
 pub struct Written {
-    /// Completion of each group whose write has ended.
+    /// A completion for each group whose write has finished.
     pub completions: Vec<(GroupId, Completion)>,
-    /// Reason why no group may write to the store any more.
+    /// Set if the store has failed and no group may write to it again.
     pub failure: Option<String>,
-    /// Missing space. Nothing was written for groups without a completion, and their writes are still pending.
+    /// Set if the store ran out of space. Nothing was written for groups without a completion, and their writes are still pending.
     pub no_space: Option<NoSpace>,
 }
 
-/// Location without space, and the size of the write that did not fit.
+/// Describes a write that ran out of space.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no space in {place}: {needed} bytes are needed")]
+#[error("no space left in {place}: {needed} bytes needed")]
 pub struct NoSpace {
-    /// The location.
+    /// Location that ran out of space.
     pub place: String,
-    /// Required number of bytes.
+    /// Number of bytes needed.
     pub needed: u64,
 }
 
 impl GroupWrites {
-    /// Creates pending writes. Each group has at most one, because a replica has one write in flight at a time.
+    /// Creates a set of pending writes. There is at most one per group, because a replica has only one write in flight at a time.
     pub fn new(writes: impl IntoIterator<Item = (GroupId, Persist)>) -> GroupWrites {
         let writes = writes.into_iter().map(|(group, write)| (write.ticket, LogBatch::new(group, write)));
         let (tickets, batches) = writes.unzip();
@@ -49,7 +49,7 @@ impl GroupWrites {
         self.batches.iter().map(|batch| batch.group)
     }
 
-    /// Returns the ticket of each pending write.
+    /// Returns the write sequence number of each pending write.
     pub fn tickets(&self) -> impl Iterator<Item = WriteSeq> {
         self.tickets.iter().copied()
     }
@@ -65,8 +65,7 @@ impl GroupWrites {
         (self.batches, self.tickets) = writes.filter(|(batch, _)| is_kept(batch.group)).unzip();
     }
 
-    /// Writes everything in one call of the store, so that all groups share one sync.
-    /// If there is no space, nothing is written. Call this again later.
+    /// Writes everything in a single store call, so that all groups share one sync. If the store is out of space, nothing is written; call this again later.
     pub fn write(&mut self, log: &dyn LogStore) -> Written {
         match log.write(&self.batches) {
             Err(StorageError::Full { place, needed }) => {
@@ -110,7 +109,7 @@ impl GroupWrites {
 /// Returns the reason why nothing may be written any more, if there is one.
 fn failure(result: &Result<(), StorageError>) -> Option<String> {
     let error = result.as_ref().err().filter(|error| !matches!(error, StorageError::Invalid(_)));
-    error.map(|error| format!("the log: {error}"))
+    error.map(|error| format!("log storage: {error}"))
 }
 
 #[cfg(test)]

@@ -11,79 +11,77 @@ use coracle_storage::Applied;
 
 use crate::NoSpace;
 
-/// Driver's name for a client request. Exactly one [`Effect::Reply`] answers each request.
+/// Identifies a client request. The driver assigns it, and each request receives exactly one [`Effect::Reply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// Freshness that a query asks for.
+/// Read consistency level for a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
     /// The query sees every write that was acknowledged before the query arrived.
     Linearizable,
-    /// Like `Linearizable`, but a leader with a valid lease answers without a round of messages.
-    /// This holds only while clocks drift apart by no more than the configured bound and no machine is suspended.
+    /// Like `Linearizable`, but a leader with a valid lease answers without contacting its peers. This is safe only while clock drift stays within the configured bound and no machine is suspended.
     Lease,
-    /// The query sees every write that was acknowledged longer ago than `max_age`. A replica that cannot prove this asks the leader.
+    /// Bounded staleness: the query sees every write acknowledged more than `max_age` ago. A replica that cannot guarantee this asks the leader.
     Bounded {
-        /// Maximum age of the state that the query sees.
+        /// Maximum staleness.
         max_age: Duration,
     },
-    /// The query sees the state that this replica has applied, however old it is.
+    /// The query sees whatever this replica has applied, however stale.
     Stale,
 }
 
 /// Event that the driver passes to the replica.
 ///
-/// Rare large variants are boxed, here and in the other types of this module, because inputs are moved in large numbers.
+/// Rare, large variants are boxed, here and in the related types, because these values are moved very often.
 #[derive(Debug)]
 pub enum Input {
     /// Message from a peer.
     Message(Message),
-    /// Command of a client. A follower forwards it to the leader.
+    /// A client command. A follower forwards it to the leader.
     Propose {
-        /// Name of the request.
+        /// Request ID.
         request: RequestId,
         /// The command.
         command: Bytes,
     },
-    /// Query of a client.
+    /// A client query.
     Query {
-        /// Name of the request.
+        /// Request ID.
         request: RequestId,
         /// The query.
         query: Bytes,
-        /// Required freshness.
+        /// Required consistency level.
         consistency: Consistency,
     },
-    /// The client no longer waits for this request, and gets no reply.
+    /// Cancel a request that the client is no longer waiting for. No reply is sent.
     Cancel {
-        /// Name of the request.
+        /// Request ID.
         request: RequestId,
     },
-    /// Change the members of the group. A follower rejects the request and names the leader.
-    /// The reply is sent when the intent is committed. The leader then carries out the change and reports it by events.
+    /// Change the group's membership. A follower rejects the request with a leader hint. The reply is sent once the intent is committed; the leader then carries out the change and reports progress through events.
     ChangeMembership {
-        /// Name of the request.
+        /// Request ID.
         request: RequestId,
         /// The requested change.
         change: MembershipChange,
     },
-    /// Avoid leadership for this duration, and hand over if this node leads.
+    /// Avoid leadership for this long, handing it over if this node is the leader.
     Weaken {
-        /// Duration; zero ends the preference.
+        /// How long to avoid leadership. Zero cancels it.
         duration: Duration,
     },
-    /// Take a snapshot now, and compact the log below its durable part. The reply has the last index that the snapshot covers.
+    /// Take a snapshot now, and compact the log up to the durable state. The reply carries the last index that the snapshot covers.
     TakeSnapshot {
-        /// Name of the request.
+        /// Request ID.
         request: RequestId,
     },
-    /// Transfer leadership. Commands wait until the transfer ends.
+    /// Transfer leadership. Commands wait until the transfer finishes.
     Transfer {
-        /// Next leader; `None` selects the most up-to-date voter.
+        /// Transfer target. `None` selects the most up-to-date voter.
         to: Option<NodeId>,
     },
-    /// An effect was carried out.
+    /// An effect has completed.
     Done(Completion),
     /// A peer is unreachable.
     Unreachable {
@@ -99,40 +97,40 @@ pub enum Input {
 pub enum Completion {
     /// [`Effect::Write`] is durable.
     Written {
-        /// Ticket of the write.
+        /// Write sequence number.
         ticket: WriteSeq,
     },
-    /// There is no space for the write in flight. The write is retried until there is, and then completes with [`Completion::Written`]. This may be reported any number of times.
+    /// The write in flight ran out of space. It is retried until it succeeds, and then completes with [`Completion::Written`]. This may be reported any number of times.
     NoSpace(NoSpace),
-    /// [`Effect::ReadLog`] has ended.
+    /// [`Effect::ReadLog`] has completed.
     LogRead {
-        /// Number of the read.
+        /// Read request number.
         request: u64,
         /// Entries, or the reason why there are none.
         result: LogRead,
     },
-    /// [`StateEffect::Apply`] has ended.
+    /// [`StateEffect::Apply`] has completed.
     Applied {
-        /// Progress of the state machine.
+        /// The state machine's progress.
         applied: Applied,
         /// One reply for each command, in order.
         replies: Vec<Bytes>,
     },
-    /// [`StateEffect::Query`] has ended.
+    /// [`StateEffect::Query`] has completed.
     Answered {
-        /// Name of the request.
+        /// Request ID.
         request: RequestId,
         /// The answer.
         answer: Bytes,
     },
-    /// [`StateEffect::Flush`] has ended.
+    /// [`StateEffect::Flush`] has completed.
     Flushed {
-        /// Progress of the state machine.
+        /// The state machine's progress.
         applied: Applied,
     },
     /// [`StateEffect::TakeSnapshot`] has stored a snapshot.
     SnapshotTaken {
-        /// Metadata of the snapshot.
+        /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
     },
     /// [`StateEffect::TakeSnapshot`] was aborted for lack of space.
@@ -140,11 +138,11 @@ pub enum Completion {
         /// Human-readable reason.
         what: String,
     },
-    /// [`Effect::ReadSnapshot`] has ended.
+    /// [`Effect::ReadSnapshot`] has completed.
     SnapshotRead {
         /// Peer that the snapshot is for.
         peer: NodeId,
-        /// Content ID of the snapshot.
+        /// Snapshot content ID.
         content: u64,
         /// Offset of the data in the snapshot.
         offset: u64,
@@ -153,18 +151,18 @@ pub enum Completion {
     },
     /// [`Effect::ReadSnapshot`] found that the snapshot is damaged. The snapshot was discarded.
     SnapshotDamaged {
-        /// Content ID of the snapshot.
+        /// Snapshot content ID.
         content: u64,
-        /// Human-readable description of the damage and its place.
+        /// Human-readable description of the damage and its location.
         what: String,
     },
-    /// [`Effect::StoreSnapshot`] has ended.
+    /// [`Effect::StoreSnapshot`] has completed.
     SnapshotStored {
         /// Sender of the snapshot.
         from: NodeId,
         /// Term of the message.
         term: Term,
-        /// Metadata of the snapshot.
+        /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
         /// Number of bytes stored so far.
         offset: u64,
@@ -176,9 +174,9 @@ pub enum Completion {
         /// Human-readable reason.
         what: String,
     },
-    /// [`StateEffect::InstallSnapshot`] has ended.
+    /// [`StateEffect::InstallSnapshot`] has completed.
     SnapshotInstalled {
-        /// Progress of the state machine.
+        /// The state machine's progress.
         applied: Applied,
     },
     /// An effect failed permanently. The replica stops.
@@ -194,16 +192,16 @@ pub enum Completion {
 
 /// Work for the driver.
 ///
-/// Each effect that names a completion ends with exactly one of its completions. Effects for the same worker are carried out in order.
+/// Each effect that lists completions must be answered with exactly one of them. Effects for the same worker must be carried out in order.
 #[derive(Debug)]
 pub enum Effect {
-    /// Send a message. It may get lost.
+    /// Send a message. Delivery need not be reliable.
     Send(Message),
-    /// Write to the log, by the log's worker. Ends with [`Completion::Written`].
+    /// Write to the log on the log worker. Completes with [`Completion::Written`].
     Write(Persist),
-    /// Read from the log. Ends with [`Completion::LogRead`]. May run while a write is in flight.
+    /// Read from the log. Completes with [`Completion::LogRead`]. May run while a write is in flight.
     ReadLog {
-        /// Number of the read.
+        /// Read request number.
         request: u64,
         /// First index.
         from: Index,
@@ -212,20 +210,20 @@ pub enum Effect {
         /// Maximum number of bytes to return.
         bytes_max: usize,
     },
-    /// Work for the state machine's worker.
+    /// Work for the state machine worker.
     State(StateEffect),
-    /// Read from a stored snapshot. Ends with [`Completion::SnapshotRead`] or [`Completion::SnapshotDamaged`].
+    /// Read from a stored snapshot. Completes with [`Completion::SnapshotRead`] or [`Completion::SnapshotDamaged`].
     ReadSnapshot {
         /// Peer that the snapshot is for.
         peer: NodeId,
-        /// Content ID of the snapshot.
+        /// Snapshot content ID.
         content: u64,
         /// Offset of the first byte.
         offset: u64,
         /// Maximum number of bytes to return.
         len: usize,
     },
-    /// Store a chunk of a snapshot. Chunks are stored in order of arrival. Ends with [`Completion::SnapshotStored`] or [`Completion::SnapshotNotStored`].
+    /// Store a snapshot chunk. Chunks are stored in arrival order. Completes with [`Completion::SnapshotStored`] or [`Completion::SnapshotNotStored`].
     StoreSnapshot {
         /// Sender of the snapshot.
         from: NodeId,
@@ -236,7 +234,7 @@ pub enum Effect {
     },
     /// Reply to a client.
     Reply {
-        /// Name of the request.
+        /// Request ID.
         request: RequestId,
         /// Result of the request.
         result: Result<Reply, RequestError>,
@@ -252,36 +250,36 @@ pub enum Effect {
     },
     /// There is nothing to do until the next input, or until `at`.
     Wake {
-        /// Latest time for the next [`Input::Time`].
+        /// Deadline for the next [`Input::Time`].
         at: Option<Time>,
     },
 }
 
-/// Work for the state machine's worker, carried out in order.
+/// Work for the state machine worker, carried out in order.
 #[derive(Debug)]
 pub enum StateEffect {
-    /// Apply entries. Ends with [`Completion::Applied`].
+    /// Apply entries. Completes with [`Completion::Applied`].
     Apply {
         /// The entries.
         entries: EntryBatches,
     },
-    /// Answer a query. Ends with [`Completion::Answered`].
+    /// Answer a query. Completes with [`Completion::Answered`].
     Query {
-        /// Name of the request.
+        /// Request ID.
         request: RequestId,
         /// The query.
         query: Bytes,
     },
-    /// Make the state durable. Ends with [`Completion::Flushed`].
+    /// Make the state durable. Completes with [`Completion::Flushed`].
     Flush,
-    /// Take a snapshot of the current state. Later work may run while the snapshot is written. Ends with [`Completion::SnapshotTaken`] or [`Completion::SnapshotNotTaken`].
+    /// Take a snapshot of the current state. Later work may run while the snapshot is being written. Completes with [`Completion::SnapshotTaken`] or [`Completion::SnapshotNotTaken`].
     TakeSnapshot {
         /// Index, term and membership of the last entry that was submitted before this effect. The worker fills in the remaining fields.
         meta: Box<SnapshotMeta>,
     },
-    /// Replace the state by a stored snapshot. Ends with [`Completion::SnapshotInstalled`].
+    /// Replace the state with a stored snapshot. Completes with [`Completion::SnapshotInstalled`].
     InstallSnapshot {
-        /// Metadata of the snapshot.
+        /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
     },
 }
@@ -289,9 +287,9 @@ pub enum StateEffect {
 /// Result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// Reply or answer of the state machine.
+    /// The state machine's reply.
     pub data: Bytes,
-    /// Index of the committed command. For a query, the lowest index that the state machine had applied.
+    /// Index of the committed command. For a query, a lower bound on the index that the state machine had applied.
     pub index: Index,
 }
 
@@ -299,11 +297,11 @@ pub struct Reply {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// The request had no effect.
-    #[error("rejected: {0:?}")]
+    /// The request was rejected and had no effect.
+    #[error("request rejected: {0}")]
     Rejected(RejectReason),
     /// The command is too large to be sent to peers, and had no effect.
-    #[error("command_bytes_max is {max}: got a command of {got} bytes")]
+    #[error("command too large: {got} bytes, maximum {max} (command_bytes_max)")]
     TooLarge {
         /// Maximum size in bytes.
         max: usize,
@@ -311,12 +309,12 @@ pub enum RequestError {
         got: usize,
     },
     /// The command may or may not take effect.
-    #[error("the outcome is unknown")]
+    #[error("outcome unknown: the request may or may not have taken effect")]
     Unknown,
     /// The application's state machine returned this error for the query, which had no effect.
     #[error("{0}")]
     Query(String),
-    /// The command may grow the state, and no majority has disk space left beyond its reserve. It had no effect.
-    #[error("too many nodes are down to their disk reserve")]
+    /// The command could grow the state, and no quorum has free disk space beyond its reserve. It had no effect.
+    #[error("low disk space: too many nodes have only their disk reserve left")]
     LowSpace,
 }

@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::Founder;
 
-/// Role that a node asks for when it joins.
+/// The role that a node requests when joining.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum JoinRole {
     /// Voter. The node first catches up as a learner, and is then promoted.
     #[default]
     Voter,
-    /// Learner. The node receives the log, but neither votes nor counts for commits.
+    /// Learner. The node receives the log, but neither votes nor counts toward the quorum.
     Learner,
 }
 
 impl JoinRole {
-    /// Returns the role in a membership record.
+    /// Returns the corresponding membership role.
     pub fn member_role(self) -> MemberRole {
         match self {
             JoinRole::Voter => MemberRole::Voter,
@@ -32,7 +32,7 @@ impl JoinRole {
         }
     }
 
-    /// Returns whether a member with the role `held` has at least this role, or is being promoted to it. A member that is being removed has none.
+    /// Returns whether a member with role `held` has at least this role, or is being promoted to it. A member that is being removed has no role.
     pub fn is_held_by(self, held: MemberRole) -> bool {
         match held {
             MemberRole::Voter | MemberRole::Promotable => true,
@@ -42,7 +42,7 @@ impl JoinRole {
     }
 }
 
-/// Invitation from a member to a node that is to join, or to a member that does not respond.
+/// An invitation that a member sends to a joining node, or to an unresponsive member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
     /// Group that the invitation is for.
@@ -51,40 +51,40 @@ pub struct Invite {
     pub cluster: ClusterId,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Members of the cluster, encoded by [`Membership::encode`].
+    /// The cluster's membership, encoded by [`Membership::encode`].
     pub membership: Bytes,
     /// Log index of the membership.
     pub index: Index,
-    /// Node that is expected at the address; `None` if any node may be there.
+    /// The node expected at the address, or `None` to accept any node.
     pub expected: Option<(NodeId, Incarnation)>,
 }
 
-/// Answer to an [`Invite`].
+/// Response to an [`Invite`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InviteAnswer {
     /// The node now belongs to this cluster, or already did.
     Accepted {
-        /// Record of the node. The inviting member chooses the role.
+        /// The node's record. The inviting member chooses the role.
         record: NodeRecord,
     },
-    /// The node does not join this cluster.
+    /// The node refuses to join this cluster.
     Refused(JoinRefusal),
 }
 
-/// Request of a node to join a cluster. Any member accepts it.
+/// A node's request to join a cluster. It can be sent to any member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     /// Group that the request is for.
     pub group: GroupId,
-    /// Record of the node.
+    /// The node's record.
     pub record: NodeRecord,
     /// Requested role.
     pub role: JoinRole,
-    /// Name of the cluster that the node is configured for.
+    /// The node's configured cluster name.
     pub cluster_name: String,
 }
 
-/// Answer to a [`JoinRequest`].
+/// Response to a [`JoinRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinAnswer {
     /// The node now belongs to this cluster: it is a member, or the leader is adding it.
@@ -96,12 +96,12 @@ pub enum JoinAnswer {
         /// Log index of the membership.
         index: Index,
     },
-    /// Only the leader accepts nodes.
+    /// Only the leader can admit nodes; ask it instead.
     AskLeader {
-        /// Peer addresses of the leader.
+        /// The leader's peer addresses.
         addresses: Vec<String>,
     },
-    /// The request cannot be decided now. Send it again later.
+    /// The request cannot be decided yet. Retry later.
     NotYet {
         /// Human-readable reason.
         reason: String,
@@ -114,8 +114,8 @@ pub enum JoinAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinRefusal {
-    /// The node is configured for a cluster of another name.
-    #[error("the node is configured for cluster \"{node}\", this is cluster \"{cluster}\"")]
+    /// The node is configured with a different cluster name.
+    #[error("cluster name mismatch: the node is configured for \"{node}\", but this cluster is \"{cluster}\"")]
     ClusterName {
         /// Cluster name in the node's configuration.
         node: String,
@@ -124,59 +124,59 @@ pub enum JoinRefusal {
     },
     /// The node belongs to another cluster.
     #[error(
-        "the node already belongs to cluster {cluster}, and a directory cannot change its cluster; start the node with an empty one"
+        "the node already belongs to cluster {cluster}; to join another cluster, start it with an empty data directory"
     )]
     OtherCluster {
         /// ID of the other cluster.
         cluster: ClusterId,
     },
-    /// Another member has the node's address. Most likely the node's directory was wiped.
+    /// Another member has the node's address, most likely because the node's data directory was wiped.
     #[error(
-        "the member at this address is {member}, but this directory is new: run `coracle leave {member}`, then `join`"
+        "this address belongs to member {member}, but the data directory is new: run `coracle leave {member}`, then `join`"
     )]
     Wiped {
-        /// Member that the cluster has at the address.
+        /// The member registered at that address.
         member: NodeId,
     },
-    /// The cluster has another incarnation of the node.
-    #[error("node {node} is a member in another incarnation: its directory was wiped or copied")]
+    /// The cluster has a different incarnation of the node.
+    #[error("node {node} is already a member with a different incarnation: its data directory was wiped or copied")]
     Incarnation {
         /// ID of the node.
         node: NodeId,
     },
-    /// Another node than the expected one is at the address.
-    #[error("expected another node at this address, found node {node}")]
+    /// The node at the address is not the expected one.
+    #[error("found node {node} at this address, expected a different node")]
     Unexpected {
         /// ID of the node at the address.
         node: NodeId,
     },
-    /// The node is bootstrapping its own cluster, or waits for its configured peers.
+    /// The node is bootstrapping its own cluster, or waiting for its configured peers.
     #[error("the node is bootstrapping a cluster with its configured peers: start it as a standby instead")]
     Founding,
     /// The node and a member have no transport in common.
     #[error(
-        "the node at {addresses} and member {member} at {member_addresses} have no transport in common: give one of them an address of the other's kind as well"
+        "the node at {addresses} and member {member} at {member_addresses} have no transport in common: give one of them an additional address on the other's transport"
     )]
     OutOfReach {
-        /// Addresses of the node.
+        /// The node's addresses.
         addresses: String,
         /// ID of the unreachable member.
         member: NodeId,
-        /// Addresses of the member.
+        /// The member's addresses.
         member_addresses: String,
     },
     /// The requested membership is invalid.
-    #[error("the requested membership is invalid: {why}")]
+    #[error("invalid membership change: {why}")]
     Membership {
         /// Reason why it is invalid.
         why: String,
     },
-    /// Another process runs as the same node. Versions without this reason do not decode it, so it is never sent to another node.
+    /// Another process is running as the same node. Older versions cannot decode this variant, so it is never sent to another node.
     #[error(
-        "node {node} runs at {address}: the directory of the other process is a copy of its directory; a new node needs an empty one"
+        "node {node} is already running at {address}: the other process uses a copy of its data directory; a new node needs an empty one"
     )]
     Copied {
-        /// ID of both nodes.
+        /// The ID that both nodes share.
         node: NodeId,
         /// Address of the process that is the member.
         address: String,
@@ -186,15 +186,15 @@ pub enum JoinRefusal {
         "state machine mismatch: the node runs {node}, but the cluster runs {cluster}; start the node with the cluster's state machine"
     )]
     StateMachine {
-        /// State machine of the node.
+        /// The node's state machine.
         node: MachineId,
-        /// State machine of the cluster.
+        /// The cluster's state machine.
         cluster: MachineId,
     },
 }
 
 impl Founder {
-    /// Returns the node's record for a membership.
+    /// Returns the node's membership record.
     pub fn record(&self, role: MemberRole) -> NodeRecord {
         NodeRecord {
             id: self.id,
@@ -215,13 +215,12 @@ fn record_error(record: &NodeRecord) -> Option<&'static str> {
     let bytes: usize = record.addresses.iter().map(String::len).sum::<usize>() + record.client_address.len();
     match record.addresses.iter().any(|address| !address.is_empty()) {
         false => Some("the node has no address"),
-        true if bytes > ADDRESS_BYTES_MAX => Some("the node's addresses take more than 4 KiB"),
+        true if bytes > ADDRESS_BYTES_MAX => Some("the node's addresses exceed 4 KiB"),
         true => None,
     }
 }
 
-/// Returns the reason why `record` cannot be added to `membership`: the record is invalid, the cluster has another incarnation of the node, or another member has its address.
-/// A member that is being removed does not count.
+/// Returns why `record` cannot be added to `membership`, if it cannot: the record is invalid, the cluster has a different incarnation of the node, or another member has its address. Members that are being removed are ignored.
 pub fn conflict(membership: &Membership, record: &NodeRecord) -> Option<JoinRefusal> {
     if let Some(why) = record_error(record) {
         return Some(JoinRefusal::Membership { why: why.to_owned() });
@@ -235,9 +234,9 @@ pub fn conflict(membership: &Membership, record: &NodeRecord) -> Option<JoinRefu
     there.map(|node| JoinRefusal::Wiped { member: node.id })
 }
 
-/// Returns the record with the highest cluster format that its node supports.
+/// Tags the record with the highest cluster format that its node supports.
 ///
-/// The format is sent in the metadata field, because the leader ignores the metadata of a joining node.
+/// The format travels in the metadata field, which the leader otherwise ignores for a joining node.
 pub fn with_format_max(record: NodeRecord, format_max: u32) -> NodeRecord {
     NodeRecord { metadata: Bytes::copy_from_slice(&format_max.to_le_bytes()), ..record }
 }
@@ -247,11 +246,11 @@ pub fn unsupported(membership: &Membership, record: &NodeRecord) -> Option<JoinR
     let supported = <[u8; 4]>::try_from(&record.metadata[..]).map_or(1, u32::from_le_bytes).max(1);
     let format = membership.format();
     (supported < format).then(|| JoinRefusal::Membership {
-        why: format!("the node supports cluster format {supported}, the cluster needs {format}: use a newer version"),
+        why: format!("the node supports cluster format {supported}, but the cluster requires {format}: use a newer version"),
     })
 }
 
-/// Returns whether `membership` has the node with this record, and with `role` or about to get it.
+/// Returns whether `membership` contains the node with this record, either with `role` or about to be promoted to it.
 pub fn is_member(membership: &Membership, record: &NodeRecord, role: JoinRole) -> bool {
     let is_same = |known: &NodeRecord| {
         known.incarnation == record.incarnation
@@ -262,10 +261,10 @@ pub fn is_member(membership: &Membership, record: &NodeRecord, role: JoinRole) -
     membership.node(record.id).is_some_and(is_same)
 }
 
-/// Binding of an invited node to a cluster.
+/// An invited node's current cluster affiliation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bond {
-    /// The node is a standby, or asks to join.
+    /// The node is a standby, or is asking to join.
     Free,
     /// The node is bootstrapping a cluster with its configured peers.
     Founding,
@@ -274,7 +273,7 @@ pub enum Bond {
 }
 
 impl Invite {
-    /// Checks the invitation for the node `own`, and returns the members of the cluster.
+    /// Validates the invitation for node `own`, and returns the cluster's membership.
     ///
     /// # Errors
     /// Returns the reason why the node cannot accept.
@@ -296,20 +295,20 @@ impl Invite {
     }
 }
 
-/// Decodes the members that a cluster has sent.
+/// Decodes a membership received from a cluster.
 ///
 /// # Errors
 /// Returns an error if the bytes are not a membership of this cluster.
 pub fn members(bytes: &Bytes, cluster: ClusterId) -> Result<Membership, JoinRefusal> {
     let wrong = |why: &str| JoinRefusal::Membership { why: why.to_owned() };
-    let membership = Membership::decode(bytes.clone()).map_err(|_| wrong("it does not decode"))?;
+    let membership = Membership::decode(bytes.clone()).map_err(|_| wrong("it cannot be decoded"))?;
     if membership.cluster != cluster || membership.nodes.is_empty() {
-        return Err(wrong("it belongs to another cluster, or has no members"));
+        return Err(wrong("it belongs to another cluster or has no members"));
     }
     Ok(membership)
 }
 
-/// State of a member that receives a [`JoinRequest`].
+/// The state of the member that receives a [`JoinRequest`].
 #[derive(Clone, Copy, Debug)]
 pub struct Asked<'a> {
     /// ID of the member.
@@ -327,14 +326,14 @@ pub struct Asked<'a> {
 /// Result of [`JoinRequest::consider`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Send this answer.
+    /// Send this response.
     Answer(JoinAnswer),
-    /// This node leads. Propose a membership change that sets this record, then answer.
+    /// This node is the leader. Propose a membership change that sets this record, then respond.
     Propose(NodeRecord),
 }
 
 impl JoinRequest {
-    /// Decides about the request. Only the leader decides on membership, because other members may have an old one.
+    /// Decides how to handle the request. Only the leader makes membership decisions, because other members may have a stale view.
     pub fn consider(&self, asked: Asked<'_>) -> Verdict {
         let Asked { id, cluster_name, membership, index, leader } = asked;
         if self.cluster_name != cluster_name {
@@ -345,7 +344,7 @@ impl JoinRequest {
             let leader = leader.and_then(|leader| membership.node(leader));
             return Verdict::Answer(match leader {
                 Some(leader) => JoinAnswer::AskLeader { addresses: leader.addresses.clone() },
-                None => JoinAnswer::NotYet { reason: "the node knows no leader".to_owned() },
+                None => JoinAnswer::NotYet { reason: "the node has no known leader".to_owned() },
             });
         }
         if let Some(refusal) = conflict(membership, &self.record).or_else(|| unsupported(membership, &self.record)) {
@@ -372,7 +371,7 @@ pub fn proposed(membership: &Membership, mut record: NodeRecord, role: JoinRole)
 }
 
 impl JoinAnswer {
-    /// Returns the answer for a node that is a member or about to become one.
+    /// Returns the response for a node that is a member or about to become one.
     pub fn accepted(membership: &Membership, index: Index) -> JoinAnswer {
         JoinAnswer::Accepted { cluster: membership.cluster, membership: membership.encode(), index }
     }

@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Replica, Wire, state_worker::content};
 
-/// Answer to a member that asks its leader about the position of a loaded state.
+/// The leader's response when a member asks it to confirm a loaded state's position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateAnswer {
-    /// The leader has not compared the position with its log yet. The member asks again.
+    /// The leader has not yet compared the position with its log. The member should retry.
     NotYet,
     /// The position is committed, and the leader's log continues from there.
     Confirmed {
-        /// Index of the membership in force at the position.
+        /// Index of the membership in effect at that position.
         membership_index: Index,
         /// The encoded membership.
         membership: Bytes,
@@ -27,52 +27,52 @@ pub enum StateAnswer {
 
 impl Wire for StateAnswer {}
 
-/// Reason why a leader refuses a loaded state.
+/// Why a leader refuses a loaded state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum StateRefusal {
-    /// The node that was asked does not lead.
-    #[error("the node that was asked is not the leader any more")]
+    /// The contacted node is not the leader.
+    #[error("the contacted node is no longer the leader")]
     NotLeader,
     /// The state is from another cluster.
-    #[error("it is from cluster {found}, and this is cluster {expected}")]
+    #[error("the state belongs to cluster {found}, but this is cluster {expected}")]
     OtherCluster {
-        /// ID of the leader's cluster.
+        /// The leader's cluster ID.
         expected: ClusterId,
-        /// ID of the state's cluster.
+        /// The state's cluster ID.
         found: ClusterId,
     },
     /// The last entry in the state is not committed.
-    #[error("it ends at index {index}, and only entries up to {commit_index} are committed")]
+    #[error("the state ends at index {index}, beyond the commit index {commit_index}")]
     NotCommitted {
         /// Last index in the state.
         index: Index,
-        /// Commit index of the leader.
+        /// The leader's commit index.
         commit_index: Index,
     },
-    /// The last entry in the state has another term in the leader's log.
-    #[error("its last entry has term {found}, and that of the log has term {expected}")]
+    /// The state's last entry has a different term in the leader's log.
+    #[error("the state's last entry has term {found}, but that entry has term {expected} in the log")]
     OtherTerm {
         /// Term in the leader's log.
         expected: Term,
         /// Term in the state.
         found: Term,
     },
-    /// The leader's log no longer has the entries after the state.
-    #[error("it ends at index {index}, and the leader's log begins after {base_index}")]
+    /// The leader has compacted the entries that follow the state.
+    #[error("the state ends at index {index}, but the leader's log is compacted up to {base_index}")]
     Compacted {
         /// Last index in the state.
         index: Index,
-        /// Last compacted index of the leader.
+        /// The leader's last compacted index.
         base_index: Index,
     },
 }
 
 impl Replica {
-    /// Checks whether a loaded state with this position may replace the state of a member. Returns the membership in force there, and the index of its entry.
+    /// Checks whether a loaded state at this position may replace a member's state. Returns the membership in effect at that position, and the index of its entry.
     ///
     /// # Errors
-    /// Returns the reason for a refusal, unless this node leads the state's cluster, the position is committed, and the log continues from there.
+    /// Fails unless this node is the leader of the state's cluster, the position is committed, and the log continues from there.
     pub fn confirm_state(&self, position: &StatePosition) -> Result<(Index, &Membership), StateRefusal> {
         let (raft, index) = (self.raft(), position.index);
         if !raft.is_leader() || raft.is_standing_in() {
@@ -93,7 +93,7 @@ impl Replica {
         }
     }
 
-    /// Returns the answer to a member that asks for [`confirm_state`](Replica::confirm_state).
+    /// Returns the response to a member that requested [`confirm_state`](Replica::confirm_state).
     pub fn answer_state(&self, position: &StatePosition) -> StateAnswer {
         match self.confirm_state(position) {
             Ok((membership_index, membership)) => {
@@ -104,9 +104,9 @@ impl Replica {
     }
 }
 
-/// Returns a confirmed state as a snapshot in one piece.
+/// Converts a confirmed state into a single-chunk snapshot.
 ///
-/// The driver stores it like a piece from the leader ([`Effect::StoreSnapshot`](crate::Effect::StoreSnapshot)), with its own node as the sender. The replica then installs it, if it needs it.
+/// The driver stores it like a chunk from the leader ([`Effect::StoreSnapshot`](crate::Effect::StoreSnapshot)), with the local node as the sender. The replica then installs it if needed.
 pub fn snapshot_of(loaded: LoadedState, membership_index: Index, membership: Membership) -> InstallSnapshot {
     let LoadedState { position, state: data } = loaded;
     let mut meta = SnapshotMeta {

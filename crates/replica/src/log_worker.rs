@@ -7,7 +7,7 @@ use coracle_storage::{LogBatch, LogStore, StorageError};
 
 use crate::{Completion, replica::SCRUB_READ};
 
-/// Writes and reads the log of one group. A read may run beside a write.
+/// Writes and reads one group's log. Reads may run concurrently with a write.
 #[derive(Clone)]
 pub struct LogWorker {
     log: Arc<dyn LogStore>,
@@ -22,7 +22,7 @@ impl LogWorker {
 
     /// Writes a batch and returns the completion.
     ///
-    /// Use this only for a log that never blocks, since such a log never lacks space. Use [`GroupWrites`](crate::GroupWrites) for all others.
+    /// Use this only for a log that never blocks, since such a log never runs out of space. Otherwise use [`GroupWrites`](crate::GroupWrites).
     pub fn write(&self, write: Persist) -> Completion {
         let ticket = write.ticket;
         complete(ticket, self.log.write(&[LogBatch::new(self.group, write)]).as_ref())
@@ -56,7 +56,7 @@ pub(crate) fn complete(ticket: WriteSeq, result: Result<&(), &StorageError>) -> 
 }
 
 fn failed(error: &StorageError) -> Completion {
-    Completion::Failed { what: format!("the log: {error}"), is_log: true, is_damage: error.is_damage() }
+    Completion::Failed { what: format!("log storage: {error}"), is_log: true, is_damage: error.is_damage() }
 }
 
 #[cfg(test)]

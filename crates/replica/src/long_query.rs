@@ -9,13 +9,13 @@ use crate::{Completion, RequestId, state_health::JobGuard, state_worker::failed}
 pub enum QueryWork {
     /// The query has completed.
     Done(Completion),
-    /// The query continues, and may run on any thread.
+    /// The query has more work to do, which may run on any thread.
     Long(LongQuery),
 }
 
-/// Remainder of a query that reads a lot of data. Dropping it cancels the query, but the replica still needs a completion.
+/// The remainder of a query that reads a lot of data. Dropping it cancels the query, but the replica still needs a completion.
 ///
-/// Like a [`SnapshotJob`](crate::SnapshotJob), a query that has ended must be dropped only after its completion was passed on.
+/// As with a [`SnapshotJob`](crate::SnapshotJob), drop a finished query only after delivering its completion.
 pub struct LongQuery {
     pub(crate) request: RequestId,
     pub(crate) job: Box<dyn QueryJob>,
@@ -23,12 +23,12 @@ pub struct LongQuery {
 }
 
 impl LongQuery {
-    /// Returns the request that the query answers.
+    /// Returns the request ID.
     pub fn request(&self) -> RequestId {
         self.request
     }
 
-    /// Does the next part of the work. The last part returns the completion, and `step` must not be called again.
+    /// Performs the next step. The last step returns the completion, after which `step` must not be called again.
     pub fn step(&mut self) -> Option<Completion> {
         let mut step = || match self.job.step() {
             Ok(answer) => answer.map(|answer| Completion::Answered { request: self.request, answer }),

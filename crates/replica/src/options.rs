@@ -7,15 +7,15 @@ use coracle_storage::Applied;
 
 use crate::CompactionPolicy;
 
-/// Options of a replica.
+/// Replica configuration.
 ///
-/// The limits bound the memory of a replica. Requests beyond them are rejected with `Busy`.
+/// The limits bound a replica's memory use. Requests that exceed them are rejected with `Busy`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ReplicaOptions {
-    /// Options of the Raft core.
+    /// Raft core configuration.
     pub raft: coracle_core::Config,
-    /// Random number that identifies this run of the process in forwarded requests. Draw a new one at each start.
+    /// A random number that identifies this run of the process in forwarded requests. Generate a new one on every start.
     pub boot_nonce: u64,
     /// Maximum size of a snapshot chunk in one message. Default: 1 MiB.
     pub snapshot_chunk_bytes: usize,
@@ -25,22 +25,21 @@ pub struct ReplicaOptions {
     pub snapshot_timeout: Duration,
     /// Compact the log when it retains more applied entries than this. Default: 100,000.
     ///
-    /// Compaction writes a full snapshot of a state that is kept in memory.
-    /// The next snapshot therefore waits until the log has grown by the size of the last one, so that snapshots write no more bytes than the log does, or up to twice as many while the state grows.
+    /// For an in-memory state, compaction writes a full snapshot. The next snapshot is therefore postponed until the log has grown by the size of the last one, so that snapshots write no more bytes than the log does, or up to twice as many while the state is growing.
     pub log_entries_max: u64,
     /// Compact the log when it is larger than this, with the same exception as `log_entries_max`. Default: 256 MiB.
     pub log_bytes_max: u64,
-    /// Number of applied entries that a compaction keeps for slow peers, as long as they take at most half of `log_bytes_max`. Default: 10,000.
+    /// Number of applied entries that compaction keeps for slow peers, as long as they fit in half of `log_bytes_max`. Default: 10,000.
     pub log_entries_kept: u64,
-    /// Policy that decides about compaction instead of these limits. Default: none.
+    /// A custom compaction policy that replaces these limits. Default: none.
     pub compaction: Option<CompactionPolicy>,
     /// Maximum number of pending requests. Default: 65,536.
     pub requests_max: usize,
-    /// Maximum total size of commands and queries that wait for the leader or the state machine. Default: 64 MiB.
+    /// Maximum total size of commands and queries waiting for the leader or the state machine. Default: 64 MiB.
     pub request_bytes_max: usize,
     /// Maximum size of one command. Default: 6 MiB.
     ///
-    /// The command and its envelope must fit into the largest frame of the transport. A command that cannot be sent would never be committed, and would block all later entries.
+    /// The command and its envelope must fit in the transport's largest frame. A command that cannot be sent would never commit, and would block all later entries.
     pub command_bytes_max: usize,
     /// Report an unknown outcome if the leader does not respond to a forwarded command within this time. Default: 5 s.
     pub forward_timeout: Duration,
@@ -48,7 +47,7 @@ pub struct ReplicaOptions {
     pub forward_bytes_max: usize,
     /// Reject a request if no leader is known within this time. Default: 2 s.
     pub leader_wait: Duration,
-    /// Highest cluster format that this node supports. Only tests of format upgrades set it to another value than that of the build.
+    /// Highest cluster format that this node supports. Override the build's default only to test format upgrades.
     #[doc(hidden)]
     pub format_max: u32,
 }
@@ -79,7 +78,7 @@ impl ReplicaOptions {
     /// Checks that no limit is zero. The core checks its own options.
     ///
     /// # Errors
-    /// Returns an error that names the first limit which is zero.
+    /// Returns an error naming the first limit that is zero.
     pub fn validate(&self) -> Result<(), coracle_core::ConfigError> {
         for (limit, is_zero) in [
             ("snapshot_chunk_bytes", self.snapshot_chunk_bytes == 0),
@@ -99,16 +98,16 @@ impl ReplicaOptions {
     }
 }
 
-/// Initial state of a replica: the result of [`recover`](crate::recover), or of a bootstrap.
+/// A replica's initial state, produced by [`recover`](crate::recover) or by a bootstrap.
 #[derive(Clone, Debug)]
 pub struct Start {
-    /// Contents of the log.
+    /// The recovered log.
     pub recovered: Recovered,
-    /// Progress of the state machine.
+    /// The state machine's progress.
     pub applied: Applied,
-    /// Newest stored snapshot.
+    /// Latest stored snapshot.
     pub snapshot: Option<SnapshotMeta>,
-    /// Whether the state machine persists its own state. Otherwise only snapshots do.
+    /// Whether the state machine persists its own state, rather than relying on snapshots.
     pub is_durable: bool,
     /// Human-readable descriptions of damaged snapshots that were skipped.
     pub damaged_snapshots: Vec<String>,

@@ -101,7 +101,7 @@ impl PendingRequests {
 /// Hash map with [`RequestId`] keys.
 pub type RequestMap<T> = HashMap<RequestId, T, BuildHasherDefault<IdHasher>>;
 
-/// Fast hasher for [`RequestId`]. It does not resist collisions on purpose, because the driver chooses the IDs.
+/// A fast hasher for [`RequestId`]. It need not resist collision attacks, because the driver chooses the IDs.
 #[derive(Clone, Debug, Default)]
 pub struct IdHasher(u64);
 

@@ -7,13 +7,12 @@ use coracle_storage::{
 
 use crate::{Start, state_worker::VerifyingReader};
 
-/// Reads the state of a replica from its stores. Returns `None` if the log is empty, because the node is not bootstrapped yet.
+/// Recovers a replica's state from its stores. Returns `None` if the log is empty, meaning that the node has not been bootstrapped yet.
 ///
-/// Installs the newest stored snapshot if the state is only in memory, or if it is behind the log's start.
-/// A damaged snapshot is skipped and discarded. If the state then stays behind the log's start, the leader sends a snapshot.
+/// Installs the latest stored snapshot if the state is in-memory only or is behind the log base. Damaged snapshots are skipped and discarded. If the state is still behind the log base afterwards, the leader sends a snapshot.
 ///
 /// # Errors
-/// Returns an error if a store cannot be read or written, if the stores contradict each other, or if data is damaged and there is no other member to get it from.
+/// Returns an error if a store cannot be read or written, if the stores are inconsistent, or if data is damaged and there is no other member to fetch it from.
 pub fn recover(
     log: &dyn LogStore,
     snapshots: &dyn SnapshotStore,
@@ -26,7 +25,7 @@ pub fn recover(
         return Ok(None);
     }
     let Some(membership) = latest_membership(&found) else {
-        return Err(StorageError::damaged("the log", "it has no readable membership entry"));
+        return Err(StorageError::damaged("the log", "no readable membership entry"));
     };
     if let Some(external) = machine.external() {
         check_position(&found, membership, external.position())?;
@@ -46,11 +45,11 @@ pub fn recover(
         found = log.recover(group, tail_bytes_max)?;
     }
     if applied.applied > found.last_index {
-        let what = format!("it ends at {}, but the state machine has applied {}", found.last_index, applied.applied);
+        let what = format!("the log ends at {}, but the state machine has applied {}", found.last_index, applied.applied);
         return Err(StorageError::damaged("the log", what));
     }
     if applied.applied < found.base.index && !has_peers(&found) {
-        let what = format!("the log begins after {}, and no undamaged snapshot reaches that far", found.base.index);
+        let what = format!("the log is compacted up to {}, and no intact snapshot reaches that index", found.base.index);
         let none = || StorageError::damaged("the state", what);
         return Err(damaged.into_iter().next().unwrap_or_else(none));
     }
@@ -85,9 +84,9 @@ fn check_position(found: &RecoveredLog, latest: &Membership, position: StatePosi
     let what = if index == Index::ZERO {
         return Ok(());
     } else if cluster != latest.cluster {
-        format!("it is from cluster {cluster}, and the log is from cluster {}", latest.cluster)
+        format!("the state belongs to cluster {cluster}, but the log belongs to cluster {}", latest.cluster)
     } else if is_in_log && !contains_entry(found, index, term) {
-        format!("its last entry is {index} of term {term}, and the log has an entry of another term there")
+        format!("its last entry {index} has term {term}, which does not match the log")
     } else {
         return Ok(());
     };

@@ -8,7 +8,7 @@ use crate::{
     state_worker::{SnapshotWrite, failed},
 };
 
-/// Writes a snapshot, or flushes the state. Call [`run`](SnapshotJob::run) on a thread of its own, or [`step`](SnapshotJob::step) repeatedly.
+/// Writes a snapshot or flushes the state. Call [`run`](SnapshotJob::run) on a dedicated thread, or call [`step`](SnapshotJob::step) repeatedly.
 #[derive(Debug)]
 pub struct SnapshotJob(Task, Option<JobGuard>);
 
@@ -31,7 +31,7 @@ impl SnapshotJob {
         self.1 = Some(guard);
     }
 
-    /// Does all of the work.
+    /// Runs the job to completion.
     pub fn run(mut self) -> Completion {
         loop {
             if let Some(completion) = self.step() {
@@ -40,7 +40,7 @@ impl SnapshotJob {
         }
     }
 
-    /// Does the next part of the work. The last part returns the completion, and `step` must not be called again.
+    /// Performs the next step. The last step returns the completion, after which `step` must not be called again.
     pub fn step(&mut self) -> Option<Completion> {
         match &self.1 {
             Some(guard) => guard.step(|| self.0.step()),

@@ -50,8 +50,7 @@ impl SnapshotWorker {
         SnapshotWorker { store, open: None, reads: BTreeMap::new() }
     }
 
-    /// Reads up to `len` bytes at `offset` of the snapshot `content`.
-    /// Verifies the snapshot before it returns the last chunk, so that no peer gets all of a damaged snapshot.
+    /// Reads up to `len` bytes at `offset` from the snapshot `content`. The snapshot is verified before the last chunk is returned, so a peer never receives a complete damaged snapshot.
     pub fn read(&mut self, peer: NodeId, content: u64, offset: u64, len: usize) -> Completion {
         if peer == SCRUB_PEER && offset == 0 {
             self.store.evict(content);
@@ -95,7 +94,7 @@ impl SnapshotWorker {
         }
     }
 
-    /// Stores a chunk. A chunk that does not begin at the current offset is ignored. The completion has the current offset.
+    /// Stores a chunk, unless it does not start at the current offset. The completion reports the current offset.
     pub fn store(&mut self, from: NodeId, term: Term, piece: InstallSnapshot) -> Completion {
         let meta = piece.meta.clone();
         match self.store_piece(piece) {

@@ -25,9 +25,9 @@ pub(crate) const CHECK: RequestId = RequestId(1 << 59 | 0xc0);
 /// Query that carries out the pending [`Reset`].
 pub(crate) const RESET: RequestId = RequestId(1 << 59 | 0xc1);
 
-/// Health of a state machine, shared by its worker and the replica.
+/// A state machine's health, shared between its worker and the replica.
 ///
-/// [`StateWorker::health`](crate::StateWorker::health) returns it, and [`Replica::set_state_health`](crate::Replica::set_state_health) takes it.
+/// Get it from [`StateWorker::health`](crate::StateWorker::health) and pass it to [`Replica::set_state_health`](crate::Replica::set_state_health).
 #[derive(Clone, Debug, Default)]
 pub struct StateHealth(Arc<Shared>);
 
@@ -66,12 +66,12 @@ pub(crate) enum ResetOutcome {
 }
 
 impl StateHealth {
-    /// Returns whether this effect replaces a damaged state. That may wait for a disk, whatever the state machine estimates for a query.
+    /// Returns whether this effect replaces a damaged state. Such an effect may block on the disk, even if the state machine reports queries as quick.
     pub fn is_reset(effect: &StateEffect) -> bool {
         matches!(effect, StateEffect::Query { request: RESET, .. })
     }
 
-    /// Returns whether the state machine has reported damage that it can be rebuilt from, and was not reset since.
+    /// Returns whether the state machine has reported recoverable damage and has not been reset since.
     pub fn is_damaged(&self) -> bool {
         self.0.is_damaged.load(Ordering::Acquire)
     }
@@ -196,7 +196,7 @@ impl StateGuard {
         let outcome = if Arc::strong_count(&self.health) > 1 {
             ResetOutcome::Busy
         } else {
-            let refused = |error| ResetOutcome::Refused(format!("it cannot be replaced: {error}"));
+            let refused = |error| ResetOutcome::Refused(format!("cannot replace the state: {error}"));
             self.reset(&reset, machine, snapshots).unwrap_or_else(refused)
         };
         let mut exchange = self.health.lock();
@@ -223,7 +223,7 @@ impl StateGuard {
         let snapshot = verified_snapshot(snapshots, &reset.continuable)?;
         if snapshot.is_none() && !has_whole_log && !reset.has_peers {
             let why =
-                "the log is compacted, no stored snapshot replaces the missing entries, and there is no other voter";
+                "the log is compacted, no stored snapshot covers the missing entries, and there is no other voter";
             return Ok(ResetOutcome::Refused(why.to_owned()));
         }
         machine.set_aside(&self.health.damage().unwrap_or_default(), self.served)?;

@@ -11,10 +11,9 @@ use coracle_storage::StateMachine;
 /// Value for no time. No group reaches it.
 const NONE: u64 = u64::MAX;
 
-/// Time that a state machine has reached, its next deadline, and the group's current time. Clones share them.
+/// A state machine's log time and next deadline, along with the group's current time. Clones share the same values.
 ///
-/// [`StateWorker::time`](crate::StateWorker::time) returns it, and [`Replica::set_state_time`](crate::Replica::set_state_time) takes it.
-/// The worker updates it before it returns the completion of an effect.
+/// Get it from [`StateWorker::time`](crate::StateWorker::time) and pass it to [`Replica::set_state_time`](crate::Replica::set_state_time). The worker updates it before returning each completion.
 #[derive(Clone, Debug)]
 pub struct StateTime(Arc<Shared>);
 

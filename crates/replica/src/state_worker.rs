@@ -16,7 +16,7 @@ const PIECE_BYTES: usize = 1 << 20;
 /// Size above which a snapshot is deleted as soon as a much smaller one replaces it.
 const OVERSIZED_BYTES: u64 = 8 << 20;
 
-/// Carries out [`StateEffect`]s, one after the other.
+/// Carries out [`StateEffect`]s sequentially.
 pub struct StateWorker {
     machine: Box<dyn StateMachine>,
     snapshots: Arc<dyn SnapshotStore>,
@@ -27,9 +27,9 @@ pub struct StateWorker {
 /// Result of a [`StateEffect`].
 #[derive(Debug)]
 pub enum Work {
-    /// The effect has ended.
+    /// The effect has completed.
     Done(Completion),
-    /// The rest of the work may run beside later effects.
+    /// The remaining work may run concurrently with later effects.
     Snapshot(SnapshotJob),
 }
 
@@ -50,12 +50,12 @@ impl StateWorker {
         StateWorker { guard: StateGuard::new(&*machine), machine, snapshots, time }
     }
 
-    /// Returns the time of the state machine, for [`Replica::set_state_time`](crate::Replica::set_state_time).
+    /// Returns the state machine's time, for [`Replica::set_state_time`](crate::Replica::set_state_time).
     pub fn time(&self) -> StateTime {
         self.time.clone()
     }
 
-    /// Returns the health of the state machine, for [`Replica::set_state_health`](crate::Replica::set_state_health), or `None` if it does not support rebuilds.
+    /// Returns the state machine's health, for [`Replica::set_state_health`](crate::Replica::set_state_health), or `None` if it does not support rebuilds.
     pub fn health(&self) -> Option<&StateHealth> {
         self.guard.health()
     }
@@ -127,7 +127,7 @@ impl StateWorker {
         self.machine.apply(entries, &mut replies)?;
         self.time.update(&*self.machine);
         if replies.len() != commands {
-            let what = format!("the state machine returned {} replies to {commands} commands", replies.len());
+            let what = format!("the state machine returned {} replies for {commands} commands", replies.len());
             return Err(StorageError::Invalid(what));
         }
         Ok(Completion::Applied { applied: self.machine.applied(), replies })
@@ -150,7 +150,7 @@ impl StateWorker {
         if applied != meta.last_included_index {
             let expected = meta.last_included_index;
             return Err(StorageError::Invalid(format!(
-                "a snapshot at {expected} was requested, but the state is at {applied}"
+                "a snapshot was requested at index {expected}, but the state is at index {applied}"
             )));
         }
         self.delete_older_snapshots()?;
@@ -315,7 +315,7 @@ impl<'a> VerifyingReader<'a> {
 
 /// Returns the error for a snapshot with a wrong checksum.
 pub(crate) fn damaged(store: &dyn SnapshotStore, meta: &SnapshotMeta) -> StorageError {
-    let what = format!("the bytes of the snapshot at {} do not match its checksum", meta.last_included_index);
+    let what = format!("checksum mismatch in the snapshot at index {}", meta.last_included_index);
     StorageError::damaged(store.place(meta.content), what)
 }
 

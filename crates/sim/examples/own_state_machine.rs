@@ -1,10 +1,10 @@
-//! Tests your own state machine with partitions, crashes and all other faults.
+//! Tests your own state machine under partitions, crashes and every other simulated fault.
 
 use bytes::{Buf, Bytes};
 use coracle_sim::{Answer, FaultMix, Options, SimpleWorkload, run_with};
 use coracle_storage::{InMemory, Machine};
 
-/// Counts its commands, and answers with their number.
+/// Counts commands and replies with the count.
 struct Counter(u64);
 
 impl Machine for Counter {
@@ -24,7 +24,7 @@ impl Machine for Counter {
     }
 }
 
-/// Checks that each command increased the counter, in the order of the commits.
+/// Checks that each command incremented the counter, in commit order.
 fn each_is_counted(answers: &[Answer]) -> Result<(), String> {
     let commands = answers.iter().filter(|answer| answer.is_command);
     let mut counted: Vec<_> = commands.map(|answer| (answer.index, answer.reply.clone().get_u64_le())).collect();
@@ -33,7 +33,7 @@ fn each_is_counted(answers: &[Answer]) -> Result<(), String> {
     if is_rising { Ok(()) } else { Err(format!("commands were lost: {counted:?}")) }
 }
 
-/// Runs ten seeds. A failure shows the last events, and the command that repeats the run.
+/// Runs ten seeds. A failure prints the last events and the command to reproduce it.
 pub(crate) fn main() {
     let options = Options { faults: FaultMix::Swarm, ..Options::default() };
     for seed in 1..=10 {

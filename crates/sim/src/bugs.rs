@@ -9,13 +9,13 @@ use coracle_core::Bug as CoreBug;
 pub(crate) use self::tamper::{tamper, wrap_level, wrap_machine, wrap_message, wrap_store, wrap_watch};
 use crate::Nodes;
 
-/// Deliberate bug that the checkers have to find.
+/// An injected bug that the checkers must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Bug {
-    /// Bug in the core or the replica. Needs the feature `bugs`.
+    /// A bug in the core or the replica. Requires the `bugs` feature.
     Core(CoreBug),
-    /// A log write is reported as durable when it begins.
+    /// A log write is reported as durable as soon as it starts.
     AcknowledgeBeforeDurable,
     /// A failed log write is reported as successful.
     IgnoreDiskError,
@@ -33,27 +33,27 @@ pub enum Bug {
     StaleRead,
     /// The state machine of one node skips some commands.
     SkipEntry,
-    /// The log stores entries of a later cluster format before the disk's format is raised.
+    /// The log stores entries in a newer cluster format before the disk's format is raised.
     FormatNotRaised,
-    /// A snapshot of a later cluster format is stored before the disk's format is raised.
+    /// A snapshot in a newer cluster format is stored before the disk's format is raised.
     SnapshotFormatNotRaised,
-    /// The conditions of a transaction are checked before the entries ahead of it in the same batch are applied.
+    /// A transaction's conditions are checked before earlier entries in the same batch are applied.
     ConditionCheckedEarly,
-    /// Every second state machine measures times to live with its own clock, which is fast.
+    /// Every other state machine measures TTLs with its own clock, which runs fast.
     ExpiryByOwnClock,
     /// Snapshots do not contain the pinned revisions.
     PinsNotInSnapshot,
-    /// A watch loses its first changes after each connection.
+    /// A watch loses its first changes each time it connects.
     WatchLosesChanges,
-    /// No node receives the readings of a leader's clock, so a new leader continues from the last time entry.
+    /// No node receives the leader's clock readings, so a new leader continues from the last time entry.
     ClockReadingsLost,
-    /// The readings of a leader's clock are a second ahead.
+    /// The leader's clock readings are one second ahead.
     ClockReadingsAhead,
-    /// No bug, but an invariant that does not hold.
+    /// Not a real bug, but a deliberately false invariant.
     Canary,
 }
 
-/// Deliberate bug with its name.
+/// An injectable bug and its name.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct KnownBug {
@@ -61,7 +61,7 @@ pub struct KnownBug {
     pub name: &'static str,
     /// The bug.
     pub bug: Bug,
-    /// Group size in which the bug shows.
+    /// Group size that exposes the bug.
     pub nodes: Nodes,
 }
 
@@ -140,7 +140,7 @@ const ALL: &[KnownBug] = &[
 ];
 
 impl Bug {
-    /// Returns all bugs in this build. The canary is the last.
+    /// Returns all bugs in this build. The canary comes last.
     pub fn all() -> impl Iterator<Item = KnownBug> {
         ALL.iter().filter(|known| known.bug.is_built_in()).copied()
     }
@@ -171,7 +171,7 @@ impl FromStr for Bug {
         if found.bug.is_built_in() {
             return Ok(found.bug);
         }
-        Err(format!("the bug \"{text}\" needs a simulator that was built with the feature \"bugs\""))
+        Err(format!("bug \"{text}\" requires a simulator built with the \"bugs\" feature"))
     }
 }
 

@@ -148,7 +148,7 @@ impl Ghost {
         }
         // The first term begins with the bootstrap.
         if self.newest > Term(0) && !self.offered.contains(&(term, id)) && !needs_none() {
-            return fail(PreVote, format!("n{node} begins term {term} without a pre-vote or a leadership transfer"));
+            return fail(PreVote, format!("n{node} starts term {term} without a pre-vote or a leadership transfer"));
         }
         self.newest = term;
         self.offered = self.offered.split_off(&(term.next(), NodeId(0)));
@@ -159,7 +159,7 @@ impl Ghost {
     pub(crate) fn check_leader(&mut self, node: usize, term: Term, log: &LogState) -> Checked {
         let leader = *self.leaders.entry(term).or_insert(node);
         if leader != node {
-            return fail(ElectionSafety, format!("n{leader} and n{node} both lead in term {term}"));
+            return fail(ElectionSafety, format!("n{leader} and n{node} are both leaders in term {term}"));
         }
         // A leader needs only the entries that were committed before its term. An earlier leader may learn of its election late.
         let bound = self.committed_in.partition_point(|committed_in| *committed_in < term);
@@ -191,7 +191,7 @@ impl Ghost {
         }
         let newest = self.terms.entry(node).or_insert(term);
         if term < *newest {
-            return fail(Monotonic, format!("the term on the disk of n{node} falls from {newest} to {term}"));
+            return fail(Monotonic, format!("the persisted term of n{node} decreases from {newest} to {term}"));
         }
         *newest = term;
         Ok(())
@@ -269,7 +269,7 @@ impl Ghost {
     fn record_time(&mut self, index: Index, time: LogTime) -> Checked {
         let last = self.time_at(index);
         if time < last {
-            return fail(Invariant::LogTime, format!("the time in the log falls from {last} to {time} at {index}"));
+            return fail(Invariant::LogTime, format!("log time goes backwards from {last} to {time} at {index}"));
         }
         self.times.push((index, time));
         Ok(())
@@ -283,7 +283,7 @@ impl Ghost {
         }
         fail(
             Invariant::LogTime,
-            format!("the state of n{node} has the time {time} at {applied}, but the log has {expected}"),
+            format!("n{node}'s state has time {time} at {applied}, but the log has {expected}"),
         )
     }
 
@@ -341,7 +341,7 @@ impl Ghost {
     pub(crate) fn check_state(&mut self, node: usize, applied: Index, hash: u64) -> Checked {
         let earlier = *self.states.entry(applied).or_insert(hash);
         if earlier != hash {
-            let what = format!("n{node} has the state {hash:016x} at {applied}, but another node had {earlier:016x}");
+            let what = format!("n{node} has state hash {hash:016x} at {applied}, but another node had {earlier:016x}");
             return fail(StateMachineSafety, what);
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-/// Number of occurrences by name.
+/// Occurrence counts by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts(BTreeMap<&'static str, u64>);
 
@@ -97,20 +97,20 @@ impl Milestone {
             Milestone::SnapshotOnLaterLeader => "a node that had installed a snapshot led later",
             Milestone::LongTruncation => "ten or more uncommitted entries were truncated",
             Milestone::SplitVote => "a vote was split",
-            Milestone::ReadAcrossStepDown => "a round of reads met a step-down",
+            Milestone::ReadAcrossStepDown => "a leader stepped down during a read round",
             Milestone::TornTail => "a torn tail was recovered",
             Milestone::FullOnLeader => "the leader's disk was full",
-            Milestone::SpaceFound => "a write that had waited for space went on",
-            Milestone::SnapshotGivenUp => "a snapshot was given up for lack of space",
+            Milestone::SpaceFound => "a write resumed after waiting for space",
+            Milestone::SnapshotGivenUp => "a snapshot was abandoned for lack of space",
             Milestone::TransferTimedOut => "a transfer timed out",
-            Milestone::LeaderInJoint => "the leader changed inside a joint configuration",
+            Milestone::LeaderInJoint => "the leader changed during joint consensus",
             Milestone::RemovedLeader => "a removed leader stepped down",
-            Milestone::CrashInInstall => "a node crashed while it installed a snapshot",
+            Milestone::CrashInInstall => "a node crashed while installing a snapshot",
             Milestone::DamageFound => "a damaged entry was found",
             Milestone::DamageRepaired => "a damaged entry was repaired",
             Milestone::FormatSwitched => "the group switched its cluster format",
             Milestone::ReplicasAgreed => "all replicas agreed in a comparison",
-            Milestone::WatchCompacted => "a watch ended because the changes after its last one were gone",
+            Milestone::WatchCompacted => "a watch ended because its revision was compacted",
         }
     }
 }

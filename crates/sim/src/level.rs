@@ -40,7 +40,7 @@ use crate::{
 /// Number of counters, and of registers.
 const KEYS: usize = 3;
 
-/// Clients with sessions. A client retries a write with the same sequence number until it is answered.
+/// Key-value clients with sessions. Each client retries a write with the same sequence number until it gets a response.
 pub struct LevelWorkload {
     bug: Option<Bug>,
     clients: Vec<Client>,
@@ -133,7 +133,7 @@ impl What {
 }
 
 impl LevelWorkload {
-    /// Creates a workload with clients that are drawn from `rng`. It uses the options for its deliberate bug, the number of clients, and the checks of answers.
+    /// Creates a workload with clients generated from `rng`. The options determine the injected bug, the number of clients, and which responses are checked.
     pub fn new(rng: &mut Rng, options: &Options) -> LevelWorkload {
         let drawn = 1 + rng.below(5) as usize;
         let count = options.clients_max.map_or(drawn, |max| drawn.min(max.max(1)));

@@ -1,10 +1,8 @@
-//! Deterministic simulator of Coracle clusters, with checkers.
+//! A deterministic simulator for Coracle clusters, with invariant checkers.
 //!
-//! A run has a whole group of replicas on virtual time, with a simulated network and simulated disks. One `u64` seed determines all faults, so the same seed gives the same run, event for event.
-//! After each step, checkers compare the messages and actions of the nodes with their disks, with each other, and with the answers that clients got.
-//! The replica, the core and the state machine are the production code. Only the parts below them are simulated.
+//! Each run simulates a whole group of replicas in virtual time, with a simulated network and disks. A single `u64` seed determines every fault, so the same seed reproduces the same run, event for event. After each step, checkers compare the nodes' messages and actions against their disks, each other, and the responses that clients received. The replica, the core and the state machine are production code; only the layers beneath them are simulated.
 //!
-//! [`run_seed`] runs one seed with the level state machine. [`run_with`] runs a [`Workload`] of your own; begin with [`SimpleWorkload`] and the example `own_state_machine`.
+//! [`run_seed`] runs one seed against the key-value state machine. [`run_with`] runs your own [`Workload`]; start with [`SimpleWorkload`] and the `own_state_machine` example.
 //!
 //! ```
 //! use coracle_sim::{Options, run_seed};
@@ -15,22 +13,22 @@
 //! # Ok::<(), Box<coracle_sim::Failure>>(())
 //! ```
 //!
-//! The files, in reading order:
+//! Source files, in suggested reading order:
 //!
 //! | File | Contents |
 //! |---|---|
-//! | `options.rs`, `run.rs`, `report.rs` | Options of a run, its start, and its result |
-//! | `plan.rs`, `schedule.rs`, `faults.rs` | Everything that is drawn from the seed, and its text form |
-//! | `world.rs` | State of a run, and its events |
-//! | `world/node.rs`, `world/effects.rs` | Nodes, and the effects of their replicas |
+//! | `options.rs`, `run.rs`, `report.rs` | Run options, entry points and results |
+//! | `plan.rs`, `schedule.rs`, `faults.rs` | Everything generated from the seed, and its text format |
+//! | `world.rs` | Simulation state and events |
+//! | `world/node.rs`, `world/effects.rs` | Nodes and their replicas' effects |
 //! | `world/nemesis.rs`, `world/operator.rs`, `world/clients.rs` | Sources of faults, membership changes and requests |
-//! | `world/convergence.rs` | End of a run, when the group has to converge |
+//! | `world/convergence.rs` | The final phase, in which the group must converge |
 //! | `queue.rs`, `clock.rs`, `network.rs`, `disk.rs` | Simulated time, network and disks |
-//! | `check.rs`, `overlap.rs`, `world/lease.rs`, `world/limits.rs`, `world/format.rs`, `world/compare.rs` | Checkers of the invariants |
-//! | `workload.rs`, `simple.rs`, `level.rs` | Clients, and checks of their answers |
-//! | `level/model.rs`, `level/audit.rs`, `level/watchers.rs` | Model of the key-value store, and the comparison of all replicas and watches with it |
-//! | `linearizability.rs` | Checker of linearizability, for any history |
-//! | `coverage.rs`, `bugs.rs` | Proof that the simulator finds something: milestones, and deliberate bugs |
+//! | `check.rs`, `overlap.rs`, `world/lease.rs`, `world/limits.rs`, `world/format.rs`, `world/compare.rs` | Invariant checkers |
+//! | `workload.rs`, `simple.rs`, `level.rs` | Clients and response checks |
+//! | `level/model.rs`, `level/audit.rs`, `level/watchers.rs` | A reference model of the key-value store, which all replicas and watches are compared against |
+//! | `linearizability.rs` | General-purpose linearizability checker |
+//! | `coverage.rs`, `bugs.rs` | Milestones and injected bugs, which show that the simulator is effective |
 //! | `main.rs`, `cli/` | Command line |
 
 mod bugs;

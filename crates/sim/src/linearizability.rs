@@ -1,11 +1,8 @@
-//! Checker of linearizability for any history.
+//! A general-purpose linearizability checker.
 //!
-//! A [`History`] has the operations of all clients, with their times and answers. A [`Model`] defines the answers of one object that executes one operation at a time.
-//! [`check`] searches for an order of the operations in which the model gives the same answers. An operation must not come before another one that had ended when it began.
-//! An operation without an answer may have happened at any time after it began, or never.
+//! A [`History`] records all clients' operations with their times and responses. A [`Model`] specifies how an object responds when it executes one operation at a time. [`check`] searches for an ordering of the operations in which the model gives the same responses. The ordering must respect real time: an operation cannot precede one that completed before it was invoked. An operation without a response may have taken effect at any time after its invocation, or never.
 //!
-//! The search is the one of Wing and Gong ("Testing and verifying concurrent objects", 1993), with Lowe's cache of configurations that led nowhere ("Testing for linearizability", 2016).
-//! Each key is checked separately, because a history is linearizable exactly if the part of each object is.
+//! The search uses Wing and Gong's algorithm ("Testing and verifying concurrent objects", 1993), with Lowe's cache of dead-end configurations ("Testing for linearizability", 2016). Each key is checked separately, because a history is linearizable if and only if each object's subhistory is.
 //!
 //! ```
 //! use coracle_sim::linearizability::{History, Register, RegisterInput, RegisterOutput, STEPS_MAX, check};
@@ -44,18 +41,18 @@ pub(crate) use store::integer;
 pub use store::{Store, StoreInput, StoreOp, StoreOutput};
 pub use strings::{Strings, StringsInput, StringsOp, StringsOutput};
 
-/// Default for the maximum number of steps. They take some seconds, and some hundred megabytes if there is no order.
+/// Default step limit. Reaching it takes a few seconds and, if no legal order exists, a few hundred megabytes.
 pub const STEPS_MAX: u64 = 2_000_000;
 
-/// Sequential behaviour of an object.
+/// The sequential specification of an object.
 pub trait Model {
-    /// Name of an independent part of the object; `()` if it has only one.
+    /// Identifies an independent part of the object. Use `()` if there is only one.
     type Key: Ord + Clone + Debug;
     /// State of one part.
     type State: Clone + Eq + Hash + Debug;
-    /// Operation.
+    /// An operation.
     type Input: PartialEq + Debug;
-    /// Answer.
+    /// A response.
     type Output: Debug;
 
     /// Returns the part that an operation affects.
@@ -64,11 +61,10 @@ pub trait Model {
     /// Returns the initial state of a part.
     fn initial(&self, key: &Self::Key) -> Self::State;
 
-    /// Returns the state after `input` was answered with `output`, or `None` if the object cannot give that answer in this state.
-    /// Without an output, any answer is possible, but it must lead to only one state.
+    /// Returns the state after `input` produced `output`, or `None` if the object cannot give that response in this state. Without an output, any response is allowed, but the resulting state must be unique.
     fn step(&self, state: &Self::State, input: &Self::Input, output: Option<&Self::Output>) -> Option<Self::State>;
 
-    /// Returns whether such an operation never changes the state. The search then tries it at only one place.
+    /// Returns whether this operation is read-only. If so, the search tries it in only one position.
     fn is_read(&self, _input: &Self::Input, _output: Option<&Self::Output>) -> bool {
         false
     }
@@ -81,27 +77,27 @@ pub enum Verdict<K, S> {
     Linearizable,
     /// The history has no legal order.
     NotLinearizable(Obstacle<K, S>),
-    /// The search has reached its limit. A test has to treat this as a failure.
+    /// The search reached its step limit. Tests must treat this as a failure.
     Unknown {
-        /// Key whose search has reached the limit.
+        /// The key whose search reached the limit.
         key: K,
         /// Number of steps.
         steps: u64,
     },
 }
 
-/// Point at which the search for a legal order got furthest.
+/// The furthest point that the search for a legal order reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Obstacle<K, S> {
     /// Key of the operations.
     pub key: K,
     /// Number of operations on the key.
     pub calls: usize,
-    /// Length of the longest legal order from the beginning.
+    /// Length of the longest legal prefix.
     pub ordered: usize,
-    /// State after that order.
+    /// State after that prefix.
     pub state: S,
-    /// Operation that had to come next and did not fit.
+    /// The operation that had to come next but did not fit.
     pub stuck: CallId,
 }
 
@@ -111,7 +107,7 @@ impl<K, S> Verdict<K, S> {
         matches!(self, Verdict::Linearizable)
     }
 
-    /// Returns whether the history certainly has no legal order.
+    /// Returns whether the history definitely has no legal order.
     pub fn is_not_linearizable(&self) -> bool {
         matches!(self, Verdict::NotLinearizable(_))
     }
@@ -126,7 +122,7 @@ impl<K: Debug, S: Debug> fmt::Display for Verdict<K, S> {
                 write!(f, "which ends with {state:?} before operation {}", stuck.0)
             }
             Verdict::Unknown { key, steps } => {
-                write!(f, "unknown: {steps} steps neither found nor excluded an order of the operations on {key:?}")
+                write!(f, "unknown: no verdict on the operations on {key:?} after {steps} steps")
             }
         }
     }
@@ -134,8 +130,7 @@ impl<K: Debug, S: Debug> fmt::Display for Verdict<K, S> {
 
 /// Searches for a legal order of `history`, with at most `steps_max` steps for each key.
 ///
-/// The limit is on steps and not on time, so that the result is the same on every machine. Memory grows with the steps.
-/// One key without a legal order decides the result, even if another key is unknown.
+/// The limit counts steps rather than time, so the result is the same on every machine. Memory use grows with the number of steps. A single key without a legal order decides the result, even if another key's result is unknown.
 pub fn check<M: Model>(model: &M, history: &History<M::Input, M::Output>, steps_max: u64) -> Verdict<M::Key, M::State> {
     let mut keys: BTreeMap<M::Key, search::Calls<'_, M>> = BTreeMap::new();
     for (id, call) in history.calls() {

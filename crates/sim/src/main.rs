@@ -1,4 +1,4 @@
-//! Command line of the simulator.
+//! The simulator's command-line entry point.
 #![allow(clippy::print_stdout, reason = "the program prints reports to the standard output")]
 
 mod cli;

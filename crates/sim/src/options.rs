@@ -4,22 +4,22 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use crate::Bug;
 
-/// Options of a run. Together with the seed they determine it.
+/// Simulation options. Together with the seed, they fully determine a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Number of nodes in the group.
     pub nodes: Nodes,
     /// Kinds of faults. Default: [`FaultMix::Mixed`].
     pub faults: FaultMix,
-    /// Virtual time during which faults happen. Afterwards they stop, and the group has to converge. Default: 120 s.
+    /// How long to inject faults, in virtual time. After that, the group must converge. Default: 120 s.
     pub duration: Duration,
-    /// Deliberate bug that the checkers have to find.
+    /// A bug to inject, which the checkers must find.
     pub bug: Option<Bug>,
-    /// Check only whether the clients' history is linearizable, and skip all other checks of their answers. Default: false.
+    /// Check only that the client history is linearizable, and skip all other response checks. Default: false.
     pub history_only: bool,
-    /// Maximum number of clients. The seed may draw fewer. Default: no limit.
+    /// Maximum number of clients. A seed may use fewer. Default: no limit.
     pub clients_max: Option<usize>,
-    /// Maximum number of events in a run. A run with more fails as not live. Default: 20 million.
+    /// Maximum number of events per run. Exceeding it is a liveness failure. Default: 20 million.
     pub events_max: u64,
 }
 
@@ -43,9 +43,9 @@ impl Default for Options {
 pub enum FaultMix {
     /// Every third seed uses `Swarm`, and all others use `Crashes`.
     Mixed,
-    /// Only power failures, of one node or of all.
+    /// Only power failures, on one node or on all of them.
     Crashes,
-    /// Each kind of fault is on or off by chance.
+    /// Each kind of fault is randomly enabled or disabled.
     Swarm,
 }
 
@@ -88,7 +88,7 @@ impl fmt::Display for FaultMix {
 pub enum Nodes {
     /// The same number for each seed.
     Exactly(usize),
-    /// 1, 2, 3, 4, 5 or 7 nodes, drawn from the seed.
+    /// 1, 2, 3, 4, 5 or 7 nodes, chosen by the seed.
     Mixed,
 }
 

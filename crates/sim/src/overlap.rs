@@ -36,7 +36,7 @@ pub(crate) fn check(views: &[View<'_>]) -> Result<(), Violation> {
             if one.membership != other.membership && can_be_disjoint(one, other, views) {
                 let (a, b) = (one.node, other.node);
                 let what = format!("n{a} by {} and n{b} by {}", Brief(one.membership), Brief(other.membership));
-                let what = format!("two majorities without a common node can decide: that of {what}");
+                let what = format!("two disjoint quorums exist: {what}");
                 return Err(Violation::new(Invariant::ConfigOverlap, what));
             }
         }

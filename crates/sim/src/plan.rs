@@ -19,10 +19,9 @@ use crate::{
 /// First line of a plan file.
 const HEADER: &str = "coracle-sim schedule 1";
 
-/// Everything that determines a run. A plan is drawn from a seed, or read from a file.
+/// Everything that determines a run. A plan is generated from a seed or read from a file.
 ///
-/// A file contains all faults with their times. It therefore still reproduces its run after the simulator draws other faults from the same seed.
-/// Each fault draws its details, such as the affected node, from its own seed. Removing one fault does not change the others.
+/// The file lists every fault with its time, so it still reproduces the run even if a later simulator generates different faults from the same seed. Each fault derives its details, such as the affected node, from its own seed, so removing one fault does not change the others.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Seed of the nodes, disks, network and clients.
@@ -38,17 +37,17 @@ pub struct Plan {
     pub(crate) schedule: Vec<Fault>,
 }
 
-/// Reason why a text is not a valid plan.
+/// Error returned when parsing a plan fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
-    /// The text has another first line.
-    #[error("expected \"{HEADER}\" on the first line that is not a comment, got \"{got}\"")]
+    /// The header line is wrong.
+    #[error("expected \"{HEADER}\" on the first non-comment line, got \"{got}\"")]
     Header {
-        /// First line of the text.
+        /// The first line found.
         got: String,
     },
-    /// A line is not valid.
+    /// A line is invalid.
     #[error("line {line}: {what}")]
     Line {
         /// Line number.
@@ -57,12 +56,12 @@ pub enum PlanError {
         what: String,
     },
     /// The seed is missing.
-    #[error("expected a line \"seed = NUMBER\", found none")]
+    #[error("missing \"seed = NUMBER\" line")]
     NoSeed,
 }
 
 impl Plan {
-    /// Draws a plan from `seed`, within `options`.
+    /// Generates a plan from `seed` and `options`.
     pub fn draw(seed: u64, options: &Options) -> Plan {
         let mut rng = Rng::new(seed);
         let members = match options.nodes {
@@ -87,12 +86,12 @@ impl Plan {
         Plan { seed, members, spares, options: options.clone(), shape, faults, schedule }
     }
 
-    /// Returns the number of faults with a time.
+    /// Returns the number of scheduled faults.
     pub fn faults(&self) -> usize {
         self.schedule.len()
     }
 
-    /// Returns the number of nodes, with those that may join.
+    /// Returns the number of nodes, including those that may join later.
     pub fn nodes(&self) -> usize {
         self.members + self.spares
     }

@@ -10,7 +10,7 @@ use crate::{Counts, FaultMix, Nodes, Options, coverage::Milestone};
 pub struct Report {
     /// Number of seeds.
     pub seeds: u64,
-    /// Hash over all events and the final state. It is equal for equal seeds and options.
+    /// A hash of all events and the final state. The same seed and options always give the same hash.
     pub hash: u64,
     /// Virtual time of the run.
     pub virtual_time: Duration,
@@ -18,11 +18,11 @@ pub struct Report {
     pub events: u64,
     /// Faults that were injected, by kind.
     pub faults: Counts,
-    /// Situations that the simulator has to reach in many runs, and their counts.
+    /// How often each milestone was reached. The simulator must reach every milestone over many runs.
     pub milestones: Counts,
-    /// Crashes of nodes. A power cut counts once for each node.
+    /// Node crashes. A power cut counts once per node.
     pub crashes: u64,
-    /// Changes of the membership whose intent was committed.
+    /// Membership changes whose intent was committed.
     pub membership_changes: u64,
     /// Messages sent.
     pub messages: u64,
@@ -30,9 +30,9 @@ pub struct Report {
     pub dropped: u64,
     /// Messages that were delivered twice.
     pub duplicated: u64,
-    /// Won elections.
+    /// Elections won.
     pub elections: u64,
-    /// Terms with a leader, without the first one.
+    /// Terms with a leader, excluding the first.
     pub leader_changes: u64,
     /// Snapshots of a node's own state.
     pub snapshots_taken: u64,
@@ -48,7 +48,7 @@ pub struct Report {
     pub acknowledged: u64,
     /// Queries that were answered.
     pub answered: u64,
-    /// Attempts of clients with an unknown outcome.
+    /// Client attempts with an unknown outcome.
     pub unknown: u64,
     /// Operations that clients did not retry after an unknown outcome.
     pub left_open: u64,
@@ -88,14 +88,14 @@ impl Report {
         }
     }
 
-    /// Returns the situations that groups of this size should have reached and did not. A simulator that never reaches a situation does not test it.
+    /// Returns the milestones that groups of this size should have reached but did not. Situations that are never reached are not being tested.
     pub fn never_happened(&self, nodes: Nodes) -> Vec<&'static str> {
         let has_peers = nodes != Nodes::Exactly(1);
         let mut missing: Vec<&'static str> = [
             (self.snapshots_installed == 0 && has_peers, "a snapshot was installed"),
             (self.truncations == 0 && has_peers, "uncommitted entries were truncated"),
             (self.leader_changes == 0, "the leader changed"),
-            (self.left_open == 0, "a client left an operation at an unknown outcome"),
+            (self.left_open == 0, "a client gave up on an operation with an unknown outcome"),
             (self.answered_from_session == 0, "a retry was answered from the session table"),
         ]
         .into_iter()
@@ -124,7 +124,7 @@ impl fmt::Display for Report {
         )?;
         writeln!(
             f,
-            "group: {} elections won, {} leader changes, {} snapshots taken, {} installed, {} truncations, {} compactions, {} changes of members, {} entries committed",
+            "group: {} elections won, {} leader changes, {} snapshots taken, {} installed, {} truncations, {} compactions, {} membership changes, {} entries committed",
             self.elections,
             self.leader_changes,
             self.snapshots_taken,
@@ -144,13 +144,13 @@ impl fmt::Display for Report {
     }
 }
 
-/// Invariant that a checker verifies. The numbers are those of `docs/internals/hazards.md`.
+/// An invariant verified by a checker. The numbers refer to `docs/internals/hazards.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Invariant {
-    /// I1: a term has at most one leader, and the votes on the disks agree with it.
+    /// I1: each term has at most one leader, consistent with the persisted votes.
     ElectionSafety,
-    /// I2: two logs that have the same index and term are equal up to there.
+    /// I2: two logs that contain an entry with the same index and term are identical up to that entry.
     LogMatching,
     /// I3: every later leader has all committed entries.
     LeaderCompleteness,
@@ -160,39 +160,39 @@ pub enum Invariant {
     CommitImmutable,
     /// I6: a committed entry is durable on a majority.
     CommitOnQuorum,
-    /// I7: term, commit index and applied index never fall.
+    /// I7: the term, commit index and applied index never decrease.
     Monotonic,
-    /// I8: a node sends an acknowledgement, vote or claim only after it is on the node's disk.
+    /// I8: a node sends an acknowledgement, vote or claim only after persisting it.
     AckDurability,
-    /// I9: the requests and answers of clients have a legal order.
+    /// I9: the client history is linearizable.
     Linearizability,
     /// I10: a read sees all earlier acknowledged writes.
     ReadFreshness,
-    /// I11: majorities that can decide at the same time share a node, and at most one membership is uncommitted.
+    /// I11: quorums that can decide at the same time overlap, and at most one membership is uncommitted.
     ConfigOverlap,
-    /// I12: a command takes effect once, and its answer never changes.
+    /// I12: a command takes effect once, and its response never changes.
     ExactlyOnce,
-    /// I13: after faults stop, the group converges and every request ends.
+    /// I13: after faults stop, the group converges and every request completes.
     Liveness,
-    /// I14: everything that waits is within its limit.
+    /// I14: every queue stays within its limit.
     BoundedResources,
     /// I15: no node panics, or stops without a reason.
     NoPanic,
     /// I16: indexes are in order.
     Ordering,
-    /// I17: the time in the log never falls and keeps pace with real time, and a state machine has the time of its last applied entry.
+    /// I17: log time never goes backwards and keeps pace with real time, and a state machine's time is that of its last applied entry.
     LogTime,
-    /// A term begins only with the approval of a majority, or by a leadership transfer (thesis §9.6).
+    /// A new term starts only after a successful pre-vote or a leadership transfer (thesis §9.6).
     PreVote,
     /// A node with a lease is the only leader.
     Lease,
     /// A leader does not change the membership during a leadership transfer.
     Handover,
-    /// The key-value store behaves like a simple model that replays the log: its replies, states, pinned revisions and watches.
+    /// The key-value store's replies, states, pinned revisions and watches match a simple model that replays the log.
     Model,
     /// The same seed gives the same run.
     Determinism,
-    /// An invariant that does not hold, to test the simulator.
+    /// A deliberately false invariant, for testing the simulator.
     Canary,
 }
 
@@ -227,7 +227,7 @@ impl fmt::Display for Invariant {
     }
 }
 
-/// Violated invariant.
+/// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{invariant}: {what}")]
 pub struct Violation {
@@ -256,7 +256,7 @@ pub struct Failure {
     pub virtual_time: Duration,
     /// Last events before the violation, one per line.
     pub lines: Vec<String>,
-    /// Command that repeats the run.
+    /// The command that reproduces the run.
     pub command: String,
 }
 

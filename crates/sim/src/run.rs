@@ -15,7 +15,7 @@ use crate::{
 /// Mixed into the seed of the workload, so that it does not draw the same numbers as the rest of the run.
 const WORKLOAD: u64 = 0x776f_726b_6c6f_6164;
 
-/// Runs one seed with clients of the level state machine.
+/// Runs one seed with the key-value workload.
 ///
 /// # Errors
 /// Returns the violation that a checker found, with the events before it.
@@ -23,7 +23,7 @@ pub fn run_seed(seed: u64, options: &Options) -> Result<Report, Box<Failure>> {
     Plan::draw(seed, options).run()
 }
 
-/// Runs one seed with your own workload. `make` creates it from the given random numbers.
+/// Runs one seed with your own workload, which `make` creates from the given random number generator.
 ///
 /// # Errors
 /// Returns the violation that a checker found, with the events before it.
@@ -35,7 +35,7 @@ pub fn run_with(
     run_plan(&Plan::draw(seed, options), make)
 }
 
-/// Runs one seed with clients of the level state machine, and passes a line for each event to `listener`.
+/// Runs one seed with the key-value workload, passing one line per event to `listener`.
 ///
 /// # Errors
 /// Returns the violation that a checker found.
@@ -44,7 +44,7 @@ pub fn replay(seed: u64, options: &Options, listener: Box<dyn FnMut(&str) + Send
 }
 
 impl Plan {
-    /// Runs the plan with clients of the level state machine.
+    /// Runs the plan with the key-value workload.
     ///
     /// # Errors
     /// Returns the violation that a checker found, with the events before it.
@@ -52,7 +52,7 @@ impl Plan {
         run_plan(self, &level(&self.options))
     }
 
-    /// Runs the plan with clients of the level state machine, and passes a line for each event to `listener`.
+    /// Runs the plan with the key-value workload, passing one line per event to `listener`.
     ///
     /// # Errors
     /// Returns the violation that a checker found.

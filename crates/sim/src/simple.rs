@@ -16,11 +16,9 @@ type Make = Box<dyn Fn(&mut Rng) -> Bytes>;
 /// Checks all answers of a run.
 type Check = Box<dyn Fn(&[Answer]) -> Result<(), String>>;
 
-/// Clients of your own state machine. Each client waits for an answer before it sends the next request.
+/// A workload for your own state machine. Each client waits for a response before sending its next request.
 ///
-/// A command with an unknown outcome is not retried, because there are no sessions and a retry might execute it twice.
-/// A query is retried until it is answered.
-/// The simulator always checks that a read sees all earlier acknowledged writes. Add further checks with [`SimpleWorkload::check`].
+/// Commands with an unknown outcome are not retried, because without sessions a retry might execute twice. Queries are retried until they succeed. The simulator always checks that reads see all earlier acknowledged writes. Add your own checks with [`SimpleWorkload::check`].
 pub struct SimpleWorkload {
     open: Open,
     commands: Make,
@@ -48,29 +46,29 @@ struct Asked {
     is_open: bool,
 }
 
-/// Request with its answer. The answers of a run are in the order in which the clients got them.
+/// A request and its response. A run lists them in the order that clients received the responses.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Answer {
-    /// Number of the client.
+    /// Client number.
     pub client: usize,
     /// Command or query.
     pub request: Bytes,
     /// Whether the request is a command.
     pub is_command: bool,
-    /// Answer of the state machine.
+    /// The state machine's reply.
     pub reply: Bytes,
-    /// Index of the committed command. For a query, the lowest index that the state machine had applied.
+    /// Index of the committed command. For a query, a lower bound on the index that the state machine had applied.
     pub index: Index,
 }
 
 impl SimpleWorkload {
-    /// Creates a workload with one client of the state machine that `open` returns. Its requests are empty, and it accepts all answers.
+    /// Creates a workload for the state machine that `open` returns. By default it has one client, sends empty requests, and accepts every response.
     pub fn new<M: StateMachine + 'static>(open: impl Fn(Arc<dyn KvStore>) -> M + 'static) -> SimpleWorkload {
         SimpleWorkload::try_new(move |kv| Ok(open(kv)))
     }
 
-    /// Like [`SimpleWorkload::new`], for a state machine that reads its disk when it opens, which may fail.
+    /// Like [`SimpleWorkload::new`], for a state machine that reads from disk when opened and so may fail.
     pub fn try_new<M: StateMachine + 'static>(
         open: impl Fn(Arc<dyn KvStore>) -> coracle_storage::Result<M> + 'static,
     ) -> SimpleWorkload {
@@ -103,20 +101,19 @@ impl SimpleWorkload {
         self
     }
 
-    /// Sets the function that draws a command.
+    /// Sets the command generator.
     pub fn commands(mut self, make: impl Fn(&mut Rng) -> Bytes + 'static) -> SimpleWorkload {
         self.commands = Box::new(make);
         self
     }
 
-    /// Sets the function that draws a query.
+    /// Sets the query generator.
     pub fn queries(mut self, make: impl Fn(&mut Rng) -> Bytes + 'static) -> SimpleWorkload {
         self.queries = Box::new(make);
         self
     }
 
-    /// Sets the function that checks all answers of a run, and returns a description of the error.
-    /// The last two answers are to a command and to a later query, after faults have stopped.
+    /// Sets a function that checks all responses from a run and describes any error. The last two responses are for a command and a subsequent query, both sent after faults have stopped.
     pub fn check(mut self, check: impl Fn(&[Answer]) -> Result<(), String> + 'static) -> SimpleWorkload {
         self.check = Box::new(check);
         self

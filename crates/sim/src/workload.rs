@@ -10,15 +10,15 @@ use coracle_storage::{KvStore, StateMachine};
 
 use crate::{Counts, Violation};
 
-/// State machine, with clients that use it and checks of their answers.
+/// A state machine, the clients that use it, and the checks on their responses.
 pub trait Workload {
-    /// Opens the state machine of a node on the data of its disk.
+    /// Opens a node's state machine on its on-disk data.
     ///
     /// # Errors
     /// Returns an error if the data cannot be read. The run then fails.
     fn open(&self, kv: Arc<dyn KvStore>) -> coracle_storage::Result<Box<dyn StateMachine>>;
 
-    /// Returns the comparisons of the state machine that was opened last, if it is the key-value store.
+    /// Returns the replica comparison feed from the most recently opened state machine, if it is the key-value store.
     fn comparisons(&self) -> Option<ComparisonFeed> {
         None
     }
@@ -26,22 +26,22 @@ pub trait Workload {
     /// Returns the number of clients. They are numbered from 0.
     fn clients(&self) -> usize;
 
-    /// Sets the virtual time of the next calls.
+    /// Sets the virtual time for subsequent calls.
     fn time(&mut self, _now: Time) {}
 
-    /// Returns the next operation of `client`, or `None` if it has none now. Called again after a while.
+    /// Returns the next operation for `client`, or `None` if it has nothing to do yet, in which case this is called again later.
     fn begin(&mut self, client: usize, phase: Phase, rng: &mut Rng) -> Option<Operation>;
 
-    /// Returns the request of an operation. Called for the first attempt and for each retry.
+    /// Returns the request for an operation. Called for the first attempt and for each retry.
     fn request(&mut self, operation: Operation) -> Request;
 
-    /// Handles the answer to an attempt. Not called for attempts that timed out.
+    /// Handles the response to an attempt. Not called for attempts that timed out.
     ///
     /// # Errors
-    /// Returns a violation if the answer is wrong.
+    /// Returns a violation if the response is wrong.
     fn answered(&mut self, operation: Operation, reply: &Reply) -> Result<Progress, Violation>;
 
-    /// Handles an attempt with an unknown outcome. Returns whether the operation ends with it, or is retried.
+    /// Handles an attempt with an unknown outcome. Returns `true` to give up on the operation, or `false` to retry it.
     fn ends_unknown(&mut self, _operation: Operation) -> bool {
         false
     }
@@ -49,7 +49,7 @@ pub trait Workload {
     /// Checks the state machines. Called after each of their steps.
     ///
     /// # Errors
-    /// Returns a violation that the state machines have shown since they were opened.
+    /// Returns any violation observed in the state machines since they were opened.
     fn check_machines(&self) -> Result<(), Violation> {
         Ok(())
     }
@@ -59,28 +59,28 @@ pub trait Workload {
         Counts::default()
     }
 
-    /// Returns whether every operation has ended. In [`Phase::Verify`], nothing may be left to verify either.
+    /// Returns whether every operation has completed. In [`Phase::Verify`], there must also be nothing left to verify.
     fn is_idle(&self, phase: Phase) -> bool;
 
-    /// Checks the run as a whole, after the last operation has ended.
+    /// Checks the run as a whole, after the last operation has completed.
     ///
     /// # Errors
     /// Returns the violation that was found.
     fn finish(&self) -> Result<(), Violation>;
 }
 
-/// Phase of a run, as clients see it.
+/// The phase of a run, from the clients' point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Clients may begin any operation.
+    /// Clients may start any operation.
     Faults,
-    /// Clients begin nothing new, and pending operations end.
+    /// Clients start nothing new, and pending operations complete.
     Drain,
     /// Clients send at least one write, and the reads that the final checks need.
     Verify,
 }
 
-/// Name that the workload gives to an operation.
+/// An operation ID, assigned by the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Operation(pub u64);
 
@@ -93,16 +93,16 @@ pub enum Request {
     Query(Bytes, Consistency),
 }
 
-/// Result of an answer.
+/// What happens to an operation after a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// The operation has ended.
+    /// The operation has completed.
     Done {
         /// Whether the operation is a command.
         is_command: bool,
-        /// Whether an earlier attempt had taken effect, and the answer came from the session table.
+        /// Whether an earlier attempt had already taken effect, so the response came from the session table.
         is_repeated: bool,
     },
-    /// The operation has to be retried.
+    /// The operation must be retried.
     Retry,
 }

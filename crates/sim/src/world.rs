@@ -230,7 +230,7 @@ impl World {
             self.now = at;
             self.report.events += 1;
             if self.report.events > options.events_max {
-                let what = format!("the run has more than events_max = {} events", options.events_max);
+                let what = format!("the run exceeded events_max ({} events)", options.events_max);
                 return Err(Violation::new(Invariant::Liveness, what));
             }
             self.hash(event.digest());
@@ -239,7 +239,7 @@ impl World {
             }
             self.handle(event)?;
         }
-        Err(Violation::new(Invariant::Liveness, "no event is left"))
+        Err(Violation::new(Invariant::Liveness, "no events left"))
     }
 
     fn handle(&mut self, event: Event) -> Checked {

@@ -118,11 +118,11 @@ fn make(disk: &dyn Disk, spare: &mut Spare, bytes: u64, zeros: ZeroFill) {
     match disk.allocate(NAME, bytes, zeros) {
         Ok(file) => *spare = Some(Ok((file, bytes))),
         Err(error) if is_full(&error) => {
-            tracing::warn!(place = %disk.path_of(NAME), bytes, "no space for the next segment");
+            tracing::warn!(place = %disk.path_of(NAME), bytes, "no space left for the next log segment");
         }
         // The next write that needs the file returns the error.
         Err(error) => {
-            tracing::warn!(place = %disk.path_of(NAME), %error, "cannot create the next segment");
+            tracing::warn!(place = %disk.path_of(NAME), %error, "failed to create the next log segment");
             *spare = Some(Err(error));
         }
     }
@@ -139,7 +139,7 @@ impl Removals {
         while let Some(name) = self.0.front() {
             if let Err(error) = disk.remove(name) {
                 let place = disk.path_of(name);
-                tracing::warn!(%place, %error, "cannot delete an old segment");
+                tracing::warn!(%place, %error, "failed to delete an old log segment");
                 return;
             }
             self.0.pop_front();

@@ -198,7 +198,7 @@ pub(crate) fn read_with_gaps(file: &dyn DiskFile, buffer: &mut [u8], offset: u64
         match file.read_at(&mut buffer[begin..end], at as u64) {
             Err(error) if is_unreadable(&error) && unreadable.len() == UNREADABLE_PAGES_MAX => {
                 let message =
-                    format!("more than {UNREADABLE_PAGES_MAX} pages of {PAGE_BYTES} bytes cannot be read: {error}");
+                    format!("more than {UNREADABLE_PAGES_MAX} pages ({PAGE_BYTES} bytes each) are unreadable: {error}");
                 return Err(io::Error::new(error.kind(), message));
             }
             Err(error) if is_unreadable(&error) => {

@@ -13,21 +13,21 @@ pub(crate) const ENGINE: &str = "file";
 /// Name in the identity for [`Layout::Database`]. Older programs refuse such a directory: they would look for the key-value data elsewhere.
 const ENGINE_2: &str = "file-2";
 
-/// Version of a store's directory.
+/// Layout version of a store directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Layout {
-    /// Version 1: key-value data on disk is a store in the folder `state`.
+    /// Version 1: on-disk key-value data is a store in the `state` directory.
     Store,
-    /// Version 2: key-value data on disk is the database `state.redb`.
+    /// Version 2: on-disk key-value data is in the `state.redb` database.
     Database,
 }
 
 impl Layout {
-    /// Reads the version of the directory at `path`; `None` if it has no identity yet.
+    /// Reads the layout version of the directory at `path`, or `None` if it has no identity yet.
     ///
     /// # Errors
-    /// When the identity is damaged, or another engine made it.
+    /// Fails if the identity is damaged or was created by another engine.
     pub fn of(path: &Path) -> Result<Option<Layout>> {
         let Some(found) = identity::read(path)? else { return Ok(None) };
         match found.engine.as_str() {
@@ -37,10 +37,10 @@ impl Layout {
         }
     }
 
-    /// Records version 2 in the directory at `path`, durably when this returns. The data must be in place.
+    /// Durably marks the directory at `path` as version 2. The data must already be in place.
     ///
     /// # Errors
-    /// When the identity cannot be read or written.
+    /// Fails if the identity cannot be read or written.
     pub fn switch(path: &Path) -> Result<()> {
         match identity::read(path)? {
             Some(found) => identity::write(path, &Identity { engine: ENGINE_2.to_owned(), ..found }),

@@ -1,23 +1,22 @@
-//! A file-based store, designed for a Raft log.
+//! A file-based store for Coracle, built around a segmented write-ahead log.
 //!
 //! [`FileStore::open`] opens a directory with these files:
 //!
 //! | File | Contents |
 //! |---|---|
-//! | `identity` | The node's identity and the engine, as lines of text |
+//! | `identity` | The node's identity and the engine name, as text |
 //! | `lock` | Locked while a process has the store open; contains that process's ID |
-//! | `log/<number>.segment` | The logs of all groups, as blocks; `docs/internals/file-format.md` describes the bytes |
-//! | `log/mark` | Sequence number of the last block that is known to be durable |
+//! | `log/<number>.segment` | All groups' logs, in blocks; see `docs/internals/file-format.md` for the format |
+//! | `log/mark` | Sequence number of the last block known to be durable |
 //! | `snapshots/<group>/` | Snapshots, as ordinary files |
 //!
-//! A call of [`LogStore::write`] writes one block, whatever the number of batches and groups: one write and one `fdatasync`, into a file whose space is already allocated and zeroed.
-//! Each block holds its header twice, and the header contains term, vote and the description of the entries. Each sector and each entry has a checksum.
-//! So an incomplete write after a power cut can be distinguished from damage. The index and term of a damaged entry are known, so it can be repaired from peers.
-//! Entries that the device cannot read count as damaged.
+//! Each [`LogStore::write`] call writes a single block, regardless of how many batches and groups it covers: one write and one `fdatasync`, into a preallocated, zeroed file.
 //!
-//! Another store holds the key-value data. If that store is less durable than the log, the data is rebuilt from the snapshot and the log at each start.
+//! Each block stores two copies of its header, which holds the term, the vote and a description of the entries. Every sector and every entry has a checksum, so a torn write after a power cut can be told apart from corruption. A damaged entry's index and term remain known, so it can be repaired from peers. Entries that the device cannot read are treated as damaged.
 //!
-//! A write that finds no space is refused and changes nothing; it can be repeated once there is space. After any other failed write or sync, the store accepts no more writes until it is opened again.
+//! Key-value data lives in a separate store. If that store is less durable than the log, the data is rebuilt from the snapshot and the log on every start.
+//!
+//! A write that runs out of space is rejected without changing anything, and can be retried once space is available. After any other write or sync failure, the store rejects all writes until it is reopened.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -83,7 +82,7 @@ const SEGMENT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// Options for [`FileStore::open`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileOptions {
-    /// Size of a segment of the log, in bytes. Each segment's space is allocated before it is used, and one spare segment is kept ready. A single write that needs more gets a segment of its own size.
+    /// Log segment size in bytes. Segments are preallocated, and one spare is kept ready. A single larger write gets a segment sized to fit.
     pub segment_bytes: u64,
 }
 
@@ -93,7 +92,7 @@ impl Default for FileOptions {
     }
 }
 
-/// A store in a directory. Clones share the same store. It is closed when the last clone and the last of its parts (log, snapshots) are dropped.
+/// A directory-backed store. Clones share the same store, which is closed once all clones and all log and snapshot handles are dropped.
 #[derive(Clone)]
 pub struct FileStore {
     shared: Arc<Shared>,
@@ -116,7 +115,7 @@ struct LockedLog {
 }
 
 impl FileStore {
-    /// Opens the store in the directory `path`, and creates it if it does not exist. The store `kv` holds the key-value data.
+    /// Opens the store in the directory `path`, creating it if necessary. Key-value data is kept in `kv`.
     ///
     /// # Errors
     /// - [`StorageError::Engine`]: another engine created the directory.
@@ -129,15 +128,15 @@ impl FileStore {
         FileStore::open_with(path, options, Arc::new(StoreKvEngine(kv)))
     }
 
-    /// Opens the store like [`FileStore::open`], with the key-value data in any engine. While that engine has no space, the log refuses writes with [`StorageError::Full`].
+    /// Like [`FileStore::open`], but keeps key-value data in any engine. While that engine is out of space, the log rejects writes with [`StorageError::Full`].
     ///
     /// # Errors
-    /// The same as for [`FileStore::open`].
+    /// Same as [`FileStore::open`].
     pub fn open_with(path: &Path, options: FileOptions, kv: Arc<dyn KvEngine>) -> Result<FileStore> {
         let bytes = options.segment_bytes;
         if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&bytes) {
             let bounds = format!("{SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}");
-            return Err(StorageError::Invalid(format!("segment size is {bytes} bytes, expected {bounds}")));
+            return Err(StorageError::Invalid(format!("invalid segment size: {bytes} bytes, expected {bounds}")));
         }
         // Check the engine before anything is written: the directory may belong to another one.
         let found = Layout::of(path)?;
@@ -147,7 +146,7 @@ impl FileStore {
         files::ensure_dir(&dir)?;
         let durability = files::durability(path)?.min(files::durability(&dir)?);
         if !files::can_reserve(&dir)? {
-            tracing::info!(dir = %dir.display(), "the file system copies on write and cannot reserve space: if the disk is full, writes wait for space");
+            tracing::info!(dir = %dir.display(), "cannot reserve space on a copy-on-write file system; writes will stall if the disk fills up");
         }
         // The log is created before the identity is written, so a directory with an identity must have a log.
         let segment_bytes = bytes.next_multiple_of(format::SECTOR as u64);

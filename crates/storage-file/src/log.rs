@@ -75,7 +75,7 @@ impl FileLog {
         }
         let allocator = SegmentAllocator::new(disk.clone(), options.has_thread);
         let allocator =
-            allocator.map_err(|error| StorageError::io("start the thread that prepares segments", error))?;
+            allocator.map_err(|error| StorageError::io("start the segment allocator thread", error))?;
         let (writer, groups) = Writer::new(disk, options, allocator, mark, scanned)?;
         Ok(FileLog { place, groups: RwLock::new(groups), writer: Mutex::new(writer), stopped: OnceLock::new() })
     }
@@ -91,7 +91,7 @@ impl FileLog {
     fn stop(&self, error: &StorageError) {
         // Keep the first error: later ones follow from it.
         if self.stopped.set(error.to_string()).is_ok() {
-            tracing::error!(place = %self.place, %error, "the log accepts no more calls after an error");
+            tracing::error!(place = %self.place, %error, "the log is unusable after an earlier error");
         }
     }
 
@@ -112,7 +112,7 @@ impl FileLog {
         batches.iter().try_for_each(check)?;
         if batches.iter().map(|batch| RecordRef::from_batch(batch).data_len()).sum::<usize>() > WRITE_BYTES_MAX {
             return Err(StorageError::Invalid(format!(
-                "the entries of one write have more than {WRITE_BYTES_MAX} bytes"
+                "write too large: its entries exceed {WRITE_BYTES_MAX} bytes"
             )));
         }
         let shapes = if batches.iter().all(only_appends) {
@@ -253,7 +253,7 @@ impl FileLog {
             let membership = Membership::decode(entry.data.clone()).map_err(|error| {
                 StorageError::damaged(
                     &*self.place,
-                    format!("group {group}, cannot decode the membership at index {index}: {error}"),
+                    format!("group {group}: cannot decode the membership at index {index}: {error}"),
                 )
             })?;
             memberships.push((index, membership));
@@ -293,7 +293,7 @@ fn check(batch: &LogBatch) -> Result<()> {
     let entries = batch.repaired.iter().chain(&batch.entries).flat_map(EntryBatch::entries);
     match entries.map(|entry| entry.data.len()).find(|len| *len >= ENTRY_BYTES_END) {
         Some(len) => {
-            Err(StorageError::Invalid(format!("an entry has {len} bytes, expected fewer than {ENTRY_BYTES_END}")))
+            Err(StorageError::Invalid(format!("entry too large: {len} bytes, must be less than {ENTRY_BYTES_END}")))
         }
         None => Ok(()),
     }

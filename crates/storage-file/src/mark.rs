@@ -43,7 +43,7 @@ impl Mark {
         let whole = match found {
             Some(file) if file.bytes().map_err(io)? == bytes => match file.read_at(&mut slots, 0) {
                 Err(error) if is_unreadable(&error) => {
-                    tracing::warn!(%place, %error, "ignored the durable mark, which cannot be read");
+                    tracing::warn!(%place, %error, "ignoring unreadable durability mark");
                     None
                 }
                 read => read.map(|()| Some(file)).map_err(io)?,
@@ -76,7 +76,7 @@ impl Mark {
         if let Err(error) = &written
             && !self.is_failing
         {
-            tracing::warn!(place = %self.place, %error, "cannot write the durable mark");
+            tracing::warn!(place = %self.place, %error, "failed to write the durability mark");
         }
         self.is_failing = written.is_err();
     }

@@ -93,19 +93,19 @@ impl Scanner<'_> {
         self.unreadable = read_with_gaps(&*file, &mut self.buffer, 0).map_err(io)?;
         if !self.unreadable.is_empty() {
             let bytes: usize = self.unreadable.iter().map(Range::len).sum();
-            tracing::warn!(place, bytes, "a part of the log is unreadable");
+            tracing::warn!(place, bytes, "part of the log is unreadable");
         }
         let header = match SegmentHeader::decode(&self.buffer) {
             Err(_) if self.unreadable.iter().any(|part| part.start == 0) => {
-                return vote_lost(place, "the header of the segment cannot be read".to_owned());
+                return vote_lost(place, "the segment header is unreadable".to_owned());
             }
             header => header.map_err(|what| StorageError::damaged(place, what))?,
         };
         if header.number != number {
-            return damaged(place, format!("the file has the header of segment {}, expected {number}", header.number));
+            return damaged(place, format!("the header belongs to segment {}, expected {number}", header.number));
         }
         if header.bytes != self.buffer.len() as u64 {
-            return damaged(place, format!("the segment has {} bytes, expected {}", self.buffer.len(), header.bytes));
+            return damaged(place, format!("the segment is {} bytes long, expected {}", self.buffer.len(), header.bytes));
         }
         Ok((header, file))
     }
@@ -175,7 +175,7 @@ impl SegmentReader<'_, '_> {
             if self.scan.unreadable.iter().any(|part| part.contains(&position)) {
                 return vote_lost(
                     self.place,
-                    format!("the bytes at {position}, where block {sequence} may begin, cannot be read"),
+                    format!("unreadable data at {position}, where block {sequence} may begin"),
                 );
             }
             self.zero_remains(position)?;
@@ -188,11 +188,11 @@ impl SegmentReader<'_, '_> {
         let sequence = self.scan.scanned.sequence;
         let is_last = self.is_last && !block::has_later(self.bytes, position, self.segment.header.salt, sequence);
         if is_last && found.is_torn() && self.scan.durable < sequence {
-            tracing::info!(place = self.place, sequence, "discarded the last block, which was written only in part");
+            tracing::info!(place = self.place, sequence, "discarded a partially written block at the end of the log");
             return Ok(false);
         }
         let FoundBlock { unwritten, damaged, .. } = found;
-        tracing::warn!(place = self.place, sequence, damaged, unwritten, "a block has damaged sectors");
+        tracing::warn!(place = self.place, sequence, damaged, unwritten, "found damaged sectors in a log block");
         Ok(true)
     }
 
@@ -290,7 +290,7 @@ fn write_error(disk: &dyn Disk, place: &str, bytes: usize, error: io::Error) -> 
 
 /// Returns an error for damage that may include the vote. The node must not go on: it could vote twice in a term.
 fn vote_lost<T>(place: &str, what: String) -> Result<T> {
-    let way_back = "the node may have lost its vote: remove it with `coracle leave`, then let it join as a new node";
+    let way_back = "the node may have lost its vote: remove it with `coracle leave`, then rejoin it as a new node";
     damaged(place, format!("{what}; {way_back}"))
 }
 

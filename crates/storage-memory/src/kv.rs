@@ -146,7 +146,7 @@ impl Data {
         if self.is_replacing {
             Ok(())
         } else {
-            Err(StorageError::Invalid("no replacement of the data was started".into()))
+            Err(StorageError::Invalid("no replacement is in progress".into()))
         }
     }
 }
@@ -157,7 +157,7 @@ fn check_size(key: &[u8], value: &[u8]) -> Result<()> {
     if bytes <= max {
         Ok(())
     } else {
-        Err(StorageError::Invalid(format!("a row has {bytes} bytes, the maximum is {max}")))
+        Err(StorageError::Invalid(format!("row too large: {bytes} bytes, maximum {max}")))
     }
 }
 

@@ -1,4 +1,4 @@
-//! In-memory storage for Coracle, for tests and for nodes whose data may be lost.
+//! In-memory storage for Coracle, for tests and for nodes that can afford to lose their data.
 //!
 //! [`MemoryStore`] never blocks. Its data is lost when the last clone is dropped.
 //!

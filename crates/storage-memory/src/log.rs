@@ -140,7 +140,7 @@ impl GroupLog {
         let entries = entries.filter(|(_, entry)| entry.kind == EntryKind::Membership);
         let decode = |(index, entry): (Index, &coracle_core::Entry)| {
             let membership = Membership::decode(entry.data.clone())
-                .map_err(|error| StorageError::damaged(format!("the entry at {index}"), error.to_string()))?;
+                .map_err(|error| StorageError::damaged(format!("entry {index}"), error.to_string()))?;
             Ok((index, membership))
         };
         entries.map(decode).collect()

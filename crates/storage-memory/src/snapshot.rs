@@ -82,10 +82,10 @@ impl SnapshotWriter for Writer {
         let (size, checksum) = (data.len() as u64, crc32fast::hash(&data));
         if (size, checksum) != (meta.size, meta.checksum) {
             let what = format!(
-                "it has {size} bytes with checksum {checksum:08x}, expected {} bytes with checksum {:08x}",
+                "found {size} bytes with checksum {checksum:08x}, expected {} bytes with checksum {:08x}",
                 meta.size, meta.checksum
             );
-            return Err(StorageError::damaged(format!("the snapshot {:016x}", meta.content), what));
+            return Err(StorageError::damaged(format!("snapshot {:016x}", meta.content), what));
         }
         let mut contents = self.store.contents.lock();
         contents.complete.retain(|(other, _)| other.content != meta.content);

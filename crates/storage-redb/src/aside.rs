@@ -45,7 +45,7 @@ pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<
         }
     }
     files::rename(damaged, &kept)?;
-    tracing::warn!(error = reason, kept = %kept.display(), "set damaged key-value data aside: the state is recovered from snapshots, the log and other nodes");
+    tracing::warn!(error = reason, kept = %kept.display(), "set damaged key-value data aside; rebuilding the state from snapshots, the log and other nodes");
     Ok(())
 }
 
@@ -78,7 +78,7 @@ fn export(kv: &RedbKv, group: GroupId, to: &Path) -> Result<()> {
 
 fn rename_diverged(from: &Path, kept: &Path, reason: &str) -> Result<()> {
     files::rename(from, kept)?;
-    tracing::warn!(reason, kept = %kept.display(), "set key-value data aside: delete the file when you no longer need it");
+    tracing::warn!(reason, kept = %kept.display(), "set key-value data aside; delete the file when you no longer need it");
     Ok(())
 }
 
@@ -98,7 +98,7 @@ fn unused(path: &Path, kind: &str) -> Result<PathBuf> {
         }
     }
     Err(StorageError::Invalid(format!(
-        "cannot set more key-value data aside: {}.1 to .{NUMBERED_MAX} exist; move or delete them",
+        "cannot set more key-value data aside: {}.1 to .{NUMBERED_MAX} already exist; move or delete them",
         path.with_extension(kind).display()
     )))
 }

@@ -103,7 +103,7 @@ impl Checksummed {
         let mut sector = [0; SECTOR];
         self.file.read_at(&mut sector, 0)?;
         if sector != header_sector(&sector[HEADER]) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the header does not match its checksum"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "header checksum mismatch"));
         }
         buffer.copy_from_slice(&sector[HEADER][..buffer.len()]);
         Ok(())
@@ -136,7 +136,7 @@ impl DataFile for Checksummed {
             let differs = |sums: &mut [u8]| found.iter().zip(sums.chunks(4)).position(|(found, sum)| found != sum);
             if let Some(page) = self.with_sums(&run, false, differs)? {
                 let what =
-                    format!("the page at byte {} does not match its checksum", run.offset() + (page * PAGE) as u64);
+                    format!("checksum mismatch in the page at offset {}", run.offset() + (page * PAGE) as u64);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, what));
             }
         }

@@ -196,7 +196,7 @@ impl Database {
             Some(FORMAT) => Ok(()),
             Some(other) => Err(StorageError::Engine {
                 place: self.place.clone(),
-                found: format!("version {other} of the key-value data"),
+                found: format!("key-value format version {other}"),
                 expected: format!("version {FORMAT}"),
             }),
             None => self.transact("create the tables", |transaction| create_tables(&transaction.inner)),
@@ -277,7 +277,7 @@ impl Database {
 
     /// Returns the error for a row that does not match its checksum.
     pub(crate) fn damaged_row(&self, key: &[u8]) -> StorageError {
-        let what = format!("the value of the key {} does not match its checksum", key.escape_ascii());
+        let what = format!("checksum mismatch in the value of key {}", key.escape_ascii());
         StorageError::damaged(&*self.place, what)
     }
 
@@ -461,7 +461,7 @@ fn convert_error(place: &str, operation: &str, error: redb::Error) -> StorageErr
         }
         redb::Error::Corrupted(what) => StorageError::damaged(place, what),
         // No release wrote an older format of redb.
-        redb::Error::UpgradeRequired(_) => StorageError::damaged(place, "the header is invalid"),
+        redb::Error::UpgradeRequired(_) => StorageError::damaged(place, "invalid header"),
         redb::Error::PreviousIo | redb::Error::DatabaseClosed => StorageError::Stopped(what()),
         other => StorageError::io(what(), io::Error::other(other)),
     }

@@ -187,12 +187,12 @@ impl Space {
             let mut state = self.lock();
             if !is_full || !state.is_waiting {
                 if state.missing.take().is_some() && result.is_ok() {
-                    tracing::info!("the key-value data has space again");
+                    tracing::info!("disk space is available again for key-value data");
                 }
                 return result;
             }
             if state.missing.replace(bytes).is_none() {
-                tracing::warn!("no space for the key-value data: writes are refused until there is space");
+                tracing::warn!("no space left for key-value data; rejecting writes until space is freed");
             }
             self.changed.wait_for(&mut state, RETRY);
         }

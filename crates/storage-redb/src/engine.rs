@@ -278,7 +278,7 @@ impl Shared {
             if error.is_damage() {
                 self.database.detach();
                 if let Err(error) = self.database.disk.rename(&self.path, &damaged_path(&self.path)) {
-                    tracing::warn!(%error, "cannot rename the damaged key-value data");
+                    tracing::warn!(%error, "failed to rename the damaged key-value data");
                 }
             }
         }

@@ -101,7 +101,7 @@ impl Engines {
         {
             self.has_superseded.store(false, Ordering::Relaxed);
             if let Err(error) = aside::delete_superseded(&self.path) {
-                tracing::warn!(%error, "cannot delete old damaged key-value data");
+                tracing::warn!(%error, "failed to delete old damaged key-value data");
             }
         }
     }

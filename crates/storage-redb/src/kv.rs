@@ -384,6 +384,6 @@ fn check_size(key: &[u8], value: &[u8]) -> Result<()> {
     if bytes <= max {
         Ok(())
     } else {
-        Err(StorageError::Invalid(format!("a row has {bytes} bytes, the maximum is {max}")))
+        Err(StorageError::Invalid(format!("row too large: {bytes} bytes, maximum {max}")))
     }
 }

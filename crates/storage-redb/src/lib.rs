@@ -1,8 +1,8 @@
-//! Key-value data for Coracle in a [redb](https://docs.rs/redb) database.
+//! A key-value engine for Coracle, backed by [redb](https://docs.rs/redb).
 //!
-//! [`RedbEngine::open`] opens one file for all groups of a node.
-//! Writes go to a buffer in memory. A thread makes full buffers durable and merges them into the database, while another buffer takes writes. Reads return the newest data from the buffers and the database.
-//! A crash loses the newest buffers, but the Raft log still contains their changes. The data recovers to a prefix of its batches, together with their applied index.
+//! [`RedbEngine::open`] opens a single file shared by all groups on a node. Writes go to an in-memory buffer. A background thread makes full buffers durable and merges them into the database, while a fresh buffer accepts new writes. Reads see the latest data across the buffers and the database.
+//!
+//! A crash loses the most recent buffers, but their changes are still in the Raft log. The data always recovers to a prefix of its batches, with the matching applied index.
 //!
 //! | File | Contents |
 //! |---|---|
@@ -12,10 +12,7 @@
 //! | `NAME.damaged` | A database in which damage was found while it was open |
 //! | `STEM.aside*`, `STEM.diverged.*` | Databases that were [set aside](KvStore::set_aside) |
 //!
-//! Each row has a checksum, and after [`KvStore::enable_checksums`] each page has one too.
-//! A background thread scrubs the file, and shrinks it after deletes.
-//! If the disk is full, a commit waits for space, and [`KvEngine::check_space`] returns an error in the meantime.
-//! After any other failed write or sync, the engine accepts no more calls.
+//! Every row has a checksum, and after [`KvStore::enable_checksums`] so does every page. A background thread scrubs the file and shrinks it after deletes. If the disk is full, commits wait for space and [`KvEngine::check_space`] returns an error in the meantime. After any other write or sync failure, the engine rejects all calls.
 //!
 //! ```
 //! use coracle_core::{GroupId, Index};
@@ -70,18 +67,17 @@ use crate::{
     handle::{Engines, Handle},
 };
 
-/// Memory limits of a [`RedbEngine`].
+/// Memory limits for a [`RedbEngine`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedbOptions {
-    /// Size of the page cache, in bytes. Data that fits into it is read without waiting for the disk.
+    /// Page cache size in bytes. Data that fits in the cache is read without touching the disk.
     pub cache_bytes: usize,
-    /// Size of the buffered changes that starts a merge into the database at the latest, in bytes, for all groups together.
-    /// Writes continue during a merge, so changes take up to about three times this size.
+    /// Write buffer size in bytes, across all groups. A merge into the database starts no later than when this much is buffered. Writes continue during a merge, so buffered changes can use up to about three times this much memory.
     pub buffer_bytes: usize,
 }
 
 impl RedbOptions {
-    /// Divides a memory budget between write buffers and page cache. Memory is only allocated as the data needs it.
+    /// Splits a memory budget between the write buffers and the page cache. Memory is allocated only as needed.
     pub fn with_budget(bytes: usize) -> RedbOptions {
         // Larger buffers would save few page writes, and would have to be read back at each start.
         let buffer_bytes = (bytes / 10).min(128 << 20);
@@ -95,14 +91,14 @@ impl Default for RedbOptions {
     }
 }
 
-/// Key-value data of all groups of a node, in one file. Clones share the same data. The file is closed when the last clone and the data of the last group are dropped.
+/// Key-value data for all groups on a node, in one file. Clones share the same data. The file is closed once all clones and all group handles are dropped.
 #[derive(Clone)]
 pub struct RedbEngine {
     engines: Arc<Engines>,
 }
 
 impl RedbEngine {
-    /// Opens the database at `path`, and creates it if neither it nor [a damaged one](RedbEngine::damaged_path) exists. The caller must keep other processes out.
+    /// Opens the database at `path`, creating it if neither it nor [a damaged one](RedbEngine::damaged_path) exists. The caller must ensure that no other process uses it.
     ///
     /// # Errors
     /// - [`StorageError::Damaged`](coracle_storage::StorageError::Damaged): the database is damaged, or was found damaged earlier.
@@ -113,23 +109,23 @@ impl RedbEngine {
         Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Plain)?) })
     }
 
-    /// Opens the database of a stopped node, and verifies every page that is in use. The file is not scrubbed, shrunk or migrated in the background.
+    /// Opens a stopped node's database and verifies every page in use. No background scrubbing, shrinking or migration takes place.
     ///
     /// # Errors
-    /// As for [`RedbEngine::open`].
+    /// Same as [`RedbEngine::open`].
     pub fn open_verified(path: &Path, options: RedbOptions) -> Result<RedbEngine> {
         Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Inspect)?) })
     }
 
-    /// Returns the name that the database at `path` gets when damage is found while it is open. Move that file away to start again with an empty database.
+    /// Returns the path that the database at `path` is renamed to if damage is found while it is open. Move that file away to start over with an empty database.
     pub fn damaged_path(path: &Path) -> PathBuf {
         engine::damaged_path(path)
     }
 
-    /// Sets `damaged` aside, a file or folder with damaged data of the closed database at `path`, and logs `reason`.
+    /// Sets aside `damaged`, a file or directory holding damaged data from the closed database at `path`, and logs `reason`.
     ///
     /// # Errors
-    /// Fails if the data cannot be renamed, or if too much is set aside already.
+    /// Fails if the data cannot be renamed, or if too much has already been set aside.
     pub fn set_aside(path: &Path, damaged: &Path, reason: &str) -> Result<()> {
         aside::keep_damaged(path, damaged, reason)
     }

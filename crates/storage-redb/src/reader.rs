@@ -131,7 +131,7 @@ impl Reader {
 }
 
 fn damaged_row(table: &str) -> redb::Error {
-    redb::Error::Corrupted(format!("a row in table {table} does not match its checksum"))
+    redb::Error::Corrupted(format!("checksum mismatch in table {table}"))
 }
 
 impl fmt::Debug for Commit {

@@ -198,7 +198,7 @@ impl Drop for Rewrite<'_> {
         self.shared.space.set_spare(None);
         drop(copy);
         if let Err(error) = self.shared.database.disk.remove(&self.path) {
-            tracing::warn!(%error, "cannot delete an incomplete copy of the key-value data");
+            tracing::warn!(%error, "failed to delete an incomplete copy of the key-value data");
         }
     }
 }

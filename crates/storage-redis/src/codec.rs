@@ -22,7 +22,7 @@ pub(crate) fn seal(name: &str, value: &impl Serialize) -> Result<Vec<u8>> {
         .map_err(|error| StorageError::Invalid(format!("cannot encode the record \"{name}\": {error}")))?;
     if out.len() > RECORD_BYTES_MAX {
         return Err(StorageError::Invalid(format!(
-            "the record \"{name}\" has {} bytes, the maximum is {RECORD_BYTES_MAX}",
+            "record \"{name}\" too large: {} bytes, maximum {RECORD_BYTES_MAX}",
             out.len()
         )));
     }
@@ -34,18 +34,18 @@ pub(crate) fn seal(name: &str, value: &impl Serialize) -> Result<Vec<u8>> {
 /// Decodes a record that [`seal`] encoded. `Err` is a text that says what is wrong with the bytes.
 pub(crate) fn open<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> std::result::Result<T, String> {
     let Some((header, body)) = bytes.split_at_checked(HEADER) else {
-        return Err(format!("it has {} bytes, expected at least {HEADER}", bytes.len()));
+        return Err(format!("record too short: {} bytes, expected at least {HEADER}", bytes.len()));
     };
     if header[0] != VERSION {
-        return Err(format!("it has version {}, expected version {VERSION}", header[0]));
+        return Err(format!("unsupported record version {}, expected version {VERSION}", header[0]));
     }
     if header[1..] != checksum(name, body).to_le_bytes() {
-        return Err("its checksum does not match".into());
+        return Err("checksum mismatch".into());
     }
     let (value, consumed) =
-        bincode::serde::decode_from_slice(body, CONFIG).map_err(|error| format!("it cannot be decoded: {error}"))?;
+        bincode::serde::decode_from_slice(body, CONFIG).map_err(|error| format!("cannot decode the record: {error}"))?;
     if consumed != body.len() {
-        return Err(format!("{} bytes follow the record", body.len() - consumed));
+        return Err(format!("{} trailing bytes after the record", body.len() - consumed));
     }
     Ok(value)
 }

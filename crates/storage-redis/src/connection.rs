@@ -59,7 +59,7 @@ impl Connection {
                 Err(error) if error.detail().is_some_and(|detail| detail.contains("wrong number of arguments")) => {
                     self.command(redis::cmd("AUTH").arg(password))?
                 }
-                other => other.map_err(|error| classify(&self.place, "log in", &error))?,
+                other => other.map_err(|error| classify(&self.place, "authenticate", &error))?,
             };
         }
         if login.db != 0 {
@@ -153,7 +153,7 @@ impl Server {
             tracing::warn!(
                 place = self.place,
                 ?error,
-                "could not record on the Redis server that it lost writes: do not start this node on it again"
+                "failed to record the data loss on the Redis server; do not start this node against it again"
             );
         }
     }
@@ -179,7 +179,7 @@ impl Server {
         for (lane, number) in expected {
             let last = found.get(&lane).copied().unwrap_or(0);
             if last < number {
-                let what = format!("the last write of the lane \"{lane}\" is number {last}, expected number {number}");
+                let what = format!("the last write in lane \"{lane}\" is number {last}, expected number {number}");
                 return Err(RequestError::Fatal(self.lost(what)));
             }
         }
@@ -192,7 +192,7 @@ impl Server {
         let pairs = reply::pairs(values).map_err(malformed)?;
         let number = |(lane, text): (String, String)| match text.parse() {
             Ok(number) => Ok((lane, number)),
-            Err(_) => Err(malformed(format!("the lane \"{lane}\" has the number \"{text}\""))),
+            Err(_) => Err(malformed(format!("lane \"{lane}\" has the invalid sequence number \"{text}\""))),
         };
         pairs.into_iter().map(number).collect()
     }

@@ -104,7 +104,7 @@ impl Server {
         let owner = self.read_owner(&mut connection)?;
         if !owner.lost.is_empty() && !self.options.allow_weaker_durability {
             // A node on this store would vote and acknowledge as if no write were missing (C18).
-            return Err(RequestError::Fatal(self.lost(format!("{} (found by an earlier process)", owner.lost))));
+            return Err(RequestError::Fatal(self.lost(format!("{} (detected by an earlier process)", owner.lost))));
         }
         let is_free = owner.token.is_empty()
             || owner.token == self.token
@@ -118,7 +118,7 @@ impl Server {
             tracing::warn!(
                 place = self.place,
                 lost = owner.lost,
-                "the Redis server has lost acknowledged writes, as an earlier process found; opening the store because weaker durability is allowed"
+                "an earlier process detected that the Redis server lost acknowledged writes; opening the store anyway because weaker durability is allowed"
             );
         }
         let keys = ["owner", "lanes", "try:hash", "try:sorted"].map(|name| self.key(name)).to_vec();
@@ -179,7 +179,7 @@ impl Server {
             if is_first {
                 tracing::warn!(
                     place = self.place,
-                    "a process of an earlier version of Coracle holds the namespace: waiting until the Redis server closes its connection, up to twice tcp-keepalive after a crash of its machine; stop the process if it runs"
+                    "the namespace is locked by an older Coracle version; waiting for Redis to close its connection (up to twice tcp-keepalive after a host crash); stop that process if it is still running"
                 );
             }
             watch.seen = None;
@@ -195,7 +195,7 @@ impl Server {
             None => tracing::info!(
                 place = self.place,
                 ?takeover,
-                "another process holds the namespace: waiting for the takeover time, and taking it over unless that process renews its hold"
+                "the namespace is locked by another process; taking over after the takeover timeout unless it renews its lock"
             ),
         }
         let mut seen = owner.clone();
@@ -235,7 +235,7 @@ impl Server {
         let (keys, args) = (vec![self.owner_key()], vec![epoch.into(), self.token.clone().into()]);
         let call = Call { script: Script::Release, keys, args };
         if let Err(error) = connection.set_timeout(RELEASE_TIMEOUT).and_then(|()| connection.call(&call)) {
-            tracing::debug!(place = self.place, ?error, "could not release the namespace");
+            tracing::debug!(place = self.place, ?error, "failed to release the namespace lock");
         }
     }
 }
@@ -264,13 +264,13 @@ impl RenewalThread {
                     Ok(()) => {}
                     // The node must stop sending to its peers now, even if it does not use the store for a while.
                     Err(RequestError::Fatal(error @ (StorageError::Stopped(_) | StorageError::Lost { .. }))) => {
-                        tracing::error!(place = server.place, %error, "lost the hold on the namespace: the store has stopped");
+                        tracing::error!(place = server.place, %error, "lost the namespace lock; the store has stopped");
                         server.record_loss(&error);
                         server.stop_with(error);
                     }
                     // The next request gets the same error and reports it.
                     Err(error) => {
-                        tracing::debug!(place = server.place, ?error, "could not renew the hold on the namespace");
+                        tracing::debug!(place = server.place, ?error, "failed to renew the namespace lock");
                     }
                 }
             }

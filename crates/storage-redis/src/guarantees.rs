@@ -117,22 +117,22 @@ impl Server {
         if guarantees.is_eviction_unknown && !before.is_eviction_unknown {
             tracing::warn!(
                 place,
-                "the Redis server does not show its maxmemory-policy: unless that is noeviction or a volatile policy, it may evict the store's keys"
+                "cannot read the Redis server's maxmemory-policy; it may evict the store's keys unless the policy is noeviction or volatile-*"
             );
         }
         if is_open && before.run_id != guarantees.run_id {
-            tracing::info!(place, run_id = guarantees.run_id, "the Redis server was restarted");
+            tracing::info!(place, run_id = guarantees.run_id, "the Redis server restarted");
         }
         let is_changed = before.durability != guarantees.durability;
         if let Some(reason) = reason.filter(|_| !is_open || is_changed) {
-            tracing::warn!(place, durability = %guarantees.durability, reason, "acknowledged writes are less durable than the settings of the Redis server say");
+            tracing::warn!(place, durability = %guarantees.durability, reason, "acknowledged writes are less durable than the Redis server's settings suggest");
         } else if is_open && is_changed {
-            tracing::warn!(place, durability = %guarantees.durability, "the durability of the Redis server has changed");
+            tracing::warn!(place, durability = %guarantees.durability, "the Redis server's durability changed");
         }
         if guarantees.doubt() == Some("restart unknown") && !is_open {
             tracing::warn!(
                 place,
-                "the Redis server does not show whether its settings are saved: if appendonly was only set with CONFIG SET, run CONFIG REWRITE, or a restart loses all writes"
+                "cannot tell whether the Redis server's settings are saved; if appendonly was enabled with CONFIG SET, run CONFIG REWRITE, or a restart will lose all writes"
             );
         }
     }

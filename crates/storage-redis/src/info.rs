@@ -41,7 +41,7 @@ impl Info {
 
     pub(crate) fn version(&self) -> &str {
         match self.text("redis_version") {
-            "" => "of an unknown version",
+            "" => "(unknown version)",
             version => version,
         }
     }
@@ -87,16 +87,16 @@ impl Info {
             Restart::Loads | Restart::Unknown => {}
             Restart::Incomplete => {
                 return volatile(
-                    "its first append-only file is incomplete: wait until INFO persistence shows aof_rewrite_in_progress:0",
+                    "its initial append-only file is incomplete: wait until INFO persistence shows aof_rewrite_in_progress:0",
                 );
             }
             Restart::Unsaved if self.text("config_file").is_empty() => {
                 return volatile(
-                    "a restart loses settings from CONFIG SET, and the server has no configuration file: start it with these settings as arguments",
+                    "CONFIG SET changes are lost on restart, and the server has no configuration file: pass these settings as command-line arguments",
                 );
             }
             Restart::Unsaved => {
-                return volatile("a restart loses settings from CONFIG SET: run CONFIG REWRITE");
+                return volatile("CONFIG SET changes are lost on restart: run CONFIG REWRITE");
             }
         }
         if promised == Durability::PowerLoss && !self.reports_failed_syncs() {

@@ -51,10 +51,10 @@ impl RedisKv {
         commands.push("HMGET", &meta_key, KeyType::Hash, [APPLIED.into(), REPLACING.into()]);
         let replies = server.read(commands)?;
         let Some(Value::Array(fields)) = replies.first() else {
-            return Err(server.malformed("the state of key-value data is missing"));
+            return Err(server.malformed("the key-value metadata is missing"));
         };
         let [applied, replacing] = &fields[..] else {
-            return Err(server.malformed("the state of key-value data has too many fields"));
+            return Err(server.malformed("the key-value metadata has too many fields"));
         };
         let is_new = *applied == Value::Nil;
         let applied = if is_new { 0 } else { reply::number(applied).map_err(|what| server.malformed(&what))? };
@@ -88,7 +88,7 @@ impl RedisKv {
 
     /// Returns the error for a key that exists in only one of the two structures: something else deleted it from the other.
     fn inconsistent(&self, key: &[u8], problem: &str) -> StorageError {
-        StorageError::damaged(&self.server.place, format!("the key \"{}\" {problem}", key.escape_ascii()))
+        StorageError::damaged(&self.server.place, format!("key \"{}\" {problem}", key.escape_ascii()))
     }
 
     /// Returns which of the sorted set and the hash exist under `prefix`, by suffix.
@@ -108,7 +108,7 @@ impl RedisKv {
                 return Ok(prefix);
             }
         }
-        let what = format!("{ASIDE_MAX} copies of damaged data are kept already: delete {}:aside:*", self.meta_key);
+        let what = format!("{ASIDE_MAX} copies of damaged data already exist: delete {}:aside:*", self.meta_key);
         Err(StorageError::Invalid(what))
     }
 
@@ -172,7 +172,7 @@ impl KvStore for RedisKv {
         let value = replies.next().map_or(Ok(None), reply::bytes).map_err(|what| self.server.malformed(&what))?;
         let is_key = replies.next().is_some_and(|score| score != Value::Nil);
         match value {
-            Some(_) if !is_key => Err(self.inconsistent(key, "has a value, but is missing in the order of the keys")),
+            Some(_) if !is_key => Err(self.inconsistent(key, "has a value but is missing from the key index")),
             None if is_key => Err(self.inconsistent(key, "has no value")),
             value => Ok(value),
         }
@@ -270,7 +270,7 @@ impl State {
     fn check_replacing(&self, expected: bool) -> Result<()> {
         match (self.is_replacing, expected) {
             (true, false) => Err(StorageError::Invalid("the data is being replaced".into())),
-            (false, true) => Err(StorageError::Invalid("no replacement of the data was started".into())),
+            (false, true) => Err(StorageError::Invalid("no replacement is in progress".into())),
             _ => Ok(()),
         }
     }

@@ -1,57 +1,46 @@
-//! Storage for Coracle on a Redis server.
+//! Redis-backed storage for Coracle.
 //!
-//! [`RedisStore::open`] opens a namespace on a server. Each node needs a namespace of its own, and should have a server of its own.
-//! The name of every key starts with `coracle:{namespace}:`.
+//! [`RedisStore::open`] opens a namespace on a Redis server. Each node needs its own namespace, and should have its own server. Every key is prefixed with `coracle:{namespace}:`.
 //!
 //! | Key | Contents |
 //! |---|---|
-//! | `owner` | The fence: epoch of the last opening, token of the store that holds the namespace, its last renewal; acknowledged writes that were found missing |
-//! | `lanes` | Number of the last write in each lane. A lane is a sequence of numbered writes: `log`, `identity`, `kv:<group>`, `snapshots:<group>` |
-//! | `identity` | Identity of the node |
-//! | `log:<group>` | Term, vote, start and outline of a log |
+//! | `owner` | The namespace lock: its fencing epoch, the holder's token and its last renewal; also records any lost acknowledged writes |
+//! | `lanes` | The last write number in each lane. A lane is a sequence of numbered writes: `log`, `identity`, `kv:<group>`, `snapshots:<group>` |
+//! | `identity` | The node's identity |
+//! | `log:<group>` | A log's term, vote, base and outline |
 //! | `log:<group>:rows` | Entries by index, each with its index, term and checksum |
-//! | `kv:<group>`, `kv:<group>:keys`, `kv:<group>:values` | Applied index; keys in order; values by key |
-//! | `snapshots:<group>`, `snapshots:<group>:<number>` | List of snapshots; pieces of one snapshot |
+//! | `kv:<group>`, `kv:<group>:keys`, `kv:<group>:values` | Applied index; sorted keys; values by key |
+//! | `snapshots:<group>`, `snapshots:<group>:<number>` | Snapshot list; one snapshot's chunks |
 //!
 //! # Durability
 //!
-//! An acknowledged write survives the failures that [`durability`](coracle_storage::Store::durability) returns. They depend on the server's settings.
-//! The store checks the settings at each connection:
+//! [`durability`](coracle_storage::Store::durability) reports which failures an acknowledged write survives. This depends on the server's settings, which the store checks on every new connection:
 //!
-//! - `appendonly yes`, `appendfsync always` and `no-appendfsync-on-rewrite no` survive a power loss.
-//! - Redis before 6.2 replies `OK` after a failed sync. Writes then survive only a crash of this process.
-//! - Settings that were changed with `CONFIG SET` and not saved survive nothing, since a restart of the server loses them.
-//!   The safe order is `CONFIG SET`, then waiting until `INFO persistence` shows `aof_rewrite_in_progress:0`, then `CONFIG REWRITE`.
+//! - With `appendonly yes`, `appendfsync always` and `no-appendfsync-on-rewrite no`, writes survive a power loss.
+//! - Redis before 6.2 replies `OK` even after a failed sync, so writes survive only a crash of this process.
+//! - Settings changed with `CONFIG SET` but not saved guarantee nothing, since they are lost when the server restarts. The safe order is to run `CONFIG SET`, wait until `INFO persistence` shows `aof_rewrite_in_progress:0`, then run `CONFIG REWRITE`.
 //!
-//! Opening fails if writes would not survive a power loss, unless [`allow_weaker_durability`](RedisOptions::allow_weaker_durability) is set.
-//! For an existing namespace only the settings count, as in earlier versions; the store then logs a warning.
-//! A server whose eviction policy can evict keys without expiry is always refused.
-//! [`durability_doubt`](coracle_storage::Store::durability_doubt) names properties that the server does not show.
+//! Opening fails if writes would not survive a power loss, unless [`allow_weaker_durability`](RedisOptions::allow_weaker_durability) is set. For an existing namespace, only the settings themselves are enforced, as in earlier versions, and other shortfalls are logged as a warning. A server whose eviction policy can evict keys without a TTL is always rejected. [`durability_doubt`](coracle_storage::Store::durability_doubt) reports properties that the server does not expose.
 //!
 //! # Lost connections and lost data
 //!
-//! A write is one script. The server applies it atomically, and checks its number in its lane.
-//! If a reply is lost, the store sends the write again with the same number, and the server does not apply it twice.
-//! While the server is absent, loads its data, is out of memory or refuses writes, requests wait until it is available or the store is [closed](RedisStore::close). There is no time limit.
-//! After each new connection, the store checks that the server still has all acknowledged writes. If not, the store stops with [`StorageError::Lost`].
-//! The loss is also recorded on the server, and later openings fail unless weaker durability is allowed: a node that started there again would have lost its votes.
+//! Each write is a single script, which the server applies atomically after checking its number against its lane. If a reply is lost, the store retries the write with the same number, and the server does not apply it twice. While the server is unreachable, loading its data, out of memory or rejecting writes, requests wait with no timeout until it recovers or the store is [closed](RedisStore::close).
+//!
+//! After every reconnect, the store verifies that the server still has all acknowledged writes. If not, the store stops with [`StorageError::Lost`]. The loss is also recorded on the server, and later attempts to open the namespace fail unless weaker durability is allowed, because a node restarted there would have forgotten its votes.
 //!
 //! # One store at a time
 //!
-//! A store holds the fence of its namespace, which is the right to use it, and renews it every second.
-//! While it does, opening another store fails with [`StorageError::Locked`].
-//! Another store can take the fence at once if the holder was closed or dropped, or if the holder's process has ended on the same Linux machine.
-//! Otherwise, it has to see no renewal for 10 s.
-//! From then on the server refuses every request of the earlier holder, which stops with [`StorageError::Stopped`].
-//! A holder that has not renewed for 5 s completes no request until it has, and its node sends nothing to its peers.
+//! A store holds a lock on its namespace and renews it every second. Meanwhile, opening another store fails with [`StorageError::Locked`]. Another store can take the lock immediately if the holder was closed or dropped, or if the holder's process has exited on the same Linux machine. Otherwise it must wait until there has been no renewal for 10 s.
+//!
+//! After a takeover, the server fences off the previous holder, which stops with [`StorageError::Stopped`]. A holder that has gone 5 s without renewing completes no requests until it renews, and its node sends nothing to its peers.
 //!
 //! # Limits
 //!
-//! - Only this process knows which writes were acknowledged. If process and server both end, and the server comes back with fewer writes, the loss is not detected.
-//! - Changed settings are noticed at the next connection.
-//! - The server does not show which settings were changed, nor its arguments. Redis before 7 does not even show that any were changed.
-//! - A replica that replaces its master may lack acknowledged writes: replication in Redis is asynchronous.
-//! - Both copies of term and vote are on the same server.
+//! - Only this process knows which writes were acknowledged. If both the process and the server go down, and the server comes back with fewer writes, the loss is not detected.
+//! - Settings changes are noticed only on the next connection.
+//! - The server does not expose its command-line arguments or which settings were changed. Redis before 7 does not even show whether any were changed.
+//! - Redis replication is asynchronous, so a replica promoted to master may lack acknowledged writes.
+//! - Both copies of the term and vote are on the same server.
 //!
 //! ```no_run
 //! use coracle_storage_redis::{RedisOptions, RedisStore, RedisUrl};
@@ -88,7 +77,7 @@ use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotS
 use parking_lot::Mutex;
 use redis::{ClientTlsConfig, ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo, TlsCertificates};
 
-/// Client of a Redis server, from the crate `redis`.
+/// A Redis client, re-exported from the `redis` crate.
 pub use redis::Client as RedisClient;
 
 pub use crate::url::{RedisUrl, RedisUrlError};
@@ -104,14 +93,13 @@ const TAKEOVER: Duration = Duration::from_secs(10);
 /// Options for opening a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisOptions {
-    /// Whether to accept a server that can lose acknowledged writes, does not show whether it can, or is known to have lost some. `durability` still returns the actual value.
+    /// Whether to accept a server that can lose acknowledged writes, does not reveal whether it can, or is known to have lost some. `durability` still reports the actual value.
     pub allow_weaker_durability: bool,
-    /// Timeout of one attempt to connect.
+    /// Timeout for each connection attempt.
     pub connect_timeout: Duration,
-    /// Timeout of a reply. After it, the request is sent again on another connection.
-    /// A request may also go on for this long after the store was closed.
+    /// Response timeout, after which the request is retried on another connection. A request may also keep running for this long after the store is closed.
     pub response_timeout: Duration,
-    /// Maximum time that opening waits for a server that is absent or not ready: it loads its data, has no free connection, or is still writing its first append-only file.
+    /// How long opening waits for a server that is unreachable or not ready: loading its data, out of connections, or still writing its initial append-only file.
     pub open_timeout: Duration,
     /// Certificates for `rediss`.
     pub tls: RedisTls,
@@ -129,12 +117,12 @@ impl Default for RedisOptions {
     }
 }
 
-/// Certificates for `rediss` in PEM format. Certificates in the URL take precedence.
+/// PEM certificates for `rediss`. Certificates named in the URL take precedence.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct RedisTls {
-    /// Certificate of the authority that signed the server's certificate. If there is none, the system's authorities are used.
+    /// CA certificate for verifying the server. Defaults to the system's root certificates.
     pub authority: Option<Vec<u8>>,
-    /// Certificate and key of this node, for a server that requires them.
+    /// Client certificate and key, for servers that require them.
     pub identity: Option<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -145,7 +133,7 @@ impl fmt::Debug for RedisTls {
     }
 }
 
-/// A store on a Redis server. Clones are the same store. It is closed when the last clone and the last of its parts are dropped.
+/// A Redis-backed store. Clones share the same store, which is closed once all clones and all handles obtained from it are dropped.
 #[derive(Clone)]
 pub struct RedisStore {
     shared: Arc<Shared>,
@@ -160,22 +148,19 @@ struct Shared {
 }
 
 impl RedisStore {
-    /// Connects to the server and takes the namespace.
-    /// This waits 10 s if an earlier holder of the namespace was not closed, as after a crash, and its process was on another machine.
+    /// Connects to the server and locks the namespace. This waits 10 s if the previous holder ran on another machine and did not shut down cleanly.
     ///
     /// # Errors
-    /// - [`StorageError::Locked`]: another process uses the namespace.
+    /// - [`StorageError::Locked`]: another process is using the namespace.
     /// - [`StorageError::Lost`]: an earlier process found that the server had lost acknowledged writes.
-    /// - [`StorageError::Invalid`]: the durability is too low, or the server's configuration or the URL has to be changed, for example a password, a permission or a read-only replica.
-    /// - [`StorageError::Engine`]: another version wrote the namespace.
-    /// - [`StorageError::Io`]: the server was not available in time.
+    /// - [`StorageError::Invalid`]: the durability is too low, or the server configuration or the URL must be fixed, for example because of a wrong password, a missing permission or a read-only replica.
+    /// - [`StorageError::Engine`]: the namespace was written by an incompatible version.
+    /// - [`StorageError::Io`]: the server did not become available in time.
     pub fn open(url: &RedisUrl, options: RedisOptions) -> Result<RedisStore> {
         RedisStore::open_with_takeover(url, options, TAKEOVER)
     }
 
-    /// Opens a store that another process may take over after `takeover` without a renewal. With [`open`](RedisStore::open) that is 10 s.
-    /// The server keeps this time with the namespace, so the other process needs no option for it.
-    /// For tests only.
+    /// Opens a store that another process may take over after `takeover` passes without a renewal, instead of the 10 s used by [`open`](RedisStore::open). The timeout is stored with the namespace, so the other process needs no matching option. For tests only.
     ///
     /// # Errors
     /// Fails like [`open`](RedisStore::open).
@@ -186,8 +171,7 @@ impl RedisStore {
         RedisStore::open_on(url, client, options, takeover)
     }
 
-    /// Takes a namespace on the server of an existing client, as [`open`](RedisStore::open) does.
-    /// The store makes connections of its own, with the address, the user, the password, the database and the certificates of the client.
+    /// Like [`open`](RedisStore::open), but takes the address, username, password, database and certificates from an existing client. The store opens its own connections.
     ///
     /// # Errors
     /// Fails like [`open`](RedisStore::open). An invalid namespace is [`StorageError::Invalid`].
@@ -212,8 +196,7 @@ impl RedisStore {
         Ok(RedisStore { shared: Arc::new(shared) })
     }
 
-    /// Closes the store. Requests that wait for the server return [`StorageError::Stopped`] after the response timeout at the latest, and so do all later requests.
-    /// This allows a process to end while the server is absent.
+    /// Closes the store. Requests that are waiting for the server return [`StorageError::Stopped`] within the response timeout, as do all later requests. This lets a process exit while the server is unreachable.
     pub fn close(&self) {
         self.shared.server.close();
     }
@@ -317,6 +300,6 @@ fn choose_tls_provider() {
 fn token() -> Result<String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
-        .map_err(|error| StorageError::io("draw random bytes", std::io::Error::other(error.to_string())))?;
+        .map_err(|error| StorageError::io("generate random bytes", std::io::Error::other(error.to_string())))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }

@@ -32,7 +32,7 @@ pub(crate) fn to_text(value: &Value) -> String {
         Value::Int(number) => number.to_string(),
         Value::Nil => String::new(),
         Value::Array(values) => format!("a list of {} values", values.len()),
-        _ => "a value of another type".into(),
+        _ => "a value of an unexpected type".into(),
     };
     text.chars().take(TEXT_MAX).collect()
 }

@@ -24,21 +24,21 @@ const TEMPORARY: [&str; 8] =
 
 /// Codes of errors that only an operator can fix, and their meaning. Redis returns them before it runs a command.
 const CONFIGURATION: [(&str, &str); 7] = [
-    ("NOAUTH", "it requires a password"),
-    ("WRONGPASS", "it does not accept the user name or the password"),
-    ("NOPERM", "its ACL denies a command or a key that the store needs"),
-    ("DENIED", "it is in protected mode"),
-    ("MOVED", "it is a node of a Redis Cluster that does not hold this namespace"),
-    ("ASK", "it is a node of a Redis Cluster that does not hold this namespace"),
-    ("CROSSSLOT", "it is a node of a Redis Cluster that spreads this namespace"),
+    ("NOAUTH", "the server requires a password"),
+    ("WRONGPASS", "invalid username or password"),
+    ("NOPERM", "the server's ACL denies a command or key that the store needs"),
+    ("DENIED", "the server is in protected mode"),
+    ("MOVED", "this Redis Cluster node does not serve the namespace"),
+    ("ASK", "this Redis Cluster node does not serve the namespace"),
+    ("CROSSSLOT", "the namespace spans several Redis Cluster slots"),
 ];
 
 /// Texts of configuration errors that have only the code `ERR`, and their meaning.
 const CONFIGURATION_TEXTS: [(&str, &str); 5] = [
-    ("invalid password", "it does not accept the password"),
-    ("without any password configured", "it has no password, but the URL has one"),
-    ("no password is set", "it has no password, but the URL has one"),
-    ("DB index is out of range", "it does not have the database that the URL names"),
+    ("invalid password", "the server rejected the password"),
+    ("without any password configured", "the URL has a password, but the server has none configured"),
+    ("no password is set", "the URL has a password, but the server has none configured"),
+    ("DB index is out of range", "the database in the URL does not exist"),
     ("unknown command", "a command that the store needs is disabled"),
 ];
 
@@ -57,7 +57,7 @@ pub(crate) fn classify(place: &str, operation: &str, error: &RedisError) -> Requ
         return RequestError::Temporary(text);
     }
     if has_code("READONLY") {
-        return misconfigured("it is a read-only replica");
+        return misconfigured("the server is a read-only replica");
     }
     // Any other error of a command in a script may come after changes by the script.
     if !detail.contains("@user_script") {

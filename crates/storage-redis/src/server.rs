@@ -342,15 +342,15 @@ impl Server {
         Err(RequestError::Fatal(match status.as_str() {
             script::DONE => return Ok(rest),
             script::FENCED => self.fenced(&text(0)),
-            script::SEQUENCE => self.lost(format!("the last write of a lane is number {}", text(0))),
+            script::SEQUENCE => self.lost(format!("the last write in a lane is number {}", text(0))),
             "type" => {
                 StorageError::damaged(&self.place, format!("{} is a {}, expected a {}", text(0), text(1), text(2)))
             }
             "state" => StorageError::damaged(
                 &self.place,
-                format!("the field {} of {} is \"{}\", expected \"{}\"", text(1), text(0), text(2), text(3)),
+                format!("field {} of {} is \"{}\", expected \"{}\"", text(1), text(0), text(2), text(3)),
             ),
-            status => self.malformed(&format!("the status \"{status}\"")),
+            status => self.malformed(&format!("unexpected status \"{status}\"")),
         }))
     }
 
@@ -362,7 +362,7 @@ impl Server {
         let number = |epoch: &str| epoch.parse::<u64>().unwrap_or(0);
         let own = self.epoch().unwrap_or_default();
         if number(found) < number(&own) {
-            return self.lost(format!("the epoch of the namespace is {found}, expected {own}"));
+            return self.lost(format!("the namespace epoch is {found}, expected {own}"));
         }
         self.taken_over()
     }

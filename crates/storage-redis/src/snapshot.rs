@@ -144,7 +144,7 @@ impl Shared {
         if is_partial || catalog.unfinished.contains(&pieces_id) {
             return Ok(());
         }
-        Err(StorageError::Invalid("the snapshot was replaced by another one that is being received".into()))
+        Err(StorageError::Invalid("the snapshot was superseded by another incoming snapshot".into()))
     }
 
     /// Reads a piece and checks it.
@@ -159,7 +159,7 @@ impl Shared {
             }
             _ => {
                 let what =
-                    format!("piece {number} of the snapshot in {} is missing or damaged", self.pieces_key(pieces_id));
+                    format!("snapshot chunk {number} in {} is missing or damaged", self.pieces_key(pieces_id));
                 Err(StorageError::damaged(&self.server.place, what))
             }
         }
@@ -170,7 +170,7 @@ impl Shared {
         commands.push("HLEN", &self.pieces_key(pieces_id), KeyType::Hash, []);
         match self.server.read(commands)?.first() {
             Some(Value::Int(count)) => Ok(u64::try_from(*count).unwrap_or(0)),
-            _ => Err(self.server.malformed("the number of pieces is missing")),
+            _ => Err(self.server.malformed("the chunk count is missing")),
         }
     }
 }
@@ -184,7 +184,7 @@ fn read_catalog(server: &Server, group: GroupId) -> Result<(String, Option<Catal
     let record = reply::bytes(replies).map_err(|what| server.malformed(&what))?;
     let opened = record.map(|record| codec::open::<Catalog>(FIELD, &record)).transpose();
     let catalog = opened.map_err(|what| {
-        StorageError::damaged(&server.place, format!("the list of snapshots of group {group} is damaged: {what}"))
+        StorageError::damaged(&server.place, format!("the snapshot list for group {group} is damaged: {what}"))
     })?;
     Ok((key, catalog))
 }
@@ -243,7 +243,7 @@ impl SnapshotStore for RedisSnapshots {
             let from = (at % PIECE_BYTES as u64) as usize;
             let to = piece.len().min(from + (end - at) as usize);
             if from >= to {
-                let what = format!("a snapshot of {} bytes ends after {at} bytes", meta.size);
+                let what = format!("a {}-byte snapshot is truncated after {at} bytes", meta.size);
                 return Err(StorageError::damaged(&self.shared.server.place, what));
             }
             data.extend_from_slice(&piece[from..to]);
@@ -265,7 +265,7 @@ impl SnapshotStore for RedisSnapshots {
     }
 
     fn place(&self, content: u64) -> String {
-        format!("the snapshot {content:016x} in {}", self.shared.server.place)
+        format!("snapshot {content:016x} in {}", self.shared.server.place)
     }
 }
 
@@ -379,10 +379,10 @@ impl SnapshotWriter for Writer {
         if (size, checksum) != (meta.size, meta.checksum) {
             self.store.change(vec![pieces_id], Commands::default(), |catalog| catalog.forget(pieces_id))?;
             let what = format!(
-                "it has {size} bytes with checksum {checksum:08x}, expected {} bytes with checksum {:08x}",
+                "found {size} bytes with checksum {checksum:08x}, expected {} bytes with checksum {:08x}",
                 meta.size, meta.checksum
             );
-            return Err(StorageError::damaged(format!("the snapshot {:016x}", meta.content), what));
+            return Err(StorageError::damaged(format!("snapshot {:016x}", meta.content), what));
         }
         let complete = Complete { meta: meta.clone(), pieces_id };
         self.store.change(Vec::new(), commands, |catalog| catalog.add(complete))

@@ -21,15 +21,13 @@ const NAMESPACE_BYTES_MAX: usize = 64;
 /// Maximum size of a password file in bytes.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
-/// URL of a Redis server and of this node's namespace on it.
+/// The URL of a Redis server and this node's namespace on it.
 ///
 /// - `redis://[user[:password]@]host[:port][/db]?namespace=n1`
-/// - `rediss://…`: the same over TLS. `&ca=FILE` names the authority that signed the server's certificate, if the system does not trust it. `&cert=FILE&key=FILE` name the certificate and key of this node. All files are in PEM format.
+/// - `rediss://…`: the same over TLS. Add `&ca=FILE` if the system does not trust the server's CA, and `&cert=FILE&key=FILE` for a client certificate. All files are in PEM format.
 /// - `redis+unix:///path/to/socket?namespace=n1[&db=0][&user=…][&password=…]`
 ///
-/// In all three forms, `&password-file=FILE` reads the password from a file when the store is opened.
-/// Reserved characters are percent-encoded, such as `%40` for `@`.
-/// The displayed URL has no password, and includes the user only with a password file.
+/// In all three forms, `&password-file=FILE` reads the password from a file when the store is opened. Percent-encode reserved characters, for example `%40` for `@`. When displayed, the URL never includes the password, and includes the user only if a password file is set.
 ///
 /// ```
 /// use coracle_storage_redis::RedisUrl;
@@ -86,7 +84,7 @@ pub(crate) enum Address {
     Unix(PathBuf),
 }
 
-/// Error of an invalid URL. It does not contain the URL, which may have a password.
+/// Error returned for an invalid URL. It omits the URL itself, which may contain a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "not the URL of a Redis store: {reason}; expected redis://host[:port][/db]?namespace=NAME, rediss://… or redis+unix:///path?namespace=NAME"
@@ -128,12 +126,12 @@ impl RedisUrl {
         Ok(RedisUrl { address, login, namespace, certificates })
     }
 
-    /// Returns the namespace, which is a part of the name of every key.
+    /// Returns the namespace, which is part of every key's prefix.
     pub fn namespace(&self) -> &str {
         &self.namespace
     }
 
-    /// Returns whether the URL names a server on this machine: a socket, a loopback address, or `localhost`.
+    /// Returns whether the server is local: a Unix socket, a loopback address, or `localhost`.
     pub fn is_local(&self) -> bool {
         match &self.address {
             Address::Unix(_) => true,

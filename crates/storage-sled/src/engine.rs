@@ -111,7 +111,7 @@ impl Engine {
     pub(crate) fn stop(&self, error: &StorageError) {
         // Keep the first error: later ones follow from it.
         if self.stopped.set(error.to_string()).is_ok() {
-            tracing::error!(place = %self.place, %error, "the store accepts no more calls after an error");
+            tracing::error!(place = %self.place, %error, "the store is unusable after an earlier error");
         }
     }
 }
@@ -121,7 +121,7 @@ fn remove_unfinished_snapshots(path: &Path) -> Result<()> {
     let listed = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     for file in listed.map_err(files::io("list", path))? {
         if is_unfinished_snapshot(&file.file_name().to_string_lossy()) {
-            tracing::info!(path = %file.path().display(), "deleting an unfinished snapshot of sled");
+            tracing::info!(path = %file.path().display(), "deleting an incomplete sled snapshot");
             files::remove(&file.path())?;
         }
     }

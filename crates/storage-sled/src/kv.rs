@@ -92,7 +92,7 @@ impl SledKv {
     }
 
     fn damaged(&self, key: &[u8], what: String) -> StorageError {
-        StorageError::damaged(&*self.place, format!("the value of the key {}: {what}", key.escape_ascii()))
+        StorageError::damaged(&*self.place, format!("the value of key {}: {what}", key.escape_ascii()))
     }
 
     /// Deletes the parts of a key's present value, if it was split.
@@ -198,7 +198,7 @@ impl SledKv {
         let mut names = (1..=ASIDE_MAX).map(|number| format!("{ASIDE}{}/{number}", own.escape_ascii()));
         let name = names.find(|name| self.engine.tree_names().all(|taken| taken != name.as_bytes()));
         let name =
-            name.ok_or_else(|| StorageError::Invalid(format!("{} was set aside {ASIDE_MAX} times", self.place)))?;
+            name.ok_or_else(|| StorageError::Invalid(format!("{} has already been set aside {ASIDE_MAX} times", self.place)))?;
         let copy = self.engine.tree(&name)?;
         let copy_row = |row: sled::Result<(IVec, IVec)>| row.and_then(|(key, value)| copy.insert(key, value).map(drop));
         self.engine.run("copy the data", || self.tree.iter().try_for_each(copy_row))?;
@@ -352,7 +352,7 @@ impl Drop for SledKv {
         // This is not required, but leaves fewer entries to apply after the next start.
         let written = self.memory_mut(false).and_then(|mut memory| self.write_pending(&mut memory));
         if let Err(error) = written {
-            tracing::debug!(%error, "could not write pending changes: the log will apply them again");
+            tracing::debug!(%error, "failed to write pending changes; they will be replayed from the log");
         }
     }
 }

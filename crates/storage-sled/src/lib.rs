@@ -1,24 +1,21 @@
-//! An embedded store for Coracle on [sled](https://docs.rs/sled). It survives a power loss.
+//! An embedded store for Coracle, backed by [sled](https://docs.rs/sled). Acknowledged writes survive a power loss.
 //!
 //! [`SledStore::open`] opens a directory with these files:
 //!
 //! | File | Contents |
 //! |---|---|
-//! | `identity` | The node's identity and the engine, as lines of text |
+//! | `identity` | The node's identity and the engine name, as text |
 //! | `lock` | Locked while a process has the store open; contains that process's ID |
 //! | `db`, `conf`, `snap.*`, `blobs/` | sled's files. Each group has one tree for its log and one for its key-value data. `blobs/` must stay empty, because sled does not sync it |
-//! | `marks` | For each log, the last write that is known to be durable |
+//! | `marks` | The last write known to be durable in each log |
 //! | `snapshots/<group>/` | Snapshots, as ordinary files |
 //!
-//! A write to the log is one atomic batch for each group, one flush of sled, and one `fdatasync`, which sled leaves out.
-//! Changes of key-value data are kept in memory and written to sled together, when there are some hundred of them or at a flush. The log contains those that a crash loses.
-//! A compacted log is deleted in steps, a few rows with each later write.
-//! After a failed write or sync, the store accepts no more calls until it is opened again.
+//! A log write consists of one atomic batch per group, one sled flush, and one `fdatasync`, which sled itself omits. Key-value changes are buffered in memory and written to sled together, after a few hundred accumulate or on a flush; any that a crash loses are replayed from the log. Compacted entries are deleted incrementally, a few rows with each later write. After a failed write or sync, the store rejects all calls until it is reopened.
 //!
-//! Limits:
+//! Limitations:
 //!
-//! - sled detects most damage to its file and fails, but it may also open the database at an earlier state. For logs, `marks` detects this, except for writes of the last second. Key-value data needs no such check, because it is stored with its applied index and the log replays the rest.
-//! - Both copies of term and vote are in the same file.
+//! - sled detects most corruption and fails, but it may also silently open the database at an earlier state. For logs, `marks` detects this, except for writes made in the last second. Key-value data needs no such check, because it is stored with its applied index and the rest is replayed from the log.
+//! - Both copies of the term and vote are in the same file.
 //! - A full disk is an I/O error and stops the store, because sled cannot reserve space.
 //!
 //! ```
@@ -67,7 +64,7 @@ const ROW_BYTES_MAX: usize = 7 * 1024;
 pub struct SledOptions {
     /// Size of sled's cache, in bytes.
     pub cache_bytes: u64,
-    /// Minimum time between two writes of the durable marks. If sled silently loses writes that are newer than the marks, this is not detected.
+    /// Minimum interval between updates to the durability marks. If sled silently loses writes newer than the marks, the loss goes undetected.
     pub mark_interval: Duration,
 }
 
@@ -77,7 +74,7 @@ impl Default for SledOptions {
     }
 }
 
-/// A store in a directory. Clones share the same store. It is closed when the last clone and the last of its parts are dropped.
+/// A directory-backed store. Clones share the same store, which is closed once all clones and all handles obtained from it are dropped.
 #[derive(Clone)]
 pub struct SledStore {
     shared: Arc<Shared>,
@@ -94,7 +91,7 @@ struct Shared {
 }
 
 impl SledStore {
-    /// Opens the store in the directory `path`, and creates it if it does not exist.
+    /// Opens the store in the directory `path`, creating it if necessary.
     ///
     /// # Errors
     /// - [`StorageError::Engine`]: another engine created the directory.
@@ -108,7 +105,7 @@ impl SledStore {
             identity::check_engine(path, found, ENGINE)?;
             // The database is created before the identity is written, so a directory with an identity must have a database.
             if !path.join("db").metadata().is_ok_and(|db| db.len() > 0) {
-                let what = "the directory has an identity, but no database";
+                let what = "the directory has an identity file but no database";
                 return Err(StorageError::damaged(path.display().to_string(), what));
             }
         }
@@ -119,7 +116,7 @@ impl SledStore {
     /// Returns the groups that have key-value data.
     ///
     /// # Errors
-    /// If the store has stopped.
+    /// Fails if the store has stopped.
     pub fn groups(&self) -> Result<Vec<GroupId>> {
         self.shared.engine.check()?;
         Ok(self.shared.engine.tree_names().filter_map(|name| kv::group_of(&name)).collect())

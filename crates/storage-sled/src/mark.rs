@@ -62,7 +62,7 @@ impl Marks {
         let marks = match content.map(|content| codec::open(NAME, &content?)) {
             Some(Ok(marks)) => marks,
             Some(Err(what)) => {
-                tracing::warn!(path = %path.display(), what, "ignored the damaged file of durable marks");
+                tracing::warn!(path = %path.display(), what, "ignoring damaged durability mark file");
                 BTreeMap::new()
             }
             None => BTreeMap::new(),
@@ -90,7 +90,7 @@ impl Marks {
             codec::seal(NAME, &self.marks, &mut content).and_then(|()| files::replace_lazily(&self.path, &content));
         // Missing marks do no harm; they only make lost writes harder to notice.
         if let Err(error) = written {
-            tracing::warn!(%error, "cannot write the durable marks");
+            tracing::warn!(%error, "failed to write the durability marks");
         }
         self.written_at = Instant::now();
         self.is_dirty = false;

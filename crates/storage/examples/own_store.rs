@@ -1,6 +1,6 @@
-//! A complete store. `cargo test -p coracle-storage --example own_store` runs the conformance suite against it.
+//! A complete storage adapter. Run the conformance suite against it with `cargo test -p coracle-storage --example own_store`.
 //!
-//! It has ordered maps in memory where yours has a database. `Node::builder().store(Arc::new(Maps::default()))` uses it for a node.
+//! It uses in-memory ordered maps where yours would use a database. To run a node on it, call `Node::builder().store(Arc::new(Maps::default()))`.
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
@@ -15,7 +15,7 @@ use coracle_storage::{
 };
 use parking_lot::{Mutex, MutexGuard};
 
-/// Store of a node. Clones share the data.
+/// A node's store. Clones share the same data.
 #[derive(Clone, Default)]
 struct Maps(Arc<Mutex<Tables>>);
 
@@ -25,13 +25,13 @@ struct Tables {
     groups: BTreeMap<GroupId, Group>,
 }
 
-/// Data of a Raft group.
+/// One Raft group's data.
 #[derive(Default)]
 struct Group {
     log: Log,
     data: Data,
     snapshots: Vec<(SnapshotMeta, Bytes)>,
-    /// Received part of an incomplete snapshot, after the ID of its content.
+    /// Content ID and data of a partially received snapshot.
     partial: Option<(u64, Vec<u8>)>,
 }
 
@@ -48,7 +48,7 @@ struct Log {
 struct Data {
     rows: BTreeMap<Bytes, Bytes>,
     applied: Index,
-    /// Whether `rows` has only a part of the data of a snapshot.
+    /// Whether `rows` holds only part of a snapshot's data.
     is_replacing: bool,
 }
 
@@ -105,7 +105,7 @@ impl LogStore for Maps {
         let mut memberships = Vec::new();
         for (index, (_, entry)) in log.entries.iter().filter(|(_, (_, entry))| entry.kind == EntryKind::Membership) {
             let decoded = Membership::decode(entry.data.clone());
-            let damaged = |error| StorageError::damaged(format!("the entry at {index}"), format!("{error}"));
+            let damaged = |error| StorageError::damaged(format!("entry {index}"), format!("{error}"));
             memberships.push((*index, decoded.map_err(damaged)?));
         }
         Ok(RecoveredLog {
@@ -120,7 +120,7 @@ impl LogStore for Maps {
         })
     }
 
-    /// All batches are written, or none. A database needs one transaction for them, which is durable before this returns.
+    /// Writes all batches or none. With a real database, use one transaction and make it durable before returning.
     fn write(&self, batches: &[LogBatch]) -> Result<()> {
         let mut tables = self.lock();
         let mut shapes: BTreeMap<GroupId, LogShape> = BTreeMap::new();
@@ -173,13 +173,13 @@ impl Log {
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
     }
 
-    /// Returns the entries from `from` on. A run may also have several consecutive entries of a term.
+    /// Returns the entries starting at `from`. A batch could also hold several consecutive entries from one term.
     fn runs(&self, from: Index) -> impl DoubleEndedIterator<Item = EntryBatch> {
         self.entries.range(from..).map(|(index, (term, entry))| EntryBatch::new(*index, *term, [entry.clone()]))
     }
 }
 
-/// Key-value data and snapshots of a group.
+/// One group's key-value data and snapshots.
 #[derive(Clone)]
 struct GroupStore {
     maps: Maps,
@@ -193,9 +193,9 @@ impl GroupStore {
 }
 
 impl Data {
-    /// Rejects a call that is only valid during a replacement, or only outside of one.
+    /// Rejects a call that is valid only during a replacement, or only outside one.
     fn check(&self, is_replacing: bool) -> Result<()> {
-        let error = if is_replacing { "no replacement was started" } else { "the data is being replaced" };
+        let error = if is_replacing { "no replacement is in progress" } else { "the data is being replaced" };
         if self.is_replacing == is_replacing { Ok(()) } else { Err(StorageError::Invalid(error.to_owned())) }
     }
 }
@@ -205,7 +205,7 @@ impl KvStore for GroupStore {
         Ok(self.with(|Group { data, .. }| (!data.is_replacing).then_some(data.applied)))
     }
 
-    /// The changes may become durable later, but not without the index and all earlier batches.
+    /// The changes may become durable later, but only together with the index and all earlier batches.
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
         self.with(|Group { data, .. }| {
             data.check(false)?;
@@ -304,7 +304,7 @@ impl SnapshotStore for GroupStore {
 
 struct Writer {
     store: GroupStore,
-    /// ID of a snapshot from a peer, whose transfer can be resumed.
+    /// Content ID of a snapshot from a peer, whose transfer can be resumed.
     received: Option<u64>,
     data: Vec<u8>,
 }
@@ -323,11 +323,11 @@ impl SnapshotWriter for Writer {
         self.received = None;
         let data = Bytes::from(mem::take(&mut self.data));
         if (data.len() as u64, crc32fast::hash(&data)) != (meta.size, meta.checksum) {
-            return Err(StorageError::damaged("a snapshot", "its size or its checksum is wrong"));
+            return Err(StorageError::damaged("a snapshot", "size or checksum mismatch"));
         }
         self.store.with(|Group { snapshots, .. }| {
             snapshots.retain(|(other, _)| other.content != meta.content);
-            // A peer may be receiving the newest of the older snapshots.
+            // A peer may still be receiving the previous snapshot.
             let newest = snapshots.drain(..).max_by_key(|(other, _)| other.last_included_index);
             snapshots.extend(newest);
             snapshots.push((meta.clone(), data));
@@ -357,7 +357,7 @@ impl Subject for Maps {
 
 #[cfg_attr(test, test)]
 fn main() {
-    // The suite returns the hooks of `Subject` that are missing. A store on a disk should have all of them.
+    // The suite returns the `Subject` hooks that are not implemented. A disk-based store should implement them all.
     let missing = ["damage_entry", "tear_last_write", "fail_syncs", "fill_up", "open_again"];
     assert_eq!(conformance::all(Maps::default), missing);
 }

@@ -1,16 +1,14 @@
-//! Checks that every store must pass, for authors of adapters. A test calls [`all`].
+//! Conformance suite for storage adapters. Every store must pass it: call [`all`] from a test.
 //!
-//! If a check fails, it panics with the call, the result of the store and the expected result.
-//! Checks that need help from the test, such as damaging a file, run only if the test implements the hook for them: [`all`] returns the missing hooks.
-//! [`Subject`] is the store under test, and can close and reopen it. Each check gets a new one from the factory.
+//! Implement [`Subject`] for the store under test, so that the suite can close and reopen it. Each check gets a fresh subject from the factory. A failing check panics with the call, the actual result and the expected result. Checks that need help from the test, such as corrupting a file, run only if the matching hook is implemented; [`all`] returns the names of any missing hooks.
 //!
 //! | Part | Checks |
 //! |---|---|
-//! | [`store`] | Identity and engine; use of log, data and snapshots after the store was dropped or closed |
-//! | [`log_store`] | Batches of one and of a hundred groups are written atomically; truncation, compaction, repair; limits of reads, also during writes; rejection of invalid batches |
-//! | [`kv_store`] | Batches are atomic with their applied index, also after a crash; scans in both directions; empty, large and oversized values; replacement of all data |
-//! | [`snapshot_store`] | Reads and receipts continue after a restart; wrong sizes and checksums are rejected; old snapshots are deleted |
-//! | [`recovery`] | Damage, torn writes, failed syncs, a full disk, a second opening: needs the optional hooks of [`Subject`] |
+//! | [`store`] | Identity and engine; using the log, data and snapshots after the store is dropped or closed |
+//! | [`log_store`] | Atomic writes for one group and for a hundred; truncation, compaction and repair; read limits, including during writes; rejection of invalid batches |
+//! | [`kv_store`] | Batches are atomic with their applied index, even after a crash; forward and reverse scans; empty, large and oversized values; replacing all data |
+//! | [`snapshot_store`] | Reads and transfers resume after a restart; wrong sizes and checksums are rejected; old snapshots are deleted |
+//! | [`recovery`] | Corruption, torn writes, failed syncs, a full disk and opening twice; requires the optional [`Subject`] hooks |
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -72,39 +70,36 @@ use crate::{Durability, LogBatch, Result, StorageError, Store};
 
 /// A store under test.
 ///
-/// Methods with a default are hooks for optional checks. [`all`] returns the names of those that are missing.
+/// Methods with a default implementation are hooks for optional checks. [`all`] returns the names of those left unimplemented.
 pub trait Subject: Sized {
     /// Returns the store.
     fn store(&self) -> Arc<dyn Store>;
 
-    /// Closes the store and opens it again. The suite does not call this if the store is [`Durability::Volatile`].
+    /// Closes and reopens the store. Never called if the store is [`Durability::Volatile`].
     fn reopen(self) -> Self;
 
-    /// Tries to open the same storage a second time while it is open. Returns `None` if that is impossible, for example in memory.
+    /// Tries to open the same storage a second time while it is still open. Returns `None` if that is impossible, as with an in-memory store.
     fn open_again(&self) -> Option<Result<Arc<dyn Store>>> {
         None
     }
 
-    /// Changes the stored data of one entry, as a failing device does. Index and term of the entry must stay readable.
-    /// Returns whether the data was changed. The suite then calls `reopen` and does not use the store before, so this method may close it.
+    /// Corrupts one entry's stored data, as a failing device would. The entry's index and term must remain readable. Returns whether anything was changed. The suite calls `reopen` before using the store again, so this method may close it.
     fn damage_entry(&mut self, group: GroupId, index: Index) -> bool {
         let _ = (group, index);
         false
     }
 
-    /// Changes the last write to the log into a torn one, as after a power cut during the write: some of its blocks are on disk, others are not, and it was never acknowledged.
-    /// Returns whether the write was changed. The suite then calls `reopen` and does not use the store before, so this method may close it.
+    /// Turns the last log write into a torn write, as if power had been cut midway: only some of its blocks reached the disk, and it was never acknowledged. Returns whether anything was changed. The suite calls `reopen` before using the store again, so this method may close it.
     fn tear_last_write(&mut self) -> bool {
         false
     }
 
-    /// Makes every sync of the store's log fail until the store is opened again. Returns whether that is possible.
+    /// Makes every log sync fail until the store is reopened. Returns whether this is supported.
     fn fail_syncs(&mut self) -> bool {
         false
     }
 
-    /// Leaves no space for writes to the store's log until [`Subject::make_room`]. Returns whether that is possible.
-    /// Implement this if the store returns [`StorageError::Full`]. Stores that cannot reserve space do not, nor do remote ones, which wait.
+    /// Makes log writes run out of space until [`Subject::make_room`] is called. Returns whether this is supported. Implement it if the store can return [`StorageError::Full`]; stores that cannot reserve space never do, nor do remote stores, which wait instead.
     fn fill_up(&mut self) -> bool {
         false
     }
@@ -113,10 +108,10 @@ pub trait Subject: Sized {
     fn make_room(&mut self) {}
 }
 
-/// Runs all checks. Returns the names of the missing hooks of [`Subject`], whose checks did not run.
+/// Runs all checks. Returns the names of the unimplemented [`Subject`] hooks, whose checks were skipped.
 ///
 /// # Panics
-/// Panics if the store breaks a rule.
+/// Panics if a check fails.
 pub fn all<S: Subject>(factory: impl Fn() -> S) -> Vec<&'static str> {
     store(&factory);
     log_store(&factory);
@@ -125,48 +120,47 @@ pub fn all<S: Subject>(factory: impl Fn() -> S) -> Vec<&'static str> {
     recovery(&factory)
 }
 
-/// Checks the store after damage, a torn write, a failed sync, on a full disk, and when it is opened twice.
-/// Returns the names of the missing hooks of [`Subject`], whose checks did not run.
+/// Checks how the store handles corruption, a torn write, a failed sync, a full disk, and being opened twice. Returns the names of the unimplemented [`Subject`] hooks, whose checks were skipped.
 ///
 /// # Panics
-/// Panics if the store breaks a rule.
+/// Panics if a check fails.
 pub fn recovery<S: Subject>(factory: impl Fn() -> S) -> Vec<&'static str> {
     recovery::check(&factory)
 }
 
-/// Checks identity and engine, and the use of a store after it was dropped or closed.
+/// Checks the identity and engine, and how a store behaves after it is dropped or closed.
 ///
 /// # Panics
-/// Panics if the store breaks a rule.
+/// Panics if a check fails.
 pub fn store<S: Subject>(factory: impl Fn() -> S) {
     identity::check(&factory);
 }
 
-/// Checks the logs of a store.
+/// Checks a store's logs.
 ///
 /// # Panics
-/// Panics if the store breaks a rule.
+/// Panics if a check fails.
 pub fn log_store<S: Subject>(factory: impl Fn() -> S) {
     log::check(&factory);
 }
 
-/// Checks the key-value data of a store.
+/// Checks a store's key-value data.
 ///
 /// # Panics
-/// Panics if the store breaks a rule.
+/// Panics if a check fails.
 pub fn kv_store<S: Subject>(factory: impl Fn() -> S) {
     kv::check(&factory);
 }
 
-/// Checks the snapshots of a store.
+/// Checks a store's snapshots.
 ///
 /// # Panics
-/// Panics if the store breaks a rule.
+/// Panics if a check fails.
 pub fn snapshot_store<S: Subject>(factory: impl Fn() -> S) {
     snapshot::check(&factory);
 }
 
-/// Returns a folder for the directories of stores under test. It is in memory if the system has enough space there: the suite never cuts the power, and most of its time would be syncs of a disk.
+/// Returns a parent directory for the stores under test. It is memory-backed if there is enough room, because the suite never cuts the power and would otherwise spend most of its time in disk syncs.
 pub fn temp_dir() -> PathBuf {
     let memory = Path::new("/dev/shm");
     if has_space(memory) { memory.to_owned() } else { std::env::temp_dir() }

@@ -4,14 +4,14 @@ use coracle_core::Index;
 
 use crate::lock_file;
 
-/// Result of storage operations.
+/// Result type for storage operations.
 pub type Result<T> = std::result::Result<T, StorageError>;
 
-/// Error of a storage operation.
+/// Error returned by storage operations.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StorageError {
-    /// An operation of the operating system or the engine failed. After a failed write or sync, the store refuses all further writes.
+    /// An operating system or engine call failed. After a failed write or sync, the store rejects all further writes.
     #[error("{operation}: {source}")]
     Io {
         /// Operation that failed, and its target.
@@ -19,10 +19,10 @@ pub enum StorageError {
         /// Cause of the failure.
         source: std::io::Error,
     },
-    /// There is no space. Nothing was written, and the same write may be repeated later.
-    #[error("no space in {place}: {needed} bytes are needed")]
+    /// The store is out of space. Nothing was written, and the write can be retried later.
+    #[error("no space left in {place}: {needed} bytes needed")]
     Full {
-        /// Location that has no space.
+        /// Location that ran out of space.
         place: String,
         /// Number of bytes that the write needs.
         needed: u64,
@@ -35,7 +35,7 @@ pub enum StorageError {
         /// Description of the damage.
         what: String,
     },
-    /// A remote store no longer has all writes that it acknowledged. The log is incomplete, not just shorter.
+    /// A remote store has lost writes that it acknowledged. The log is incomplete, not just shorter.
     #[error("{place} lost acknowledged writes: {what}")]
     Lost {
         /// Location of the store.
@@ -43,14 +43,14 @@ pub enum StorageError {
         /// Description of the missing writes.
         what: String,
     },
-    /// The store is in use. For a directory, the message names the process that has it open, which may be this one.
+    /// The store is in use. For a directory, the message names the process holding it, which may be the current one.
     #[error("{place} is in use by {}", lock_file::describe_holder(.place))]
     Locked {
         /// Location of the store.
         place: String,
     },
     /// The store was created by another engine or a newer version.
-    #[error("{place} was made by {found}, not by {expected}")]
+    #[error("{place} was created by {found}, expected {expected}")]
     Engine {
         /// Location of the store.
         place: String,
@@ -60,13 +60,13 @@ pub enum StorageError {
         expected: String,
     },
     /// The request is invalid, for example because it would leave a gap in the log or exceeds a limit.
-    #[error("invalid request to the store: {0}")]
+    #[error("invalid storage request: {0}")]
     Invalid(String),
     /// The store stopped after an earlier error, or was closed.
     #[error("the store has stopped: {0}")]
     Stopped(String),
     /// The requested entries were compacted.
-    #[error("the entries up to index {base} were compacted")]
+    #[error("entries up to index {base} have been compacted")]
     Compacted {
         /// Index of the last compacted entry.
         base: Index,
@@ -74,12 +74,12 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Returns whether stored data was damaged or lost. Other errors mean that the storage does not work at present.
+    /// Returns whether stored data was damaged or lost. Other errors mean that the storage is currently unavailable.
     pub fn is_damage(&self) -> bool {
         matches!(self, StorageError::Damaged { .. } | StorageError::Lost { .. })
     }
 
-    /// Creates an error for a failed operation of the operating system or the engine.
+    /// Creates an error for a failed operating system or engine call.
     pub fn io(operation: impl Into<String>, source: std::io::Error) -> StorageError {
         StorageError::Io { operation: operation.into(), source }
     }

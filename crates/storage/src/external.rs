@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Result;
 
-/// Position of a state in the log of its cluster. A state outside of the node's store is stored together with it.
+/// A state's position in its cluster's log. State kept outside the node's store is saved together with its position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct StatePosition {
     /// ID of the cluster.
@@ -19,7 +19,7 @@ pub struct StatePosition {
     pub index: Index,
 }
 
-/// State that was loaded from another place than the cluster, such as a backup.
+/// State loaded from somewhere other than the cluster, such as a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadedState {
     /// Position of the state.
@@ -28,16 +28,16 @@ pub struct LoadedState {
     pub state: Bytes,
 }
 
-/// Further methods of a state machine whose state is outside of the node's store. `External` in `coracle-node` implements them.
+/// Additional methods for a state machine that keeps its state outside the node's store. Implemented by `External` in `coracle-node`.
 #[doc(hidden)]
 pub trait ExternalMachine {
     /// Returns the position that is stored with the state.
     fn position(&self) -> StatePosition;
 
-    /// Loads a newer state from another place, if there is one. The present state stays.
+    /// Loads a newer state from elsewhere, if one exists, without changing the current state.
     ///
     /// # Errors
-    /// Fails if the other state cannot be read. The replica continues.
+    /// Fails if that state cannot be read. The replica keeps running.
     fn refresh(&mut self) -> Result<Option<LoadedState>>;
 
     /// Returns the part that the state machine shares with its node.

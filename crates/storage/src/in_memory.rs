@@ -5,7 +5,7 @@ use coracle_core::{EntryBatch, EntryKind, Index, LogTime, Term};
 
 use crate::{Applied, Result, SnapshotReader, SnapshotSource, StateMachine, StorageError};
 
-/// Position of a command in the log. It is the same on every replica.
+/// A command's position in the log. It is the same on every replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EntryContext {
@@ -13,23 +13,23 @@ pub struct EntryContext {
     pub index: Index,
     /// Term of the command's entry.
     pub term: Term,
-    /// Time of the group at the command. Up to [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION) more may have passed.
+    /// The log time at this command. Up to [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION) more may actually have elapsed.
     pub time: LogTime,
 }
 
 impl EntryContext {
-    /// Creates a context, for tests of a state machine.
+    /// Creates a context, for testing state machines.
     pub fn new(index: Index, term: Term, time: LogTime) -> EntryContext {
         EntryContext { index, term, time }
     }
 }
 
-/// A state machine in memory. Wrap it in [`InMemory`] to get a [`StateMachine`].
+/// An in-memory state machine. Wrap it in [`InMemory`] to get a [`StateMachine`].
 pub trait Machine: Send + 'static {
-    /// Executes a command and returns the reply. The result must depend on the state and the command only.
+    /// Executes a command and returns the reply. The result must depend only on the state and the command.
     fn apply(&mut self, command: &[u8]) -> Bytes;
 
-    /// Executes a command that may depend on its position in the log, such as on the time there. [`InMemory`] calls only this method.
+    /// Executes a command that may depend on its log position or log time. [`InMemory`] always applies commands through this method.
     ///
     /// By default, it calls [`apply`](Machine::apply).
     fn apply_at(&mut self, context: &EntryContext, command: &[u8]) -> Bytes {
@@ -43,10 +43,10 @@ pub trait Machine: Send + 'static {
     /// Encodes the whole state.
     fn save(&self) -> Bytes;
 
-    /// Replaces the state by one that [`save`](Machine::save) encoded.
+    /// Replaces the state with one encoded by [`save`](Machine::save).
     ///
     /// # Errors
-    /// Fails with a text that says what is wrong with the bytes.
+    /// Fails with a description of what is wrong with the bytes.
     fn load(&mut self, state: &[u8]) -> std::result::Result<(), String>;
 }
 

@@ -12,14 +12,14 @@ use crate::{Durability, Result};
 pub enum KvOp {
     /// Sets a key to a value.
     Put(Bytes, Bytes),
-    /// Removes a key. An absent key is not an error.
+    /// Removes a key. A missing key is not an error.
     Delete(Bytes),
 }
 
-/// Changes in order. The last change of a key wins.
+/// An ordered list of changes. The last change to a key wins.
 pub type KvBatch = Vec<KvOp>;
 
-/// Keys that a scan returns, and their order.
+/// The key range and direction of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanRange {
     /// Lower bound.
@@ -46,28 +46,27 @@ impl ScanRange {
     }
 }
 
-/// Keys and values in the order of a scan.
+/// Keys and values in scan order.
 pub type Page = Vec<(Bytes, Bytes)>;
 
-/// Computes the new value of a key: appends it to the empty buffer, given the present value, and returns `true`.
-/// Returns `false` to leave the key unchanged.
+/// Computes a key's new value from its current one. Appends the new value to the empty buffer and returns `true`, or returns `false` to leave the key unchanged.
 pub type MakeValue<'a> = dyn FnMut(Option<&[u8]>, &mut Vec<u8>) -> bool + 'a;
 
-/// Receives the key and the value of a row.
+/// Receives a row's key and value.
 pub type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) + 'a;
 
-/// Rest of a flush that was started: waits until the data is durable, and returns the applied index of the last batch in it.
+/// The remainder of a flush in progress. Blocks until the data is durable, then returns the applied index of the last flushed batch.
 pub type FlushJob = Box<dyn FnOnce() -> Result<Index> + Send>;
 
-/// Key-value data of a node, stored apart from its log. Each group has its own [`KvStore`].
+/// A node's key-value data, stored separately from its log. Each group has its own [`KvStore`].
 pub trait KvEngine: Send + Sync {
-    /// Opens the data of a group. Opening a group twice returns the same data.
+    /// Opens a group's data. Opening a group twice returns the same data.
     ///
     /// # Errors
     /// Fails if the data cannot be opened.
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
 
-    /// Returns the failures that flushed data survives. An engine that is not open yet returns the value for when it is.
+    /// Returns the durability of flushed data. An engine that is not open yet returns the durability it will have once open.
     fn durability(&self) -> Durability;
 
     /// Checks that the engine is not waiting for space. While it is, the log must not grow.
@@ -78,39 +77,35 @@ pub trait KvEngine: Send + Sync {
         Ok(())
     }
 
-    /// Estimates the disk space that the changes in memory will need when they are written.
+    /// Estimates the disk space needed to write out the changes still in memory.
     fn unflushed_bytes(&self) -> u64 {
         0
     }
 
-    /// Estimates the space of deleted data that the engine still holds, and fills before it takes more from the disk. Must not wait for a device.
+    /// Estimates how much space from deleted data the engine will reuse before it takes more from the disk. Must not block on a device.
     fn reusable_bytes(&self) -> u64 {
         0
     }
 
-    /// Stops waiting for space: from now on, calls that find none return an error.
+    /// Stops waiting for space. From now on, calls that run out of space return an error.
     fn close(&self) {}
 }
 
-/// An ordered map of bytes.
-/// A read sees every batch that was written before it started. A scan may also see parts of later batches.
+/// An ordered map of byte strings. A read sees every batch written before it started. A scan may also see parts of later batches.
 pub trait KvStore: Send + Sync {
-    /// Returns the applied index of the last batch. It is 0 in a new store, and `None` between `replace_begin` and `replace_end`.
-    /// After a crash between those two calls, it is `None`, or all of the old data is still there.
+    /// Returns the applied index of the last batch: 0 in a new store, and `None` between `replace_begin` and `replace_end`. After a crash between those two calls, either this returns `None` or all of the old data is intact.
     ///
     /// # Errors
     /// Fails if the data cannot be read.
     fn applied(&self) -> Result<Option<Index>>;
 
-    /// Writes a batch together with its applied index, atomically.
-    /// The batch may become durable later, but never before the batches that precede it.
+    /// Atomically writes a batch together with its applied index. The batch may become durable later, but never before earlier batches.
     ///
     /// # Errors
     /// Fails if the data cannot be written.
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()>;
 
-    /// Writes a batch of one put with the value that `make` computes. `make` must not call the store.
-    /// Returns `false` and changes nothing if `make` returns `false`, or if the store has no faster way than `get` and `write`.
+    /// Writes a single put whose value is computed by `make`, which must not call the store. Returns `false` and changes nothing if `make` returns `false`, or if the store has no faster path than `get` followed by `write`.
     ///
     /// # Errors
     /// Fails if the data cannot be written.
@@ -118,8 +113,7 @@ pub trait KvStore: Send + Sync {
         Ok(false)
     }
 
-    /// Like [`KvStore::update`], but adds the put to the next batch of [`KvStore::write`]: reads see it at once, and it becomes durable only with that batch.
-    /// The caller neither updates nor flushes in between, although a flush may already run in the background.
+    /// Like [`KvStore::update`], but adds the put to the next [`KvStore::write`] batch. Reads see it immediately, but it becomes durable only with that batch. The caller must not update or flush in between, although a flush may already be running in the background.
     ///
     /// # Errors
     /// Fails if the data cannot be written.
@@ -133,8 +127,7 @@ pub trait KvStore: Send + Sync {
     /// Fails if the data cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// Calls `visit` once with the value that [`KvStore::get`] would return. `visit` must not call the store.
-    /// A store that has the value in memory does not copy it.
+    /// Calls `visit` once with the value that [`KvStore::get`] would return, without copying it if it is in memory. `visit` must not call the store.
     ///
     /// # Errors
     /// Fails if the data cannot be read.
@@ -143,9 +136,7 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
-    /// Returns the first keys of the range with their values.
-    /// It returns at most `count_max` keys and stops once `bytes_max` is reached, but returns at least one key if there is one.
-    /// All keys and values may share one buffer, which stays allocated while any of them is held.
+    /// Returns the first keys in the range along with their values. Stops after `count_max` keys or once `bytes_max` is reached, but always returns at least one key if the range has any. The keys and values may share one buffer, which stays allocated as long as any of them is alive.
     ///
     /// # Errors
     /// Fails if the data cannot be read.
@@ -167,8 +158,7 @@ pub trait KvStore: Send + Sync {
     /// Fails if the data cannot be synced. The caller must not retry: the operating system may have dropped the data that it could not write.
     fn flush(&self) -> Result<Index>;
 
-    /// Starts a flush that runs beside later calls. The job may run on any thread.
-    /// Returns `None` if the store only supports [`KvStore::flush`].
+    /// Starts a flush that runs concurrently with later calls. The job may run on any thread. Returns `None` if the store only supports [`KvStore::flush`].
     ///
     /// # Errors
     /// Fails if the store has stopped.
@@ -176,7 +166,7 @@ pub trait KvStore: Send + Sync {
         Ok(None)
     }
 
-    /// Starts to replace all data.
+    /// Starts replacing all data.
     ///
     /// # Errors
     /// Fails if the data cannot be written.
@@ -194,8 +184,7 @@ pub trait KvStore: Send + Sync {
     /// Fails if the data cannot be written.
     fn replace_end(&self, applied: Index) -> Result<()>;
 
-    /// Returns the space of deleted data to the file system, and waits until that is done. Other threads may read and write meanwhile.
-    /// A store that holds no unused space does nothing.
+    /// Returns the space used by deleted data to the file system, blocking until done. Other threads may keep reading and writing. Does nothing if the store has no unused space.
     ///
     /// # Errors
     /// Fails if the data cannot be read or written.
@@ -203,24 +192,20 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
-    /// Allows the store to add page checksums to its files, in the background. Versions before cluster format 5 cannot open them afterwards.
-    /// A state machine calls this whenever it finds that it has applied that format or a later one.
+    /// Allows the store to add page checksums to its files in the background, after which versions older than cluster format 5 cannot open them. A state machine calls this whenever it finds that it has applied format 5 or later.
     fn enable_checksums(&self) {}
 
-    /// Keeps the present data under another name, and continues through the same handles with empty data at applied index 0.
-    /// Works after damage has stopped the store, and on a healthy store whose replica has diverged. `reason` is logged.
-    /// Returns `false` and changes nothing if the store cannot keep its data elsewhere. A store in memory may drop the data instead.
+    /// Moves the current data aside under another name, and continues with empty data at applied index 0; existing handles stay valid. This works both after damage has stopped the store and on a healthy store whose replica has diverged. `reason` is logged. Returns `false` and changes nothing if the store cannot move its data aside. An in-memory store may drop the data instead.
     ///
-    /// Groups that share a damaged file lose their data together: each of the others fails with [`StorageError::Damaged`](crate::StorageError::Damaged) until it calls this method too.
-    /// A flush job that was started before the call and ends after it returns index 0.
+    /// Groups that share a damaged file all lose their data: each of the others fails with [`StorageError::Damaged`](crate::StorageError::Damaged) until it also calls this method. A flush job that spans this call returns index 0.
     ///
     /// # Errors
-    /// Fails if the store stopped for another reason than damage, if too much data is set aside already, or if the empty data cannot be created.
+    /// Fails if the store stopped for a reason other than damage, if too much data has already been set aside, or if the empty data cannot be created.
     fn set_aside(&self, _reason: &str) -> Result<bool> {
         Ok(false)
     }
 
-    /// Checks that the store has not stopped, for example because its scrub found damage. Never waits for a device.
+    /// Checks that the store has not stopped, for example because a scrub found damage. Never blocks on a device.
     ///
     /// # Errors
     /// Returns the error that stopped the store.
@@ -228,19 +213,18 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
-    /// Returns whether reads and writes never wait for a device. The caller may then use the store on its own thread.
+    /// Returns whether reads and writes never block on a device. If so, the caller may use the store directly on its own thread.
     fn never_blocks(&self) -> bool {
         false
     }
 
-    /// Returns whether the next read, and writes for entries of `bytes` in total, wait for no device, although other calls may.
+    /// Returns whether the next read, and writes for entries totaling `bytes`, will complete without blocking on a device, even if other calls might block.
     fn is_quick(&self, bytes: usize) -> bool {
         let _ = bytes;
         self.never_blocks()
     }
 
-    /// Returns whether flushed data survives the same failures as the log of the same store.
-    /// If not, the state machine on this data is not durable either, and the log must not be compacted beyond a snapshot.
+    /// Returns whether flushed data is as durable as this store's log. If not, a state machine built on this data is not durable either, and the log must not be compacted beyond a snapshot.
     fn is_durable(&self) -> bool {
         true
     }

@@ -1,11 +1,10 @@
-//! Storage and state machine traits of a replica.
+//! Storage and state machine traits for Coracle replicas.
 //!
-//! [`Store`] is the trait of a storage adapter.
-//! It provides a [`LogStore`], a [`SnapshotStore`] and a [`KvStore`], and holds the node's [`Identity`].
-//! [`StateMachine`] is the trait of an application.
-//! For a state machine that lives in memory, implement the shorter [`Machine`] and wrap it in [`InMemory`].
-//! For a state in a file or a database of your own, implement `ExternalState` of the crate `coracle-node`.
-//! All traits are synchronous and object-safe: the caller chooses the thread.
+//! Storage adapters implement [`Store`], which provides a [`LogStore`], a [`SnapshotStore`] and a [`KvStore`], and holds the node's [`Identity`].
+//!
+//! Applications implement [`StateMachine`]. For an in-memory state machine, implement the simpler [`Machine`] trait and wrap it in [`InMemory`]. For state kept in your own file or database, implement `ExternalState` from `coracle-node`.
+//!
+//! All traits are synchronous and object-safe, so the caller chooses which thread they run on.
 
 mod error;
 mod external;

@@ -7,7 +7,7 @@ use coracle_core::{EntryBatch, Index, LogTime};
 
 use crate::{ExternalMachine, FlushJob, MachineKind, Result, StorageError};
 
-/// Progress of a state machine.
+/// A state machine's progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Applied {
     /// Last applied index.
@@ -22,7 +22,7 @@ pub struct Applied {
 pub enum Rebuild {
     /// Damage stops the replica.
     Unsupported,
-    /// The damage was detected before it could reach a snapshot, so the replica may use the snapshots that it has stored.
+    /// The damage was detected before it could reach a snapshot, so the replica can trust its stored snapshots.
     WithOwnSnapshots,
     /// The state may have been wrong for a while. The replica discards its stored snapshots, unless they are its only source.
     WithoutOwnSnapshots,
@@ -30,12 +30,9 @@ pub enum Rebuild {
 
 /// A replicated state machine.
 ///
-/// Every replica applies the same entries in the same order.
-/// Therefore `apply` must depend on the state and the entries only: no clock, no randomness, no environment.
-/// An invalid command gets a reply that says so, the same on every replica. An `Err` means that this replica's storage failed, and stops the replica.
-/// The exception is [damage](StorageError::is_damage) in a state machine that supports a [rebuild](StateMachine::rebuild).
+/// Every replica applies the same entries in the same order, so `apply` must be deterministic: it may depend only on the state and the entries, never on clocks, randomness or the environment. Report an invalid command in its reply, identically on every replica. An `Err` means that this replica's storage failed, and stops the replica, unless it reports [damage](StorageError::is_damage) and the state machine supports a [rebuild](StateMachine::rebuild).
 pub trait StateMachine: Send {
-    /// Returns the progress of the state machine. After a start, that is the recovered state.
+    /// Returns the state machine's progress. At startup, this reflects the recovered state.
     fn applied(&self) -> Applied;
 
     /// Applies entries that follow the last applied one, and pushes one reply for each command.
@@ -45,43 +42,37 @@ pub trait StateMachine: Send {
     /// Fails if the state cannot be written. The replica then stops.
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()>;
 
-    /// Returns the time of the last applied time entry ([`Entry::log_time`](coracle_core::Entry::log_time)), and [`LogTime::ZERO`] before the first one.
-    /// The state includes the time, so a restart and a snapshot keep it. A new leader continues from it.
+    /// Returns the time from the last applied time entry ([`Entry::log_time`](coracle_core::Entry::log_time)), or [`LogTime::ZERO`] before the first one. The time is part of the state, so it survives restarts and snapshots, and a new leader continues from it.
     ///
-    /// Returns `None` if the state machine does not use the time. The leader then writes no time entries.
+    /// Returns `None` if the state machine does not use log time, in which case the leader writes no time entries.
     fn log_time(&self) -> Option<LogTime> {
         None
     }
 
-    /// Returns the time at which the state changes by itself, such as the expiry of a key, after the entries applied so far.
-    /// Soon after it, the leader writes a time entry, which every replica applies like any other entry.
-    /// This needs [`log_time`](StateMachine::log_time).
+    /// Returns the next time at which the state changes on its own, such as when a key expires, given the entries applied so far. Shortly after that time, the leader writes a time entry, which every replica applies like any other entry. Requires [`log_time`](StateMachine::log_time).
     fn next_deadline(&self) -> Option<LogTime> {
         None
     }
 
-    /// Returns whether the last time entry left work for the next one, because the state machine limits the work per entry.
-    /// The leader then writes the next time entry as soon as it has applied the last one, instead of waiting for [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION).
+    /// Returns whether the last time entry left work unfinished because the state machine limits the work per entry. If so, the leader writes the next time entry as soon as it has applied the last one, instead of waiting for [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION).
     fn is_overdue(&self) -> bool {
         false
     }
 
-    /// Passes the group's current time before a query, or `None` if the replica does not know it.
+    /// Supplies the group's current time before a query, or `None` if it is unknown on this replica.
     ///
-    /// [`log_time`](StateMachine::log_time) lags in an idle group, so a query needs the later of the two to report the time until a deadline.
-    /// The value differs between replicas, and must not affect [`apply`](StateMachine::apply).
+    /// [`log_time`](StateMachine::log_time) lags in an idle group, so a query that reports the time left until a deadline should use the later of the two. This value differs between replicas and must not affect [`apply`](StateMachine::apply).
     fn set_current_time(&mut self, time: Option<LogTime>) {
         let _ = time;
     }
 
-    /// Answers a query from the present state without changing it.
+    /// Answers a query from the current state without changing it.
     ///
     /// # Errors
     /// Fails if the state cannot be read. The replica then stops.
     fn query(&mut self, query: &[u8]) -> Result<Bytes>;
 
-    /// Answers a query like [`query`](StateMachine::query), or returns a job for one that reads a lot of data.
-    /// The job runs on another thread beside later calls, and must answer from the state at this call.
+    /// Answers a query like [`query`](StateMachine::query), or returns a job if the query reads a lot of data. The job runs on another thread, concurrently with later calls, and must answer from the state as of this call.
     ///
     /// # Errors
     /// Fails if the state cannot be read. The replica then stops.
@@ -89,14 +80,13 @@ pub trait StateMachine: Send {
         self.query(query).map(Queried::Answer)
     }
 
-    /// Makes the state durable if possible, and returns the last durable index.
-    /// A state machine in memory returns the index of its last snapshot.
+    /// Makes the state durable if possible, and returns the last durable index. An in-memory state machine returns the index of its last snapshot.
     ///
     /// # Errors
     /// Fails if the state cannot be synced. The replica then stops.
     fn flush(&mut self) -> Result<Index>;
 
-    /// Starts a flush that runs beside later calls. Returns `None` if the state machine only supports [`StateMachine::flush`].
+    /// Starts a flush that runs concurrently with later calls. Returns `None` if the state machine only supports [`StateMachine::flush`].
     ///
     /// # Errors
     /// Fails if the state cannot be written. The replica then stops.
@@ -104,54 +94,48 @@ pub trait StateMachine: Send {
         Ok(None)
     }
 
-    /// Returns whether `flush` advances the flushed index.
-    /// If not, the replica takes a snapshot before it compacts the log, and installs that snapshot after a start.
+    /// Returns whether `flush` advances the flushed index. If not, the replica takes a snapshot before compacting the log, and installs that snapshot at startup.
     fn is_durable(&self) -> bool;
 
-    /// Starts a snapshot of the present state. Later entries do not change its contents.
+    /// Starts a point-in-time snapshot of the current state. Later entries must not change its contents.
     ///
     /// # Errors
     /// Fails if the state cannot be read. The replica then stops.
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>>;
 
-    /// Replaces the state by a snapshot of all entries up to `index`. If the state machine is durable, the new state is, too, when this method returns.
+    /// Replaces the state with a snapshot covering all entries up to `index`. In a durable state machine, the new state is durable when this method returns.
     ///
     /// # Errors
     /// Fails if the snapshot is invalid or the state cannot be written. The replica then stops.
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()>;
 
-    /// Returns the approximate size of a snapshot of the present state, if that is cheap to know. It is called after each `apply`.
-    /// With it, the replica returns the space of a log or a snapshot that is much larger than the state.
+    /// Returns the approximate size of a snapshot of the current state, if that is cheap to compute. Called after each `apply`. The replica uses it to reclaim space when the log or a snapshot is much larger than the state.
     fn size_hint(&self) -> Option<u64> {
         None
     }
 
-    /// Returns a hash of the state, equal on all replicas with the same applied index. Returns `None` if it would cost too much.
+    /// Returns a hash of the state that is equal on all replicas at the same applied index, or `None` if that is too expensive.
     fn state_hash(&mut self) -> Option<u64> {
         None
     }
 
-    /// Returns whether `apply` and `query` are always fast and never wait for a device. The replica may then call them on its own thread.
+    /// Returns whether `apply` and `query` are always fast and never block on a device. If so, the replica may call them directly on its own thread.
     fn never_blocks(&self) -> bool {
         false
     }
 
-    /// Returns whether the next `query`, or an `apply` of entries of `bytes` in total, is fast and waits for no device, although other calls may.
-    /// The replica may then make that call on its own thread.
+    /// Returns whether the next `query`, or an `apply` of entries totaling `bytes`, will be fast and not block on a device, even if other calls might. If so, the replica may make that call directly on its own thread.
     fn is_quick(&self, bytes: usize) -> bool {
         let _ = bytes;
         self.never_blocks()
     }
 
-    /// Returns the kind of the state machine, which the node stores with the data and compares with its peers.
-    /// Only a wrapper around the key-value store needs to override this, by forwarding the call.
-    /// The kind must not change once data exists: a node refuses data that is recorded with another kind.
+    /// Returns the state machine's kind, which the node stores with the data and compares with its peers. Only a wrapper around the key-value store needs to override this, by forwarding the call. The kind must not change once data exists, because a node refuses to open data recorded with a different kind.
     fn kind(&self) -> MachineKind {
         MachineKind::Custom
     }
 
-    /// Returns whether this query is fast enough for the thread that sends heartbeats. Asked only if [`is_quick`](StateMachine::is_quick) holds.
-    /// Override it if some queries cost much more than others: they then run on another thread.
+    /// Returns whether this query is fast enough to run on the thread that sends heartbeats. Only called if [`is_quick`](StateMachine::is_quick) returns `true`. Override it if some queries are much more expensive than others, so that they run on another thread.
     fn is_quick_query(&self, query: &[u8]) -> bool {
         let _ = query;
         true
@@ -165,8 +149,7 @@ pub trait StateMachine: Send {
 
     /// Returns whether the replica rebuilds the state after a call has reported [damage](StorageError::is_damage), instead of stopping.
     ///
-    /// The replica asks at its start whether rebuilds are supported, and after damage which snapshots it can trust.
-    /// To opt in, also implement [`set_aside`](StateMachine::set_aside). A wrapper around the key-value store forwards both, and [`check_health`](StateMachine::check_health).
+    /// The replica calls this at startup to learn whether rebuilds are supported, and after damage to learn which snapshots it can trust. To opt in, also implement [`set_aside`](StateMachine::set_aside). A wrapper around the key-value store should forward both, along with [`check_health`](StateMachine::check_health).
     fn rebuild(&self) -> Rebuild {
         Rebuild::Unsupported
     }
@@ -174,33 +157,31 @@ pub trait StateMachine: Send {
     /// Reports damage that was found in the background. Called about once a second if rebuilds are supported, and must not block.
     ///
     /// # Errors
-    /// Fails with the damage.
+    /// Returns the damage as an error.
     fn check_health(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Does a short step of housekeeping that no query or later entry can observe, such as deleting unused rows.
-    /// The replica calls it after each [`check_health`](StateMachine::check_health), so that an idle state makes progress too.
+    /// Performs a short step of housekeeping that no query or later entry can observe, such as deleting unused rows. The replica calls it after each [`check_health`](StateMachine::check_health), so housekeeping continues while the group is idle.
     ///
     /// # Errors
-    /// As for [`apply`](StateMachine::apply).
+    /// Same as [`apply`](StateMachine::apply).
     fn maintain(&mut self) -> Result<()> {
         Ok(())
     }
 
     /// Moves the damaged state out of the way without deleting it, and continues with the empty state at index 0.
     ///
-    /// The replica then installs a snapshot or replays the log, and sends no queries until `required` is applied.
-    /// A state machine that also publishes its state in other ways must hide it until then.
+    /// The replica then installs a snapshot or replays the log, and sends no queries until `required` has been applied. A state machine that exposes its state in other ways must hide it until then.
     ///
     /// # Errors
     /// Fails if the state cannot be set aside. The replica then stops.
     fn set_aside(&mut self, reason: &str, required: Index) -> Result<()> {
         let _ = required;
-        Err(StorageError::Invalid(format!("the state machine does not support rebuilds after {reason}")))
+        Err(StorageError::Invalid(format!("the state machine cannot be rebuilt after {reason}")))
     }
 
-    /// Returns the further methods of a state machine whose state is outside of the node's store.
+    /// Returns the additional interface of a state machine that keeps its state outside the node's store.
     #[doc(hidden)]
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
         None
@@ -232,21 +213,21 @@ impl Queried {
     }
 }
 
-/// Remaining work of a query. The node drops the job between two steps if the caller is gone.
+/// The remaining work for a query. The node drops the job between steps if the caller has gone away.
 pub trait QueryJob: Send {
-    /// Works for about a millisecond. The last step returns the answer.
+    /// Does about a millisecond of work. The last step returns the answer.
     ///
     /// # Errors
     /// Fails if the state cannot be read. The replica then stops.
     fn step(&mut self) -> Result<Option<Bytes>>;
 }
 
-/// Reader of the snapshot to install.
+/// A reader for the snapshot being installed.
 pub type SnapshotReader<'a> = dyn Read + 'a;
 
-/// Source of a snapshot's data. The replica reads it on a separate thread.
+/// A source of snapshot data. The replica reads it on a separate thread.
 pub trait SnapshotSource: Send {
-    /// Returns the next piece of about `bytes_max` bytes, or `None` at the end.
+    /// Returns the next chunk of about `bytes_max` bytes, or `None` at the end.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

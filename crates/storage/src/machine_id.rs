@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Kind of a state machine.
+/// The kind of a state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MachineKind {
@@ -14,13 +14,13 @@ pub enum MachineKind {
     Custom,
 }
 
-/// Identifies a state machine. Nodes store it with each group's data, and compare it on start, bootstrap and join.
+/// Identifies a state machine. Nodes store it with each group's data, and check it at startup, bootstrap and join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MachineId {
     /// Kind of the state machine.
     pub kind: MachineKind,
-    /// Name that the application has set, if any.
+    /// Name set by the application, if any.
     pub name: Option<String>,
 }
 

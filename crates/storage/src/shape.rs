@@ -4,7 +4,7 @@ use coracle_core::{Base, EntryBatch, Index, Term};
 
 use crate::{LogBatch, Result, StorageError};
 
-/// Start, end and terms of a log. An adapter keeps this in memory to refuse writes that do not fit, for example because they would leave a gap.
+/// A log's base, last index and terms. An adapter keeps this in memory to reject writes that do not fit, such as those that would leave a gap.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct LogShape {
     base: Index,
@@ -13,7 +13,7 @@ pub struct LogShape {
     last_index: Index,
 }
 
-/// Last index and term of a log: enough to decide whether a run may follow.
+/// A log's last index and term, which is enough to decide whether an entry batch can be appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogEnd {
     last_index: Index,
@@ -24,7 +24,7 @@ impl LogEnd {
     /// Returns the end of the log after `run` is appended.
     ///
     /// # Errors
-    /// Fails with [`StorageError::Invalid`] if the run does not follow the last entry.
+    /// Fails with [`StorageError::Invalid`] if the entry batch does not follow the last entry.
     pub fn after(self, run: &EntryBatch) -> Result<LogEnd> {
         self.after_span(run.first(), run.last(), run.term())
     }
@@ -32,12 +32,12 @@ impl LogEnd {
     fn after_span(self, first: Index, last_index: Index, last_term: Term) -> Result<LogEnd> {
         let expected = self.last_index.next();
         if first != expected {
-            return Err(invalid(format!("entries start at index {first}, expected {expected}: a log has no gaps")));
+            return Err(invalid(format!("gap in the log: entries start at index {first}, expected {expected}")));
         }
         if last_term < self.last_term {
             let before = self.last_term;
             return Err(invalid(format!(
-                "the entry at index {expected} has term {last_term}, which is lower than the term {before} before it"
+                "entry {expected} has term {last_term}, lower than the preceding term {before}"
             )));
         }
         Ok(LogEnd { last_index, last_term })
@@ -45,7 +45,7 @@ impl LogEnd {
 }
 
 impl LogShape {
-    /// Creates the shape of a log without entries that starts after `base`.
+    /// Creates the shape of an empty log that starts after `base`.
     pub fn new(base: &Base) -> LogShape {
         LogShape { base: base.index, base_term: base.term, terms: Vec::new(), last_index: base.index }
     }
@@ -60,7 +60,7 @@ impl LogShape {
         self.base
     }
 
-    /// Returns the index of the last entry. If there are no entries, it is the last compacted index.
+    /// Returns the index of the last entry, or the last compacted index if the log is empty.
     pub fn last_index(&self) -> Index {
         self.last_index
     }
@@ -80,11 +80,10 @@ impl LogShape {
         &self.terms
     }
 
-    /// Returns the shape of the log after `batch`: truncated, then repaired, then appended to, then compacted.
-    /// A log start after the last index restarts the log. That requires a batch that first truncates all entries.
+    /// Returns the log's shape after applying `batch`: truncate, repair, append, then compact. A base beyond the last index restarts the log, which is allowed only if the batch first truncates all entries.
     ///
     /// # Errors
-    /// Fails with [`StorageError::Invalid`] if the batch does not fit this log. The adapter must then write nothing of it.
+    /// Fails with [`StorageError::Invalid`] if the batch does not fit this log. The adapter must then write none of it.
     pub fn after(&self, batch: &LogBatch) -> Result<LogShape> {
         let mut next = self.clone();
         let spans = batch.entries.iter().map(|run| (run.first(), run.last(), run.term()));
@@ -93,11 +92,10 @@ impl LogShape {
         Ok(next)
     }
 
-    /// Updates the shape for a batch that only appends, as most do. It looks at the end of the log only, which is faster than [`after`](LogShape::after).
-    /// Returns `false` and changes nothing for any other batch.
+    /// Updates the shape for an append-only batch, the common case. This is faster than [`after`](LogShape::after) because it looks only at the end of the log. Returns `false` and changes nothing for any other batch.
     ///
     /// # Errors
-    /// Fails with [`StorageError::Invalid`] if the batch does not fit this log. The adapter must then write nothing of it.
+    /// Fails with [`StorageError::Invalid`] if the batch does not fit this log. The adapter must then write none of it.
     pub fn append(&mut self, batch: &LogBatch) -> Result<bool> {
         let LogBatch { group: _, truncate_from: None, repaired, entries, hard_state: _, base: None } = batch else {
             return Ok(false);
@@ -112,10 +110,10 @@ impl LogShape {
         Ok(true)
     }
 
-    /// Replays a batch that was written: truncates, appends, then compacts. Of the entries, only first index, last index and term of each run are needed.
+    /// Replays a previously written batch: truncate, append, then compact. Only the first index, last index and term of each entry batch are needed.
     ///
     /// # Errors
-    /// Fails with [`StorageError::Invalid`] if no such batch can have followed this log. The shape must not be used after that.
+    /// Fails with [`StorageError::Invalid`] if the batch could not have been applied to this log. The shape must not be used afterwards.
     pub fn replay(
         &mut self,
         truncate_from: Option<Index>,
@@ -148,10 +146,10 @@ impl LogShape {
         Ok(())
     }
 
-    /// Appends a run.
+    /// Appends an entry batch.
     ///
     /// # Errors
-    /// Fails with [`StorageError::Invalid`] if the run does not follow the last entry.
+    /// Fails with [`StorageError::Invalid`] if the entry batch does not follow the last entry.
     pub fn push(&mut self, run: &EntryBatch) -> Result<()> {
         self.push_span(run.first(), run.last(), run.term())
     }
@@ -207,7 +205,7 @@ impl LogShape {
     fn restart_beyond_end(&mut self, base: &Base, first: Option<Index>) -> Result<()> {
         if base.index < self.base {
             return Err(invalid(format!(
-                "cannot move the start of the log back to index {}: it is compacted up to {}",
+                "cannot move the log base back to index {}: the log is compacted up to {}",
                 base.index, self.base
             )));
         }
@@ -218,7 +216,7 @@ impl LogShape {
         if self.last_index != self.base {
             let last = self.last_index;
             return Err(invalid(format!(
-                "cannot start the log after index {}: it ends at {last} and was not truncated",
+                "cannot move the log base to index {}: the log ends at {last} and was not truncated",
                 base.index
             )));
         }
@@ -247,7 +245,7 @@ fn invalid(what: String) -> StorageError {
     StorageError::Invalid(what)
 }
 
-/// Collects the entries that a read of the log returns: up to a limit in bytes, but at least one.
+/// Collects the entries for a log read, up to a byte limit but always at least one.
 #[derive(Debug)]
 pub struct Bounded {
     left: usize,
@@ -256,7 +254,7 @@ pub struct Bounded {
 }
 
 impl Bounded {
-    /// Creates a collection of at most `bytes_max` bytes of entries.
+    /// Creates a collector for at most `bytes_max` bytes of entries.
     pub fn new(bytes_max: usize) -> Bounded {
         Bounded { left: bytes_max, taken: Vec::new(), full: false }
     }

@@ -5,11 +5,9 @@ use coracle_core::SnapshotMeta;
 
 use crate::{Result, StorageError};
 
-/// Snapshots of one group.
-/// A new complete snapshot replaces all older ones except the newest of them, which may be in transfer to a peer.
+/// One group's snapshots. Completing a snapshot deletes all older ones except the most recent, which may still be in transfer to a peer.
 pub trait SnapshotStore: Send + Sync {
-    /// Returns the newest complete snapshot.
-    /// Snapshots with visible damage are skipped. Checksums of the data are only verified when it is read.
+    /// Returns the latest complete snapshot, skipping any that are visibly damaged. Data checksums are verified only when the data is read.
     ///
     /// # Errors
     /// Fails if the snapshots cannot be read.
@@ -21,14 +19,13 @@ pub trait SnapshotStore: Send + Sync {
     /// Fails if the snapshot cannot be written.
     fn begin(&self) -> Result<Box<dyn SnapshotWriter>>;
 
-    /// Starts or resumes the receipt of the snapshot `meta`, and deletes any other partly received snapshot.
-    /// The writer's [`offset`](SnapshotWriter::offset) is the number of bytes that are already stored.
+    /// Starts or resumes receiving the snapshot `meta`, and deletes any other partially received snapshot. The writer's [`offset`](SnapshotWriter::offset) is the number of bytes already stored.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be written.
     fn resume(&self, meta: &SnapshotMeta) -> Result<Box<dyn SnapshotWriter>>;
 
-    /// Reads up to `len` bytes at `offset` of the complete snapshot `content`. Returns `None` if that snapshot no longer exists.
+    /// Reads up to `len` bytes at `offset` from the complete snapshot `content`. Returns `None` if that snapshot no longer exists.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be read.
@@ -43,8 +40,7 @@ pub trait SnapshotStore: Send + Sync {
     /// Fails if a snapshot cannot be deleted.
     fn keep_only(&self, content: u64) -> Result<()>;
 
-    /// Sets aside a snapshot whose data turned out to be damaged: it can no longer be read, nor be the latest.
-    /// The store may keep its data for inspection until the next snapshot is complete.
+    /// Sets aside a snapshot that turned out to be damaged, so that it is no longer readable or returned as the latest. The store may keep its data for inspection until the next snapshot is complete.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be set aside.
@@ -58,16 +54,17 @@ pub trait SnapshotStore: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Returns the location of the snapshot `content` as text for people.
+    /// Returns a human-readable location for the snapshot `content`.
     fn place(&self, content: u64) -> String {
-        format!("the snapshot {content:016x}")
+        format!("snapshot {content:016x}")
     }
 }
 
 /// Writes one snapshot.
-/// If there is no space ([`StorageError::Full`](crate::StorageError::Full), or an I/O error that says so), the caller drops the writer and takes or receives the snapshot again later.
-/// A file whose write or sync failed is neither continued nor synced again. Data that was received before may stay.
-/// If a writer is dropped before `commit`, data from [`SnapshotStore::resume`] stays and can be resumed. Data from [`SnapshotStore::begin`] is deleted.
+///
+/// If space runs out ([`StorageError::Full`](crate::StorageError::Full), or an equivalent I/O error), the caller drops the writer and takes or receives the snapshot again later. After a failed write or sync, the file is never appended to or synced again, but data received earlier may be kept.
+///
+/// If a writer is dropped before `commit`, data written through [`SnapshotStore::resume`] is kept so that the transfer can resume, while data written through [`SnapshotStore::begin`] is deleted.
 pub trait SnapshotWriter: Send {
     /// Returns the number of bytes written so far.
     fn offset(&self) -> u64;
@@ -78,10 +75,9 @@ pub trait SnapshotWriter: Send {
     /// Fails if the bytes cannot be written.
     fn write(&mut self, data: &[u8]) -> Result<()>;
 
-    /// Checks size and checksum, then makes the snapshot complete and durable under `meta`.
+    /// Verifies the size and checksum, then durably commits the snapshot under `meta`.
     ///
     /// # Errors
-    /// Fails with [`StorageError::Damaged`](crate::StorageError::Damaged) if size or checksum do not match; the data is then deleted.
-    /// Fails if the snapshot cannot be synced.
+    /// Fails with [`StorageError::Damaged`](crate::StorageError::Damaged), and deletes the data, if the size or checksum does not match. Also fails if the snapshot cannot be synced.
     fn commit(self: Box<Self>, meta: &SnapshotMeta) -> Result<()>;
 }

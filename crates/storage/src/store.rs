@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{KvStore, LogStore, Result, SnapshotStore};
 
-/// Failures that an acknowledged write survives.
+/// The kinds of failure that an acknowledged write survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Durability {
-    /// None: the data is lost when the process ends.
+    /// None: the data is lost when the process exits.
     Volatile,
-    /// A crash of the process, but not of the machine.
+    /// A process crash, but not a machine crash.
     ProcessCrash,
     /// A power loss.
     PowerLoss,
@@ -29,21 +29,19 @@ impl fmt::Display for Durability {
     }
 }
 
-/// Identity of the node that owns a store.
-/// It is created once, before the node answers any peer or client.
+/// Identity of the node that owns a store. It is created once, before the node responds to any peer or client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredIdentity", into = "StoredIdentity")]
 pub struct Identity {
     /// ID of the node.
     pub node: NodeId,
-    /// Incarnation of the node: a node whose data was deleted comes back as another one.
+    /// The node's incarnation. A node whose data was deleted comes back with a different one.
     pub incarnation: Incarnation,
     /// Name of the engine that created the store.
     pub engine: String,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Cluster ID of each group that is bootstrapped. Groups are bootstrapped separately.
-    /// The last entry may hold the cluster format: read it with [`Identity::format`].
+    /// Cluster ID of each bootstrapped group; groups are bootstrapped independently. The last entry may encode the cluster format; use [`Identity::format`] to read it.
     pub clusters: BTreeMap<GroupId, ClusterId>,
 }
 
@@ -53,13 +51,12 @@ const FORMAT_KEY: GroupId = GroupId(u64::MAX);
 const FORMAT_SEPARATOR: &str = " with cluster format ";
 
 impl Identity {
-    /// Returns the highest cluster format that the store may hold. It is 1 until one of the groups switches to a later format.
+    /// Returns the highest cluster format that the store may contain. It is 1 until a group switches to a newer format.
     pub fn format(&self) -> u32 {
         self.clusters.get(&FORMAT_KEY).and_then(|format| u32::try_from(format.0).ok()).unwrap_or(1)
     }
 
-    /// Raises the cluster format that the store may hold. A lower value has no effect.
-    /// Once the identity is [stored](Store::set_identity), versions that do not support the format refuse the store.
+    /// Raises the cluster format that the store may contain. A lower value has no effect. Once the identity is [stored](Store::set_identity), versions that do not support the format refuse to open the store.
     pub fn raise_format(&mut self, format: u32) {
         if format > self.format() {
             self.clusters.insert(FORMAT_KEY, ClusterId(u64::from(format)));
@@ -102,18 +99,15 @@ impl From<StoredIdentity> for Identity {
     }
 }
 
-/// Storage of one node. The log, snapshots and key-value data of a store belong together.
+/// A node's storage. Its log, snapshots and key-value data belong together.
 pub trait Store: Send + Sync {
-    /// Returns the name of the engine as it is in the URL, for example `memory` or `sled`.
+    /// Returns the engine name as it appears in the storage URL, for example `memory` or `sled`.
     fn engine(&self) -> &'static str;
 
-    /// Returns the failures that an acknowledged write survives.
-    /// The value may change while the store is open, for example with the settings of a server.
-    /// This method must not block.
+    /// Returns the durability of acknowledged writes. This may change while the store is open, for example when a server is reconfigured. Must not block.
     fn durability(&self) -> Durability;
 
-    /// Returns a short reason why the actual durability may be lower than [`durability`](Store::durability) says, if there is one.
-    /// This method must not block.
+    /// Returns a short reason why the actual durability may be lower than [`durability`](Store::durability) reports, if there is one. Must not block.
     fn durability_doubt(&self) -> Option<&'static str> {
         None
     }
@@ -130,18 +124,16 @@ pub trait Store: Send + Sync {
     /// Fails if the identity cannot be written.
     fn set_identity(&self, identity: &Identity) -> Result<()>;
 
-    /// Returns the logs of all groups.
+    /// Returns the logs for all groups.
     fn log(&self) -> Arc<dyn LogStore>;
 
-    /// Returns the snapshots of a group.
+    /// Returns a group's snapshots.
     ///
     /// # Errors
     /// Fails if the snapshots cannot be opened.
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>>;
 
-    /// Returns whether the store has a trace of a snapshot of a group.
-    /// In a store without an identity, this means that the restore of a backup is incomplete, and a node refuses to start.
-    /// The default returns `false`, which skips that check.
+    /// Returns whether the store contains any trace of a snapshot for a group. In a store without an identity, this indicates an incomplete restore from backup, and the node refuses to start. The default returns `false`, which skips that check.
     ///
     /// # Errors
     /// Fails if the snapshots cannot be read.
@@ -149,34 +141,32 @@ pub trait Store: Send + Sync {
         Ok(false)
     }
 
-    /// Returns the key-value data of a group.
+    /// Returns a group's key-value data.
     ///
     /// # Errors
     /// Fails if the data cannot be opened.
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
 
-    /// Returns the local directory that holds the store, if there is one. A node keeps a reserve of free space on its disk.
+    /// Returns the local directory that holds the store, if any. The node keeps a free space reserve on that disk.
     fn directory(&self) -> Option<&Path> {
         None
     }
 
-    /// Estimates the disk space that the store needs for data that it has accepted and not written yet.
+    /// Estimates the disk space needed for data that the store has accepted but not yet written.
     fn unflushed_bytes(&self) -> u64 {
         0
     }
 
-    /// Estimates the space of deleted data that the store still holds, and fills before it takes more from the disk.
+    /// Estimates how much space from deleted data the store will reuse before it takes more from the disk.
     fn reusable_bytes(&self) -> u64 {
         0
     }
 
-    /// Returns whether this process still owns the store. If it does not, the node sends nothing to its peers.
-    /// This method is called often and must not block.
+    /// Returns whether this process still owns the store. If not, the node sends nothing to its peers. Called often; must not block.
     fn may_answer(&self) -> bool {
         true
     }
 
-    /// Closes the store. Calls that wait for a server or a device return [`StorageError::Stopped`](crate::StorageError::Stopped), and so do all later calls.
-    /// A node calls this once, after it has shut down. A store whose calls never wait long need not implement it.
+    /// Closes the store. Calls that are waiting for a server or device return [`StorageError::Stopped`](crate::StorageError::Stopped), as do all later calls. A node calls this once, after shutting down. Stores whose calls never block for long need not implement it.
     fn close(&self) {}
 }

@@ -70,11 +70,9 @@ fn entries_of<'a>(runs: impl IntoIterator<Item = &'a EntryBatch>) -> Vec<(Index,
 }
 
 impl Raft {
-    /// Returns the canonical form of the state. Two replicas with equal forms and options respond to equal inputs with equal outputs, except for the numbers of tickets and requests and for the times of their timers.
+    /// Returns the state in canonical form. Two replicas with the same canonical form and configuration produce the same outputs for the same inputs, apart from write sequence numbers, request numbers and timer deadlines.
     ///
-    /// Times count only by the timeouts that have passed. Forms are therefore comparable as long as each step of the driver's clock is shorter than all timeouts or longer than all of them.
-    /// Take the form after all outputs were polled: of pending outputs, only the number counts.
-    /// IDs that others chose for proposals, reads and requests are part of the form.
+    /// The form records only which timeouts have elapsed, not actual times. Forms are therefore comparable as long as every step of the driver's clock is either shorter or longer than all timeouts. Call this after draining the outputs, because only the number of pending outputs is recorded. Externally chosen proposal, read and request IDs are part of the form.
     pub fn canonical(&self) -> impl Eq + Hash + Debug {
         let Raft {
             config,
@@ -131,7 +129,7 @@ impl Raft {
         (vote, log.canonical(), role, timers, parts, state, outputs.canonical())
     }
 
-    /// Returns whether pending reads of this leader need a response to `round` in `term`. All other responses make no difference.
+    /// Returns whether this leader has pending reads that need a response to `round` in `term`. Other responses have no effect.
     pub fn is_round_awaited(&self, term: Term, round: u64) -> bool {
         match &self.role {
             RoleState::Leader(leader) => {

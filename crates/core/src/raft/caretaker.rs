@@ -25,7 +25,7 @@ impl Raft {
         self.applying.applied < self.log.base().index.max(self.applying.required)
     }
 
-    /// Returns whether this node leads without the state for its log, only to transfer leadership.
+    /// Returns whether this node is a caretaker leader: it has no usable state, and leads only to hand leadership over.
     pub fn is_standing_in(&self) -> bool {
         self.is_leader() && self.is_state_behind()
     }

@@ -25,7 +25,7 @@ impl MembershipChange {
         let mut ids: Vec<NodeId> = self.set.iter().map(|node| node.id).chain(self.remove.iter().copied()).collect();
         ids.sort_unstable();
         if ids.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err("a node is named twice");
+            return Err("a node is listed more than once");
         }
         if self.remove.iter().any(|id| membership.node(*id).is_none()) {
             return Err("a node to remove is not a member");
@@ -46,12 +46,12 @@ impl Membership {
             return Err("a node must be a voter or a learner");
         }
         if !next.nodes.iter().any(|node| node.role == MemberRole::Voter) {
-            return Err("nobody would vote");
+            return Err("at least one voter must remain");
         }
         for node in &mut next.nodes {
             let known = self.node(node.id);
             if known.is_some_and(|known| known.incarnation != node.incarnation) {
-                return Err("a node with this ID is a member in another incarnation");
+                return Err("a member with this ID has a different incarnation");
             }
             node.role = match (node.role, self.is_voter(node.id)) {
                 (MemberRole::Voter, false) => MemberRole::Promotable,
@@ -68,7 +68,7 @@ impl Membership {
         next.changes = self.requests_with(named);
         next.drop_finished_requests();
         if next.encode().len().max(next.joint().encode().len()) > BYTES_MAX {
-            return Err("the records of the nodes take more than 256 KiB");
+            return Err("the node records exceed 256 KiB");
         }
         Ok(next)
     }
@@ -175,9 +175,9 @@ impl Raft {
         !is_committed || membership.is_joint() || is_transferring
     }
 
-    /// Switches the group to a later cluster format: appends the membership in force with that format. Returns whether it did. If not, the caller has to repeat the call later.
+    /// Switches the group to a newer cluster format by appending the current membership with that format. Returns `false` if this is not possible yet, in which case the caller must retry later.
     ///
-    /// The caller has checked that each member supports the format. A member without support could never accept this entry or any later one.
+    /// The caller must first check that every member supports the format. A member that does not could never accept this entry or any later one.
     pub fn switch_format(&mut self, now: Time, format: u32) -> bool {
         self.now = self.now.max(now);
         let RoleState::Leader(leader) = &self.role else { return false };

@@ -2,13 +2,13 @@
 
 use super::{Raft, RoleState};
 
-/// Current use of everything that has a limit.
+/// Current usage of each limited resource.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Maximum number of `AppendEntries` in flight to one peer.
+    /// Largest number of `AppendEntries` in flight to any one peer.
     pub inflight_messages: usize,
-    /// Maximum number of bytes in flight to one peer.
+    /// Largest number of bytes in flight to any one peer.
     pub inflight_bytes: usize,
     /// Bytes of uncommitted proposals.
     pub uncommitted_bytes: usize,
@@ -20,12 +20,12 @@ pub struct Usage {
     pub tail_bytes: usize,
     /// Number of pending reads.
     pub reads: usize,
-    /// Number of messages that wait for a durable write.
+    /// Number of messages waiting for a durable write.
     pub withheld: usize,
 }
 
 impl Raft {
-    /// Returns the current use of everything that has a limit.
+    /// Returns the current usage of each limited resource.
     #[doc(hidden)]
     pub fn usage(&self) -> Usage {
         let usage = Usage {
@@ -51,7 +51,7 @@ impl Raft {
         }
     }
 
-    /// Returns whether the computed outputs are complete: a second computation that looks at everything finds no more. This shows that no input is ignored by mistake. The computation works on a copy, so this method is slow.
+    /// Returns whether a full recomputation would produce no further outputs, which shows that no input was accidentally ignored. This is slow, because it works on a copy of the state.
     #[doc(hidden)]
     pub fn is_settled(&self) -> bool {
         // Time may have passed since the last computation. It makes a commit notice due, and can abort a membership change.

@@ -55,10 +55,10 @@ impl Timeouts {
 }
 
 impl Raft {
-    /// Changes the interval between heartbeats and the range of election timeouts. Timers that run too long for the new values are shortened.
+    /// Changes the heartbeat interval and the election timeout range. Running timers are shortened to fit the new values.
     ///
     /// # Errors
-    /// Returns an error, and changes nothing, if the values contradict each other or another option.
+    /// Returns an error, and changes nothing, if the values conflict with each other or with another option.
     pub fn set_timeouts(
         &mut self,
         heartbeat_interval: Duration,

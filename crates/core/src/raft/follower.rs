@@ -53,11 +53,11 @@ impl Raft {
         match (&self.role, self.following.leader) {
             _ if self.following.resigned == Some(from) => return false,
             (RoleState::Leader(_), _) => {
-                self.report_fault(from, "a second leader in one term");
+                self.report_fault(from, "two leaders in the same term");
                 return false;
             }
             (_, Some(leader)) if leader != from => {
-                self.report_fault(from, "a second leader in one term");
+                self.report_fault(from, "two leaders in the same term");
                 return false;
             }
             _ => {}
@@ -129,11 +129,11 @@ impl Raft {
         if let Some(first) = entries.first() {
             let follows = entries.windows(2).all(|pair| pair[1].follows(&pair[0]));
             if first.first() != prev.next() || first.term() < prev_term || !follows {
-                return Some("entries with gaps or falling terms");
+                return Some("entries with gaps or decreasing terms");
             }
         }
         if entries.last().is_some_and(|run| run.term() > self.term || run.last() > Index::MAX) {
-            return Some("entries of a later term, or out of range");
+            return Some("entries from a future term or out of range");
         }
         let base = self.log.base().index;
         let contradicts = |index: Index, term: Term| {
@@ -143,7 +143,7 @@ impl Raft {
         let committed_part = |run: &EntryBatch| run.slice(base, self.commit_index);
         let contradicted = contradicts(prev, prev_term)
             || entries.iter().filter_map(committed_part).any(|run| self.log.find_conflict(&run).is_some());
-        contradicted.then_some("entries that contradict committed entries")
+        contradicted.then_some("entries that conflict with committed entries")
     }
 
     /// Appends the entries that this log lacks. It truncates the log only at a conflict, so that a delayed, shorter request deletes nothing.

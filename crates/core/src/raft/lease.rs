@@ -87,7 +87,7 @@ impl Raft {
         self.has_lease_at(self.now)
     }
 
-    /// Returns whether this leader has a lease at the time `now`. For the simulator's checkers.
+    /// Returns whether this leader holds a lease at `now`. Used by the simulator's checkers.
     #[doc(hidden)]
     pub fn has_lease_at(&self, now: Time) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };

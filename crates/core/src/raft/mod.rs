@@ -78,7 +78,7 @@ use crate::{
 /// Maximum distance between a message's term and the receiver's (C20). At a thousand elections a second, this many terms take seven weeks.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// Protocol of a replica. A driver passes in events with [`handle`](Raft::handle), and takes actions with [`poll`](Raft::poll).
+/// The Raft state machine for one replica. A driver feeds it inputs with [`handle`](Raft::handle) and collects actions with [`poll`](Raft::poll).
 #[derive(Clone, Debug)]
 pub struct Raft {
     config: Config,
@@ -130,17 +130,17 @@ enum RoleState {
 }
 
 impl Raft {
-    /// Creates a replica from the contents of its store.
+    /// Creates a replica from the state recovered from its store.
     ///
     /// # Errors
-    /// Returns an error if the options contradict each other, or if the recovered log is inconsistent.
+    /// Returns an error if the configuration is invalid or the recovered log is inconsistent.
     pub fn new(config: Config, mut recovered: Recovered, now: Time) -> Result<Raft, ConfigError> {
         config.validate()?;
         let repair = Repair::new(&recovered)?;
         let log = Log::new(&mut recovered, config.tail_bytes_max)?;
         let hard_state = recovered.hard_state;
         if recovered.applied > log.last_index() {
-            return Err(ConfigError::Recovered { what: "the state machine is ahead of it" });
+            return Err(ConfigError::Recovered { what: "the state machine is ahead of the log" });
         }
         if hard_state.commit_index > log.last_index() || hard_state.term < log.last_term() {
             return Err(ConfigError::Recovered { what: "it does not match the stored term or commit index" });
@@ -380,10 +380,10 @@ impl Raft {
     /// Returns a description of the fault if no correct peer sends this message (C20).
     fn find_fault(&self, message: &Message) -> Option<&'static str> {
         if message.to != self.config.id {
-            return Some("a message for another node");
+            return Some("a message addressed to another node");
         }
         if message.from == self.config.id {
-            return Some("a message from this node");
+            return Some("a message with this node's ID as the sender");
         }
         if message.term.0 == 0 {
             return Some("a term out of range");
@@ -411,11 +411,11 @@ impl Raft {
             _ => (Index::ZERO, Term(0)),
         };
         if index > Index::MAX || term > Term::MAX {
-            return Some("an index or a term out of range");
+            return Some("an index or term out of range");
         }
         // A log has no entries of later terms than its node, and a pre-vote is for the next term.
         if term > message.term.next() {
-            return Some("a term later than the sender's");
+            return Some("a term higher than the sender's");
         }
         None
     }
@@ -485,28 +485,28 @@ impl Raft {
         self.commit_index
     }
 
-    /// Returns the last index of the log.
+    /// Returns the last log index.
     pub fn last_index(&self) -> Index {
         self.log.last_index()
     }
 
-    /// Returns the term of the entry at `index`, or `None` if the log does not hold it.
+    /// Returns the term of the entry at `index`, or `None` if it is not in the log.
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.log.term_at(index)
     }
 
-    /// Returns the cluster format in force at `index`, which has to be in the retained log. It is the same on each replica.
+    /// Returns the cluster format in effect at `index`, which must be in the retained log. All replicas agree on it.
     pub fn format_at(&self, index: Index) -> u32 {
         self.log.membership_at(index).1.format()
     }
 
-    /// Sets the highest supported cluster format, which is [`FORMAT_MAX`](crate::FORMAT_MAX) by default. For tests of the format switch.
+    /// Overrides the highest supported cluster format, [`FORMAT_MAX`](crate::FORMAT_MAX) by default. Intended for testing format switches.
     #[doc(hidden)]
     pub fn set_format_max(&mut self, format: u32) {
         self.log.format_max = format;
     }
 
-    /// Returns the membership in force at `index`, which has to be in the retained log, and the index of its entry.
+    /// Returns the membership in effect at `index`, along with the index of its entry. `index` must be in the retained log.
     pub fn membership_at(&self, index: Index) -> (Index, &Membership) {
         self.log.membership_at(index)
     }

@@ -133,7 +133,7 @@ impl Persistence {
 }
 
 impl Raft {
-    /// Returns whether the driver has a write to the log that is not durable yet.
+    /// Returns whether a log write is in flight.
     pub fn is_writing(&self) -> bool {
         self.persistence.writing.is_some()
     }
@@ -222,12 +222,12 @@ impl Raft {
         }
     }
 
-    /// Returns whether a log write waits for space. Until it succeeds, this node rejects proposals and does not campaign.
+    /// Returns whether a log write is waiting for disk space. Until it succeeds, this node rejects proposals and does not campaign.
     pub fn is_full(&self) -> bool {
         self.persistence.is_full
     }
 
-    /// Returns whether a log write takes longer than its limit. Until it is durable, this node does not campaign.
+    /// Returns whether a log write has exceeded its timeout. Until it is durable, this node does not campaign.
     pub fn is_disk_slow(&self) -> bool {
         self.persistence.is_slow
     }

@@ -59,9 +59,9 @@ impl Raft {
         }
     }
 
-    /// Appends a time entry, and returns its index. Returns `None` if this node cannot append one now, or if the cluster format does not have time entries.
+    /// Appends a time entry and returns its index. Returns `None` if this node cannot append one right now, or if the cluster format does not support time entries.
     ///
-    /// The caller passes times that never fall, and continues the last time in the log (C27).
+    /// `time` must never decrease, and must continue from the last time in the log.
     pub fn append_time(&mut self, now: Time, time: LogTime) -> Option<Index> {
         self.now = self.now.max(now);
         let is_ready =

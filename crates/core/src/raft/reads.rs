@@ -114,8 +114,7 @@ pub(super) struct ReadRequest {
 }
 
 impl Raft {
-    /// Returns whether this leader has a read round in progress, and no reads for a further one.
-    /// A driver can then hold new reads back until the round ends, because their round cannot begin earlier.
+    /// Returns whether this leader has a read round in progress and no reads queued for the next one. A driver can hold back new reads until the round finishes, since their round could not start any earlier.
     pub fn is_in_last_read_round(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         leader.reads.open_round().is_some() && leader.reads.arrived.is_empty()

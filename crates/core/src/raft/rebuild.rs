@@ -6,9 +6,9 @@ use super::{Raft, RoleState, apply::Applying, outputs::Dirty};
 use crate::{Index, Output, Time};
 
 impl Raft {
-    /// Stops using the state because it is damaged. Nothing is applied or installed until [`resume_state`](Raft::resume_state).
+    /// Abandons the state because it is damaged. Nothing is applied or installed until [`resume_state`](Raft::resume_state) is called.
     ///
-    /// The driver must drop the completions of earlier state machine work.
+    /// The driver must discard completions of any earlier state machine work.
     pub fn abandon_state(&mut self, now: Time) {
         self.now = self.now.max(now);
         if self.is_leader() && !self.is_standing_in() {
@@ -24,7 +24,7 @@ impl Raft {
         self.outputs.dirty = Dirty::Everything;
     }
 
-    /// Continues with a new state that is durable up to `applied`. It counts as behind until it has reached `required`.
+    /// Resumes with a new state that is durable up to `applied`. The state is considered behind until it reaches `required`.
     ///
     /// # Panics
     /// Panics if `applied` is not committed.
@@ -53,7 +53,7 @@ impl Raft {
         self.log.base().index
     }
 
-    /// Starts the repair of a committed entry that the driver found damaged on disk, for example in a scrub.
+    /// Starts repairing a committed entry that the driver found damaged on disk, for example during a scrub.
     pub fn report_damaged_entry(&mut self, now: Time, at: Index) {
         self.now = self.now.max(now);
         if self.fatal.is_none() && at <= self.commit_index {

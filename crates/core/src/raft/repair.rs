@@ -82,10 +82,10 @@ impl Repair {
             _ => true,
         };
         if !is_sorted || !is_inside || !is_before_tail {
-            return Err(ConfigError::Recovered { what: "its damaged entries are out of order or outside of it" });
+            return Err(ConfigError::Recovered { what: "its damaged entries are out of order or out of range" });
         }
         if damaged.len() > DAMAGED_MAX {
-            return Err(ConfigError::Recovered { what: "more than 65,536 of its entries are damaged" });
+            return Err(ConfigError::Recovered { what: "more than 65,536 entries are damaged" });
         }
         let is_flagged = recovered.hard_state.is_repairing;
         let missing = damaged.iter().copied().collect();
@@ -210,7 +210,7 @@ impl Repair {
 }
 
 impl Raft {
-    /// Returns whether entries of the log are damaged on disk. Until they are repaired, this node neither votes nor campaigns.
+    /// Returns whether any log entries are damaged on disk. Until they are repaired, this node neither votes nor campaigns.
     pub fn is_repairing(&self) -> bool {
         self.repair.is_active()
     }
@@ -327,7 +327,7 @@ impl Raft {
     /// Sends the entries that a peer lacks, committed or not, as far as this log has them.
     pub(super) fn on_fetch_entries(&mut self, from: NodeId, first: Index, last: Index, entry_term: Term) {
         if first > last || last.0 - first.0 >= FETCH_MAX {
-            return self.report_fault(from, "a request for no entries or too many");
+            return self.report_fault(from, "a request for zero or too many entries");
         }
         if self.term == Term(0) {
             // A new node has no term yet, and sends no messages without one.
@@ -462,7 +462,7 @@ impl Raft {
         let is_valid =
             base.membership.as_ref().is_some_and(|it| self.log.accepts(it)) && base.membership_index <= base.index;
         if !is_valid || base.term > Term::MAX || self.contradicts_committed(base.index, base.term) {
-            return self.report_fault(from, "an invalid start of a log");
+            return self.report_fault(from, "an invalid log base");
         }
         if base.index <= self.applying.flushed || self.has_repair_failed() {
             if base.term > self.term {

@@ -61,7 +61,7 @@ impl Raft {
             return self.report_fault(from, "a snapshot with an impossible index or term");
         }
         if self.contradicts_committed(meta.last_included_index, meta.last_included_term) {
-            return self.report_fault(from, "a snapshot that contradicts committed entries");
+            return self.report_fault(from, "a snapshot that conflicts with committed entries");
         }
         if self.is_state_abandoned() {
             // The leader sends the piece again.

@@ -5,12 +5,12 @@ use alloc::vec::Vec;
 use super::{Raft, RoleState};
 use crate::{CalledOff, Index, Membership, NodeId, Term};
 
-/// Role of a replica in its term (Raft §5.1).
+/// A replica's role in the current term (Raft §5.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks whether it would be elected (thesis §9.6).
+    /// Runs a pre-vote (thesis §9.6).
     PreCandidate,
     /// Requests votes.
     Candidate,
@@ -18,14 +18,14 @@ pub enum Role {
     Leader,
 }
 
-/// State of a peer as its leader sees it.
+/// A peer's replication progress, as tracked by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     /// ID of the peer.
     pub id: NodeId,
-    /// Last index up to which the peer's log durably matches the leader's.
+    /// Highest index known to be durably replicated on the peer.
     pub match_index: Index,
-    /// Index of the next entry for the peer.
+    /// Index of the next entry to send to the peer.
     pub next_index: Index,
     /// Whether the peer responded within the maximum election timeout.
     pub is_active: bool,
@@ -33,56 +33,56 @@ pub struct Progress {
     pub is_installing: bool,
 }
 
-/// State of a replica.
+/// A replica's current status.
 #[derive(Clone, Debug)]
 pub struct Status {
     /// ID of the node.
     pub id: NodeId,
-    /// Role of the node.
+    /// Current role.
     pub role: Role,
-    /// Term of the node.
+    /// Current term.
     pub term: Term,
-    /// Leader of the term, if known.
+    /// Current leader, if known.
     pub leader: Option<NodeId>,
     /// Last compacted index. The log begins after it.
     pub base_index: Index,
-    /// Last index of the log.
+    /// Last log index.
     pub last_index: Index,
-    /// Last durable index of the log.
+    /// Last durable log index.
     pub durable_index: Index,
-    /// Number of damaged entries that are not repaired. Unless it is 0, this node neither votes nor campaigns.
+    /// Number of damaged entries awaiting repair. While it is non-zero, this node neither votes nor campaigns.
     pub damaged_entries: usize,
-    /// Damaged entry of which no other member has an undamaged copy ([`Event::Irreparable`](crate::Event::Irreparable)).
+    /// A damaged entry that no other member has an intact copy of ([`Event::Irreparable`](crate::Event::Irreparable)).
     pub lost_entry: Option<Index>,
-    /// Whether the state is behind the start of the log, or is being rebuilt after damage. If so, the node serves no reads, and becomes a leader only to transfer leadership.
+    /// Whether the state is behind the log base or is being rebuilt after damage. If so, the node serves no reads, and becomes leader only to hand leadership over.
     pub is_state_behind: bool,
-    /// Whether a log write takes longer than its limit. Until it ends, the node does not campaign.
+    /// Whether a log write has exceeded its timeout. Until it finishes, the node does not campaign.
     pub is_disk_slow: bool,
-    /// Whether a log write waits for space. Until it ends, the node rejects proposals and does not campaign.
+    /// Whether a log write is waiting for disk space. Until it finishes, the node rejects proposals and does not campaign.
     pub is_full: bool,
     /// Last index that the node knows to be committed.
     pub commit_index: Index,
     /// Index of the last applied entry.
     pub applied_index: Index,
-    /// Index of the membership entry in force.
+    /// Index of the current membership entry.
     pub membership_index: Index,
-    /// Membership in force.
+    /// Current membership.
     pub membership: Membership,
-    /// Peers of a leader; empty on other nodes.
+    /// Each peer's progress. Empty unless this node is the leader.
     pub peers: Vec<Progress>,
-    /// Last 16 changes of voters that a leader aborted in its term, in order; empty on other nodes.
+    /// The last 16 voter changes aborted in this term, in order. Empty unless this node is the leader.
     pub called_off: Vec<CalledOff>,
 }
 
 impl Status {
-    /// Returns the cluster format in force at the end of the log. It is committed as soon as the membership is.
+    /// Returns the cluster format in effect at the end of the log. It is committed along with the membership.
     pub fn format(&self) -> u32 {
         self.membership.format()
     }
 }
 
 impl Raft {
-    /// Returns the role of this replica.
+    /// Returns this replica's role.
     pub fn role(&self) -> Role {
         match self.role {
             RoleState::Follower => Role::Follower,
@@ -92,17 +92,17 @@ impl Raft {
         }
     }
 
-    /// Returns the term and the index of the last entry of the log, by which voters compare logs (Raft §5.4.1).
+    /// Returns the last entry's term and index, which voters use to compare logs (Raft §5.4.1).
     pub fn log_end(&self) -> (Term, Index) {
         (self.log.last_term(), self.log.last_index())
     }
 
-    /// Returns the node that has this replica's vote in the current term.
+    /// Returns the node that this replica voted for in the current term.
     pub fn vote(&self) -> Option<NodeId> {
         self.voted_for
     }
 
-    /// Returns the state of this replica.
+    /// Returns this replica's status.
     pub fn status(&self) -> Status {
         let (membership_index, membership) = self.log.membership();
         Status {

@@ -120,7 +120,7 @@ impl Raft {
         }
     }
 
-    /// Returns whether this node prefers other leaders.
+    /// Returns whether this node is currently avoiding leadership.
     pub fn is_weakened(&self) -> bool {
         self.now < self.weakened_until
     }

@@ -30,23 +30,23 @@ const CANDIDATES_MAX: usize = 64;
 /// Begins the list in a founder's answer. The number of founders follows, and then their IDs.
 const FOUNDERS: &str = "founders=";
 
-/// Next step of a search.
+/// The next step in a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SearchStep {
-    /// Ask the node at this address, and pass the result to [`Search::answered`] or [`Search::unanswered`].
+    /// Send the request to the node at this address, and pass the result to [`Search::answered`] or [`Search::unanswered`].
     Ask {
         /// Address of the node.
         address: String,
-        /// The question.
+        /// The request to send.
         question: Question,
     },
-    /// This node writes the first entry of a new cluster. Store it durably before you answer any question with it.
+    /// This node creates the first log entry of a new cluster. Store it durably before including it in any response.
     Found(Membership),
-    /// A node has the first entry of a cluster that lists this node. Store these bytes durably.
+    /// Another node has the first log entry of a cluster that includes this node. Store these bytes durably.
     Copy {
-        /// Data of the entry.
+        /// The encoded entry.
         first: Bytes,
-        /// Decoded data of the entry.
+        /// The decoded membership.
         membership: Membership,
     },
     /// Ask these members to add this node to their cluster. If none of them does, the search continues.
@@ -56,7 +56,7 @@ pub enum SearchStep {
     },
     /// This node cannot become part of a cluster.
     Refuse(FoundingRefusal),
-    /// There is nothing to do before the next question is due or an answer arrives.
+    /// There is nothing to do until the next request is due or a response arrives.
     Wait,
 }
 
@@ -73,7 +73,7 @@ struct Candidate {
     failure: Option<String>,
 }
 
-/// Search of one node.
+/// One node's search for a cluster to join or bootstrap, among discovered addresses.
 #[derive(Clone, Debug)]
 pub struct Search {
     own: Founder,
@@ -88,7 +88,7 @@ pub struct Search {
 }
 
 impl Search {
-    /// Creates the search of `own`. `founders` is the number of nodes that bootstrap a new cluster together, or 0 for a node that only joins one. `cluster` is a new random ID.
+    /// Starts a search for `own`. `founders` is the number of nodes that bootstrap a new cluster together, or 0 if this node only joins existing clusters. `cluster` must be a fresh random ID.
     pub fn new(own: Founder, founders: usize, cluster: ClusterId, now: Time) -> Search {
         Search { own, founders, cluster, candidates: BTreeMap::new(), started: now, changed: now }
     }
@@ -98,17 +98,17 @@ impl Search {
         self.founders > 0
     }
 
-    /// Returns whether a found node belongs to a cluster. This node must not answer questions then: others could take it for a founder of a second cluster while it joins the first one.
+    /// Returns whether any discovered node belongs to a cluster. If so, this node must not respond to bootstrap requests, or others could count it toward a second cluster while it is joining the first.
     pub fn has_found_cluster(&self) -> bool {
         !self.clusters().is_empty()
     }
 
-    /// Sets the addresses that discovery supplies now. Those of nodes that have answered remain.
+    /// Updates the discovered addresses. Nodes that have already responded are kept.
     pub fn set_addresses(&mut self, addresses: &BTreeSet<String>, now: Time) {
         self.candidates.retain(|address, candidate| candidate.answer.is_some() || addresses.contains(address));
         for address in addresses.iter().filter(|address| !self.own.addresses.contains(address)) {
             if self.candidates.len() < CANDIDATES_MAX && !self.candidates.contains_key(address) {
-                let failure = Some("not asked yet".to_owned());
+                let failure = Some("not contacted yet".to_owned());
                 let candidate =
                     Candidate { due: now, backoff: BACKOFF_MIN, is_in_flight: false, answer: None, failure };
                 self.candidates.insert(address.clone(), candidate);
@@ -126,15 +126,15 @@ impl Search {
         self.decide(now).unwrap_or(SearchStep::Wait)
     }
 
-    /// Handles the answer of the node at `address`.
+    /// Handles a response from the node at `address`.
     pub fn answered(&mut self, address: &str, answer: Answer, now: Time) {
         let own = &self.own;
         let problem = if answer.echo != own.incarnation {
-            Some("the node answered an earlier question".to_owned())
+            Some("received a stale response".to_owned())
         } else if answer.cluster_name != own.cluster_name {
-            Some(format!("the node is of cluster \"{}\"", answer.cluster_name))
+            Some(format!("the node belongs to cluster \"{}\"", answer.cluster_name))
         } else if (answer.id, answer.boot_nonce) == (own.id, own.boot_nonce) {
-            Some("this node has the address itself".to_owned())
+            Some("this is the local node's own address".to_owned())
         } else {
             None
         };
@@ -154,14 +154,14 @@ impl Search {
         }
     }
 
-    /// Records that no node of the cluster has answered at `address`.
+    /// Records that no node from this cluster responded at `address`.
     pub fn unanswered(&mut self, address: &str, reason: String, now: Time) {
         if let Some(candidate) = self.finish_question(address, now) {
             candidate.failure = Some(reason);
         }
     }
 
-    /// Returns the list for this node's answers: the IDs of the founders that it has found, at most as many as are needed. A node that only joins has none.
+    /// Returns the list to include in this node's responses: the IDs of the bootstrap nodes it has discovered, up to the number required. Empty for a node that only joins.
     pub fn peers(&self) -> Vec<String> {
         if !self.is_founder() {
             return Vec::new();
@@ -171,7 +171,7 @@ impl Search {
         iter::once(format!("{FOUNDERS}{}", self.founders)).chain(ids).collect()
     }
 
-    /// Returns the address of each node for which this node waits, and the reason. Nodes that have not been found have a description instead of an address.
+    /// Returns the address of each node that this node is waiting for, and why. Nodes not yet discovered have a description instead of an address.
     pub fn missing(&self) -> Vec<(String, String)> {
         let clusters = self.clusters();
         let own = self.peers();
@@ -181,11 +181,11 @@ impl Search {
                 (Some(failure), _) => Some(failure.clone()),
                 (None, Some(Answer { state: AnswerState::Unfounded { peers }, .. })) => {
                     let differs = self.is_founder() && clusters.is_empty() && is_founders_list(peers) && *peers != own;
-                    differs.then(|| format!("it has found [{}], and this node [{}]", peers.join(", "), own.join(", ")))
+                    differs.then(|| format!("it discovered [{}], but this node discovered [{}]", peers.join(", "), own.join(", ")))
                 }
                 (None, Some(answer)) if clusters.len() > 1 => {
                     let cluster = answer.state.cluster().map(|cluster| cluster.to_string()).unwrap_or_default();
-                    Some(format!("it is of cluster {cluster}, and other nodes are of another one with the same name"))
+                    Some(format!("it belongs to cluster {cluster}, but other nodes belong to a different cluster with the same name"))
                 }
                 _ => None,
             };
@@ -193,19 +193,19 @@ impl Search {
         }
         let found = self.other_founders().len() + 1;
         if clusters.is_empty() && !self.is_founder() {
-            missing.push(("a cluster".to_owned(), "none was found yet".to_owned()));
+            missing.push(("a cluster".to_owned(), "none discovered yet".to_owned()));
         } else if clusters.is_empty() && found < self.founders {
-            missing.push(("other founders".to_owned(), format!("{found} of {} were found", self.founders)));
+            missing.push(("other bootstrap nodes".to_owned(), format!("{found} of {} discovered", self.founders)));
         }
         missing
     }
 
-    /// Forgets founders that are silent, as an operator demands, so that others can take their places. If one of them is found again before the cluster exists, it counts again.
+    /// Forgets unreachable bootstrap nodes at an operator's request, so that others can take their place. A node is included again if it is rediscovered before the cluster exists.
     ///
-    /// Nothing shows whether such a node already has a cluster. Then there are two histories.
+    /// There is no way to tell whether such a node has already formed a cluster. If it has, the result is two divergent histories.
     ///
     /// # Errors
-    /// Forgets no founder if nothing was found at one of the addresses, or its node answers.
+    /// Fails, forgetting no nodes, if nothing was discovered at one of the addresses or its node is reachable.
     pub fn leave_out(&mut self, absent: &[String]) -> Result<(), LeaveOutError> {
         for address in absent {
             match self.candidates.get(address) {

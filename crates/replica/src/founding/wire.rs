@@ -11,58 +11,58 @@ const VERSION: u8 = 2;
 /// Maximum size of a message in bytes.
 const BYTES_MAX: usize = 1 << 20;
 
-/// Question of a node that is not bootstrapped to each of its peers.
+/// The request that a node sends to each of its peers until it is bootstrapped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
-    /// Group that is bootstrapped. A process may host many.
+    /// The group being bootstrapped. A process may host many.
     pub group: GroupId,
-    /// Address that the question is sent to, as the sender knows it.
+    /// The destination address, as the sender knows it.
     pub at: String,
     /// ID of the sender.
     pub id: NodeId,
-    /// Incarnation of the sender. The answer repeats it.
+    /// The sender's incarnation, echoed in the response.
     pub incarnation: Incarnation,
-    /// Name of the cluster that the sender is configured for.
+    /// The sender's configured cluster name.
     pub cluster_name: String,
-    /// Advertised addresses of the sender.
+    /// The sender's advertised addresses.
     pub addresses: Vec<String>,
 }
 
-/// Answer to a [`Question`].
+/// Response to a [`Question`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// Incarnation from the question. It shows that the answer is not to a question of an earlier incarnation.
+    /// The incarnation from the request, which proves that this is not a response to an earlier incarnation.
     pub echo: Incarnation,
-    /// ID of the answering node.
+    /// The responder's ID.
     pub id: NodeId,
-    /// Incarnation of the answering node.
+    /// The responder's incarnation.
     pub incarnation: Incarnation,
-    /// Random number that the answering node drew at its start.
+    /// A random number that the responder generated at startup.
     pub boot_nonce: u64,
-    /// Name of the cluster that the answering node is configured for.
+    /// The responder's configured cluster name.
     pub cluster_name: String,
-    /// Advertised addresses of the answering node.
+    /// The responder's advertised addresses.
     pub addresses: Vec<String>,
-    /// Advertised client address of the answering node.
+    /// The responder's advertised client address.
     pub client_address: String,
-    /// Bootstrap state of the answering node.
+    /// The responder's bootstrap state.
     pub state: AnswerState,
 }
 
-/// Bootstrap state of a node.
+/// A node's bootstrap state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AnswerState {
     /// The node is not bootstrapped.
     Unfounded {
-        /// Peer list of the node, with the node itself; empty if it has none.
+        /// The node's peer list, including itself. Empty if it has none.
         peers: Vec<String>,
     },
-    /// The node is bootstrapped, and knows the first entry.
+    /// The node is bootstrapped and has the first log entry.
     Founded {
         /// Data of the entry at index 1.
         first: Bytes,
     },
-    /// The node joined an existing cluster, and does not know the first entry.
+    /// The node joined an existing cluster and does not have the first log entry.
     Joined {
         /// ID of the cluster.
         cluster: ClusterId,
@@ -70,7 +70,7 @@ pub enum AnswerState {
 }
 
 impl AnswerState {
-    /// Returns the ID of the node's cluster; `None` if it has none, or its first entry does not decode.
+    /// Returns the node's cluster ID, or `None` if it has no cluster or its first entry cannot be decoded.
     pub fn cluster(&self) -> Option<ClusterId> {
         match self {
             AnswerState::Unfounded { .. } => None,
@@ -80,12 +80,12 @@ impl AnswerState {
     }
 }
 
-/// Message that a process accepts from a node outside of its groups.
+/// A message that a process accepts from nodes outside its groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Inquiry {
-    /// Bootstrap question of a peer. The response is an [`Answer`].
+    /// A bootstrap request from a peer. The response is an [`Answer`].
     Founding(Question),
-    /// Invitation from a member of a cluster. The response is an [`InviteAnswer`].
+    /// An invitation from a cluster member. The response is an [`InviteAnswer`].
     Invite(Invite),
     /// Request to join the cluster. The response is a [`JoinAnswer`].
     Join(JoinRequest),
@@ -102,30 +102,30 @@ impl Inquiry {
     }
 }
 
-/// Reason why bytes are not a valid message.
+/// Error returned when decoding a message fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
-    /// The message has another version.
-    #[error("the message has version {found}, this build supports version {VERSION}")]
+    /// The message version is not supported.
+    #[error("unsupported message version {found}, expected version {VERSION}")]
     Version {
         /// Version of the message.
         found: u8,
     },
     /// The message is too large.
-    #[error("the message has {got} bytes, the limit is {max}")]
+    #[error("message too large: {got} bytes, maximum {max}")]
     TooLarge {
         /// Maximum size in bytes.
         max: usize,
         /// Size of the message in bytes.
         got: usize,
     },
-    /// The message does not decode.
-    #[error("the message does not decode: {0}")]
+    /// The message is malformed.
+    #[error("cannot decode the message: {0}")]
     Undecodable(String),
 }
 
-/// Message between nodes outside of a group.
+/// A message exchanged between nodes outside a group.
 pub trait Wire: Serialize + DeserializeOwned {
     /// Encodes the message.
     fn encode(&self) -> Bytes {
@@ -135,7 +135,7 @@ pub trait Wire: Serialize + DeserializeOwned {
     /// Decodes a message.
     ///
     /// # Errors
-    /// Returns an error unless the bytes are the result of `encode`.
+    /// Returns an error unless the bytes were produced by `encode`.
     fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         decode(bytes)
     }
@@ -160,7 +160,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
         return Err(WireError::TooLarge { max: BYTES_MAX, got: bytes.len() });
     }
     let Some((version, rest)) = bytes.split_first() else {
-        return Err(WireError::Undecodable("it is empty".to_owned()));
+        return Err(WireError::Undecodable("empty message".to_owned()));
     };
     if *version != VERSION {
         return Err(WireError::Version { found: *version });
@@ -169,7 +169,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     let (value, used) =
         bincode::serde::decode_from_slice(rest, config).map_err(|error| WireError::Undecodable(error.to_string()))?;
     if used != rest.len() {
-        return Err(WireError::Undecodable(format!("{} bytes follow it", rest.len() - used)));
+        return Err(WireError::Undecodable(format!("{} trailing bytes", rest.len() - used)));
     }
     Ok(value)
 }

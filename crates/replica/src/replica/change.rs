@@ -59,9 +59,9 @@ impl Replica {
         self.compaction.mark_due();
     }
 
-    /// Marks the coming [`Input::TakeSnapshot`](crate::Input::TakeSnapshot) named `request` as a request to return space.
+    /// Marks the upcoming [`Input::TakeSnapshot`](crate::Input::TakeSnapshot) with ID `request` as a request to reclaim disk space.
     ///
-    /// It compacts the log further than usual. A durable state is only flushed, because its snapshot would take as much space again.
+    /// Such a request compacts the log further than usual. A durable state is only flushed, because a snapshot would double its disk usage.
     pub fn reclaim_with(&mut self, request: RequestId) {
         self.compaction.requests.reclaiming = Some(request);
     }

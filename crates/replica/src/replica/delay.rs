@@ -16,22 +16,21 @@ pub(super) const DELAYED_COMMANDS_MAX: usize = 256;
 pub(super) const DELAYED_BYTES_MAX: usize = 256 << 10;
 
 impl Replica {
-    /// Lets commands wait on the leader for further ones, until [`end_delay`](Replica::end_delay), but at most for 5 ms.
+    /// Holds commands back on the leader so that they can be batched, until [`end_delay`](Replica::end_delay) is called or 5 ms pass.
     ///
-    /// A driver can call this when it begins a write to the log, because the leader cannot write further commands before that write ends.
-    /// A large batch or a leadership transfer also ends the delay. A follower forwards its commands at once.
+    /// A driver can call this when it starts a log write, since the leader cannot write more commands until that write completes. A large batch or a leadership transfer also ends the delay. Followers always forward commands immediately.
     pub fn delay_commands(&mut self) {
         // Commands that are delayed already keep their time limit.
         self.proposals.delayed_until = Some(self.commands_delayed_until().unwrap_or(self.now.plus(DELAY_MAX)));
     }
 
-    /// Ends the delay of commands. The next [`poll`](Replica::poll) proposes them.
+    /// Stops holding commands back. The next [`poll`](Replica::poll) proposes them.
     pub fn end_delay(&mut self) {
         self.proposals.delayed_until = None;
         self.is_drained &= self.proposals.count() == 0;
     }
 
-    /// Returns whether commands wait for the end of a delay.
+    /// Returns whether any commands are being held back.
     pub fn has_delayed_commands(&self) -> bool {
         self.commands_delayed_until().is_some()
     }

@@ -24,7 +24,7 @@ impl Formats {
 impl Replica {
     /// Records the highest cluster format that a peer reported in its latest handshake.
     ///
-    /// The leader switches the group to a later format once every member has reported support.
+    /// The leader switches the group to a newer format once every member has reported support.
     pub fn set_peer_format(&mut self, peer: NodeId, format: u32) {
         self.formats.peers.insert(peer, format);
         self.is_drained = false;

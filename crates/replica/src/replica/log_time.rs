@@ -81,8 +81,7 @@ impl LogTimes {
 }
 
 impl Replica {
-    /// Connects the replica with the time of its state machine, which [`StateWorker::time`](crate::StateWorker::time) returns.
-    /// Without it, this replica writes no time entries when it leads.
+    /// Connects the replica to its state machine's time, as returned by [`StateWorker::time`](crate::StateWorker::time). Without this, the replica writes no time entries as leader.
     pub fn set_state_time(&mut self, time: StateTime) {
         self.times.state = time;
     }
@@ -92,7 +91,7 @@ impl Replica {
         self.times.state.size()
     }
 
-    /// Gets the current time into the log if a deadline is pending, so that it survives a restart of all nodes.
+    /// Writes the current time to the log if a deadline is pending, so that it survives a full cluster restart.
     ///
     /// Call this before a clean shutdown, and keep the replica running while [`is_saving_time`](Replica::is_saving_time) returns true.
     pub fn save_time(&mut self, now: Time) {
@@ -110,7 +109,7 @@ impl Replica {
         }
     }
 
-    /// Returns whether [`save_time`](Replica::save_time) still waits for its entry. It gives up after the maximum election timeout.
+    /// Returns whether [`save_time`](Replica::save_time) is still waiting for its entry. It gives up after the maximum election timeout.
     pub fn is_saving_time(&self) -> bool {
         self.saving_deadline().is_some()
     }

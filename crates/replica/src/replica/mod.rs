@@ -64,8 +64,7 @@ use crate::{
 
 /// One replica of a group, without I/O.
 ///
-/// Pass everything that has arrived to [`handle`](Replica::handle), then take effects from [`poll`](Replica::poll) until it returns [`Effect::Wake`].
-/// Exactly one [`Effect::Reply`] answers each client request, unless the request is cancelled.
+/// Pass all pending inputs to [`handle`](Replica::handle), then call [`poll`](Replica::poll) until it returns [`Effect::Wake`]. Each client request receives exactly one [`Effect::Reply`], unless it is cancelled.
 #[derive(Debug)]
 pub struct Replica {
     options: ReplicaOptions,
@@ -127,7 +126,7 @@ impl Replica {
     /// Creates a replica from its recovered state.
     ///
     /// # Errors
-    /// Returns an error if options contradict each other, or if the recovered log is invalid.
+    /// Returns an error if the options are inconsistent or the recovered log is invalid.
     pub fn new(options: ReplicaOptions, start: Start, now: Time) -> Result<Replica, ConfigError> {
         options.validate()?;
         let term = start.recovered.hard_state.term;
@@ -222,10 +221,10 @@ impl Replica {
         }
     }
 
-    /// Changes the interval between heartbeats and the range of election timeouts.
+    /// Changes the heartbeat interval and the election timeout range.
     ///
     /// # Errors
-    /// Returns an error, and changes nothing, if the values contradict each other or another option.
+    /// Returns an error, and changes nothing, if the values conflict with each other or with another option.
     pub fn set_timeouts(
         &mut self,
         heartbeat_interval: Duration,
@@ -241,12 +240,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the Raft core. Reading it is cheaper than [`Replica::status`], which copies.
+    /// Returns the Raft core. Querying it is cheaper than [`Replica::status`], which makes a copy.
     pub fn raft(&self) -> &Raft {
         &self.raft
     }
 
-    /// Returns the number of pending requests, and the total size of their commands and queries. Tests check the limits with it.
+    /// Returns the number of pending requests and the total size of their commands and queries. Tests use this to check the limits.
     #[doc(hidden)]
     pub fn held(&self) -> (usize, usize) {
         (self.requests.count(), self.requests.bytes())

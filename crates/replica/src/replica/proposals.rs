@@ -96,7 +96,7 @@ impl Replica {
     /// Handles commands that a peer forwarded to this replica as the leader of `term` (C21).
     pub(super) fn on_forwarded(&mut self, peer: NodeId, term: Term, nonce: u64, sequence: u64, commands: Vec<Bytes>) {
         if sequence.checked_add(commands.len() as u64).is_none() {
-            let fault = "the sequence numbers of forwarded commands are out of range";
+            let fault = "forwarded commands with sequence numbers out of range";
             let event = coracle_core::Event::PeerFault { peer, fault };
             return self.effects.late.push_back(Effect::Event(event));
         }

@@ -52,8 +52,7 @@ enum Phase {
 impl Replica {
     /// Lets the replica rebuild a damaged state instead of stopping. `health` comes from [`StateWorker::health`](crate::StateWorker::health).
     ///
-    /// The driver must then keep passing effects to the worker after a failure for which [`StateHealth::is_damaged`] holds.
-    /// It must drop a [`SnapshotJob`](crate::SnapshotJob) after passing on the job's completion, and not before.
+    /// The driver must then keep passing effects to the worker after a failure for which [`StateHealth::is_damaged`] returns `true`. It must drop a [`SnapshotJob`](crate::SnapshotJob) only after delivering the job's completion.
     pub fn set_state_health(&mut self, health: Option<StateHealth>) {
         self.rebuilding.health = health;
     }
@@ -65,7 +64,7 @@ impl Replica {
         }
     }
 
-    /// Returns the description of the damage while the state is being rebuilt.
+    /// Returns a description of the damage while the state is being rebuilt.
     pub fn state_damage(&self) -> Option<&str> {
         self.is_rebuilding().then_some(&self.rebuilding.damage)
     }
@@ -78,7 +77,7 @@ impl Replica {
         matches!(self.rebuilding.phase, Phase::Draining { .. } | Phase::Resetting)
     }
 
-    /// Returns the reason for rejecting queries during a rebuild. Clients retry it at another node.
+    /// Returns the rejection for queries during a rebuild, which makes clients retry on another node.
     pub fn redirection(&self) -> RejectReason {
         RejectReason::NotLeader { leader: self.raft.leader().filter(|_| !self.raft.is_leader()) }
     }
@@ -134,7 +133,7 @@ impl Replica {
         self.reject_snapshot_requests(RejectReason::Busy);
         if self.rebuilding.attempts > ATTEMPTS_MAX {
             return self.give_up(&format!(
-                "it was already rebuilt {ATTEMPTS_MAX} times in a row; check the disk and the memory, then replace this node"
+                "it was already rebuilt {ATTEMPTS_MAX} times in a row; check the disk and memory, then replace this node"
             ));
         }
         self.effects.late.push_back(Effect::Event(Event::StateDamaged));
@@ -179,7 +178,7 @@ impl Replica {
             }
             Some(ResetOutcome::Refused(why)) => {
                 let next_step = if self.has_other_voters() {
-                    "remove this node from the cluster, and join it again with empty storage"
+                    "remove this node from the cluster and rejoin it with empty storage"
                 } else {
                     "restore a backup"
                 };

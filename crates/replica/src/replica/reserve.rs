@@ -68,14 +68,14 @@ impl Reserve {
 }
 
 impl Replica {
-    /// Enables the disk reserve: as a leader, this replica refuses commands for which `may_grow` returns true while no majority has room.
+    /// Enables the disk reserve. As leader, this replica rejects commands for which `may_grow` returns true unless a quorum has free space.
     pub fn set_growth_check(&mut self, may_grow: fn(&[u8]) -> bool) {
         self.reserve.may_grow = Some(may_grow);
     }
 
     /// Records how many bytes this node can still write before it reaches its disk reserve. All entries up to `applied` must be accounted for.
     ///
-    /// Call this every second, or more often if the room is small.
+    /// Call this every second, or more often when space is low.
     pub fn set_disk_room(&mut self, now: Time, bytes: u64, applied: Index) {
         self.now = self.now.max(now);
         self.is_drained = false;

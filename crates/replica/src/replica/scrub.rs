@@ -47,8 +47,7 @@ enum Position {
 }
 
 impl Replica {
-    /// Starts to verify the stored log and the newest snapshot in the background, at a limited rate.
-    /// Damaged entries are then repaired, and a damaged snapshot is replaced, before they are needed.
+    /// Starts a rate-limited background scrub of the stored log and the latest snapshot, so that damaged entries are repaired and a damaged snapshot is replaced before they are needed.
     pub fn start_scrub(&mut self) {
         if matches!(self.scrub.position, Position::BetweenPasses) {
             self.scrub.next_at = Some(self.now.plus(PASS_PAUSE_MIN));

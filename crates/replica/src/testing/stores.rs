@@ -245,7 +245,7 @@ impl SnapshotWriter for Writer {
             *self.part.lock() = None;
         }
         if meta.size != self.data.len() as u64 || meta.checksum != crc32fast::hash(&self.data) {
-            return Err(StorageError::damaged("a snapshot", "its size or checksum is wrong"));
+            return Err(StorageError::damaged("a snapshot", "size or checksum mismatch"));
         }
         let mut whole = self.whole.lock();
         whole.retain(|(other, _)| other.content != meta.content);

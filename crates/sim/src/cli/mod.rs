@@ -12,7 +12,7 @@ use coracle_sim::{Bug, FaultMix, Nodes, Options, Plan};
 #[derive(Debug, clap::Parser)]
 #[command(name = "coracle-sim")]
 pub(crate) struct Arguments {
-    /// Number of seeds to run. Default: 1000; with `--bugs`, at most 2000 for each bug.
+    /// Number of seeds to run [default: 1000, or up to 2000 per bug with `--bugs`]
     #[arg(long, conflicts_with = "minutes")]
     seeds: Option<u64>,
     /// Run seeds for this many minutes.
@@ -21,34 +21,34 @@ pub(crate) struct Arguments {
     /// First seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// Number of nodes in a group; "mixed" draws 1, 2, 3, 4, 5 or 7 for each seed.
+    /// Nodes per group; "mixed" picks 1, 2, 3, 4, 5 or 7 for each seed.
     #[arg(long, default_value_t = Nodes::Mixed)]
     nodes: Nodes,
-    /// Kinds of faults: "crashes", "swarm" for all kinds, or "mixed" for crashes in two of three seeds and all kinds in the third.
+    /// Faults to inject: "crashes", "swarm" (all kinds), or "mixed" (swarm for every third seed, crashes otherwise).
     #[arg(long, default_value_t = FaultMix::Mixed)]
     faults: FaultMix,
-    /// Virtual seconds during which faults happen, for each seed.
+    /// Virtual seconds of fault injection per seed.
     #[arg(long, default_value_t = 120)]
     seconds: u64,
-    /// Number of seeds that run in parallel.
+    /// Number of seeds to run in parallel.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=256))]
     jobs: u16,
-    /// Run only this seed, and print a line for each event.
+    /// Run only this seed and print every event.
     #[arg(long)]
     seed: Option<u64>,
-    /// Add this deliberate bug, which the checkers have to find.
+    /// Inject a bug that the checkers must find.
     #[arg(long)]
     bug: Option<Bug>,
-    /// Check that each deliberate bug is found, and that seeds without a bug pass.
+    /// Check that every injectable bug is found, and that seeds without a bug pass.
     #[arg(long, conflicts_with_all = ["bug", "seed", "minutes", "nodes", "faults"])]
     bugs: bool,
-    /// Run the schedule in this file, and print a line for each event.
+    /// Replay the schedule in this file and print every event.
     #[arg(long, conflicts_with_all = ["bug", "bugs", "seed", "seeds", "minutes", "nodes", "faults", "history_only"])]
     schedule: Option<PathBuf>,
-    /// Do not minimise the schedule of a seed that fails.
+    /// Do not minimise a failing seed's schedule.
     #[arg(long)]
     no_minimise: bool,
-    /// Check only whether the clients' history is linearizable.
+    /// Check only that the client history is linearizable.
     #[arg(long)]
     history_only: bool,
 }

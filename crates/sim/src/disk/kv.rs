@@ -103,7 +103,7 @@ impl SimKv {
     /// Returns the injected damage or error of an operation, if there is one.
     fn operate(&self, op: DiskOp) -> Result<()> {
         if self.damage.lock().take_if(|damage| *damage == KvDamage::Row).is_some() {
-            return Err(StorageError::damaged("the simulated map", "a row is wrong"));
+            return Err(StorageError::damaged("the simulated map", "a row is corrupt"));
         }
         self.check_health().and_then(|()| self.injector.operate(op))
     }
@@ -144,10 +144,10 @@ impl KvStore for SimKv {
         self.operate(DiskOp::MapWrite)?;
         let mut state = self.state();
         let Some(before) = state.seen.applied else {
-            return Err(StorageError::Invalid("a batch while all data is being replaced".into()));
+            return Err(StorageError::Invalid("a write during a replacement".into()));
         };
         if applied < before {
-            return Err(StorageError::Invalid(format!("applied falls from {before} to {applied}")));
+            return Err(StorageError::Invalid(format!("the applied index decreases from {before} to {applied}")));
         }
         state.seen.write(&batch, applied);
         let mut whole = mem::take(&mut state.staged);
@@ -213,7 +213,7 @@ impl KvStore for SimKv {
         if self.is_rebuilt {
             return Ok(state.installed);
         }
-        state.durable.applied.ok_or_else(|| StorageError::Invalid("a flush while all data is being replaced".into()))
+        state.durable.applied.ok_or_else(|| StorageError::Invalid("a flush during a replacement".into()))
     }
 
     fn replace_begin(&self) -> Result<()> {
@@ -248,7 +248,7 @@ impl KvStore for SimKv {
 
     fn check_health(&self) -> Result<()> {
         match *self.damage.lock() {
-            Some(KvDamage::Storage) => Err(StorageError::damaged("the simulated map", "a checksum is wrong")),
+            Some(KvDamage::Storage) => Err(StorageError::damaged("the simulated map", "checksum mismatch")),
             _ => Ok(()),
         }
     }

@@ -29,7 +29,7 @@ struct State {
 impl State {
     fn add(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> Result<()> {
         if data.len() as u64 != meta.size || crc32fast::hash(&data) != meta.checksum {
-            return Err(StorageError::damaged("a snapshot", "its size or checksum is wrong"));
+            return Err(StorageError::damaged("a snapshot", "size or checksum mismatch"));
         }
         self.whole.retain(|(other, _)| other.content != meta.content);
         // The new snapshot is kept even if it is older than the others.

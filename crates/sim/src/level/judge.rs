@@ -87,7 +87,7 @@ impl Judge {
 
     fn incremented(&mut self, since: &Seen, counter: usize, committed: &Committed) -> Result<(), Violation> {
         let [integer] = committed.integers[..] else {
-            let what = format!("one increment returned {:?}", committed.integers);
+            let what = format!("an increment returned {:?}", committed.integers);
             return Err(Violation::new(ExactlyOnce, what));
         };
         let expected = since.counters[counter] + 1..=self.begun[counter];

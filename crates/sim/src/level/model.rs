@@ -394,7 +394,7 @@ impl Model {
     pub(super) fn check_reply(&mut self, index: u64, bytes: &Bytes) -> std::result::Result<(), String> {
         let entry = self.log.get_mut(index as usize - 1);
         let Some(reply) = entry.and_then(|entry| entry.reply.as_mut()) else {
-            return Err(format!("there is a reply to the entry at {index}, which is no command"));
+            return Err(format!("entry {index} has a reply but is not a command"));
         };
         if reply.seen.as_ref() == Some(bytes) {
             return Ok(());

@@ -1,8 +1,8 @@
 //! History of the operations of all clients.
 
-/// History of the operations of all clients, with their times and answers.
+/// All clients' operations, with their times and responses.
 ///
-/// Times are numbers of any unit, from one clock that all clients share. Equal times do not imply an order.
+/// Times can be in any unit, but must come from one clock shared by all clients. Equal times do not imply an order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History<I, O> {
     /// `None` for operations that certainly never happened.
@@ -12,15 +12,15 @@ pub struct History<I, O> {
 /// Operation in a [`History`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call<I, O> {
-    /// Input of the operation.
+    /// The operation's input.
     pub input: I,
-    /// Time at which the operation began.
+    /// Invocation time.
     pub invoked: u64,
-    /// Time and value of the answer; `None` if the outcome is unknown.
+    /// Response time and value, or `None` if the outcome is unknown.
     pub answer: Option<(u64, O)>,
 }
 
-/// Number of an operation, beginning with 0 in the order of [`History::invoke`].
+/// Identifies an operation. IDs count up from 0 in [`History::invoke`] order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub usize);
 
@@ -28,20 +28,20 @@ pub struct CallId(pub usize);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HistoryError {
-    /// An operation that has not begun, or has already ended, cannot end.
-    #[error("operation {call} cannot end, because it has not begun or has already ended")]
+    /// The operation was never invoked or has already completed.
+    #[error("operation {call} cannot complete: it was never invoked or has already completed")]
     NotWaiting {
-        /// Number of the operation.
+        /// Operation ID.
         call: usize,
     },
-    /// An operation cannot end before it began.
-    #[error("operation {call} began at {invoked} and cannot end at {answered}, which is earlier")]
+    /// The response time precedes the invocation time.
+    #[error("operation {call} cannot complete at {answered}, before its invocation at {invoked}")]
     TooEarly {
-        /// Number of the operation.
+        /// Operation ID.
         call: usize,
-        /// Time at which the operation began.
+        /// Invocation time.
         invoked: u64,
-        /// Time of the answer.
+        /// Response time.
         answered: u64,
     },
 }
@@ -58,16 +58,16 @@ impl<I, O> History<I, O> {
         History { calls: Vec::new() }
     }
 
-    /// Records the beginning of an operation.
+    /// Records an operation's invocation.
     pub fn invoke(&mut self, at: u64, input: I) -> CallId {
         self.calls.push(Some(Call { input, invoked: at, answer: None }));
         CallId(self.calls.len() - 1)
     }
 
-    /// Records the answer to an operation.
+    /// Records an operation's response.
     ///
     /// # Errors
-    /// Returns an error if the operation has no pending answer, or began later.
+    /// Returns an error if the operation is not pending, or was invoked after `at`.
     pub fn answer(&mut self, call: CallId, at: u64, output: O) -> Result<(), HistoryError> {
         let waiting = self.waiting(call)?;
         if at < waiting.invoked {
@@ -77,10 +77,10 @@ impl<I, O> History<I, O> {
         Ok(())
     }
 
-    /// Records that an operation certainly has not happened and never will.
+    /// Records that an operation definitely did not take effect and never will.
     ///
     /// # Errors
-    /// Returns an error if the operation has no pending answer.
+    /// Returns an error if the operation is not pending.
     pub fn reject(&mut self, call: CallId) -> Result<(), HistoryError> {
         self.waiting(call)?;
         self.calls[call.0] = None;

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use super::{CallId, History, HistoryError, RegisterInput, RegisterOutput, StringsInput, StringsOp, StringsOutput};
 
-/// Line that is not valid.
+/// Error returned for an invalid history line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: expected {expected}, got \"{got}\"")]
 #[non_exhaustive]
 pub struct ParseError {
-    /// Line number, beginning with 1.
+    /// Line number, starting at 1.
     pub line: usize,
     /// Expected content.
     pub expected: &'static str,
-    /// Beginning of the line.
+    /// The start of the offending line.
     pub got: String,
 }
 
@@ -22,24 +22,22 @@ const SHOWN_CHARS: usize = 80;
 
 type Parsed<T> = Result<T, &'static str>;
 
-/// Parses the history of a register in Jepsen's log format.
+/// Parses a register history in Jepsen's log format.
 ///
-/// A line is `INFO jepsen.util - PROCESS :invoke|:ok|:fail|:info :read|:write|:cas VALUE`, separated by any white space. The line number is the time.
-/// After `:fail`, the operation has certainly not happened. After `:info`, or without an end, it may have happened.
+/// Each line has the form `INFO jepsen.util - PROCESS :invoke|:ok|:fail|:info :read|:write|:cas VALUE`, separated by any whitespace. Line numbers serve as times. `:fail` means that the operation definitely did not take effect; after `:info`, or with no completion, it may have.
 ///
 /// # Errors
-/// Returns an error if a line is not valid, if an operation ends that has not begun, or if a process begins an operation before its last one has ended.
+/// Returns an error if a line is invalid, if an operation completes without being invoked, or if a process invokes an operation before its previous one has completed.
 pub fn parse_register(text: &str) -> Result<History<RegisterInput, RegisterOutput>, ParseError> {
     parse(text, register_event)
 }
 
-/// Parses the history of strings by key, with lines such as `{:process 0, :type :invoke, :f :append, :key "a", :value "b"}`. The line number is the time.
+/// Parses a history of string operations, with lines such as `{:process 0, :type :invoke, :f :append, :key "a", :value "b"}`. Line numbers serve as times.
 ///
-/// The type is `:invoke`, `:ok`, `:fail` (the operation has not happened) or `:info` (it may have happened). The function is `:get`, `:put` or `:append`.
-/// Strings have no escapes. The value of a get is ignored when it begins or fails.
+/// The type is `:invoke`, `:ok`, `:fail` (the operation did not take effect) or `:info` (it may have). The function is `:get`, `:put` or `:append`. Strings have no escapes. A get's value is ignored on invocation and failure.
 ///
 /// # Errors
-/// Returns an error if a line is not valid, if an operation ends that has not begun, or if a process begins an operation before its last one has ended.
+/// Returns an error if a line is invalid, if an operation completes without being invoked, or if a process invokes an operation before its previous one has completed.
 pub fn parse_strings(text: &str) -> Result<History<StringsInput, StringsOutput>, ParseError> {
     parse(text, strings_event)
 }
@@ -78,15 +76,15 @@ fn add<I, O>(
     at: u64,
     Line { process, what }: Line<I, O>,
 ) -> Parsed<()> {
-    let ends = |_: HistoryError| "an end of an operation that has begun";
+    let ends = |_: HistoryError| "the completion of a pending operation";
     if let What::Invoked(input) = what {
         let call = history.invoke(at, input);
         return match running.insert(process, call) {
             None => Ok(()),
-            Some(_) => Err("the end of the process's last operation"),
+            Some(_) => Err("the completion of the process's previous operation"),
         };
     }
-    let call = running.remove(&process).ok_or("the beginning of an operation")?;
+    let call = running.remove(&process).ok_or("an invocation")?;
     match what {
         What::Answered(output) => history.answer(call, at, output).map_err(ends),
         What::Rejected => history.reject(call).map_err(ends),
@@ -100,7 +98,7 @@ const INTEGER: &str = "a 64-bit integer as the value";
 fn register_event(line: &str) -> Parsed<Line<RegisterInput, RegisterOutput>> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let ["INFO", "jepsen.util", "-", process, kind, function, value @ ..] = &words[..] else { return Err(REGISTER) };
-    let process = process.parse().map_err(|_| "a number as the process")?;
+    let process = process.parse().map_err(|_| "a numeric process ID")?;
     let what = match (*kind, *function) {
         (":invoke", ":read") => What::Invoked(RegisterInput::Read),
         (":invoke", ":write") => What::Invoked(RegisterInput::Write(integer(value)?)),
@@ -135,7 +133,7 @@ fn strings_event(line: &str) -> Parsed<Line<StringsInput, StringsOutput>> {
     let (kind, rest) = rest.split_once(", :f ").ok_or(STRINGS)?;
     let (function, rest) = rest.split_once(", :key ").ok_or(STRINGS)?;
     let (key, value) = rest.split_once(", :value ").ok_or(STRINGS)?;
-    let process = process.parse().map_err(|_| "a number as the process")?;
+    let process = process.parse().map_err(|_| "a numeric process ID")?;
     let key = text(key)?;
     let what = match (kind, function) {
         (":invoke", ":get") => What::Invoked(StringsInput { key, op: StringsOp::Get }),
@@ -153,7 +151,7 @@ fn strings_event(line: &str) -> Parsed<Line<StringsInput, StringsOutput>> {
 fn text(quoted: &str) -> Parsed<String> {
     let inner = quoted.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     let is_plain = |inner: &&str| !inner.contains(['"', '\\']);
-    inner.filter(is_plain).map(str::to_owned).ok_or("a text in quotes, without escapes")
+    inner.filter(is_plain).map(str::to_owned).ok_or("a quoted string without escapes")
 }
 
 #[cfg(test)]

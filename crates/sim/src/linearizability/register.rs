@@ -2,7 +2,7 @@
 
 use super::Model;
 
-/// Register of integers, which is empty at the beginning.
+/// An integer register, initially empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Register;
 
@@ -22,14 +22,14 @@ pub enum RegisterInput {
     },
 }
 
-/// Answer of a [`Register`].
+/// Response from a [`Register`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegisterOutput {
-    /// Value for a read.
+    /// The value read.
     Value(Option<i64>),
-    /// Success of a write or a compare-and-swap.
+    /// The write or compare-and-swap succeeded.
     Done,
-    /// Failure of a compare-and-swap, because the register had another value.
+    /// The compare-and-swap failed because the register held a different value.
     Differs,
 }
 

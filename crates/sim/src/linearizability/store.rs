@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Model;
 
-/// Values and counters of the level store by key. All keys are absent at the beginning.
+/// A model of the key-value store's values and counters. It starts empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Store;
 
@@ -24,20 +24,20 @@ pub enum StoreOp {
     Get,
     /// Write a value.
     Put(Bytes),
-    /// Add this number to the value. An absent key counts as 0.
+    /// Add this number to the value. A missing key counts as 0.
     Increment(i64),
 }
 
-/// Answer of a [`Store`].
+/// Response from a [`Store`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoreOutput {
-    /// Value for a get.
+    /// The value read.
     Value(Option<Bytes>),
-    /// Success of a put.
+    /// The put succeeded.
     Done,
-    /// Sum after an increment.
+    /// The value after an increment.
     Integer(i64),
-    /// Failure of an increment: the value is not an integer, or the sum would be out of range.
+    /// The increment failed: the value is not an integer, or the result would overflow.
     NotAnInteger,
 }
 

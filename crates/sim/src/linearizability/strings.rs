@@ -2,7 +2,7 @@
 
 use super::Model;
 
-/// Strings by key. Each string is empty at the beginning.
+/// A map of strings, each initially empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Strings;
 
@@ -26,12 +26,12 @@ pub enum StringsOp {
     Append(String),
 }
 
-/// Answer of [`Strings`].
+/// Response from [`Strings`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StringsOutput {
-    /// Value for a get.
+    /// The value read.
     Value(String),
-    /// Success of a put or an append.
+    /// The put or append succeeded.
     Done,
 }
 

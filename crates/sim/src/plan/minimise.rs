@@ -13,7 +13,7 @@ use crate::{Violation, faults::NetworkFaults, run, schedule::FaultKind, trace::T
 pub struct Minimised {
     /// Smallest plan that was found.
     pub plan: Plan,
-    /// Violation of that plan.
+    /// The violation that this plan causes.
     pub violation: Violation,
     /// Number of plans that were tried.
     pub tried: u64,
@@ -30,8 +30,7 @@ struct Search<'a> {
 }
 
 impl Plan {
-    /// Removes everything from the plan that is not needed to violate the same invariant. Calls `goes_on` with the best plan so far before each run, and ends when it returns false.
-    /// Returns `None` if the plan violates nothing.
+    /// Removes everything from the plan that is not needed to violate the same invariant. Before each run, calls `goes_on` with the best plan so far, and stops if it returns false. Returns `None` if the plan violates nothing.
     pub fn minimise(&self, goes_on: &mut dyn FnMut(&Plan) -> bool) -> Option<Minimised> {
         let (violation, failed_at) = run::attempt_level(self, Trace::default()).err()?;
         let mut search = Search { best: self.clone(), violation, failed_at, tried: 0, goes_on, is_over: false };

@@ -91,7 +91,7 @@ impl World {
     /// Returns the reason why the group has not converged yet.
     fn missing(&self) -> Option<String> {
         if !self.clients.is_idle(self.phase) {
-            return Some(format!("clients still wait for {} answers", self.clients.waiting()));
+            return Some(format!("clients are still waiting for {} responses", self.clients.waiting()));
         }
         let Some(leader) = self.leader() else { return Some("there is no leader".into()) };
         let last = self.nodes[leader].issued.last();

@@ -273,7 +273,7 @@ impl World {
         if let Some(running) = &mut self.nodes[node].running {
             running.is_log_busy = false;
             if running.replica.has_delayed_commands() {
-                self.report.milestones.count("commands have waited for a write");
+                self.report.milestones.count("commands waited for a write");
             }
             running.replica.end_delay();
         }
@@ -478,7 +478,7 @@ impl World {
             // A node with an earlier build rejects the entry that upgrades the format.
             RaftEvent::PeerFault { .. } if self.network.may_reorder() || self.shape.is_upgraded => {}
             RaftEvent::PeerFault { peer, fault } => {
-                let what = format!("n{node} reports an invalid message from {peer}, which is a correct node: {fault}");
+                let what = format!("n{node} reports an invalid message from the correct node {peer}: {fault}");
                 return Err(Violation::new(Invariant::NoPanic, what));
             }
             _ => {}

@@ -114,7 +114,7 @@ impl World {
         if self.decides_alone(node) || self.ghost.has_led_between(hold.term, message.term) {
             return Ok(());
         }
-        let what = format!("n{node} offers a vote to {:?} in spite of its {hold:?}", message.to);
+        let what = format!("n{node} offers a vote to {:?} despite its {hold:?}", message.to);
         Err(Violation::new(Invariant::Lease, what))
     }
 

@@ -19,7 +19,7 @@ impl World {
         let (requests, request_bytes) = running.replica.held();
         let limits = limits(&self.shape, running.replica.raft().usage());
         let replica =
-            [("requests", requests, self.shape.requests_max), ("bytes of requests", request_bytes, REQUEST_BYTES_MAX)];
+            [("requests", requests, self.shape.requests_max), ("request bytes", request_bytes, REQUEST_BYTES_MAX)];
         let excess = limits.into_iter().chain(replica).find(|(_, held, max)| held > max);
         match excess {
             None => Ok(()),
@@ -44,9 +44,9 @@ fn limits(shape: &Shape, usage: Usage) -> [(&'static str, usize, usize); 8] {
         ),
         ("uncommitted bytes", usage.uncommitted_bytes, shape.uncommitted_bytes_max + ENTRY_MAX),
         ("unapplied bytes", usage.unapplied_bytes, shape.unapplied_bytes_max + shape.uncommitted_bytes_max + ENTRY_MAX),
-        ("bytes that are being applied", usage.applying_bytes, shape.apply_bytes_max + ENTRY_MAX),
-        ("bytes of entries", usage.tail_bytes, shape.tail_bytes_max + bound + ENTRY_MAX),
+        ("bytes being applied", usage.applying_bytes, shape.apply_bytes_max + ENTRY_MAX),
+        ("entry bytes", usage.tail_bytes, shape.tail_bytes_max + bound + ENTRY_MAX),
         ("reads", usage.reads, shape.reads_max),
-        ("messages that wait for the disk", usage.withheld, WITHHELD_MAX),
+        ("messages waiting for the disk", usage.withheld, WITHHELD_MAX),
     ]
 }

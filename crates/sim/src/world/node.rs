@@ -146,7 +146,7 @@ impl World {
             Err(StorageError::Damaged { .. }) if !disk.log.damaged().is_empty() => self.replace_damaged(node),
             // A process that cannot start ends, and is started again.
             Err(error) if disk.injector.has_failed() || matches!(error, StorageError::Full { .. }) => {
-                self.trace.line(self.now, || format!("n{node} does not start: {error}"));
+                self.trace.line(self.now, || format!("n{node} fails to start: {error}"));
                 self.power_off(node)
             }
             Err(error) => Err(broken(node, &error)),
@@ -376,7 +376,7 @@ impl World {
             commit = commit.prev();
         }
         if term < running.term || commit < running.commit {
-            let what = format!("n{node} falls from term {} and commit index {}", running.term, running.commit);
+            let what = format!("n{node} regresses from term {} and commit index {}", running.term, running.commit);
             let what = format!("{what} to term {term} and commit index {commit}");
             return Err(Violation::new(Invariant::Monotonic, what));
         }
@@ -388,7 +388,7 @@ impl World {
             .check_new_term(node, id, term, || raft.membership_at(Index::MAX).1.voters().all(|voter| voter == id))?;
         let known = raft.commit_index();
         if raft.is_leader() && known > running.commit && raft.term_at(known) != Some(term) {
-            let what = format!("n{node} leads in term {term} and commits {known}, which is of an earlier term");
+            let what = format!("n{node}, leader in term {term}, commits {known} from an earlier term");
             return Err(Violation::new(Invariant::CommitOnQuorum, what));
         }
         running.term = term;
@@ -418,7 +418,7 @@ impl World {
         if is_quorum(membership, has_voted) {
             return Ok(());
         }
-        let what = format!("n{node} leads in term {term} without the votes of a majority of {}", Brief(membership));
+        let what = format!("n{node} is leader in term {term} without a quorum of votes from {}", Brief(membership));
         Err(Violation::new(Invariant::ElectionSafety, what))
     }
 
@@ -515,5 +515,5 @@ fn view(slot: usize, node: &Node) -> Option<View<'_>> {
 }
 
 fn broken(node: usize, error: &dyn std::error::Error) -> Violation {
-    Violation::new(Invariant::NoPanic, format!("n{node} does not start: {error}"))
+    Violation::new(Invariant::NoPanic, format!("n{node} fails to start: {error}"))
 }

@@ -8,7 +8,7 @@ use super::{Checked, World, effects::SnapshotWork};
 use crate::{Invariant, Phase, Violation, disk::GROUP};
 
 /// Counts the states that a leader has confirmed.
-const CONFIRMED: &str = "a state from another place was confirmed";
+const CONFIRMED: &str = "an externally loaded state was confirmed";
 
 impl World {
     /// Stores a piece of the leader's snapshot, or lets the node load the newest snapshot of any node, as if it were a backup.

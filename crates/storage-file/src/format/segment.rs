@@ -69,13 +69,13 @@ fn decode_copy(sector: &[u8]) -> Result<SegmentHeader, String> {
     };
     let Some((checksum, magic, version, header)) = fields() else { return Err("the file is too short".into()) };
     if magic != MAGIC {
-        return Err(format!("the header begins with {magic:02x?}, expected {MAGIC:02x?}"));
+        return Err(format!("bad magic number \"{}\", expected \"{}\""));
     }
     if checksum != crc32fast::hash(&sector[4..]) {
-        return Err("the checksum of the header does not match".into());
+        return Err("header checksum mismatch".into());
     }
     if version != VERSION {
-        return Err(format!("the format has version {version}, this build supports only version {VERSION}"));
+        return Err(format!("unsupported format version {version}, expected version {VERSION}"));
     }
     Ok(header)
 }

@@ -64,7 +64,7 @@ impl FileLog {
                 if !is_unreadable(&error) {
                     return Err(StorageError::io(format!("read {place}"), error));
                 }
-                tracing::warn!(place, offset = first.offset, bytes = bytes.len(), %error, "a part of the log is unreadable");
+                tracing::warn!(place, offset = first.offset, bytes = bytes.len(), %error, "part of the log is unreadable");
                 Ok(None)
             }
         }
@@ -73,7 +73,7 @@ impl FileLog {
     /// Marks an entry as damaged, unless it was stored at a new location in the meantime.
     fn mark_damaged(&self, group: GroupId, location: &EntryLocation) {
         let segment = Segment::name(location.segment.header.number);
-        tracing::error!(place = %self.place, %segment, %group, index = %location.index, "a log entry is damaged");
+        tracing::error!(place = %self.place, %segment, %group, index = %location.index, "found a damaged log entry");
         let mut groups = self.groups_mut();
         let Some(log) = groups.get_mut(&group) else { return };
         let found = log.locations(location.index, location.index, 0);

@@ -138,7 +138,7 @@ impl Writer {
     fn start_segment(&mut self, bytes: u64) -> Result<()> {
         let number = self.segments.back().map_or(1, |last| last.header.number + 1);
         let place = self.disk.path_of(&Segment::name(number));
-        let io = |error| StorageError::io(format!("make {place}"), error);
+        let io = |error| StorageError::io(format!("create {place}"), error);
         let salt = match self.options.salt {
             Some(salt) => salt,
             None => random().map_err(io)?,
@@ -198,7 +198,7 @@ impl Writer {
         if self.position + bytes > self.current().header.bytes {
             // This cannot happen: the segment has space for the outlines of all groups, and only a block adds a group.
             return Err(StorageError::Invalid(format!(
-                "the outlines of all groups have {bytes} bytes and do not fit into the segment"
+                "the group outlines ({bytes} bytes) do not fit in a segment"
             )));
         }
         self.write(&mut encoder, records(&outlines))?;

@@ -97,24 +97,24 @@ pub(super) fn parse(values: Vec<Value>, place: &str) -> Result<Option<StoredMeta
         return Ok(None);
     }
     let Ok([last, base, purged, start, state, copy, outline]) = <[_; 7]>::try_from(values) else {
-        return Err(damaged("its metadata does not have 7 fields".into()));
+        return Err(damaged("the log metadata does not have 7 fields".into()));
     };
     let state = intact_state(place, [state.as_deref(), copy.as_deref()])?;
     let start = start.map(|start| codec::open::<Base>(START, &start)).transpose();
-    let start = start.map_err(|what| damaged(format!("the start of the log is damaged: {what}")))?.unwrap_or_default();
+    let start = start.map_err(|what| damaged(format!("the log base is damaged: {what}")))?.unwrap_or_default();
     for (name, field, expected) in [(LAST, &last, state.last_index), (BASE, &base, start.index)] {
         let is_absent = field.is_none() && expected == Index::ZERO;
         if !is_absent && field.as_deref() != Some(expected.to_string().as_bytes()) {
-            return Err(damaged(format!("the field \"{name}\" is not {expected}, the index in its record")));
+            return Err(damaged(format!("field \"{name}\" does not match index {expected} in its record")));
         }
     }
     if state.last_index < start.index {
-        return Err(damaged(format!("it starts after index {} and ends at {}", start.index, state.last_index)));
+        return Err(damaged(format!("the log starts after index {} but ends at {}", start.index, state.last_index)));
     }
     let purged = purged.and_then(|purged| std::str::from_utf8(&purged).ok()?.parse().ok().map(Index));
     let outline = outline.and_then(|bytes| {
         let opened = codec::open(OUTLINE, &bytes);
-        opened.inspect_err(|what| tracing::warn!(place, what, "ignored the damaged outline of a log")).ok()
+        opened.inspect_err(|what| tracing::warn!(place, what, "ignoring damaged log outline")).ok()
     });
     Ok(Some(StoredMeta {
         last_index: state.last_index,
@@ -132,11 +132,11 @@ fn intact_state(place: &str, copies: [Option<&[u8]>; 2]) -> Result<State> {
     match copies.map(open) {
         [Ok(state), Ok(_)] => Ok(state),
         [Ok(state), Err(what)] | [Err(what), Ok(state)] => {
-            tracing::warn!(place, what, "one copy of term and vote is damaged: using the other one");
+            tracing::warn!(place, what, "one copy of the term and vote is damaged; using the other");
             Ok(state)
         }
         [Err(first), Err(second)] => {
-            Err(StorageError::damaged(place, format!("both copies of term and vote are damaged: {first}; {second}")))
+            Err(StorageError::damaged(place, format!("both copies of the term and vote are damaged: {first}; {second}")))
         }
     }
 }

@@ -70,7 +70,7 @@ pub(super) fn page(server: &Server, group: GroupId, from: Index, to: Index, byte
     let replies = server.query(Script::Rows, [state, rows], args)?;
     let malformed = |what: String| server.malformed(&what);
     let [base, last, rows @ ..] = &replies[..] else {
-        return Err(malformed("the indexes before the rows are missing".into()));
+        return Err(malformed("the reply is missing the log's index range".into()));
     };
     let base = reply::number(base).map(Index).map_err(malformed)?;
     let last = reply::number(last).map(Index).map_err(malformed)?;
@@ -88,11 +88,11 @@ pub(super) fn scan(server: &Server, group: GroupId, tail_bytes_max: usize) -> Re
     commands.push("HLEN", &keys.rows, KeyType::Hash, []);
     let mut replies = server.read(commands)?.into_iter();
     let (Some(Value::Array(fields)), Some(Value::Int(rows))) = (replies.next(), replies.next()) else {
-        return Err(server.malformed("the metadata of a log is missing"));
+        return Err(server.malformed("the log metadata is missing"));
     };
     let Some(stored) = meta::parse(fields, &place)? else {
         if rows > 0 {
-            return Err(StorageError::damaged(place, "it has entries, but term and vote are missing"));
+            return Err(StorageError::damaged(place, "the log has entries, but the term and vote are missing"));
         }
         return Ok((LogMeta { memberships: Some(Vec::new()), ..LogMeta::default() }, RecoveredLog::default()));
     };
@@ -101,7 +101,7 @@ pub(super) fn scan(server: &Server, group: GroupId, tail_bytes_max: usize) -> Re
     while at <= stored.last_index {
         let page = page(server, group, at, stored.last_index, PAGE_BYTES)?;
         if page.rows.is_empty() {
-            return Err(StorageError::damaged(place, format!("it changed at index {at} while it was read")));
+            return Err(StorageError::damaged(place, format!("the log changed at index {at} while being read")));
         }
         for row in &page.rows {
             reader.take(at, row::decode(group, at, row), &place)?;
@@ -132,7 +132,7 @@ impl RowReader {
             self.tail.clear();
             self.tail_bytes = 0;
             if self.damaged.len() > DAMAGED_MAX {
-                let what = format!("more than {DAMAGED_MAX} of its entries are damaged or missing");
+                let what = format!("more than {DAMAGED_MAX} entries are damaged or missing");
                 return Err(StorageError::damaged(place, what));
             }
             return Ok(());
@@ -140,7 +140,7 @@ impl RowReader {
         match self.terms.last() {
             Some((_, before)) if *before > term => {
                 let what = format!(
-                    "the entry at index {index} has term {term}, which is lower than the term {before} before it"
+                    "entry {index} has term {term}, lower than the preceding term {before}"
                 );
                 return Err(StorageError::damaged(place, what));
             }
@@ -205,7 +205,7 @@ impl RowReader {
         let first = self.damaged.first().copied().unwrap_or_default();
         let Some(outline) = &stored.outline else {
             let what = format!(
-                "{} of its entries are damaged, the first at index {first}, and their terms are unknown",
+                "{} entries are damaged, starting at index {first}, and their terms are unknown",
                 self.damaged.len()
             );
             return Err(StorageError::damaged(place, what));
@@ -216,11 +216,11 @@ impl RowReader {
             .flat_map(|((first, term), last)| [(*first, *term), (*last, *term)])
             .find(|(index, term)| shape.term_at(*index) != Some(*term));
         if let Some((index, term)) = other {
-            let what = format!("the entry at index {index} has term {term}, which differs from its outline");
+            let what = format!("entry {index} has term {term}, which does not match the log outline");
             return Err(StorageError::damaged(place, what));
         }
         if shape.term_at(stored.base.index.next()).is_none() {
-            return Err(StorageError::damaged(place, "the term of its first entry is missing in its outline"));
+            return Err(StorageError::damaged(place, "the log outline has no term for the first entry"));
         }
         Ok(outline.clone())
     }

@@ -54,7 +54,7 @@ pub(super) fn check_limits(key: &[u8], value: &[u8]) -> Result<()> {
         if len <= max {
             Ok(())
         } else {
-            Err(StorageError::Invalid(format!("a {what} has {len} bytes, the maximum is {max}")))
+            Err(StorageError::Invalid(format!("{what} too large: {len} bytes, maximum {max}")))
         }
     };
     check("key", key.len(), KEY_BYTES_MAX)?;
@@ -131,22 +131,22 @@ impl<'a> Row<'a> {
     /// Decodes a row. Returns a message if it is invalid.
     pub(super) fn parse(row: &'a [u8]) -> std::result::Result<Row<'a>, String> {
         let Some(([version, kind, checksum @ ..], rest)) = row.split_first_chunk::<HEADER>() else {
-            return Err(format!("the row has {} bytes, expected at least {HEADER}", row.len()));
+            return Err(format!("row too short: {} bytes, expected at least {HEADER}", row.len()));
         };
         if *version != codec::VERSION {
-            return Err(format!("the row has version {version}, this build supports only version {}", codec::VERSION));
+            return Err(format!("unsupported row version {version}, expected version {}", codec::VERSION));
         }
         let checksum = u32::from_le_bytes(*checksum);
         match (kind, rest.split_first_chunk::<8>()) {
             (0, _) => Ok(Row::Inline { checksum, value: rest }),
             (1, Some((id, len))) if len.len() == 8 => {
-                let len = u64::from_le_bytes(len.try_into().map_err(|_| "the length of the value is missing")?);
+                let len = u64::from_le_bytes(len.try_into().map_err(|_| "the value length is missing")?);
                 if len > VALUE_BYTES_MAX as u64 {
-                    return Err(format!("the value has {len} bytes, the maximum is {VALUE_BYTES_MAX}"));
+                    return Err(format!("value too large: {len} bytes, maximum {VALUE_BYTES_MAX}"));
                 }
                 Ok(Row::Split { checksum, id: u64::from_le_bytes(*id), len })
             }
-            (kind, _) => Err(format!("{} bytes are no valid row of kind {kind}", rest.len())),
+            (kind, _) => Err(format!("invalid {}-byte row of kind {kind}", rest.len())),
         }
     }
 
@@ -155,7 +155,7 @@ impl<'a> Row<'a> {
         let expected = match self {
             Row::Inline { checksum, .. } | Row::Split { checksum, .. } => *checksum,
         };
-        if checksum(key, value) == expected { Ok(()) } else { Err("the checksum does not match".into()) }
+        if checksum(key, value) == expected { Ok(()) } else { Err("checksum mismatch".into()) }
     }
 }
 

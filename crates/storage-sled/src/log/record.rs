@@ -52,7 +52,7 @@ pub(super) fn put_outline(changes: &mut Batch, outline: &Outline) -> Result<()> 
 pub(super) fn outline(engine: &Engine, tree: &sled::Tree, place: &str) -> Result<Option<Outline>> {
     let Some(bytes) = engine.run("read the outline", || tree.get(OUTLINE))? else { return Ok(None) };
     let opened = codec::open(OUTLINE, &bytes);
-    Ok(opened.inspect_err(|what| tracing::warn!(place, what, "ignored the damaged outline of the log")).ok())
+    Ok(opened.inspect_err(|what| tracing::warn!(place, what, "ignoring damaged log outline")).ok())
 }
 
 /// Stores both copies of the state.
@@ -78,11 +78,11 @@ pub(super) fn state(engine: &Engine, tree: &sled::Tree, place: &str) -> Result<O
     let whole = copies.iter().filter_map(|copy| copy.as_ref()?.as_ref().ok()).max_by_key(|state| state.generation);
     let complaints: Vec<String> = copies.iter().map(complaint).filter(|text| !text.is_empty()).collect();
     if whole.is_none() {
-        let what = format!("both copies of term and vote are invalid: {}", complaints.join(", "));
+        let what = format!("both copies of the term and vote are invalid: {}", complaints.join(", "));
         return Err(StorageError::damaged(place, what));
     }
     if !complaints.is_empty() {
-        tracing::warn!(place, what = %complaints.join(", "), "one copy of term and vote is damaged, using the other one");
+        tracing::warn!(place, what = %complaints.join(", "), "one copy of the term and vote is damaged; using the other");
     }
     Ok(whole.copied())
 }
@@ -105,9 +105,9 @@ pub(super) fn put_base(changes: &mut Batch, base: &Base) -> Result<()> {
 
 /// Reads the log start. Returns the default if the log was never compacted.
 pub(super) fn base(engine: &Engine, tree: &sled::Tree, place: &str) -> Result<Base> {
-    match engine.run("read the log start", || tree.get(BASE))? {
+    match engine.run("read the log base", || tree.get(BASE))? {
         None => Ok(Base::default()),
         Some(bytes) => codec::open(BASE, &bytes)
-            .map_err(|what| StorageError::damaged(place, format!("the log start is invalid: {what}"))),
+            .map_err(|what| StorageError::damaged(place, format!("invalid log base: {what}"))),
     }
 }

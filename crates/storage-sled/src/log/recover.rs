@@ -25,7 +25,7 @@ pub(super) fn scan(
     let base = record::base(engine, tree, place)?;
     let Some(state) = record::state(engine, tree, place)? else {
         if engine.run("read the log", || tree.iter().next().transpose())?.is_some() {
-            return Err(StorageError::damaged(place, "term and vote are missing"));
+            return Err(StorageError::damaged(place, "the term and vote are missing"));
         }
         let metadata = Metadata { memberships: Some(Vec::new()), ..Metadata::default() };
         return Ok((metadata, RecoveredLog::default()));
@@ -88,7 +88,7 @@ impl<'a> LogReader<'a> {
             }
         }
         if self.last > last {
-            return self.damaged(format!("the log has entry {}, but should end at {last}", self.last));
+            return self.damaged(format!("the log contains entry {}, but should end at {last}", self.last));
         }
         self.skip_to(last.next());
         Ok(())
@@ -116,7 +116,7 @@ impl<'a> LogReader<'a> {
         match self.valid.last_mut() {
             Some(before) if before.term > run.term() => {
                 return self
-                    .damaged(format!("the entry at index {} has an earlier term than the one before it", run.first()));
+                    .damaged(format!("entry {} has a lower term than its predecessor", run.first()));
             }
             Some(before) if !is_first && before.term == run.term() && before.last.next() == run.first() => {
                 before.last = run.last();
@@ -141,7 +141,7 @@ impl<'a> LogReader<'a> {
         let gaps = self.gaps(state.last_index);
         let count: u64 = gaps.iter().map(|(first, last)| last.0 - first.0 + 1).sum();
         if count > DAMAGED_MAX {
-            return self.damaged(format!("{count} entries are damaged or missing, the maximum is {DAMAGED_MAX}"));
+            return self.damaged(format!("too many damaged or missing entries: {count}, maximum {DAMAGED_MAX}"));
         }
         let damaged: Vec<Index> = gaps.iter().flat_map(|(first, last)| (first.0..=last.0).map(Index)).collect();
         let is_whole = damaged.is_empty();
@@ -195,7 +195,7 @@ impl<'a> LogReader<'a> {
             Some(range) => {
                 let (found, expected) = (range.term, shape.term_at(range.first).unwrap_or_default());
                 self.damaged(format!(
-                    "the entry at index {} has term {found}, but term {expected} in the outline",
+                    "entry {} has term {found}, but the outline has term {expected}",
                     range.first
                 ))
             }
@@ -213,7 +213,7 @@ impl<'a> LogReader<'a> {
             let after = self.valid.iter().find(|range| range.first > *last).map(|range| range.term);
             if after.is_none() || before != after {
                 return self
-                    .damaged(format!("the entries from {first} to {last} are damaged, and their term is unknown"));
+                    .damaged(format!("entries {first} to {last} are damaged, and their term is unknown"));
             }
         }
         let mut terms: Vec<(Index, Term)> = Vec::new();

@@ -104,7 +104,7 @@ fn parse(engine: &Engine, key: &[u8]) -> Result<(Index, u32)> {
     let parts = key.split_first_chunk::<1>().and_then(|(_, rest)| rest.split_first_chunk::<8>());
     let parts = parts.and_then(|(first, row)| Some((first, row.try_into().ok()?)));
     let Some((first, row)) = parts else {
-        let what = format!("a key of the log has {} bytes, expected {KEY_BYTES}", key.len());
+        let what = format!("invalid log key: {} bytes, expected {KEY_BYTES}", key.len());
         return Err(StorageError::damaged(engine.place(), what));
     };
     Ok((Index(u64::from_be_bytes(*first)), u32::from_be_bytes(row)))

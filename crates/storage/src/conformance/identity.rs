@@ -49,7 +49,7 @@ fn parts(store: &Arc<dyn Store>) -> Parts {
 fn new_store_has_no_identity<S: Subject>(subject: S) {
     let store = subject.store();
     check_identity(&store, None);
-    assert!(!store.engine().is_empty(), "Store::engine returned an empty text, expected a name");
+    assert!(!store.engine().is_empty(), "Store::engine returned an empty string, expected a name");
 }
 
 fn last_identity_survives_reopen<S: Subject>(subject: S) {
@@ -84,7 +84,7 @@ fn identity_of_another_engine_is_rejected<S: Subject>(subject: S) {
     store.set_identity(&valid).expect("Store::set_identity failed");
     let result = store.set_identity(&Identity { engine: "another".to_owned(), ..valid.clone() });
     let is_rejected = matches!(result, Err(StorageError::Engine { .. }));
-    assert!(is_rejected, "Store::set_identity of another engine returned {result:?}, expected StorageError::Engine");
+    assert!(is_rejected, "Store::set_identity with a different engine returned {result:?}, expected StorageError::Engine");
     check_identity(&store, Some(&valid));
 }
 

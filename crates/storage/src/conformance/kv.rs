@@ -149,7 +149,7 @@ fn update_writes_value_and_index_or_nothing<S: Subject>(subject: S) {
         assert!(!is_written, "KvStore::update returned true after `make` returned false, expected false");
         data.check_applied(applied - 1);
         let updated = data.0.update(b"a", Index(applied), &mut |old, new| {
-            check_value("KvStore::update, as the present value,", old, value.as_deref());
+            check_value("the current value passed by KvStore::update", old, value.as_deref());
             assert!(new.is_empty(), "KvStore::update passed a buffer with {} bytes, expected an empty one", new.len());
             new.extend_from_slice(&next);
             true
@@ -252,7 +252,7 @@ fn reads_see_changes_after_a_flush<S: Subject>(subject: S) {
             check_value(format_args!("KvStore::inspect of {}", describe(Some(&key))), value, expected);
         };
         data.0.inspect(&key, &mut visit).expect("KvStore::inspect failed");
-        check_eq("number of calls of `visit` by KvStore::inspect", calls, 1);
+        check_eq("number of `visit` calls by KvStore::inspect", calls, 1);
     }
     check_ranges(&data, &rows);
     data.flush();
@@ -350,7 +350,7 @@ fn oversized_batch_changes_nothing<S: Subject>(subject: S) {
     for (key_len, value_len) in [(8 << 10, 1), (64 << 10, 1), (1 << 20, 1), (1, 17 << 20)] {
         let (key, value) = (Bytes::from(vec![b'k'; key_len]), pattern(value_len));
         let batch = vec![put("b", format!("{key_len}")), put(key.clone(), value.clone()), delete("a")];
-        let call = format!("KvStore::write of a key of {key_len} bytes and a value of {value_len} bytes");
+        let call = format!("KvStore::write with a {key_len}-byte key and a {value_len}-byte value");
         match data.0.write(batch, Index(applied + 1)) {
             Ok(()) => {
                 rows.insert(key, value);
@@ -359,7 +359,7 @@ fn oversized_batch_changes_nothing<S: Subject>(subject: S) {
                 applied += 1;
             }
             Err(StorageError::Invalid(text)) => {
-                assert!(text.contains("bytes"), "{call} returned \"{text}\", expected a text with the limit in bytes");
+                assert!(text.contains("bytes"), "{call} returned \"{text}\", expected a message stating the limit in bytes");
             }
             Err(other) => panic!("{call} returned \"{other}\", expected success or StorageError::Invalid"),
         }

@@ -152,7 +152,7 @@ fn c18_torn_write_is_complete_or_absent<S: Subject>(factory: &impl Fn() -> S) ->
     let last = recovered.last_index.0;
     assert!(
         last == 12 || last == 52,
-        "RecoveredLog::last_index after a torn write of the entries 13 to 52 is {last}, expected 12 or 52"
+        "RecoveredLog::last_index after a torn write of entries 13 to 52 is {last}, expected 12 or 52"
     );
     let expected = if last == 12 {
         hard_state(2, 1, 5)
@@ -230,7 +230,7 @@ fn c18_full_store_writes_nothing<S: Subject>(factory: &impl Fn() -> S) -> bool {
         let recovered = recover(&log, GROUP);
         check_eq("RecoveredLog::last_index after StorageError::Full", recovered.last_index, Index(at - 1));
         let term = recovered.hard_state.term;
-        assert!(term != Term(at), "RecoveredLog::hard_state has term {term} of a write that found no space");
+        assert!(term != Term(at), "RecoveredLog::hard_state has term {term} from a write that ran out of space");
         check_entries("LogStore::read from a full store", &read(&log, 1, 12, usize::MAX), &entries(&runs[..4]));
     }
     subject.make_room();

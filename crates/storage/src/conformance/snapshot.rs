@@ -116,7 +116,7 @@ fn snapshot_is_readable_at_any_offset<S: Subject>(subject: S) {
     for (offset, len, expected) in
         [(0, 10, &data[..10]), (1000, 2000, &data[1000..3000]), (5_000, 1000, &data[5_000..]), (9_999, 5, &[])]
     {
-        let call = format!("SnapshotStore::read of {len} bytes at {offset}, of a snapshot of 5500 bytes,");
+        let call = format!("SnapshotStore::read of {len} bytes at offset {offset} in a 5500-byte snapshot");
         check_value(call, store.read(1, offset, len).as_deref(), Some(expected));
     }
     let other = subject.store().snapshots(OTHER).expect("Store::snapshots failed for a second group");
@@ -164,7 +164,7 @@ fn partly_received_snapshot_is_resumed<S: Subject>(subject: S) {
     let mut writer = store.resume(&meta);
     // The store may have lost received data, but must not report more than it received.
     let offset = writer.offset() as usize;
-    assert!(offset <= 1_200, "SnapshotWriter::offset is {offset}, expected at most 1200, the number of written bytes");
+    assert!(offset <= 1_200, "SnapshotWriter::offset is {offset}, expected at most the 1200 bytes written");
     write(&mut *writer, &data[offset..]);
     commit(writer, &meta);
     drop(store);
@@ -271,7 +271,7 @@ fn read_continues_after_reopen_and_newer_snapshot<S: Subject>(subject: S) {
         assert!(!piece.is_empty(), "SnapshotStore::read at {} of 5000 returned 0 bytes, expected data", found.len());
         found.extend_from_slice(&piece);
     }
-    check_value("SnapshotStore::read in pieces", Some(&found), Some(&data));
+    check_value("SnapshotStore::read in chunks", Some(&found), Some(&data));
 }
 
 fn snapshots_can_be_taken_and_received_together<S: Subject>(subject: S) {

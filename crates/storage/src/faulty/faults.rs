@@ -19,21 +19,21 @@ const PLACE: &str = "the faulty store";
 /// A kind of operation. Each kind is counted separately and has its own faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
-    /// Write to the logs.
+    /// A log write.
     LogWrite,
-    /// Read of a log, including recovery.
+    /// A log read, including recovery.
     LogRead,
-    /// Write of key-value data.
+    /// A key-value write.
     KvWrite,
-    /// Read of key-value data.
+    /// A key-value read.
     KvRead,
-    /// Flush of key-value data.
+    /// A key-value flush.
     KvFlush,
-    /// Write of a piece of a snapshot.
+    /// A snapshot chunk write.
     SnapshotWrite,
-    /// Commit of a snapshot, which syncs it.
+    /// A snapshot commit, which includes a sync.
     SnapshotCommit,
-    /// Read of a complete snapshot.
+    /// A read from a complete snapshot.
     SnapshotRead,
 }
 
@@ -58,28 +58,26 @@ impl Op {
     }
 }
 
-/// Effect on an operation. After any error except [`Fault::Full`], the log refuses all further writes.
+/// A fault to inject into an operation. After any error except [`Fault::Full`], the log rejects all further writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// I/O error. Nothing was written.
     Error,
     /// I/O error after everything was written, like a failed sync.
     ErrorAfter,
-    /// I/O error of a device without space. Nothing was written.
+    /// Out-of-space I/O error. Nothing was written.
     NoSpace,
     /// [`StorageError::Full`]: there is no space, and nothing was written.
     Full,
-    /// The operation takes this much longer, or until [`Faults::mend`].
+    /// The operation is delayed by this long, or until [`Faults::mend`] is called.
     Delay(Duration),
-    /// I/O error after a part was written that a store may leave: the first batches of a log write, or the first bytes of a snapshot's piece.
-    /// Other operations write nothing.
+    /// I/O error after a partial write that the storage contract allows: the first batches of a log write, or the first bytes of a snapshot chunk. Other operations write nothing.
     Torn,
-    /// Like `Torn`, but the next batch is also partly written, which no store may do.
-    /// Of a log batch, half of the entries are written, and of a key-value batch half of the changes.
+    /// Like `Torn`, but half of the next batch's entries or key-value changes are written too, which the storage contract forbids.
     TornWithin,
 }
 
-/// Faults of a store. Clones share the same faults.
+/// Controls which faults a store injects. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Faults {
     shared: Arc<Shared>,
@@ -107,7 +105,7 @@ struct Script {
 }
 
 impl Faults {
-    /// Creates a selection without faults. Random choices are drawn from `seed`.
+    /// Creates a controller with no faults enabled. Random choices are derived from `seed`.
     pub fn new(seed: u64) -> Faults {
         let script = Script {
             rng: Rng::new(seed),
@@ -123,12 +121,12 @@ impl Faults {
         Faults { shared: Arc::new(Shared { script: Mutex::new(script), changed: Condvar::new() }) }
     }
 
-    /// Injects `fault` into the `n`th operation of this kind from now on. The next operation has `n` = 1.
+    /// Injects `fault` into the `n`th upcoming operation of this kind, counting from 1.
     pub fn nth(&self, op: Op, n: u64, fault: Fault) {
         self.range(op, n.saturating_sub(1), 1, fault);
     }
 
-    /// Injects `fault` into `count` operations of this kind, after `skip` others.
+    /// Skips `skip` operations of this kind, then injects `fault` into the next `count`.
     pub fn range(&self, op: Op, skip: u64, count: u64, fault: Fault) {
         let script = &mut *self.shared.script.lock();
         let first = script.counts.get(&op).copied().unwrap_or(0).saturating_add(skip);
@@ -140,12 +138,12 @@ impl Faults {
         self.shared.script.lock().chances.push((op, probability, fault));
     }
 
-    /// Simulates a full disk until [`Faults::free`]: writes to logs and snapshots find no space.
+    /// Simulates a full disk until [`Faults::free`] is called: log and snapshot writes run out of space.
     pub fn fill(&self) {
         self.shared.script.lock().is_full = true;
     }
 
-    /// Ends the full disk.
+    /// Stops simulating a full disk.
     pub fn free(&self) {
         self.shared.script.lock().is_full = false;
     }
@@ -161,8 +159,7 @@ impl Faults {
         self.shared.changed.notify_all();
     }
 
-    /// Sets whether the disk acknowledges log writes that are only in its cache. The next [power cut](super::FaultyStore::power_cut) loses them.
-    /// Repairs, compactions and the first write after this mode ends are written to the disk, together with the cache.
+    /// Sets whether the disk acknowledges log writes that have only reached its cache. The next [power cut](super::FaultyStore::power_cut) loses them. Repairs, compactions and the first write after this mode is disabled go straight to disk and flush the cache.
     pub fn lose_log_writes(&self, is_losing: bool) {
         self.shared.script.lock().is_losing = is_losing;
     }
@@ -183,7 +180,7 @@ impl Faults {
         self.shared.script.lock().counts.get(&op).copied().unwrap_or(0)
     }
 
-    /// Returns how many operations had a fault.
+    /// Returns how many faults have been injected.
     pub fn injected(&self) -> u64 {
         self.shared.script.lock().injected
     }

@@ -1,10 +1,8 @@
-//! A store that injects faults into any other [`Store`], for tests.
+//! A wrapper that injects faults into any [`Store`], for tests.
 //!
-//! [`Faults`] selects the faults: the nth operation of a kind, operations drawn from a seed, or all operations until [`Faults::mend`].
-//! [`FaultyStore::power_cut`] discards writes that a disk with a lying cache acknowledged.
+//! [`Faults`] chooses what fails: the nth operation of a kind, a seeded random selection, or every operation until [`Faults::mend`] is called. [`FaultyStore::power_cut`] discards writes that were acknowledged while only in the disk's cache.
 //!
-//! By default the faults stay within what a store may do when a write fails.
-//! [`Fault::TornWithin`] and [`Kept::Torn`] go beyond that, for tests that check that the damage is detected.
+//! By default, faults stay within what the storage contract allows for a failed write. [`Fault::TornWithin`] and [`Kept::Torn`] go further, for testing that the resulting damage is detected.
 
 mod faults;
 mod kv;
@@ -19,7 +17,7 @@ pub use self::faults::{Fault, Faults, Op};
 use self::{kv::FaultyKv, log::FaultyLog, snapshot::FaultySnapshots};
 use crate::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
 
-/// A store whose operations fail as [`Faults`] says. Clones share the same store.
+/// A store whose operations fail as configured by [`Faults`]. Clones share the same store.
 #[derive(Clone)]
 pub struct FaultyStore {
     inner: Arc<dyn Store>,
@@ -27,14 +25,14 @@ pub struct FaultyStore {
     faults: Faults,
 }
 
-/// Writes that a power cut leaves, among those that only the disk's cache had.
+/// Which cached writes survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
-    /// No write.
+    /// None of them.
     Nothing,
-    /// The first writes, their number drawn from the seed. Each batch is complete.
+    /// A random number of the earliest writes. Every surviving batch is complete.
     Prefix,
-    /// The first writes, and a part of the entries of the next batch. No store may lose data like this.
+    /// The earliest writes, plus some of the next batch's entries. The storage contract forbids losing data this way.
     Torn,
 }
 
@@ -45,12 +43,12 @@ impl FaultyStore {
         FaultyStore { inner, log, faults }
     }
 
-    /// Returns the faults of this store.
+    /// Returns this store's fault controller.
     pub fn faults(&self) -> &Faults {
         &self.faults
     }
 
-    /// Simulates a restart of the process. The store accepts writes again after an earlier failure, and the disk's cache is still there.
+    /// Simulates a process restart. The store accepts writes again after an earlier failure, and the disk's cache is preserved.
     pub fn restart(&self) {
         self.log.restart();
     }
@@ -59,7 +57,7 @@ impl FaultyStore {
     /// The store must not be in use during this call.
     ///
     /// # Errors
-    /// Fails if the inner store refuses the writes that are kept.
+    /// Fails if the inner store rejects the surviving writes.
     pub fn power_cut(&self, kept: Kept) -> Result<()> {
         self.log.power_cut(kept)
     }

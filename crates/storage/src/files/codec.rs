@@ -1,13 +1,12 @@
-//! Encoding of small records: a version, a checksum, and bincode's fixed-width encoding.
+//! Encoding for small records: a version, a checksum, and a fixed-width bincode body.
 //!
-//! The layout is `version u8, CRC-32 u32 LE, body`.
-//! The checksum covers the record's name and the body, so that a record in another one's place is detected.
+//! The layout is `version u8, CRC-32 u32 LE, body`. The checksum covers the record's name as well as its body, so a misplaced record is detected.
 
 use crate::{Result, StorageError};
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Version of all records. It is their first byte.
+/// Record format version, stored in the first byte.
 pub const VERSION: u8 = 2;
 /// Size of version and checksum in bytes.
 const HEADER: usize = 1 + 4;
@@ -18,7 +17,7 @@ type Config = Configuration<LittleEndian, Fixint, Limit<RECORD_BYTES_MAX>>;
 
 const CONFIG: Config = bincode::config::legacy().with_limit::<RECORD_BYTES_MAX>();
 
-/// Encodes a record into `out` and replaces what `out` held.
+/// Encodes a record into `out`, replacing its contents.
 ///
 /// # Errors
 /// Fails if the record is too large or cannot be encoded.
@@ -29,31 +28,31 @@ pub fn seal(name: &[u8], value: &impl Serialize, out: &mut Vec<u8>) -> Result<()
         .map_err(|error| StorageError::Invalid(format!("cannot encode a record: {error}")))?;
     if out.len() > RECORD_BYTES_MAX {
         let len = out.len();
-        return Err(StorageError::Invalid(format!("a record has {len} bytes, the maximum is {RECORD_BYTES_MAX}")));
+        return Err(StorageError::Invalid(format!("record too large: {len} bytes, maximum {RECORD_BYTES_MAX}")));
     }
     let checksum = checksum(name, &out[HEADER..]);
     out[1..HEADER].copy_from_slice(&checksum.to_le_bytes());
     Ok(())
 }
 
-/// Decodes a record that [`seal`] encoded.
+/// Decodes a record encoded by [`seal`].
 ///
 /// # Errors
-/// Fails with a text that says what is wrong with the bytes.
+/// Fails with a description of what is wrong with the bytes.
 pub fn open<T: DeserializeOwned>(name: &[u8], bytes: &[u8]) -> std::result::Result<T, String> {
     let Some((header, body)) = bytes.split_at_checked(HEADER) else {
-        return Err(format!("it has {} bytes, expected at least {HEADER}", bytes.len()));
+        return Err(format!("record too short: {} bytes, expected at least {HEADER}", bytes.len()));
     };
     if header[0] != VERSION {
-        return Err(format!("it has version {}, expected version {VERSION}", header[0]));
+        return Err(format!("unsupported record version {}, expected version {VERSION}", header[0]));
     }
     if header[1..] != checksum(name, body).to_le_bytes() {
-        return Err("its checksum does not match".into());
+        return Err("checksum mismatch".into());
     }
     let (value, consumed) =
-        bincode::serde::decode_from_slice(body, CONFIG).map_err(|error| format!("it cannot be decoded: {error}"))?;
+        bincode::serde::decode_from_slice(body, CONFIG).map_err(|error| format!("cannot decode the record: {error}"))?;
     if consumed != body.len() {
-        return Err(format!("{} bytes follow the record", body.len() - consumed));
+        return Err(format!("{} trailing bytes after the record", body.len() - consumed));
     }
     Ok(value)
 }

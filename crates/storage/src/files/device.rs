@@ -4,10 +4,10 @@ use std::{fs, io, os::unix::fs::MetadataExt, path::Path};
 
 use crate::{Durability, Result};
 
-/// Returns the failures that a synced write to a directory survives: a power loss, unless its file system is in memory.
+/// Returns the durability of a synced write in this directory. It survives power loss unless the file system is memory-backed.
 ///
 /// # Errors
-/// Fails if the system does not return the file system of the directory.
+/// Fails if the directory's file system cannot be determined.
 pub fn durability(dir: &Path) -> Result<Durability> {
     const TMPFS: u32 = 0x0102_1994;
     const RAMFS: u32 = 0x8584_58f6;
@@ -15,10 +15,10 @@ pub fn durability(dir: &Path) -> Result<Durability> {
     Ok(if is_in_memory { Durability::ProcessCrash } else { Durability::PowerLoss })
 }
 
-/// Returns whether written space can be written again when the disk is full. File systems that copy on write need new space for it.
+/// Returns whether already written space can be overwritten when the disk is full. Copy-on-write file systems need new space to do that.
 ///
 /// # Errors
-/// Fails if the system does not return the file system of the directory.
+/// Fails if the directory's file system cannot be determined.
 pub fn can_reserve(dir: &Path) -> Result<bool> {
     const BTRFS: u32 = 0x9123_683e;
     const ZFS: u32 = 0x2fc1_2fc1;
@@ -26,7 +26,7 @@ pub fn can_reserve(dir: &Path) -> Result<bool> {
     Ok(file_system(dir)?.is_none_or(|kind| ![BTRFS, ZFS, BCACHEFS].contains(&kind)))
 }
 
-/// Size and free space of a file system.
+/// A file system's total and free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskSpace {
     /// Total size in bytes.
@@ -35,18 +35,18 @@ pub struct DiskSpace {
     pub free_bytes: u64,
 }
 
-/// Returns the size and the free space of the file system that holds `path`. May wait for the device.
+/// Returns the total and free space on the file system containing `path`. May block on the device.
 ///
 /// # Errors
-/// Fails if the system does not report them.
+/// Fails if the operating system cannot report them.
 pub fn disk_space(path: &Path) -> Result<DiskSpace> {
     let found = rustix::io::retry_on_intr(|| rustix::fs::statvfs(path));
-    let found = found.map_err(|error| super::io("look up the free space of", path)(error.into()))?;
+    let found = found.map_err(|error| super::io("check free space in", path)(error.into()))?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     Ok(DiskSpace { size_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
 }
 
-/// Returns the size of all files in a directory, without the holes of sparse files. Files that disappear meanwhile do not count.
+/// Returns the total size of the files in a directory, excluding holes in sparse files. Files deleted during the scan are skipped.
 pub fn directory_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
@@ -62,7 +62,7 @@ pub fn directory_bytes(dir: &Path) -> u64 {
 #[cfg(target_os = "linux")]
 fn file_system(dir: &Path) -> Result<Option<u32>> {
     let found = rustix::io::retry_on_intr(|| rustix::fs::statfs(dir));
-    let found = found.map_err(|error| super::io("look up the file system of", dir)(error.into()))?;
+    let found = found.map_err(|error| super::io("identify the file system of", dir)(error.into()))?;
     Ok(Some(found.f_type as u32))
 }
 
@@ -71,8 +71,7 @@ fn file_system(_: &Path) -> Result<Option<u32>> {
     Ok(None)
 }
 
-/// Asks the system to drop the cached pages that hold `len` bytes at `offset`, so that the next read reaches the device.
-/// Failures are ignored, because reads then merely come from the cache.
+/// Asks the operating system to drop the cached pages covering `len` bytes at `offset`, so that the next read hits the device. Failures are ignored, since the read then just comes from the cache.
 pub fn evict_pages(file: &fs::File, offset: u64, len: u64) {
     #[cfg(target_os = "linux")]
     {
@@ -85,15 +84,14 @@ pub fn evict_pages(file: &fs::File, offset: u64, len: u64) {
     let _ = (file, offset, len);
 }
 
-/// Returns whether a read failed because the device cannot return the data (EIO).
-/// The cause is a bad sector, or a wrong checksum in the file system. The data counts as damaged, as with a wrong checksum of our own.
+/// Returns whether a read failed because the device could not return the data (EIO), due to a bad sector or a file system checksum error. Such data is treated as damaged, just as if it had failed Coracle's own checksum.
 pub fn is_unreadable(error: &io::Error) -> bool {
     /// This number is the same on all Unix systems.
     const EIO: i32 = 5;
     error.raw_os_error() == Some(EIO)
 }
 
-/// Returns whether an operation failed only because there is no space or no quota left.
+/// Returns whether an operation failed only because the disk is full or a quota was exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

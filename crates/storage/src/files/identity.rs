@@ -1,6 +1,6 @@
-//! The identity as a text file that people can read.
+//! The node identity, stored as a human-readable text file.
 //!
-//! It is separate from the files of the engine, so that a damaged database is not mistaken for a new node.
+//! It is kept separate from the engine's files so that a damaged database is not mistaken for a new node.
 
 use std::{
     collections::BTreeMap,
@@ -59,7 +59,7 @@ pub fn check_engine(dir: &Path, identity: &Identity, expected: &str) -> Result<(
 /// Fails if the file cannot be written, or if a name contains a line break.
 pub fn write(dir: &Path, identity: &Identity) -> Result<()> {
     if [&identity.cluster_name, &identity.engine].iter().any(|text| text.contains(['\n', '\r'])) {
-        return Err(StorageError::Invalid("the names of cluster and engine must not contain line breaks".into()));
+        return Err(StorageError::Invalid("cluster and engine names must not contain line breaks".into()));
     }
     files::replace(&path(dir), encode(identity).as_bytes())
 }
@@ -79,21 +79,21 @@ fn encode(identity: &Identity) -> String {
 }
 
 fn parse(content: &[u8]) -> std::result::Result<Identity, String> {
-    let text = std::str::from_utf8(content).map_err(|_| "it is not text".to_owned())?;
+    let text = std::str::from_utf8(content).map_err(|_| "not a text file".to_owned())?;
     let title = text.lines().next().unwrap_or_default();
     if title != TITLE {
-        return Err(format!("it begins with {title:?}, expected {TITLE:?}"));
+        return Err(format!("the file begins with {title:?}, expected {TITLE:?}"));
     }
-    let (lines, checksum) = text.rsplit_once("checksum = ").ok_or("it has no checksum")?;
+    let (lines, checksum) = text.rsplit_once("checksum = ").ok_or("missing checksum")?;
     if checksum != format!("{:08x}\n", crc32fast::hash(lines.as_bytes())) {
-        return Err("its checksum does not match; delete the file only if this is to become a new node".into());
+        return Err("checksum mismatch; delete the file only if you want this directory to become a new node".into());
     }
     let field = |name: &str| {
         let mut values = lines.lines().filter_map(|line| line.split_once(" = "));
-        values.find(|(key, _)| *key == name).map(|(_, value)| value).ok_or(format!("it has no {name}"))
+        values.find(|(key, _)| *key == name).map(|(_, value)| value).ok_or(format!("missing {name}"))
     };
     let number = |name: &str| {
-        u64::from_str_radix(field(name)?, 16).map_err(|_| format!("{name} is not a hexadecimal number of 64 bits"))
+        u64::from_str_radix(field(name)?, 16).map_err(|_| format!("{name} is not a 64-bit hexadecimal number"))
     };
     let mut clusters = clusters_of_other_groups(lines)?;
     if !field(CLUSTER)?.is_empty() {
@@ -118,7 +118,7 @@ fn clusters_of_other_groups(lines: &str) -> std::result::Result<BTreeMap<GroupId
     });
     parsed
         .collect::<Option<_>>()
-        .ok_or_else(|| format!("a line \"{CLUSTER_OF_GROUP}\" has no valid group and cluster ID"))
+        .ok_or_else(|| format!("invalid group or cluster ID in a \"{CLUSTER_OF_GROUP}\" line"))
 }
 
 #[cfg(test)]

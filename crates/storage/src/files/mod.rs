@@ -1,4 +1,4 @@
-//! Files for adapters that store in a directory: atomic replacement, the identity, the lock, snapshots, and the encoding of small records.
+//! File utilities for adapters that keep their data in a directory: atomic replacement, the identity file, locking, snapshots, and record encoding.
 
 pub mod codec;
 mod device;
@@ -30,8 +30,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between attempts to lock a directory.
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Creates an owner-only directory and its missing parents, durably.
-/// The names in an existing directory are synced, too: a process that was killed may have left names that are not durable (C3).
+/// Durably creates an owner-only directory and any missing parents. An existing directory is synced too, because a killed process may have left directory entries that are not yet durable.
 ///
 /// # Errors
 /// Fails if a directory cannot be created or synced.
@@ -47,7 +46,7 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Makes the names in a directory durable.
+/// Makes a directory's entries durable.
 ///
 /// # Errors
 /// Fails if the directory cannot be synced.
@@ -58,13 +57,13 @@ pub fn sync_dir(path: &Path) -> Result<()> {
 /// Replaces a file. The new content is durable when this function returns.
 ///
 /// # Errors
-/// Fails if the file cannot be written or synced. The old file then still exists.
+/// Fails if the file cannot be written or synced, in which case the old file remains.
 pub fn replace(path: &Path, content: &[u8]) -> Result<()> {
     let temporary = write_temporary(path, content, true)?;
     rename(&temporary, path)
 }
 
-/// Replaces a file without a sync. After a power loss, the file may be the old one or damaged.
+/// Replaces a file without syncing it. After a power loss, the file may have its old contents or be damaged.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
@@ -73,7 +72,7 @@ pub fn replace_lazily(path: &Path, content: &[u8]) -> Result<()> {
     fs::rename(&temporary, path).map_err(io("replace", path))
 }
 
-/// Renames a file or a directory, durably. An existing file or an empty directory of the new name is replaced.
+/// Durably renames a file or directory, replacing any file or empty directory at the destination.
 ///
 /// # Errors
 /// Fails if the file cannot be renamed, or if its directory cannot be synced.
@@ -82,10 +81,10 @@ pub fn rename(from: &Path, to: &Path) -> Result<()> {
     sync_dir(parent(to))
 }
 
-/// Returns whether a file or folder exists.
+/// Returns whether a file or directory exists.
 ///
 /// # Errors
-/// If this cannot be found out, or if it is a link to something that does not exist: its disk may not be mounted.
+/// Fails if this cannot be determined, or if the path is a dangling symlink, which may mean that a disk is not mounted.
 pub fn exists(path: &Path) -> Result<bool> {
     match fs::metadata(path) {
         Err(error) if error.kind() == ErrorKind::NotFound && fs::symlink_metadata(path).is_err() => Ok(false),
@@ -106,7 +105,7 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Deletes a file. An absent file is not an error.
+/// Deletes a file. A missing file is not an error.
 ///
 /// # Errors
 /// Fails if the file exists and cannot be deleted.
@@ -119,8 +118,7 @@ pub fn remove(path: &Path) -> Result<()> {
 
 /// Locks a directory against other processes for as long as the returned file is open.
 ///
-/// If this process has the directory open, waits up to 5 seconds until it is closed: a node that was dropped still writes in the background.
-/// Call this function where blocking is allowed.
+/// If this process already has the directory open, waits up to 5 seconds for it to be closed, since a dropped node may still be writing in the background. Call this only where blocking is allowed.
 ///
 /// # Errors
 /// Fails with [`StorageError::Locked`] if another process holds the lock, or if this process does not close the directory in time.
@@ -150,7 +148,7 @@ pub fn lock(dir: &Path) -> Result<File> {
 
 /// Creates the error for a file that the device cannot read. Such a file counts as damaged.
 pub(crate) fn unreadable(path: &Path, error: &std::io::Error) -> StorageError {
-    StorageError::damaged(path.display().to_string(), format!("it cannot be read: {error}"))
+    StorageError::damaged(path.display().to_string(), format!("read failed: {error}"))
 }
 
 /// Returns a function that adds the operation and the path to an I/O error.

@@ -32,7 +32,7 @@ pub(super) fn create_dir(path: &Path) -> io::Result<()> {
     create(path, 0o700)
 }
 
-/// Removes all permissions of the group and of other users from a file or directory.
+/// Removes all group and other permissions from a file or directory.
 ///
 /// # Errors
 /// Fails if the path does not exist, or belongs to another user.
@@ -42,8 +42,7 @@ pub fn make_private(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates the top directory of a store like [`ensure_dir`](super::ensure_dir), or makes an empty one private.
-/// A directory that is in use keeps its permissions, with a warning if other users have access.
+/// Creates a store's root directory like [`ensure_dir`](super::ensure_dir), or makes an existing empty one private. A non-empty directory keeps its permissions, and a warning is logged if other users can access it.
 ///
 /// # Errors
 /// Fails if the directory cannot be created or synced.

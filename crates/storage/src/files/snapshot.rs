@@ -42,7 +42,7 @@ const PART: &str = "part";
 const NEW: &str = "new";
 const DAMAGED: &str = "damaged";
 
-/// Snapshots of one group.
+/// One group's snapshots, stored as files.
 #[derive(Debug)]
 pub struct FileSnapshots {
     dir: Dir,
@@ -60,10 +60,10 @@ struct Dir {
 }
 
 impl FileSnapshots {
-    /// Opens the directory, and creates it if necessary. Deletes files that a crash left unfinished, except snapshots that were partly received within the last day.
+    /// Opens the directory, creating it if necessary. Deletes incomplete files left by a crash, except for snapshots partially received within the last day.
     ///
     /// # Errors
-    /// Fails if the directory cannot be created or listed, or if an unfinished file cannot be deleted.
+    /// Fails if the directory cannot be created or listed, or if an incomplete file cannot be deleted.
     pub fn open(path: PathBuf) -> Result<FileSnapshots> {
         FileSnapshots::open_in(path, None)
     }
@@ -193,7 +193,7 @@ fn read_meta(path: &Path) -> Result<SnapshotMeta> {
         found => found.map_err(files::io("read", &data))?.len(),
     };
     if size != meta.size {
-        let what = format!("the file has {size} bytes, expected {}", meta.size);
+        let what = format!("the file is {size} bytes long, expected {}", meta.size);
         return Err(StorageError::damaged(data.display().to_string(), what));
     }
     Ok(meta)
@@ -271,7 +271,7 @@ impl SnapshotStore for FileSnapshots {
                 || !aside.iter().any(|other| other.with_extension("") == path.with_extension(DATA))
         };
         let aside = aside.iter().filter(is_reported);
-        let aside = aside.map(|path| StorageError::damaged(path.display().to_string(), "it was set aside"));
+        let aside = aside.map(|path| StorageError::damaged(path.display().to_string(), "the file was set aside"));
         Ok(found.chain(aside).collect())
     }
 
@@ -387,7 +387,7 @@ impl SnapshotWriter for Writer {
         self.is_kept = false;
         let checksum = self.hasher.clone().finalize();
         if (self.offset, checksum) != (meta.size, meta.checksum) {
-            let found = format!("it has {} bytes with checksum {checksum:08x}", self.offset);
+            let found = format!("found {} bytes with checksum {checksum:08x}", self.offset);
             let what = format!("{found}, expected {} bytes with checksum {:08x}", meta.size, meta.checksum);
             return Err(StorageError::damaged(self.path.display().to_string(), what));
         }
@@ -403,7 +403,7 @@ impl SnapshotWriter for Writer {
             return Err(error);
         }
         if let Err(error) = self.dir.prune(meta.content) {
-            tracing::warn!(%error, "could not delete older snapshots");
+            tracing::warn!(%error, "failed to delete old snapshots");
         }
         Ok(())
     }
@@ -416,7 +416,7 @@ impl Drop for Writer {
         if !self.is_kept
             && let Err(error) = files::remove(&self.path)
         {
-            tracing::warn!(%error, "could not delete an unfinished snapshot");
+            tracing::warn!(%error, "failed to delete an incomplete snapshot");
         }
     }
 }

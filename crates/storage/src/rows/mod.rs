@@ -17,7 +17,7 @@ use self::{heads::compare, leaf::Leaf, parts::Parts};
 /// Maximum number of leaves in a group. A larger group is split.
 const GROUP_LEAVES_MAX: usize = 128;
 
-/// An ordered map of bytes.
+/// An ordered map of byte strings.
 #[derive(Debug)]
 pub struct Rows {
     /// There is at least one group, and no group is empty.
@@ -31,7 +31,7 @@ impl Default for Rows {
 }
 
 impl Rows {
-    /// Maximum size of a key and its value together, in bytes.
+    /// Maximum combined size of a key and its value, in bytes.
     pub const ROW_BYTES_MAX: usize = 1 << 30;
 
     /// Returns the value of a key.
@@ -56,7 +56,7 @@ impl Rows {
         self.change(key, |_| Some(value));
     }
 
-    /// Sets a key to the value that `make` returns, given the present value. Returns `false` and changes nothing if `make` returns `None`.
+    /// Sets a key to the value that `make` computes from the current value. Returns `false` and changes nothing if `make` returns `None`.
     pub fn change<'a>(&mut self, key: &[u8], make: impl FnOnce(Option<&[u8]>) -> Option<&'a [u8]>) -> bool {
         let group = self.groups.find(key);
         let leaves = &mut self.groups[group];
@@ -76,7 +76,7 @@ impl Rows {
         true
     }
 
-    /// Sets a key to a value, like [`put`](Rows::put), but without a search if the key follows all others. The keys of a snapshot do.
+    /// Like [`put`](Rows::put), but skips the search if the key sorts after all others, as it does when loading a snapshot.
     pub fn push(&mut self, key: &[u8], value: &[u8]) {
         let group = self.groups.len() - 1;
         let leaves = &mut self.groups[group];
@@ -117,7 +117,7 @@ impl Rows {
         }
     }
 
-    /// Deletes a key. An absent key is not an error.
+    /// Deletes a key. A missing key is not an error.
     pub fn remove(&mut self, key: &[u8]) {
         let group = self.groups.find(key);
         let leaves = &mut self.groups[group];
