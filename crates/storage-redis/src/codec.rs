@@ -42,8 +42,8 @@ pub(crate) fn open<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> std::result
     if header[1..] != checksum(name, body).to_le_bytes() {
         return Err("checksum mismatch".into());
     }
-    let (value, consumed) =
-        bincode::serde::decode_from_slice(body, CONFIG).map_err(|error| format!("cannot decode the record: {error}"))?;
+    let (value, consumed) = bincode::serde::decode_from_slice(body, CONFIG)
+        .map_err(|error| format!("cannot decode the record: {error}"))?;
     if consumed != body.len() {
         return Err(format!("{} trailing bytes after the record", body.len() - consumed));
     }

@@ -152,7 +152,7 @@ impl Server {
         if let Err(error) = Connection::new(self).and_then(|mut connection| connection.call(&call)) {
             tracing::warn!(
                 place = self.place,
-                ?error,
+                %error,
                 "failed to record the data loss on the Redis server; do not start this node against it again"
             );
         }

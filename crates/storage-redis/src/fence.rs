@@ -235,7 +235,7 @@ impl Server {
         let (keys, args) = (vec![self.owner_key()], vec![epoch.into(), self.token.clone().into()]);
         let call = Call { script: Script::Release, keys, args };
         if let Err(error) = connection.set_timeout(RELEASE_TIMEOUT).and_then(|()| connection.call(&call)) {
-            tracing::debug!(place = self.place, ?error, "failed to release the namespace lock");
+            tracing::debug!(place = self.place, %error, "failed to release the namespace lock");
         }
     }
 }
@@ -270,7 +270,7 @@ impl RenewalThread {
                     }
                     // The next request gets the same error and reports it.
                     Err(error) => {
-                        tracing::debug!(place = server.place, ?error, "failed to renew the namespace lock");
+                        tracing::debug!(place = server.place, %error, "failed to renew the namespace lock");
                     }
                 }
             }

@@ -4,15 +4,19 @@ use coracle_storage::StorageError;
 use redis::RedisError;
 
 /// Reason why a request got no result.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum RequestError {
     /// The connection failed. The server may have carried out the request.
+    #[error("{0}")]
     Disconnected(String),
     /// The server did not carry out the request, but may do so later.
+    #[error("{0}")]
     Temporary(String),
     /// The server did not carry out the request, and will not until its configuration or the URL is changed.
+    #[error("{0}")]
     Misconfigured(String),
     /// Waiting does not help, or the server may have carried out a part of the request.
+    #[error(transparent)]
     Fatal(StorageError),
 }
 

@@ -158,8 +158,7 @@ impl Shared {
                 Ok(piece.slice(PIECE_HEADER..))
             }
             _ => {
-                let what =
-                    format!("snapshot chunk {number} in {} is missing or damaged", self.pieces_key(pieces_id));
+                let what = format!("snapshot chunk {number} in {} is missing or damaged", self.pieces_key(pieces_id));
                 Err(StorageError::damaged(&self.server.place, what))
             }
         }

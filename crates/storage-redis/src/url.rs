@@ -10,7 +10,9 @@ use std::{
 };
 
 use coracle_storage::{Result as StorageResult, StorageError};
+use percent_encoding::{CONTROLS, percent_decode_str, utf8_percent_encode};
 use redis::ConnectionAddr;
+use url::{Host, Url};
 
 use crate::RedisTls;
 
@@ -87,7 +89,7 @@ pub(crate) enum Address {
 /// Error returned for an invalid URL. It omits the URL itself, which may contain a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "not the URL of a Redis store: {reason}; expected redis://host[:port][/db]?namespace=NAME, rediss://… or redis+unix:///path?namespace=NAME"
+    "invalid Redis storage URL: {reason}; expected redis://host[:port][/db]?namespace=NAME, rediss://… or redis+unix:///path?namespace=NAME"
 )]
 pub struct RedisUrlError {
     /// Description of the invalid part.
@@ -116,11 +118,11 @@ impl RedisUrl {
             ConnectionAddr::Tcp(host, port) => Address::Tcp { host: host.clone(), port: *port, is_tls: false },
             ConnectionAddr::TcpTls { host, port, .. } => Address::Tcp { host: host.clone(), port: *port, is_tls: true },
             ConnectionAddr::Unix(path) => Address::Unix(path.clone()),
-            other => return invalid(format!("the client's address {other} is neither TCP nor a socket")),
+            other => return invalid(format!("unsupported client address {other}")),
         };
         let settings = info.redis_settings();
         let (user, password) = (settings.username().map(str::to_owned), settings.password().map(str::to_owned));
-        let db = parse_number("db", &settings.db().to_string())?;
+        let db = parse_db(&settings.db().to_string())?;
         let login = Login { user, password, password_file: None, db };
         let (namespace, certificates) = (namespace.to_owned(), Certificates::default());
         Ok(RedisUrl { address, login, namespace, certificates })
@@ -174,27 +176,31 @@ impl FromStr for RedisUrl {
     type Err = RedisUrlError;
 
     fn from_str(text: &str) -> Result<RedisUrl, RedisUrlError> {
-        let Some((scheme, rest)) = text.split_once("://") else { return invalid("it has no scheme with \"://\"") };
+        let Some((scheme, rest)) = text.split_once("://") else { return invalid("missing scheme") };
         if rest.contains('#') {
-            return invalid("it has a \"#\", which has to be written as %23");
+            return invalid("unescaped #; write it as %23");
+        }
+        // `percent_encoding` passes malformed escapes through, which would hide a mistyped password.
+        if rest.split('%').skip(1).any(|after| after.get(..2).is_none_or(|digits| hex::decode(digits).is_err())) {
+            return invalid("% must be followed by two hexadecimal digits; write a literal % as %25");
         }
         let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
         let mut options = Options::parse(query)?;
         let mut url = match scheme {
             "redis" | "rediss" => parse_server(place, scheme == "rediss", &mut options)?,
             "redis+unix" => parse_socket(place, &mut options)?,
-            scheme if scheme.contains([':', '@', '=']) => return invalid("the scheme is unknown"),
-            scheme => return invalid(format!("the scheme \"{scheme}\" is unknown")),
+            scheme if scheme.contains([':', '@', '=']) => return invalid("unknown scheme"),
+            scheme => return invalid(format!("unknown scheme \"{scheme}\"")),
         };
         let Some(namespace) = options.take("namespace")? else {
-            return invalid("the option namespace is missing: each node needs its own");
+            return invalid("missing namespace option (each node needs its own namespace)");
         };
         check_namespace(&namespace)?;
         url.namespace = namespace;
         url.login.password_file = match options.take("password-file")? {
-            Some(path) if path.is_empty() => return invalid("the option password-file names no file"),
+            Some(path) if path.is_empty() => return invalid("the password-file option is empty"),
             Some(_) if url.login.password.is_some() => {
-                return invalid("it has both a password and the option password-file; remove one");
+                return invalid("both a password and password-file are set; remove one");
             }
             path => path.map(PathBuf::from),
         };
@@ -203,7 +209,7 @@ impl FromStr for RedisUrl {
         }
         if query.contains("password=") && !options.0.is_empty() && scheme == "redis+unix" {
             // The name of the unknown option may be the rest of the password.
-            return invalid("an option is unknown; write & in a password as %26");
+            return invalid("unknown option; write & in a password as %26");
         }
         options.expect_empty()?;
         Ok(url)
@@ -213,86 +219,69 @@ impl FromStr for RedisUrl {
 /// Parses the options `ca`, `cert` and `key`.
 fn certificates(options: &mut Options) -> Result<Certificates, RedisUrlError> {
     let mut path = |name: &str| match options.take(name)? {
-        Some(path) if path.is_empty() => invalid(format!("the option {name} names no file")),
+        Some(path) if path.is_empty() => invalid(format!("the {name} option is empty")),
         path => Ok(path.map(PathBuf::from)),
     };
     let (authority, cert, key) = (path("ca")?, path("cert")?, path("key")?);
     let identity = match (cert, key) {
         (Some(cert), Some(key)) => Some((cert, key)),
         (None, None) => None,
-        _ => return invalid("the options cert and key are only valid together"),
+        _ => return invalid("the cert and key options must be set together"),
     };
     Ok(Certificates { authority, identity })
 }
 
 /// Parses `[user[:password]@]host[:port][/db]`.
 fn parse_server(place: &str, is_tls: bool, options: &mut Options) -> Result<RedisUrl, RedisUrlError> {
-    let (authority, db) = place.split_once('/').unwrap_or((place, ""));
-    let (credentials, address) =
-        authority.rsplit_once('@').map_or((None, authority), |(who, address)| (Some(who), address));
-    let (user, password) = match credentials.map(|who| who.split_once(':').unwrap_or((who, ""))) {
-        Some((user, password)) => (non_empty(percent_decode(user)?), non_empty(percent_decode(password)?)),
-        None => (None, None),
+    // `Url` silently drops tabs, newlines and trailing spaces, which may be part of a password.
+    let escaped = utf8_percent_encode(place, const { &CONTROLS.add(b' ') });
+    let url = Url::parse(&format!("redis://{escaped}")).or_else(|error| invalid(error.to_string()))?;
+    let host = match url.host() {
+        None | Some(Host::Domain("")) => return invalid("missing host"),
+        Some(Host::Domain(name)) => parse_host_name(name)?,
+        Some(Host::Ipv4(ip)) => ip.to_string(),
+        Some(Host::Ipv6(ip)) => ip.to_string(),
     };
-    let (host, port) = parse_host_and_port(address)?;
-    let db = match (db, options.take("db")?) {
+    let credential = |text| percent_decode(text).map(|text| Some(text).filter(|text| !text.is_empty()));
+    let (user, password) = (credential(url.username())?, credential(url.password().unwrap_or(""))?);
+    let db = match (url.path().strip_prefix('/').unwrap_or(""), options.take("db")?) {
         ("", None) => 0,
-        ("", Some(db)) => parse_number("db", &db)?,
-        (db, None) => parse_number("db", db)?,
-        (_, Some(_)) => return invalid("the option db is given, but the path has a database, too"),
+        ("", Some(db)) => parse_db(&db)?,
+        (db, None) => parse_db(db)?,
+        (_, Some(_)) => return invalid("the database is set in both the path and the db option"),
     };
-    let address = Address::Tcp { host, port, is_tls };
+    let address = Address::Tcp { host, port: url.port().unwrap_or(PORT), is_tls };
     let login = Login { user, password, password_file: None, db };
     Ok(RedisUrl { address, login, namespace: String::new(), certificates: Certificates::default() })
 }
 
-/// Parses `/path/to/socket`. User, password and database are options.
+/// Parses `/path/to/socket`. The user, password and database are options.
+///
+/// This bypasses `Url`, which resolves `..` without following symlinks.
 fn parse_socket(place: &str, options: &mut Options) -> Result<RedisUrl, RedisUrlError> {
     let path = percent_decode(place)?;
     if !path.starts_with('/') || path.ends_with('/') {
-        return invalid("expected the absolute path of a socket, as in redis+unix:///path");
+        return invalid("the socket path must be an absolute path to a file");
     }
-    let db = options.take("db")?.map_or(Ok(0), |db| parse_number("db", &db))?;
+    let db = options.take("db")?.map_or(Ok(0), |db| parse_db(&db))?;
     let (user, password) = (options.take("user")?, options.take("password")?);
     let address = Address::Unix(path.into());
     let login = Login { user, password, password_file: None, db };
     Ok(RedisUrl { address, login, namespace: String::new(), certificates: Certificates::default() })
 }
 
-fn parse_host_and_port(address: &str) -> Result<(String, u16), RedisUrlError> {
-    let (host, port) = if let Some(rest) = address.strip_prefix('[') {
-        let Some((host, port)) = rest.split_once(']') else { return invalid("the ] of an IPv6 address is missing") };
-        match port.strip_prefix(':') {
-            None if port.is_empty() => (host, None),
-            Some(port) => (host, Some(port)),
-            None => return invalid("the text after an IPv6 address is not a port"),
-        }
-    } else {
-        match address.split_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (address, None),
-        }
-    };
-    if host.is_empty() {
-        return invalid("the host is missing");
+fn parse_host_name(name: &str) -> Result<String, RedisUrlError> {
+    let name = percent_decode(name)?;
+    // The name is displayed unescaped, and the displayed URL must parse back to the same host.
+    if name.contains(|char: char| char.is_control() || char.is_whitespace() || "@:/?#&[]%\\<>^|".contains(char)) {
+        return invalid("invalid character in the host; write @ and : in a password as %40 and %3A");
     }
-    let port = port.map_or(Ok(PORT), |port| parse_number("port", port))?;
-    let host = percent_decode(host)?;
-    // A host with an @ would be parsed as a password and a host after the URL is displayed.
-    let is_reserved = |char: char| char.is_control() || char.is_whitespace() || "@/?#&[]%\\".contains(char);
-    if host.contains(is_reserved) {
-        return invalid("the host has an invalid character; write @ and : in a password as %40 and %3A");
-    }
-    Ok((host, port))
+    Ok(name)
 }
 
-/// Parses a number. The error does not have the text, which is a password if the host is missing.
-fn parse_number<T: FromStr>(what: &str, text: &str) -> Result<T, RedisUrlError> {
-    text.parse().or_else(|_| invalid(format!("the {what} is not a number in range")))
-}
-
-fn non_empty(text: String) -> Option<String> {
-    (!text.is_empty()).then_some(text)
+/// Parses a database number. The error omits the text, which may be part of a mistyped password.
+fn parse_db(text: &str) -> Result<u32, RedisUrlError> {
+    text.parse().or_else(|_| invalid("invalid database number"))
 }
 
 fn check_namespace(namespace: &str) -> Result<(), RedisUrlError> {
@@ -300,31 +289,17 @@ fn check_namespace(namespace: &str) -> Result<(), RedisUrlError> {
     if namespace.is_empty() || namespace.len() > NAMESPACE_BYTES_MAX || !namespace.bytes().all(is_plain) {
         // After a mistyped separator, the value may include the password.
         return invalid(format!(
-            "the namespace is not 1 to {NAMESPACE_BYTES_MAX} letters, digits, dots, hyphens and underscores"
+            "the namespace must be 1 to {NAMESPACE_BYTES_MAX} letters, digits, dots, hyphens or underscores"
         ));
     }
     Ok(())
 }
 
-/// Decodes percent-encoded characters.
 fn percent_decode(text: &str) -> Result<String, RedisUrlError> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let digit = |byte: Option<u8>| byte.and_then(|byte| char::from(byte).to_digit(16)).map(|digit| digit as u8);
-        let (Some(high), Some(low)) = (digit(rest.next()), digit(rest.next())) else {
-            return invalid("it has a % without two hexadecimal digits after it");
-        };
-        bytes.push(high << 4 | low);
-    }
-    String::from_utf8(bytes).or_else(|_| invalid("it is not UTF-8"))
+    percent_decode_str(text).decode_utf8().map(String::from).or_else(|_| invalid("invalid UTF-8"))
 }
 
-/// Options after the `?`.
+/// The query parameters. `Url::query_pairs` is unsuitable because it turns a `+` in a password into a space.
 struct Options(Vec<(String, String)>);
 
 impl Options {
@@ -341,14 +316,14 @@ impl Options {
         let Some(at) = self.0.iter().position(|(other, _)| other == name) else { return Ok(None) };
         let (_, value) = self.0.remove(at);
         if self.0.iter().any(|(other, _)| other == name) {
-            return invalid(format!("the option {name} is given twice"));
+            return invalid(format!("duplicate option {name}"));
         }
         Ok(Some(value))
     }
 
     fn expect_empty(&self) -> Result<(), RedisUrlError> {
         match self.0.first() {
-            Some((name, _)) => invalid(format!("the option \"{name}\" is unknown")),
+            Some((name, _)) => invalid(format!("unknown option \"{name}\"")),
             None => Ok(()),
         }
     }
@@ -390,7 +365,7 @@ impl fmt::Display for RedisUrl {
     }
 }
 
-/// Encodes the reserved characters of a path.
+/// Escapes the reserved characters in a path. Unlike `percent_encoding`, this leaves non-ASCII text readable.
 fn percent_encode(path: &Path) -> String {
     let mut text = path.display().to_string().replace('%', "%25");
     for (reserved, encoded) in [("?", "%3F"), ("#", "%23"), ("&", "%26")] {
@@ -433,6 +408,12 @@ mod tests {
             ("redis://h?db=3&namespace=n1", url(tcp("h", 6379, false), None, None, 3)),
             ("rediss://u:p%40%3a@[::1]:7?namespace=n1", url(tcp("::1", 7, true), Some("u"), Some("p@:"), 0)),
             ("redis://:p@[::1]?namespace=n1", url(tcp("::1", 6379, false), None, Some("p"), 0)),
+            ("redis://u:a+b c\t@é:@H?namespace=n1", url(tcp("H", 6379, false), Some("u"), Some("a+b c\t@é:"), 0)),
+            ("redis://@bücher.example?namespace=n1", url(tcp("bücher.example", 6379, false), None, None, 0)),
+            (
+                "redis+unix:///link/../s?namespace=n1&password=a+b ",
+                url(Address::Unix("/link/../s".into()), None, Some("a+b "), 0),
+            ),
             ("redis+unix:///run/a%20b.sock?namespace=n1", url(socket(), None, None, 0)),
             (
                 "redis+unix:///run/a b.sock?db=2&password=p%26&user=u&namespace=n1",
@@ -453,26 +434,28 @@ mod tests {
     #[test]
     fn invalid_url_is_rejected_with_reason() {
         for (text, reason) in [
-            ("", "no scheme"),
-            ("http://h?namespace=n1", "scheme \"http\" is unknown"),
-            ("redis://h", "namespace is missing"),
-            ("redis://h?namespace=", "is not 1 to 64"),
-            ("redis://h?namespace=a{b}", "is not 1 to 64"),
-            ("redis://?namespace=n1", "host is missing"),
-            ("redis://h:x?namespace=n1", "the port is not a number"),
-            ("redis://h:65536?namespace=n1", "the port is not a number"),
-            ("redis://[::1?namespace=n1", "]"),
-            ("redis://h/x?namespace=n1", "the db is not a number"),
-            ("redis://h/1?namespace=n1&db=2", "option db is given"),
-            ("redis://h?namespace=n1&namespace=n2", "given twice"),
-            ("redis://h?namespace=n1&timeout=5", "option \"timeout\" is unknown"),
+            ("", "missing scheme"),
+            ("http://h?namespace=n1", "unknown scheme \"http\""),
+            ("redis://h", "missing namespace"),
+            ("redis://h?namespace=", "must be 1 to 64"),
+            ("redis://h?namespace=a{b}", "must be 1 to 64"),
+            ("redis://?namespace=n1", "missing host"),
+            ("redis://h:x?namespace=n1", "invalid port"),
+            ("redis://h:65536?namespace=n1", "invalid port"),
+            ("redis://[::1?namespace=n1", "invalid IPv6 address"),
+            ("redis://h/x?namespace=n1", "invalid database number"),
+            ("redis://h/1?namespace=n1&db=2", "both the path and the db option"),
+            ("redis://h?namespace=n1&namespace=n2", "duplicate option namespace"),
+            ("redis://h?namespace=n1&timeout=5", "unknown option \"timeout\""),
             ("redis://epass%40h:1?namespace=n1", "invalid character"),
+            ("redis://a%3Ab?namespace=n1", "invalid character"),
+            ("redis://:50%@h?namespace=n1", "%25"),
             ("redis://h?namespace", "has no value"),
-            ("redis://h?namespace=n1&password-file=", "names no file"),
+            ("redis://h?namespace=n1&password-file=", "password-file option is empty"),
             ("redis://:p@h?namespace=n1&password-file=f", "remove one"),
-            ("redis://h?namespace=n1&ca=a.pem", "option \"ca\" is unknown"),
-            ("rediss://h?namespace=n1&ca=", "ca names no file"),
-            ("rediss://h?namespace=n1&cert=c.pem", "valid together"),
+            ("redis://h?namespace=n1&ca=a.pem", "unknown option \"ca\""),
+            ("rediss://h?namespace=n1&ca=", "ca option is empty"),
+            ("rediss://h?namespace=n1&cert=c.pem", "set together"),
             ("redis://h?namespace=%4", "hexadecimal"),
             ("redis://h?namespace=%ff", "UTF-8"),
             ("redis://h?namespace=n#1", "%23"),
@@ -491,6 +474,8 @@ mod tests {
             "redis+unix:///run/socket?namespace=n1?password=hunter2",
             "redis+unix:///run/socket?namespace=n1&password=a&hunter2=b",
             "redis:hunter2@h://",
+            "redis://user:hunter2?namespace=n1",
+            "redis://user:1/hunter2@h?namespace=n1",
         ] {
             let error = RedisUrl::parse(text).expect_err(text).to_string();
             assert!(!error.contains("hunter2"), "{error}");
@@ -523,7 +508,7 @@ mod tests {
             assert_eq!(Ok(url), RedisUrl::parse(&expected), "{text}");
         }
         let client = redis::Client::open("redis://h").unwrap();
-        assert!(RedisUrl::from_client(&client, "a{b}").unwrap_err().reason.contains("is not 1 to 64"));
+        assert!(RedisUrl::from_client(&client, "a{b}").unwrap_err().reason.contains("must be 1 to 64"));
     }
 
     #[test]

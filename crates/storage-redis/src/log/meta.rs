@@ -135,8 +135,9 @@ fn intact_state(place: &str, copies: [Option<&[u8]>; 2]) -> Result<State> {
             tracing::warn!(place, what, "one copy of the term and vote is damaged; using the other");
             Ok(state)
         }
-        [Err(first), Err(second)] => {
-            Err(StorageError::damaged(place, format!("both copies of the term and vote are damaged: {first}; {second}")))
-        }
+        [Err(first), Err(second)] => Err(StorageError::damaged(
+            place,
+            format!("both copies of the term and vote are damaged: {first}; {second}"),
+        )),
     }
 }

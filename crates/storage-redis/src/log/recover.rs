@@ -70,7 +70,7 @@ pub(super) fn page(server: &Server, group: GroupId, from: Index, to: Index, byte
     let replies = server.query(Script::Rows, [state, rows], args)?;
     let malformed = |what: String| server.malformed(&what);
     let [base, last, rows @ ..] = &replies[..] else {
-        return Err(malformed("the reply is missing the log's index range".into()));
+        return Err(malformed("missing log index range".into()));
     };
     let base = reply::number(base).map(Index).map_err(malformed)?;
     let last = reply::number(last).map(Index).map_err(malformed)?;
@@ -139,9 +139,7 @@ impl RowReader {
         };
         match self.terms.last() {
             Some((_, before)) if *before > term => {
-                let what = format!(
-                    "entry {index} has term {term}, lower than the preceding term {before}"
-                );
+                let what = format!("entry {index} has term {term}, lower than the preceding term {before}");
                 return Err(StorageError::damaged(place, what));
             }
             Some((_, before)) if *before == term => {
