@@ -10,7 +10,7 @@ use crate::{
     ProposalId, ReadId, SnapshotMeta, Term, WriteSeq,
 };
 
-/// Event for the core. A driver may pass any number of inputs to [`Raft::handle`](crate::Raft::handle) before it polls outputs.
+/// An input to the core. A driver may pass any number of inputs to [`Raft::handle`](crate::Raft::handle) before polling for outputs.
 // `repr(u8)` keeps the variant in a byte of its own instead of in a niche of `Message`. The compiler then knows the variant wherever `handle` is inlined, which saves a branch and a move of the message.
 #[derive(Clone, Debug)]
 #[repr(u8)]

@@ -152,25 +152,32 @@ pub enum Outcome {
 }
 
 /// Reason for rejecting a proposal or a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RejectReason {
     /// This node is not the leader.
+    #[error("this node is not the leader")]
     NotLeader {
         /// Leader, if known.
         leader: Option<NodeId>,
     },
     /// A limit was reached. Retry later.
+    #[error("the node is busy; retry later")]
     Busy,
     /// The log is out of space. Nothing is appended until space is freed.
+    #[error("no space left for the log")]
     NoSpace,
     /// The group has stopped.
+    #[error("the node has stopped")]
     Stopped,
     /// No quorum responded in time.
+    #[error("no quorum responded in time")]
     NoQuorum,
     /// Another membership change is in progress, or the leader has not yet committed an entry in its term. Retry later.
+    #[error("a membership change or leader election is in progress; retry later")]
     ChangeInProgress,
     /// The requested membership is invalid.
+    #[error("invalid membership change: {why}")]
     Membership {
         /// Why it is invalid.
         why: &'static str,

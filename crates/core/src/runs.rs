@@ -10,8 +10,8 @@ use core::{
 
 use crate::EntryBatch;
 
-/// Immutable list of runs. Clones share it.
-// A list is as small as a single run, which saves moves: each message and each write contains one. A list of one run, the most common case, is that run; `EntryBatch::list` wraps several runs in one.
+/// An immutable list of entry batches. Clones share the same list.
+// Every message and write contains a list, so it is kept as small as a single batch. In the common case of one batch, the list is that batch; `EntryBatch::list` wraps several in one.
 #[derive(Clone)]
 pub struct EntryBatches(Option<EntryBatch>);
 

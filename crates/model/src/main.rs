@@ -13,7 +13,7 @@ use coracle_model::{Bug, HEAD, Limits, Report, Scope, Settings, check};
 /// Default time limit for each scope.
 const TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(600);
 
-/// Check the consensus exhaustively in small scopes: every order of messages, timers, writes and crashes
+/// Model-check Raft in small scopes, exploring every ordering of messages, timers, writes and crashes
 #[derive(Parser)]
 #[command(name = "cargo xtask model", bin_name = "cargo xtask model")]
 struct Cli {

@@ -27,7 +27,8 @@ impl Wire for Envelope {
     }
 
     fn decode(bytes: &[u8]) -> Result<Envelope, WireError> {
-        let fields = bytes.strip_prefix(&[MARK]).ok_or_else(|| WireError::Undecodable("invalid message envelope".to_owned()))?;
+        let fields =
+            bytes.strip_prefix(&[MARK]).ok_or_else(|| WireError::Undecodable("invalid message envelope".to_owned()))?;
         Wire::decode(fields).map(|(machine, message)| Envelope { machine, message })
     }
 }

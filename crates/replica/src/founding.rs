@@ -207,10 +207,7 @@ struct PeerState {
     address: String,
     /// Whether an operator has left the peer out, and it has neither asked nor answered since.
     is_left_out: bool,
-    /// Time of the next question.
-    due: Time,
-    backoff: Duration,
-    is_in_flight: bool,
+    backoff: Backoff,
     /// Answer to the last question; `None` if that was not answered.
     answer: Option<Answer>,
     /// Reason why there is no answer.
@@ -245,9 +242,7 @@ impl Founding {
             .map(|address| PeerState {
                 address: address.clone(),
                 is_left_out: false,
-                due: now,
-                backoff: BACKOFF_MIN,
-                is_in_flight: false,
+                backoff: Backoff::new(now),
                 answer: None,
                 failure: "not contacted yet".to_owned(),
             })
@@ -294,12 +289,11 @@ impl Founding {
         if let Some(step) = self.decide(now) {
             return step;
         }
-        if let Some(peer) = self.others.iter_mut().find(|peer| !peer.is_in_flight && peer.due <= now) {
-            peer.is_in_flight = true;
+        if let Some(peer) = self.others.iter_mut().find(|peer| peer.backoff.is_due(now)) {
+            peer.backoff.start();
             return Step::Ask { address: peer.address.clone(), question: self.own.question(&peer.address) };
         }
-        let due = self.others.iter().filter(|peer| !peer.is_in_flight).map(|peer| peer.due).min();
-        Step::Wait { until: due }
+        Step::Wait { until: self.others.iter().filter_map(|peer| peer.backoff.due).min() }
     }
 
     /// Handles a response from the node at `address`.
@@ -352,7 +346,9 @@ impl Founding {
                 None => peer.failure.clone(),
                 Some(answer) => match self.left_out_here_only(answer) {
                     Some(address) => format!("it is still waiting for {address}"),
-                    None => format!("its peer list contains {}, which is not in this node's list", self.unlisted(answer)?),
+                    None => {
+                        format!("its peer list contains {}, which is not in this node's list", self.unlisted(answer)?)
+                    }
                 },
             };
             Some((peer.address.clone(), reason))
@@ -380,9 +376,7 @@ impl Founding {
     /// Records that a question to `address` has ended, and schedules the next one.
     fn finish_question(&mut self, address: &str, now: Time) -> Option<&mut PeerState> {
         let peer = self.others.iter_mut().find(|peer| peer.address == address)?;
-        peer.is_in_flight = false;
-        peer.due = now.plus(peer.backoff);
-        peer.backoff = (peer.backoff * 2).min(BACKOFF_MAX);
+        peer.backoff.finish(now);
         Some(peer)
     }
 }
@@ -392,4 +386,31 @@ pub fn list_differs(peers: &[String], own: NodeId, membership: &Membership) -> b
     let is_known = |address: &String| membership.nodes.iter().any(|node| node.addresses.contains(address));
     let is_listed = |node: &coracle_core::NodeRecord| node.addresses.iter().any(|address| peers.contains(address));
     !peers.iter().all(is_known) || !membership.nodes.iter().all(|node| node.id == own || is_listed(node))
+}
+
+/// Schedules the requests to one peer: one at a time, with exponential backoff.
+#[derive(Clone, Debug)]
+struct Backoff {
+    /// When the next request is due, or `None` while one is in flight.
+    due: Option<Time>,
+    delay: Duration,
+}
+
+impl Backoff {
+    fn new(now: Time) -> Backoff {
+        Backoff { due: Some(now), delay: BACKOFF_MIN }
+    }
+
+    fn is_due(&self, now: Time) -> bool {
+        self.due.is_some_and(|due| due <= now)
+    }
+
+    fn start(&mut self) {
+        self.due = None;
+    }
+
+    fn finish(&mut self, now: Time) {
+        self.due = Some(now.plus(self.delay));
+        self.delay = (self.delay * 2).min(BACKOFF_MAX);
+    }
 }

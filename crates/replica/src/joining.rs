@@ -246,7 +246,9 @@ pub fn unsupported(membership: &Membership, record: &NodeRecord) -> Option<JoinR
     let supported = <[u8; 4]>::try_from(&record.metadata[..]).map_or(1, u32::from_le_bytes).max(1);
     let format = membership.format();
     (supported < format).then(|| JoinRefusal::Membership {
-        why: format!("the node supports cluster format {supported}, but the cluster requires {format}: use a newer version"),
+        why: format!(
+            "the node supports cluster format {supported}, but the cluster requires {format}: use a newer version"
+        ),
     })
 }
 

@@ -45,11 +45,13 @@ pub fn recover(
         found = log.recover(group, tail_bytes_max)?;
     }
     if applied.applied > found.last_index {
-        let what = format!("the log ends at {}, but the state machine has applied {}", found.last_index, applied.applied);
+        let what =
+            format!("the log ends at {}, but the state machine has applied {}", found.last_index, applied.applied);
         return Err(StorageError::damaged("the log", what));
     }
     if applied.applied < found.base.index && !has_peers(&found) {
-        let what = format!("the log is compacted up to {}, and no intact snapshot reaches that index", found.base.index);
+        let what =
+            format!("the log is compacted up to {}, and no intact snapshot reaches that index", found.base.index);
         let none = || StorageError::damaged("the state", what);
         return Err(damaged.into_iter().next().unwrap_or_else(none));
     }

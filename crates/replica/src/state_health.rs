@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Index, SnapshotMeta};
 use coracle_storage::{Applied, Rebuild, SnapshotStore, StateMachine, StorageError};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::{
     Completion, RequestId, StateEffect, Work,
@@ -77,22 +77,22 @@ impl StateHealth {
     }
 
     pub(crate) fn damage(&self) -> Option<String> {
-        self.lock().damage.clone()
+        self.0.exchange.lock().damage.clone()
     }
 
     pub(crate) fn request_reset(&self, reset: Reset) -> StateEffect {
-        self.lock().reset = Some(reset);
+        self.0.exchange.lock().reset = Some(reset);
         StateEffect::Query { request: RESET, query: Bytes::new() }
     }
 
     pub(crate) fn take_outcome(&self) -> Option<ResetOutcome> {
-        self.lock().outcome.take()
+        self.0.exchange.lock().outcome.take()
     }
 
     /// Records the damage if the completion reports any.
     fn note(&self, completion: &Completion) {
         if let Completion::Failed { what, is_damage: true, .. } = completion {
-            let mut exchange = self.lock();
+            let mut exchange = self.0.exchange.lock();
             exchange.damage.get_or_insert_with(|| what.clone());
             self.0.is_damaged.store(true, Ordering::Release);
         }
@@ -102,11 +102,6 @@ impl StateHealth {
     fn refusal(&self) -> Option<Completion> {
         let refuse = || Completion::Failed { what: self.damage().unwrap_or_default(), is_log: false, is_damage: true };
         self.is_damaged().then(refuse)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Exchange> {
-        // Nothing panics under this lock.
-        self.0.exchange.lock()
     }
 }
 

@@ -281,10 +281,7 @@ impl Ghost {
         if time == expected {
             return Ok(());
         }
-        fail(
-            Invariant::LogTime,
-            format!("n{node}'s state has time {time} at {applied}, but the log has {expected}"),
-        )
+        fail(Invariant::LogTime, format!("n{node}'s state has time {time} at {applied}, but the log has {expected}"))
     }
 
     /// Checks I6 for the newly committed entry: a majority of each half of one of `memberships` has it on disk.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use coracle_storage::files::is_full;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::disk::{Disk, DiskFile, ZeroFill};
 
@@ -73,7 +73,7 @@ impl SegmentAllocator {
 
     /// Locks the spare file. Until the caller has renamed the file that it took, the thread must not create another one under the same name.
     pub(crate) fn lock_spare(&self) -> MutexGuard<'_, Spare> {
-        lock(&self.spare)
+        self.spare.lock()
     }
 
     /// Returns a file of at least `bytes` zeros, and its size: the spare file, or a new one. Its name is [`SegmentAllocator::name`] until the caller renames it.
@@ -105,7 +105,7 @@ fn run(disk: &dyn Disk, spare: &Mutex<Spare>, queue: &mpsc::Receiver<Job>) {
     let mut removals = Removals::default();
     while let Ok(job) = queue.recv() {
         match job {
-            Job::Make(bytes, zeros) => make(disk, &mut lock(spare), bytes, zeros),
+            Job::Make(bytes, zeros) => make(disk, &mut spare.lock(), bytes, zeros),
             Job::Remove(name) => removals.add(disk, name),
         }
     }
@@ -145,10 +145,6 @@ impl Removals {
             self.0.pop_front();
         }
     }
-}
-
-fn lock(spare: &Mutex<Spare>) -> MutexGuard<'_, Spare> {
-    spare.lock()
 }
 
 #[cfg(test)]

@@ -74,8 +74,7 @@ impl FileLog {
             return Err(StorageError::damaged(place, "all log segments are missing"));
         }
         let allocator = SegmentAllocator::new(disk.clone(), options.has_thread);
-        let allocator =
-            allocator.map_err(|error| StorageError::io("start the segment allocator thread", error))?;
+        let allocator = allocator.map_err(|error| StorageError::io("start the segment allocator thread", error))?;
         let (writer, groups) = Writer::new(disk, options, allocator, mark, scanned)?;
         Ok(FileLog { place, groups: RwLock::new(groups), writer: Mutex::new(writer), stopped: OnceLock::new() })
     }
@@ -91,7 +90,7 @@ impl FileLog {
     fn stop(&self, error: &StorageError) {
         // Keep the first error: later ones follow from it.
         if self.stopped.set(error.to_string()).is_ok() {
-            tracing::error!(place = %self.place, %error, "the log is unusable after an earlier error");
+            tracing::error!(place = %self.place, %error, "the log has stopped after an error");
         }
     }
 
@@ -111,9 +110,7 @@ impl FileLog {
     fn plan(&self, writer: &mut Writer, batches: &[LogBatch]) -> Result<PlannedWrite> {
         batches.iter().try_for_each(check)?;
         if batches.iter().map(|batch| RecordRef::from_batch(batch).data_len()).sum::<usize>() > WRITE_BYTES_MAX {
-            return Err(StorageError::Invalid(format!(
-                "write too large: its entries exceed {WRITE_BYTES_MAX} bytes"
-            )));
+            return Err(StorageError::Invalid(format!("write too large: its entries exceed {WRITE_BYTES_MAX} bytes")));
         }
         let shapes = if batches.iter().all(only_appends) {
             self.check_appended(writer.cleared_ends(), batches)?;

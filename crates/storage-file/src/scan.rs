@@ -105,7 +105,10 @@ impl Scanner<'_> {
             return damaged(place, format!("the header belongs to segment {}, expected {number}", header.number));
         }
         if header.bytes != self.buffer.len() as u64 {
-            return damaged(place, format!("the segment is {} bytes long, expected {}", self.buffer.len(), header.bytes));
+            return damaged(
+                place,
+                format!("the segment is {} bytes long, expected {}", self.buffer.len(), header.bytes),
+            );
         }
         Ok((header, file))
     }

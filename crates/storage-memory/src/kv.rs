@@ -143,11 +143,7 @@ impl Data {
     }
 
     fn check_replacing(&self) -> Result<()> {
-        if self.is_replacing {
-            Ok(())
-        } else {
-            Err(StorageError::Invalid("no replacement is in progress".into()))
-        }
+        if self.is_replacing { Ok(()) } else { Err(StorageError::Invalid("no replacement is in progress".into())) }
     }
 }
 

@@ -135,8 +135,7 @@ impl DataFile for Checksummed {
             let found = checksums(run.page, pages);
             let differs = |sums: &mut [u8]| found.iter().zip(sums.chunks(4)).position(|(found, sum)| found != sum);
             if let Some(page) = self.with_sums(&run, false, differs)? {
-                let what =
-                    format!("checksum mismatch in the page at offset {}", run.offset() + (page * PAGE) as u64);
+                let what = format!("checksum mismatch in the page at offset {}", run.offset() + (page * PAGE) as u64);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, what));
             }
         }

@@ -23,8 +23,6 @@ const DATABASE: &str = "db";
 const SEGMENT_BYTES: usize = 8 * 1024 * 1024;
 /// Interval of sled's periodic flushes. All writes are flushed explicitly, but sled collects garbage only if it flushes periodically.
 const FLUSH_EVERY_MS: u64 = 1000;
-/// Name of the operation that reads the whole database.
-const OPEN: &str = "open the database";
 /// Maximum time to wait for a database that this process is still closing.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
 
@@ -84,10 +82,16 @@ impl Engine {
         self.db.tree_names().into_iter()
     }
 
-    /// Runs an operation of sled. A failure stops the engine.
+    /// Runs a sled operation that only reads. A failure stops the engine.
+    pub(crate) fn read<T>(&self, operation: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T> {
+        self.check()?;
+        catch_panic(&self.place, Access::Read, operation, call).inspect_err(|error| self.stop(error))
+    }
+
+    /// Runs a sled operation that may write. A failure stops the engine.
     pub(crate) fn run<T>(&self, operation: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T> {
         self.check()?;
-        catch_panic(&self.place, operation, call).inspect_err(|error| self.stop(error))
+        catch_panic(&self.place, Access::Write, operation, call).inspect_err(|error| self.stop(error))
     }
 
     /// Makes everything written so far durable. sled's flush alone does not survive a power loss, because it syncs neither the size of the file nor the drive's cache.
@@ -111,7 +115,7 @@ impl Engine {
     pub(crate) fn stop(&self, error: &StorageError) {
         // Keep the first error: later ones follow from it.
         if self.stopped.set(error.to_string()).is_ok() {
-            tracing::error!(place = %self.place, %error, "the store is unusable after an earlier error");
+            tracing::error!(place = %self.place, %error, "the store has stopped after an error");
         }
     }
 }
@@ -161,7 +165,7 @@ fn open_database(path: &Path, options: &SledOptions) -> Result<sled::Db> {
     let place = path.display().to_string();
     let deadline = Instant::now() + CLOSING_MAX;
     loop {
-        match catch_panic(&place, OPEN, || config.open()) {
+        match catch_panic(&place, Access::Read, "open the database", || config.open()) {
             Err(error) if !is_locked(&error) => return Err(error),
             Err(_) if Instant::now() >= deadline => return Err(StorageError::Locked { place }),
             // This process holds the directory's lock, so it must still be closing the database itself.
@@ -176,16 +180,18 @@ fn is_locked(error: &StorageError) -> bool {
     matches!(error, StorageError::Io { source, .. } if source.to_string().contains("could not acquire lock"))
 }
 
-/// Returns whether an operation mostly reads. Unreadable sectors are then reported as damage.
-fn is_read(operation: &str) -> bool {
-    operation == OPEN || operation.starts_with("read ")
+/// Whether an operation mostly reads or mostly writes. A device error during a read is reported as damage.
+#[derive(Clone, Copy, PartialEq)]
+enum Access {
+    Read,
+    Write,
 }
 
-/// Runs an operation of sled and converts its errors. sled panics if it finds damaged data.
-fn catch_panic<T>(place: &str, operation: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T> {
+/// Runs a sled operation and converts its errors, including the panics with which sled reports damaged data.
+fn catch_panic<T>(place: &str, access: Access, operation: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(sled::Error::Io(error))) if is_read(operation) && files::is_unreadable(&error) => {
+        Ok(Err(sled::Error::Io(error))) if access == Access::Read && files::is_unreadable(&error) => {
             Err(StorageError::damaged(place, format!("sled cannot read its file ({operation}): {error}")))
         }
         Ok(Err(sled::Error::Io(error))) => Err(StorageError::io(format!("{operation} in {place}"), error)),
@@ -302,17 +308,10 @@ pub(crate) mod tests {
 
     #[test]
     fn an_unreadable_sector_is_damage_and_a_failed_write_is_not() {
-        let fail = |operation| {
-            let result: Result<()> = catch_panic("d", operation, || Err(io::Error::from_raw_os_error(5).into()));
-            result.unwrap_err()
-        };
-        for operation in [OPEN, "read the log"] {
-            let error = fail(operation);
-            assert!(error.is_damage() && error.to_string().contains("cannot read"), "{error}");
-        }
-        for operation in ["flush", "write the data"] {
-            assert!(matches!(fail(operation), StorageError::Io { .. }));
-        }
+        let fail = || sled::Result::<()>::Err(io::Error::from_raw_os_error(5).into());
+        let error = FaultyEngine::new().engine.read("read the log", fail).unwrap_err();
+        assert!(error.is_damage() && error.to_string().contains("cannot read"), "{error}");
+        assert!(matches!(FaultyEngine::new().engine.run("flush", fail), Err(StorageError::Io { .. })));
     }
 
     #[test]

@@ -6,9 +6,9 @@ use coracle_core::{Base, GroupId, SnapshotMeta};
 use serde::{Serialize, de::DeserializeOwned};
 
 pub use crate::log::fuzzing::{log, log_seeds};
-use coracle_storage::files::identity;
+use coracle_storage::{files::codec, files::identity};
 
-use crate::{codec, kv, mark::Mark};
+use crate::{kv, mark::Mark};
 
 /// Decodes records, identities or rows; the first byte selects one. Everything that decodes must be the same after encoding and decoding it again.
 ///

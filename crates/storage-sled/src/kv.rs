@@ -9,7 +9,7 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
-use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError};
+use coracle_storage::{KvBatch, KvOp, KvStore, Page, Result, ScanRange, StorageError, files::codec};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use sled::{Batch, IVec};
 
@@ -17,7 +17,7 @@ use self::{
     pending::Pending,
     rows::{Row, State},
 };
-use crate::{codec, engine::Engine};
+use crate::engine::Engine;
 
 /// Maximum number of rows that are deleted or replaced in one batch.
 const SLICE_ROWS: usize = 1000;
@@ -61,11 +61,11 @@ impl SledKv {
     pub(crate) fn open(engine: Arc<Engine>, group: GroupId) -> Result<SledKv> {
         let tree = engine.tree(&format!("{TREE}{group}"))?;
         let place = format!("the data of group {group} in {}", engine.place());
-        let state = match engine.run("read the applied index", || tree.get(rows::STATE))? {
+        let state = match engine.read("read the applied index", || tree.get(rows::STATE))? {
             Some(bytes) => codec::open(rows::STATE, &bytes).map_err(|what| StorageError::damaged(&*place, what))?,
             None => State::default(),
         };
-        let last_value = engine.run("read the data", || tree.get_lt(rows::VALUES_END))?;
+        let last_value = engine.read("read the data", || tree.get_lt(rows::VALUES_END))?;
         let next_value = last_value.and_then(|(key, _)| rows::value_of_part(&key)).map_or(0, |id| id + 1);
         let memory = Memory { state, pending: Pending::default(), is_dirty: false, next_value };
         Ok(SledKv { engine, tree, place, memory: RwLock::new(memory) })
@@ -88,7 +88,7 @@ impl SledKv {
     }
 
     fn row(&self, key: &[u8]) -> Result<Option<IVec>> {
-        self.engine.run("read the data", || self.tree.get(key))
+        self.engine.read("read the data", || self.tree.get(key))
     }
 
     fn damaged(&self, key: &[u8], what: String) -> StorageError {
@@ -178,7 +178,7 @@ impl SledKv {
         let is_reverse = range.reverse;
         std::iter::from_fn(move || {
             let next = || if is_reverse { found.next_back() } else { found.next() }.transpose();
-            let row = self.engine.run("read the data", next).transpose()?;
+            let row = self.engine.read("read the data", next).transpose()?;
             Some(row.map(|(key, row)| (Bytes::copy_from_slice(key.get(1..).unwrap_or_default()), row)))
         })
     }
@@ -197,8 +197,9 @@ impl SledKv {
         let own = self.tree.name();
         let mut names = (1..=ASIDE_MAX).map(|number| format!("{ASIDE}{}/{number}", own.escape_ascii()));
         let name = names.find(|name| self.engine.tree_names().all(|taken| taken != name.as_bytes()));
-        let name =
-            name.ok_or_else(|| StorageError::Invalid(format!("{} has already been set aside {ASIDE_MAX} times", self.place)))?;
+        let name = name.ok_or_else(|| {
+            StorageError::Invalid(format!("{} has already been set aside {ASIDE_MAX} times", self.place))
+        })?;
         let copy = self.engine.tree(&name)?;
         let copy_row = |row: sled::Result<(IVec, IVec)>| row.and_then(|(key, value)| copy.insert(key, value).map(drop));
         self.engine.run("copy the data", || self.tree.iter().try_for_each(copy_row))?;
@@ -209,7 +210,7 @@ impl SledKv {
     fn delete_all(&self) -> Result<()> {
         loop {
             let some = || self.tree.range(rows::DATA_START..).keys().take(SLICE_ROWS).collect::<sled::Result<Vec<_>>>();
-            let keys = self.engine.run("read the data", some)?;
+            let keys = self.engine.read("read the data", some)?;
             if keys.is_empty() {
                 return Ok(());
             }

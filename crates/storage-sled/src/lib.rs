@@ -28,7 +28,6 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod codec;
 mod engine;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]

@@ -233,7 +233,7 @@ impl GroupLog {
     /// Deletes the blocks that begin at `from` or after it.
     fn delete_blocks(&self, engine: &Engine, from: Index, changes: &mut Batch) -> Result<()> {
         let keys = || self.tree.range(rows::block_key(from)..).keys().collect::<sled::Result<Vec<_>>>();
-        let keys = engine.run("read the log", keys)?;
+        let keys = engine.read("read the log", keys)?;
         keys.iter().filter(|key| rows::is_row(key)).for_each(|key| changes.remove(key));
         Ok(())
     }
@@ -256,7 +256,7 @@ impl GroupLog {
         }
         for first in blocks.keys() {
             let of_block = || self.tree.range(rows::block_key(*first)..rows::block_key(first.next())).keys();
-            let keys = engine.run("read the log", || of_block().collect::<sled::Result<Vec<_>>>())?;
+            let keys = engine.read("read the log", || of_block().collect::<sled::Result<Vec<_>>>())?;
             keys.into_iter().for_each(|key| changes.remove(key));
         }
         let last = truncate_from.map_or(Index::MAX, Index::prev);
@@ -290,7 +290,7 @@ impl GroupLog {
         let holds_next = if next <= shape.last_index() { rows::block_start(engine, &self.tree, next)? } else { None };
         let end = rows::block_key(holds_next.unwrap_or(next));
         let below = || self.tree.range(rows::first_key()..end).keys().take(rows_max).collect::<sled::Result<Vec<_>>>();
-        let keys = engine.run("read the log", below)?;
+        let keys = engine.read("read the log", below)?;
         let is_all = keys.len() < rows_max;
         keys.into_iter().for_each(|key| changes.remove(key));
         Ok(is_all)

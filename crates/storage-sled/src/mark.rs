@@ -10,10 +10,11 @@ use std::{
 };
 
 use coracle_core::{GroupId, Index, Term};
-use coracle_storage::{Result, StorageError, files};
+use coracle_storage::{
+    Result, StorageError,
+    files::{self, codec},
+};
 use serde::{Deserialize, Serialize};
-
-use crate::codec;
 
 const NAME: &[u8] = b"marks";
 
@@ -108,7 +109,6 @@ impl Drop for Marks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::tests::hex;
 
     #[test]
     fn marks_are_stored_and_damaged_ones_are_ignored() {
@@ -121,7 +121,7 @@ mod tests {
         drop(marks);
         let fields =
             ["0268f7e7fb", "0100000000000000", "0100000000000000", "030000000000000009000000000000000200000000000000"];
-        assert_eq!(hex(&std::fs::read(&path).unwrap()), fields.concat());
+        assert_eq!(hex::encode(std::fs::read(&path).unwrap()), fields.concat());
         assert_eq!(Marks::open(path.clone(), Duration::ZERO).unwrap().mark(GroupId(1)), Some(&mark));
         std::fs::write(&path, b"").unwrap();
         assert_eq!(Marks::open(path, Duration::ZERO).unwrap().mark(GroupId(1)), None);

@@ -179,10 +179,13 @@ impl LogShape {
         let is_held =
             |run: &EntryBatch| [run.first(), run.last()].iter().all(|index| self.term_at(*index) == Some(run.term()));
         match repaired.iter().find(|run| !is_held(run)) {
-            Some(run) => {
-                Err(invalid(format!("cannot repair {run:?}: the log has no entries with these indexes and this term")))
+            Some(batch) => {
+                let (first, last, term) = (batch.first(), batch.last(), batch.term());
+                Err(invalid(format!(
+                    "cannot repair entries {first} to {last}: the log does not have them in term {term}"
+                )))
             }
-            None if !is_sorted => Err(invalid(format!("repaired entries are not in ascending order: {repaired:?}"))),
+            None if !is_sorted => Err(invalid("repaired entries are not in ascending order".to_owned())),
             None => Ok(()),
         }
     }

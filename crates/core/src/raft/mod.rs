@@ -185,7 +185,7 @@ impl Raft {
         Ok(raft)
     }
 
-    /// Handles an input. The resulting actions come from [`poll`](Raft::poll).
+    /// Handles an input. Collect the resulting actions with [`poll`](Raft::poll).
     // Each caller passes a known variant. Inlining therefore saves the match and a move of the input.
     #[inline(always)]
     pub fn handle(&mut self, now: Time, input: Input) {

@@ -7,10 +7,6 @@ use coracle_core::{
 };
 use proptest::prelude::*;
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn encode(runs: &[EntryBatch]) -> Bytes {
     let mut out = Vec::new();
     encode_runs(runs, &mut out);
@@ -87,7 +83,7 @@ fn golden_bytes_of_a_block_of_runs() {
         "01",
         "00000000",
     );
-    assert_eq!(hex(&encode(&two_runs())), expected);
+    assert_eq!(hex::encode(encode(&two_runs())), expected);
 }
 
 #[test]
@@ -105,10 +101,10 @@ fn golden_bytes_of_a_membership() {
         node(2, 1),
         node(3, 2)
     );
-    assert_eq!(hex(&membership().encode()), expected);
+    assert_eq!(hex::encode(membership().encode()), expected);
     assert_eq!(Membership::decode(membership().encode()), Ok(membership()));
     let changes = "02000000010000000300000000000000010000000400000000000000";
-    assert!(hex(&two_changes().encode()).ends_with(&format!("0200000000000000{changes}")));
+    assert!(hex::encode(two_changes().encode()).ends_with(&format!("0200000000000000{changes}")));
     assert_eq!(Membership::decode(two_changes().encode()), Ok(two_changes()));
 }
 

@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{ClusterId, MemberRole, Membership, NodeId, Time};
 
-use super::{Answer, AnswerState, BACKOFF_MAX, BACKOFF_MIN, Founder, FoundingRefusal, LeaveOutError, Question};
+use super::{Answer, AnswerState, Backoff, Founder, FoundingRefusal, LeaveOutError, Question};
 
 /// Time without new nodes that precedes each decision. Other nodes may have started at the same time.
 const SETTLED_MIN: Duration = Duration::from_secs(1);
@@ -63,10 +63,7 @@ pub enum SearchStep {
 /// Address that discovery has supplied.
 #[derive(Clone, Debug)]
 struct Candidate {
-    /// Time of the next question.
-    due: Time,
-    backoff: Duration,
-    is_in_flight: bool,
+    backoff: Backoff,
     /// Latest answer. It stays when the node becomes silent, because a silent founder still counts.
     answer: Option<Answer>,
     /// Reason why the last question has no answer; `None` if it has one.
@@ -109,8 +106,7 @@ impl Search {
         for address in addresses.iter().filter(|address| !self.own.addresses.contains(address)) {
             if self.candidates.len() < CANDIDATES_MAX && !self.candidates.contains_key(address) {
                 let failure = Some("not contacted yet".to_owned());
-                let candidate =
-                    Candidate { due: now, backoff: BACKOFF_MIN, is_in_flight: false, answer: None, failure };
+                let candidate = Candidate { backoff: Backoff::new(now), answer: None, failure };
                 self.candidates.insert(address.clone(), candidate);
             }
         }
@@ -118,9 +114,9 @@ impl Search {
 
     /// Returns the next step.
     pub fn poll(&mut self, now: Time) -> SearchStep {
-        let due = self.candidates.iter_mut().find(|(_, candidate)| !candidate.is_in_flight && candidate.due <= now);
+        let due = self.candidates.iter_mut().find(|(_, candidate)| candidate.backoff.is_due(now));
         if let Some((address, candidate)) = due {
-            candidate.is_in_flight = true;
+            candidate.backoff.start();
             return SearchStep::Ask { address: address.clone(), question: self.own.question(address) };
         }
         self.decide(now).unwrap_or(SearchStep::Wait)
@@ -181,11 +177,15 @@ impl Search {
                 (Some(failure), _) => Some(failure.clone()),
                 (None, Some(Answer { state: AnswerState::Unfounded { peers }, .. })) => {
                     let differs = self.is_founder() && clusters.is_empty() && is_founders_list(peers) && *peers != own;
-                    differs.then(|| format!("it discovered [{}], but this node discovered [{}]", peers.join(", "), own.join(", ")))
+                    differs.then(|| {
+                        format!("it discovered [{}], but this node discovered [{}]", peers.join(", "), own.join(", "))
+                    })
                 }
                 (None, Some(answer)) if clusters.len() > 1 => {
                     let cluster = answer.state.cluster().map(|cluster| cluster.to_string()).unwrap_or_default();
-                    Some(format!("it belongs to cluster {cluster}, but other nodes belong to a different cluster with the same name"))
+                    Some(format!(
+                        "it belongs to cluster {cluster}, but other nodes belong to a different cluster with the same name"
+                    ))
                 }
                 _ => None,
             };
@@ -300,9 +300,7 @@ impl Search {
     /// Records that a question to `address` has ended, and schedules the next one.
     fn finish_question(&mut self, address: &str, now: Time) -> Option<&mut Candidate> {
         let candidate = self.candidates.get_mut(address)?;
-        candidate.is_in_flight = false;
-        candidate.due = now.plus(candidate.backoff);
-        candidate.backoff = (candidate.backoff * 2).min(BACKOFF_MAX);
+        candidate.backoff.finish(now);
         Some(candidate)
     }
 }

@@ -8,7 +8,7 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use coracle_sim::{Bug, FaultMix, Nodes, Options, Plan};
 
-/// Simulate Raft groups on virtual time with random faults, and check that all invariants hold.
+/// Simulate Raft groups in virtual time with random faults, and check that all invariants hold.
 #[derive(Debug, clap::Parser)]
 #[command(name = "coracle-sim")]
 pub(crate) struct Arguments {

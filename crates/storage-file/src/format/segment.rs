@@ -69,7 +69,7 @@ fn decode_copy(sector: &[u8]) -> Result<SegmentHeader, String> {
     };
     let Some((checksum, magic, version, header)) = fields() else { return Err("the file is too short".into()) };
     if magic != MAGIC {
-        return Err(format!("bad magic number \"{}\", expected \"{}\""));
+        return Err(format!("bad magic number \"{}\", expected \"{}\"", magic.escape_ascii(), MAGIC.escape_ascii()));
     }
     if checksum != crc32fast::hash(&sector[4..]) {
         return Err("header checksum mismatch".into());

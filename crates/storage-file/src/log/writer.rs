@@ -197,9 +197,7 @@ impl Writer {
         let bytes = encoder.begin(records(&outlines));
         if self.position + bytes > self.current().header.bytes {
             // This cannot happen: the segment has space for the outlines of all groups, and only a block adds a group.
-            return Err(StorageError::Invalid(format!(
-                "the group outlines ({bytes} bytes) do not fit in a segment"
-            )));
+            return Err(StorageError::Invalid(format!("the group outlines ({bytes} bytes) do not fit in a segment")));
         }
         self.write(&mut encoder, records(&outlines))?;
         self.blocks = (0, 0);

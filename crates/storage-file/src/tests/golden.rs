@@ -8,9 +8,10 @@ use coracle_storage::{LogBatch, LogStore};
 use super::{SEGMENT_BYTES, SimDisk};
 use crate::log::{FileLog, LogOptions};
 
-fn hex(bytes: &[u8]) -> String {
+/// Encodes `bytes` without their trailing zeros.
+fn trimmed_hex(bytes: &[u8]) -> String {
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    bytes[..end].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&bytes[..end])
 }
 
 #[test]
@@ -26,7 +27,7 @@ fn segment_bytes_match_the_documented_format() {
     let files = disk.files();
     assert_eq!(files.keys().collect::<Vec<_>>(), ["0000000000000001.segment", "mark"]);
     let segment = &files["0000000000000001.segment"];
-    let sector = |number: usize| hex(&segment[number * 512..(number + 1) * 512]);
+    let sector = |number: usize| trimmed_hex(&segment[number * 512..(number + 1) * 512]);
     let header = "b8110ced436f4c530101000000000000000100000000000000175a0000000000000020";
     assert_eq!((sector(0), sector(7)), (header.into(), header.into()));
     // The first block of the segment: no group yet, no data.
@@ -42,8 +43,8 @@ fn segment_bytes_match_the_documented_format() {
         sector(12),
         "804dc00d4362010102000000000000000000000001000000030000000100000001000000000000000203000000000000000107000000000000000100000000000000010000000001000000000000000300000000000000020000000000000003000040c633a0a5"
     );
-    assert_eq!(hex(&segment[13 * 512..]), "");
+    assert_eq!(trimmed_hex(&segment[13 * 512..]), "");
     // Block 2 is durable, and block 1 was before it.
-    assert_eq!(hex(&files["mark"][..512]), "0f5686a1436f4c4d02");
-    assert_eq!(hex(&files["mark"][512..]), "2849d7b5436f4c4d01");
+    assert_eq!(trimmed_hex(&files["mark"][..512]), "0f5686a1436f4c4d02");
+    assert_eq!(trimmed_hex(&files["mark"][512..]), "2849d7b5436f4c4d01");
 }

@@ -1,9 +1,40 @@
 //! Random writes, compared with a log in memory.
 
-use coracle_storage::LogStore;
+use coracle_storage::{LogBatch, LogStore};
 use proptest::prelude::*;
 
 use super::{Act, GROUPS, Oracle, SimDisk, expect_same, open};
+use crate::log::FileLog;
+
+/// A file log on a simulated disk, and the in-memory log that it must match.
+struct Logs {
+    disk: SimDisk,
+    oracle: Oracle,
+    log: FileLog,
+}
+
+impl Logs {
+    /// Opens empty logs, and appends a few entries to the second group, which then stays idle.
+    fn with_idle_group() -> Logs {
+        let disk = SimDisk::default();
+        let logs = Logs { log: open(&disk).unwrap(), disk, oracle: Oracle::new() };
+        logs.write(1, Act::Append(5, 40));
+        logs
+    }
+
+    fn write(&self, group: usize, act: Act) {
+        let batches = [self.oracle.batch(GROUPS[group], act)];
+        self.log.write(&batches).unwrap();
+        self.oracle.log.write(&batches).unwrap();
+    }
+
+    /// Checks that the logs match, both before and after reopening the file log.
+    fn expect_same(self) {
+        expect_same(&self.log, &self.oracle.state(), "while open");
+        drop(self.log);
+        expect_same(&open(&self.disk).unwrap(), &self.oracle.state(), "after reopening");
+    }
+}
 
 fn act() -> impl Strategy<Value = Act> {
     prop_oneof![
@@ -31,7 +62,7 @@ proptest! {
             let mut batches = Vec::new();
             for (group, act) in acts {
                 // Use one batch for each group, because each batch depends on the state before the write.
-                if batches.iter().all(|batch: &coracle_storage::LogBatch| batch.group != GROUPS[group]) {
+                if batches.iter().all(|batch: &LogBatch| batch.group != GROUPS[group]) {
                     batches.push(oracle.batch(GROUPS[group], act));
                 }
             }
@@ -45,50 +76,31 @@ proptest! {
                 log = open(&disk).unwrap();
             }
         }
-        expect_same(&log, &oracle.state(), "open");
-        drop(log);
-        expect_same(&open(&disk).unwrap(), &oracle.state(), "opened again");
+        Logs { disk, oracle, log }.expect_same();
     }
 }
 
-/// The few entries of a rarely written log are relocated, so that the segments which a busy log fills can be deleted.
+/// An idle group's few entries are relocated, so that the segments filled by a busy group can be deleted.
 #[test]
 fn rarely_written_group_does_not_keep_old_segments() {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
-    let log = open(&disk).unwrap();
-    let write = |group: usize, act| {
-        let batch = oracle.batch(GROUPS[group], act);
-        log.write(std::slice::from_ref(&batch)).unwrap();
-        oracle.log.write(&[batch]).unwrap();
-    };
-    write(1, Act::Append(5, 40));
+    let logs = Logs::with_idle_group();
     let mut most = 0;
     for _ in 0..200 {
-        write(0, Act::Append(3, 300));
-        write(0, Act::Compact(2));
-        most = most.max(disk.files().len());
+        logs.write(0, Act::Append(3, 300));
+        logs.write(0, Act::Compact(2));
+        most = most.max(logs.disk.files().len());
     }
     assert!(most <= 8, "up to {most} files existed");
-    expect_same(&log, &oracle.state(), "after relocation");
-    drop(log);
-    expect_same(&open(&disk).unwrap(), &oracle.state(), "after relocation, opened again");
+    logs.expect_same();
 }
 
 #[test]
 fn compaction_deletes_old_segments_without_further_writes() {
-    let (disk, oracle) = (SimDisk::default(), Oracle::new());
-    let log = open(&disk).unwrap();
-    let write = |group: usize, act| {
-        let batch = oracle.batch(GROUPS[group], act);
-        log.write(std::slice::from_ref(&batch)).unwrap();
-        oracle.log.write(&[batch]).unwrap();
-    };
-    write(1, Act::Append(5, 40));
-    while disk.files().len() < 10 {
-        write(0, Act::Append(3, 3000));
+    let logs = Logs::with_idle_group();
+    while logs.disk.files().len() < 10 {
+        logs.write(0, Act::Append(3, 3000));
     }
-    write(0, Act::Compact(0));
-    assert!(disk.files().len() <= 3, "{} files remain", disk.files().len());
-    drop(log);
-    expect_same(&open(&disk).unwrap(), &oracle.state(), "after the compaction");
+    logs.write(0, Act::Compact(0));
+    assert!(logs.disk.files().len() <= 3, "{} files remain", logs.disk.files().len());
+    logs.expect_same();
 }

@@ -7,11 +7,11 @@
 //! A part has the key `2, id u64 BE, number u32 BE`, and a part of the value's bytes as its value.
 
 use coracle_core::Index;
-use coracle_storage::{Result, StorageError};
+use coracle_storage::{Result, StorageError, files::codec};
 use serde::{Deserialize, Serialize};
 use sled::Batch;
 
-use crate::{ROW_BYTES_MAX, codec};
+use crate::ROW_BYTES_MAX;
 
 pub(super) const STATE: &[u8] = &[0];
 /// Start of all rows except the state.
@@ -162,20 +162,19 @@ impl<'a> Row<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::tests::hex;
 
     #[test]
     fn row_bytes_never_change() {
         assert_eq!(key(b"k"), b"\x01k");
-        assert_eq!(hex(&inline(b"k", b"value")), "0200f8532eb576616c7565");
-        assert_eq!(hex(&split(b"k", &[7; 300], 5)), "0201f70735b905000000000000002c01000000000000");
+        assert_eq!(hex::encode(inline(b"k", b"value")), "0200f8532eb576616c7565");
+        assert_eq!(hex::encode(split(b"k", &[7; 300], 5)), "0201f70735b905000000000000002c01000000000000");
         assert_eq!(part_key(5, 1), [2, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 1]);
         assert_eq!(value_of_part(&part_key(5, 1)), Some(5));
         let mut record = Vec::new();
         codec::seal(STATE, &State { applied: Some(Index(9)) }, &mut record).unwrap();
-        assert_eq!(hex(&record), "021e67beeb010900000000000000");
+        assert_eq!(hex::encode(&record), "021e67beeb010900000000000000");
         codec::seal(STATE, &State { applied: None }, &mut record).unwrap();
-        assert_eq!(hex(&record), "02ff12d94100");
+        assert_eq!(hex::encode(&record), "02ff12d94100");
     }
 
     #[test]

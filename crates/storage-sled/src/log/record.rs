@@ -1,11 +1,11 @@
 //! Records of a log: its start, outline and state.
 
 use coracle_core::{Base, HardState, Index, Term};
-use coracle_storage::{Result, StorageError};
+use coracle_storage::{Result, StorageError, files::codec};
 use serde::{Deserialize, Serialize};
 use sled::Batch;
 
-use crate::{codec, engine::Engine};
+use crate::engine::Engine;
 
 /// Keys of the two copies of the state, at both ends of the tree (C18).
 const STATES: [&[u8]; 2] = [b"a", b"z"];
@@ -50,7 +50,7 @@ pub(super) fn put_outline(changes: &mut Batch, outline: &Outline) -> Result<()> 
 
 /// Reads the outline. Returns `None` if it is missing or damaged.
 pub(super) fn outline(engine: &Engine, tree: &sled::Tree, place: &str) -> Result<Option<Outline>> {
-    let Some(bytes) = engine.run("read the outline", || tree.get(OUTLINE))? else { return Ok(None) };
+    let Some(bytes) = engine.read("read the outline", || tree.get(OUTLINE))? else { return Ok(None) };
     let opened = codec::open(OUTLINE, &bytes);
     Ok(opened.inspect_err(|what| tracing::warn!(place, what, "ignoring damaged log outline")).ok())
 }
@@ -69,7 +69,7 @@ pub(super) fn put_state(changes: &mut Batch, state: &State) -> Result<()> {
 pub(super) fn state(engine: &Engine, tree: &sled::Tree, place: &str) -> Result<Option<State>> {
     let mut copies = Vec::with_capacity(STATES.len());
     for key in STATES {
-        let bytes = engine.run("read the state", || tree.get(key))?;
+        let bytes = engine.read("read the state", || tree.get(key))?;
         copies.push(bytes.map(|bytes| codec::open::<State>(STATE_NAME, &bytes)));
     }
     if copies.iter().all(Option::is_none) {
@@ -105,9 +105,10 @@ pub(super) fn put_base(changes: &mut Batch, base: &Base) -> Result<()> {
 
 /// Reads the log start. Returns the default if the log was never compacted.
 pub(super) fn base(engine: &Engine, tree: &sled::Tree, place: &str) -> Result<Base> {
-    match engine.run("read the log base", || tree.get(BASE))? {
+    match engine.read("read the log base", || tree.get(BASE))? {
         None => Ok(Base::default()),
-        Some(bytes) => codec::open(BASE, &bytes)
-            .map_err(|what| StorageError::damaged(place, format!("invalid log base: {what}"))),
+        Some(bytes) => {
+            codec::open(BASE, &bytes).map_err(|what| StorageError::damaged(place, format!("invalid log base: {what}")))
+        }
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn scan(
 ) -> Result<(Metadata, RecoveredLog)> {
     let base = record::base(engine, tree, place)?;
     let Some(state) = record::state(engine, tree, place)? else {
-        if engine.run("read the log", || tree.iter().next().transpose())?.is_some() {
+        if engine.read("read the log", || tree.iter().next().transpose())?.is_some() {
             return Err(StorageError::damaged(place, "the term and vote are missing"));
         }
         let metadata = Metadata { memberships: Some(Vec::new()), ..Metadata::default() };
@@ -115,8 +115,7 @@ impl<'a> LogReader<'a> {
         let is_first = self.valid.len() == 1;
         match self.valid.last_mut() {
             Some(before) if before.term > run.term() => {
-                return self
-                    .damaged(format!("entry {} has a lower term than its predecessor", run.first()));
+                return self.damaged(format!("entry {} has a lower term than its predecessor", run.first()));
             }
             Some(before) if !is_first && before.term == run.term() && before.last.next() == run.first() => {
                 before.last = run.last();
@@ -194,10 +193,7 @@ impl<'a> LogReader<'a> {
         match other {
             Some(range) => {
                 let (found, expected) = (range.term, shape.term_at(range.first).unwrap_or_default());
-                self.damaged(format!(
-                    "entry {} has term {found}, but the outline has term {expected}",
-                    range.first
-                ))
+                self.damaged(format!("entry {} has term {found}, but the outline has term {expected}", range.first))
             }
             None if shape.term_at(first).is_none() => {
                 self.damaged(format!("the outline has no term for index {first}"))
@@ -212,8 +208,7 @@ impl<'a> LogReader<'a> {
             let before = self.valid.iter().rev().find(|range| range.last < *first).map(|range| range.term);
             let after = self.valid.iter().find(|range| range.first > *last).map(|range| range.term);
             if after.is_none() || before != after {
-                return self
-                    .damaged(format!("entries {first} to {last} are damaged, and their term is unknown"));
+                return self.damaged(format!("entries {first} to {last} are damaged, and their term is unknown"));
             }
         }
         let mut terms: Vec<(Index, Term)> = Vec::new();

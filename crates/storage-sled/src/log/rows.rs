@@ -93,7 +93,7 @@ pub(super) fn valid_entries(first: Index, block: Bytes) -> Vec<EntryBatch> {
 
 /// Returns the first index of the block that contains `index`. If that block is missing, returns that of the block before it.
 pub(super) fn block_start(engine: &Engine, tree: &sled::Tree, index: Index) -> Result<Option<Index>> {
-    let found = engine.run("read the log", || tree.get_lt(key(index.next(), 0)))?;
+    let found = engine.read("read the log", || tree.get_lt(key(index.next(), 0)))?;
     match found {
         Some((found, _)) if is_row(&found) => Ok(Some(parse(engine, &found)?.0)),
         _ => Ok(None),
@@ -144,7 +144,7 @@ impl<'a> Blocks<'a> {
 
     fn row(&mut self) -> Result<Option<(Index, IVec)>> {
         let Blocks { engine, rows, .. } = self;
-        let Some((key, value)) = engine.run("read the log", || rows.next().transpose())? else { return Ok(None) };
+        let Some((key, value)) = engine.read("read the log", || rows.next().transpose())? else { return Ok(None) };
         Ok(Some((parse(engine, &key)?.0, value)))
     }
 }

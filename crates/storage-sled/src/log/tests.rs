@@ -3,7 +3,7 @@ use std::sync::atomic::Ordering;
 use coracle_core::{Base, Entry, NodeId, Term};
 
 use super::*;
-use crate::{codec::tests::hex, engine::tests::FaultyEngine};
+use crate::engine::tests::FaultyEngine;
 
 const GROUP: GroupId = GroupId(1);
 
@@ -62,7 +62,7 @@ fn record_bytes_never_change() {
     let run = EntryBatch::new(Index(1), Term(3), [Entry::command("hi")]);
     fixture.log.write(&[LogBatch { hard_state: Some(voted()), ..batch(vec![run]) }]).unwrap();
     let tree = fixture.tree();
-    let value = |key: &[u8]| hex(&tree.get(key).unwrap().unwrap());
+    let value = |key: &[u8]| hex::encode(tree.get(key).unwrap().unwrap());
     let state =
         ["02528a4630", "0100000000000000", "0100000000000000", "0300000000000000010700000000000000000000000000000000"];
     assert_eq!(value(b"a"), state.concat());

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{
-    Entry, EntryBatch, GroupId, HardState, Incarnation, Index, LogRead, Membership, NodeId, SnapshotMeta, Term,
+    Entry, EntryBatch, GroupId, HardState, Incarnation, Index, LogRead, Membership, NodeId, Rng, SnapshotMeta, Term,
 };
 use coracle_storage::{
     Identity, KvOp, LogBatch, Page, RecoveredLog, Result, ScanRange, SnapshotStore, Store, conformance,
@@ -278,10 +278,9 @@ fn flip_the_database(test: &mut FlipTest, flips: u64) {
     let flips = flips * factor();
     let database = test.live().join("db");
     let bits = used_bytes(&database) * 8;
-    let mut random = 0x9e37_79b9_7f4a_7c15_u64;
+    let mut rng = Rng::new(1);
     for _ in 0..flips {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        test.flip(&database, (random >> 16) % bits);
+        test.flip(&database, rng.below(bits));
     }
     test.print(&format!("{flips} bits of {} bytes", bits / 8));
 }
@@ -297,7 +296,7 @@ fn c18_flipped_bits_in_the_database_never_return_wrong_data() {
 fn c18_flipped_bits_in_a_database_of_several_segments_never_return_wrong_data() {
     let mut test = FlipTest::new(LARGE);
     assert!(used_bytes(&test.live().join("db")) > SEGMENT_BYTES, "the database has only one segment");
-    // Two of five bits are in unused parts, but never all eight.
+    // About two in five bits are in unused space, but with this seed not all eight flips are.
     flip_the_database(&mut test, FLIPS / 5);
     test.assert_effect();
 }

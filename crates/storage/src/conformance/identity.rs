@@ -84,7 +84,10 @@ fn identity_of_another_engine_is_rejected<S: Subject>(subject: S) {
     store.set_identity(&valid).expect("Store::set_identity failed");
     let result = store.set_identity(&Identity { engine: "another".to_owned(), ..valid.clone() });
     let is_rejected = matches!(result, Err(StorageError::Engine { .. }));
-    assert!(is_rejected, "Store::set_identity with a different engine returned {result:?}, expected StorageError::Engine");
+    assert!(
+        is_rejected,
+        "Store::set_identity with a different engine returned {result:?}, expected StorageError::Engine"
+    );
     check_identity(&store, Some(&valid));
 }
 

@@ -359,7 +359,10 @@ fn oversized_batch_changes_nothing<S: Subject>(subject: S) {
                 applied += 1;
             }
             Err(StorageError::Invalid(text)) => {
-                assert!(text.contains("bytes"), "{call} returned \"{text}\", expected a message stating the limit in bytes");
+                assert!(
+                    text.contains("bytes"),
+                    "{call} returned \"{text}\", expected a message stating the limit in bytes"
+                );
             }
             Err(other) => panic!("{call} returned \"{other}\", expected success or StorageError::Invalid"),
         }

@@ -199,7 +199,9 @@ impl Overlay {
             }
         }
         if bounded.is_empty() {
-            return Err(StorageError::Invalid(format!("cannot read from index {from} to {to}: past the end of the log")));
+            return Err(StorageError::Invalid(format!(
+                "cannot read from index {from} to {to}: past the end of the log"
+            )));
         }
         Ok(LogRead::Entries(bounded.into_runs()))
     }

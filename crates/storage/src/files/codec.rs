@@ -49,8 +49,8 @@ pub fn open<T: DeserializeOwned>(name: &[u8], bytes: &[u8]) -> std::result::Resu
     if header[1..] != checksum(name, body).to_le_bytes() {
         return Err("checksum mismatch".into());
     }
-    let (value, consumed) =
-        bincode::serde::decode_from_slice(body, CONFIG).map_err(|error| format!("cannot decode the record: {error}"))?;
+    let (value, consumed) = bincode::serde::decode_from_slice(body, CONFIG)
+        .map_err(|error| format!("cannot decode the record: {error}"))?;
     if consumed != body.len() {
         return Err(format!("{} trailing bytes after the record", body.len() - consumed));
     }
@@ -65,12 +65,8 @@ fn checksum(name: &[u8], body: &[u8]) -> u32 {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-
-    pub(crate) fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
 
     #[test]
     fn record_encoding_is_stable() {

@@ -116,9 +116,7 @@ fn clusters_of_other_groups(lines: &str) -> std::result::Result<BTreeMap<GroupId
         let (group, cluster) = line.split_once(" = ")?;
         Some((GroupId(group.parse().ok()?), ClusterId(u64::from_str_radix(cluster, 16).ok()?)))
     });
-    parsed
-        .collect::<Option<_>>()
-        .ok_or_else(|| format!("invalid group or cluster ID in a \"{CLUSTER_OF_GROUP}\" line"))
+    parsed.collect::<Option<_>>().ok_or_else(|| format!("invalid group or cluster ID in a \"{CLUSTER_OF_GROUP}\" line"))
 }
 
 #[cfg(test)]

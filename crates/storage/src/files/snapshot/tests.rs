@@ -3,7 +3,6 @@ use std::time::SystemTime;
 use coracle_core::{Index, Membership, NodeId, Term};
 
 use super::*;
-use crate::files::codec::tests::hex;
 
 fn meta(data: &[u8]) -> SnapshotMeta {
     SnapshotMeta {
@@ -30,7 +29,7 @@ fn snapshot_metadata_encoding_is_stable() {
         "0000000000000000",
         "0300000000000000c2412435",
     ];
-    assert_eq!(hex(&record), fields.concat());
+    assert_eq!(hex::encode(&record), fields.concat());
 }
 
 #[test]
