@@ -205,7 +205,7 @@ mod tests {
         for _ in 0..2 {
             let Written { completions, failure, no_space } = writes.write(&log);
             assert_eq!((completions.len(), failure), (0, None));
-            assert_eq!(no_space.unwrap().to_string(), "no space in d: 7 bytes are needed");
+            assert_eq!(no_space.unwrap().to_string(), "no space left in d: 7 bytes needed");
             assert_eq!(writes.groups().count(), 3);
         }
         log.is_full.store(false, Ordering::Relaxed);

@@ -252,7 +252,7 @@ mod tests {
             // The state stays empty and behind the log's start (C7).
             assert_eq!((start.recovered.applied, start.recovered.base.index), (Index(0), Index(3)), "byte {at}");
             assert!(list_of(&machine.query(&[]).unwrap()).is_empty() && start.snapshot.is_none());
-            let what = "the bytes of the snapshot at 3 do not match its checksum";
+            let what = "checksum mismatch in the snapshot at index 3";
             assert_eq!(start.damaged_snapshots, [format!("damaged data in the snapshot 0000000000000005: {what}")]);
             assert_eq!(store.latest().unwrap(), None, "the damaged snapshot was not discarded");
         }
@@ -294,7 +294,7 @@ mod tests {
         write(&log, LogBatch { base: Some(base), ..LogBatch::append(GROUP, vec![]) });
         let store = snapshot(3, 1);
         store.damage(0);
-        for place in ["the snapshot 0000000000000005", "the state"] {
+        for place in ["snapshot 0000000000000005", "the state"] {
             let StorageError::Damaged { place: found, .. } = refused(&log, &store) else { panic!("not damaged") };
             assert_eq!(found, place);
         }

@@ -187,14 +187,14 @@ impl StateGuard {
     }
 
     fn answer_reset(&mut self, machine: &mut dyn StateMachine, snapshots: &dyn SnapshotStore) {
-        let Some(reset) = self.health.lock().reset.take() else { return };
+        let Some(reset) = self.health.0.exchange.lock().reset.take() else { return };
         let outcome = if Arc::strong_count(&self.health) > 1 {
             ResetOutcome::Busy
         } else {
             let refused = |error| ResetOutcome::Refused(format!("cannot replace the state: {error}"));
             self.reset(&reset, machine, snapshots).unwrap_or_else(refused)
         };
-        let mut exchange = self.health.lock();
+        let mut exchange = self.health.0.exchange.lock();
         if matches!(outcome, ResetOutcome::Done { .. }) {
             exchange.damage = None;
             self.health.0.is_damaged.store(false, Ordering::Release);

@@ -8,7 +8,7 @@ use std::{
 };
 
 use coracle_storage::files::is_full;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::disk::{Disk, DiskFile, ZeroFill};
 

@@ -79,6 +79,6 @@ mod tests {
             assert!(open::<(u64, u64)>("n", &record[..at]).is_err(), "cut after {at} bytes");
         }
         assert!(open::<(u64, u64)>("m", &record).unwrap_err().contains("checksum"));
-        assert!(open::<u64>("n", &record).unwrap_err().contains("8 bytes follow"));
+        assert!(open::<u64>("n", &record).unwrap_err().contains("8 trailing bytes"));
     }
 }

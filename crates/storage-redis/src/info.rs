@@ -169,7 +169,7 @@ mod tests {
     fn reduced_durability_has_reason_and_remedy() {
         let all = "redis_version:7.0.15 aof_last_rewrite_time_sec:0 cmdstat_config|set:calls=1";
         for (fields, expected, advice) in [
-            (all.to_owned(), Durability::Volatile, "as arguments"),
+            (all.to_owned(), Durability::Volatile, "as command-line arguments"),
             (format!("{all} config_file:/etc/redis.conf"), Durability::Volatile, "CONFIG REWRITE"),
             (format!("{all} {FIRST_REWRITE}"), Durability::Volatile, "wait until"),
             ("redis_version:6.0.16 aof_last_rewrite_time_sec:-1".into(), Durability::ProcessCrash, "6.2 or later"),

@@ -108,9 +108,9 @@ mod tests {
     fn configuration_errors_explain_the_problem() {
         for (line, meaning) in [
             ("NOAUTH Authentication required.", "requires a password"),
-            ("WRONGPASS invalid username-password pair or user is disabled.", "user name or the password"),
-            ("ERR invalid password", "does not accept the password"),
-            ("ERR Client sent AUTH, but no password is set", "has no password"),
+            ("WRONGPASS invalid username-password pair or user is disabled.", "invalid username or password"),
+            ("ERR invalid password", "rejected the password"),
+            ("ERR Client sent AUTH, but no password is set", "has none configured"),
             ("NOPERM this user has no permissions to run the 'script|load' command", "ACL"),
             ("DENIED Redis is running in protected mode because protected mode is enabled", "protected mode"),
             ("READONLY You can't write against a read only replica. script: 5a, on @user_script:26.", "replica"),

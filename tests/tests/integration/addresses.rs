@@ -111,7 +111,7 @@ fn c01_copy_of_a_members_directory_does_not_start_and_both_processes_report_it()
     copy.extra = vec!["--join".to_owned(), cluster.addresses(&[0, 1, 2])];
     coracle(copy.arguments()).expect(77).stderr_has(&[
         &cluster.nodes[1].address(),
-        "its directory is a copy",
+        "is a copy of this node's",
         "empty directory",
     ]);
     cluster.nodes[1].wait_for_log("rejected a second process with this node's identity");

@@ -47,7 +47,7 @@ fn invalid_option_is_rejected_with_the_expected_format() {
         ("--log-entries-kept", "100000", ["less than --log-entries-max", "100000"]),
         ("--storage", "rocks:./a", ["\"rocks\" is unknown", "sled:"]),
         ("--storage", "sled:", ["directory after sled: is missing", "memory:"]),
-        ("--storage", "redis://127.0.0.1", ["namespace is missing", "redis://"]),
+        ("--storage", "redis://127.0.0.1", ["missing namespace", "redis://"]),
     ] {
         let address = format!("/ip4/127.0.0.1/tcp/{}", ports::free());
         coracle(["serve", &address, flag, value]).expect(2).stderr_has(&[flag]).stderr_has(&parts);

@@ -61,7 +61,7 @@ async fn c26_versions_without_the_format_reject_a_switched_directory() {
     let data = folder.path().join("data");
     create_switched(&data).await;
     let next = FORMAT_MAX + 1;
-    let (found, supported) = (format!("of cluster format {next}"), format!("supports up to {FORMAT_MAX}"));
+    let (found, supported) = (format!("unsupported cluster format {next}"), format!("supports up to {FORMAT_MAX}"));
     coracle(arguments(&data)).expect(78).stderr_has(&[&found, &supported, "newer version"]);
 
     // Version 0.1.0 accepts an identity with this title, and then rejects the directory because of its engine.

@@ -363,7 +363,8 @@ async fn c19_different_damage_on_two_nodes_is_repaired_after_a_crash_of_all() {
             before.wait_for_node(&cluster.client_at(node)).await;
         }
         before.check_cluster(&cluster).await;
-        let has_report = |node: &usize| cluster.nodes[*node].log_since_start().contains("a block has damaged sectors");
+        let has_report =
+            |node: &usize| cluster.nodes[*node].log_since_start().contains("found damaged sectors in a log block");
         reports += cluster.others(intact).iter().filter(|node| has_report(node)).count();
     }
     eprintln!("{damaged} entries were damaged, {reports} nodes reported damage");

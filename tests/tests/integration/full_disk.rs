@@ -86,7 +86,7 @@ fn cluster_accepts_writes_without_a_leader_whose_disk_is_full(query: &str) {
     let full = cluster.leader();
     disks[full].fill();
     let report = write_until_full(&cluster, full);
-    assert!(report.contains("no space in") && report.contains("needed"), "{report}");
+    assert!(report.contains("no space left in") && report.contains("needed"), "{report}");
     let others = cluster.others(full);
     cluster.leader_among(&others);
     cluster.cli(&["put", "written", "without the node"]).expect(0);
@@ -119,12 +119,12 @@ fn command_reports_that_all_disks_are_full(query: &str) {
     let message = eventually("all disks are full, and the command reports it", || {
         let output = put_large(&cluster);
         let is_full = |node: usize| cluster.status(node)["no_space"].as_str().is_some();
-        let is_reported = output.code == Some(69) && output.stderr.contains("no space in");
+        let is_reported = output.code == Some(69) && output.stderr.contains("no space left in");
         if is_reported && (0..3).all(is_full) { Ok(output.stderr) } else { Err(format!("{output:?}")) }
     });
-    assert!(message.contains("bytes are needed"), "{message}");
+    assert!(message.contains("bytes needed"), "{message}");
     let status = cluster.cli(&["status"]).expect(0).stdout;
-    assert!(status.contains("no space in") && !status.contains("Start the missing nodes"), "{status}");
+    assert!(status.contains("no space left in") && !status.contains("Start the missing nodes"), "{status}");
     disks.iter().for_each(SmallDisk::free);
     eventually("the cluster accepts writes without a restart", || {
         let output = cluster.cli(&["--timeout", "5s", "put", "small", "value"]);
@@ -155,7 +155,7 @@ fn node_on_btrfs_waits_for_space(query: &str) {
     cluster.cli(&["put", "written", "before"]).expect(0);
     disk.fill();
     let report = write_until_full(&cluster, 0);
-    assert!(report.contains("no space in"), "{report}");
+    assert!(report.contains("no space left in"), "{report}");
     let read = cluster.cli(&["get", "--stale", "written"]).expect(0);
     assert_eq!(read.stdout, "before", "the node still serves reads");
     disk.free();

@@ -39,7 +39,7 @@ fn c01_wiped_node_is_rejected_and_the_others_continue() {
     cluster.nodes[1].wait();
     cluster.wipe(1);
     let output = coracle(cluster.nodes[1].arguments()).expect(77);
-    output.stderr_has(&["error:", "this directory is new", &format!("coracle leave {id}")]);
+    output.stderr_has(&["error:", "the data directory is new", &format!("coracle leave {id}")]);
     cluster.leader_among(&[0, 2]);
     cluster.cli(&["put", "after", "2"]).expect(0);
     assert_eq!(cluster.cli(&["scan", "--keys"]).expect(0).stdout, "after\nbefore\n");
@@ -100,8 +100,8 @@ fn peer_of_another_cluster_name_is_rejected_without_effect() {
     stranger.peers = vec![stranger.address(), cluster.nodes[0].address()];
     coracle(stranger.arguments()).expect(78).stderr_has(&[
         &cluster.nodes[0].address(),
-        "is of cluster \"coracle\"",
-        "this one is of \"other\"",
+        "belongs to \"coracle\"",
+        "this node to \"other\"",
     ]);
     assert_eq!(cluster.status(leader)["term"], term);
 }

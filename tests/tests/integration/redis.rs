@@ -140,5 +140,5 @@ fn missing_permission_for_redis_settings_is_shown_as_unknown() {
         let table = cluster.cli(&[command]).expect(0).stdout;
         assert!(table.contains(expected), "{table}");
     }
-    cluster.nodes[0].wait_for_log("does not show its maxmemory-policy");
+    cluster.nodes[0].wait_for_log("cannot read the Redis server's maxmemory-policy");
 }

@@ -49,7 +49,7 @@ fn p07_unreadable_entry_is_repaired_from_the_peers() {
     wait_for_value(&cluster, "large", &value);
     damage(&mut cluster, &mut disk, "<large>");
     cluster.nodes[0].expect_ready();
-    cluster.nodes[0].wait_for_log("a part of the log is unreadable");
+    cluster.nodes[0].wait_for_log("part of the log is unreadable");
     wait_for_value(&cluster, "large", &value);
     put(&cluster, "later", "value");
     wait_for_value(&cluster, "later", "value");

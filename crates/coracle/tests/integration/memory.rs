@@ -261,7 +261,7 @@ async fn h54_a_wiped_node_is_refused_while_the_others_go_on() {
     let refused = tokio::time::timeout(DEADLINE, refused).await.expect("the start ends in time").unwrap_err();
     let BuildError::Start(StartError::Refused(refusal)) = &refused else { panic!("expected a refusal: {refused:?}") };
     assert_eq!(*refusal, FoundingRefusal::Wiped { member });
-    assert!(refused.to_string().contains("this directory is new"), "{refused}");
+    assert!(refused.to_string().contains("the data directory is new"), "{refused}");
     nodes[1].db().put("still", "here").await.unwrap();
     let back = builder(&network, &stores[0], 1, 3).build().await.unwrap();
     assert_eq!(get(&back.db(), "still").await.as_deref(), Some("here"));

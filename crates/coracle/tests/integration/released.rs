@@ -154,6 +154,6 @@ async fn damaged_data_of_the_old_format_is_set_aside() {
     fs::write(data.join("state/conf"), "no configuration").unwrap();
     let node = Node::builder().address("/memory/7121").storage(format!("file:{}", data.display())).build().await;
     // This log was compacted, so a single node cannot rebuild its state.
-    assert!(node.unwrap_err().to_string().contains("the log begins after"));
+    assert!(node.unwrap_err().to_string().contains("the log is compacted up to"));
     assert!(data.join("state.aside/db").exists());
 }

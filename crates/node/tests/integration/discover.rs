@@ -77,5 +77,5 @@ async fn search_without_enough_founders_times_out_with_their_number() {
     let error = starting.await.unwrap_err();
     assert!(matches!(error, StartError::BootstrapTimeout { .. }), "{error}");
     let text = error.to_string();
-    assert!(text.contains("/memory/9") && text.contains("1 of 3 were found"), "{text}");
+    assert!(text.contains("/memory/9") && text.contains("1 of 3 discovered"), "{text}");
 }

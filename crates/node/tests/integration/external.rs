@@ -214,7 +214,7 @@ async fn an_external_state_of_another_cluster_is_refused_at_the_start() {
     let Err(error) = start(&network, &store, options(1, 1), machine(&server)).await else {
         panic!("the node has started with the state of another cluster");
     };
-    assert!(error.to_string().contains("it is from cluster 0000000000000007"), "{error}");
+    assert!(error.to_string().contains("the state belongs to cluster 0000000000000007"), "{error}");
 }
 
 fn short_log(at: usize) -> NodeOptions {
@@ -272,5 +272,5 @@ async fn c08_a_backup_that_the_leader_does_not_confirm_is_refused() {
         _ => None,
     })
     .await;
-    assert!(reason.contains("it is from cluster 0000000000000007"), "{reason}");
+    assert!(reason.contains("the state belongs to cluster 0000000000000007"), "{reason}");
 }

@@ -83,7 +83,7 @@ async fn c26_nodes_without_the_clusters_format_cannot_join() {
         panic!("expected a refusal")
     };
     let JoinRefusal::Membership { why } = &refusal else { panic!("{refusal}") };
-    assert!(why.contains(&format!("supports cluster format 1, the cluster needs {FORMAT_MAX}")), "{why}");
+    assert!(why.contains(&format!("supports cluster format 1, but the cluster requires {FORMAT_MAX}")), "{why}");
     let mut new = options(3, 1);
     new.founding = old.founding;
     let joined = start(&network, &stores[2], new).await.unwrap();

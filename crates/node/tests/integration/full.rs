@@ -76,7 +76,7 @@ async fn c18_a_single_node_without_space_rejects_writes_answers_reads_and_recove
     let first = spawn_proposal(&node);
     wait_until("the node reports the missing space", || node.status().no_space.is_some()).await;
     let lacks = node.status().no_space.unwrap();
-    assert!(lacks.starts_with("no space in the faulty store: "), "{lacks}");
+    assert!(lacks.starts_with("no space left in the faulty store: "), "{lacks}");
     // The write takes longer than the limit, but no other node could be the leader.
     wait_until("the node reports a slow disk", || node.status().is_disk_slow).await;
     let last_index = node.status().last_index;

@@ -221,7 +221,7 @@ fn h54_wiped_node_gets_the_id_of_the_member_that_it_was() {
     world.stop(1);
     world.run(A_WHILE);
     let refusal = world.processes[0].refusal.clone().expect("the node that is up refuses it");
-    let expected = "the member at this address is 000000000000000a, but this directory is new";
+    let expected = "this address belongs to member 000000000000000a, but the data directory is new";
     assert!(refusal.to_string().starts_with(expected), "{refusal}");
 }
 
@@ -526,7 +526,7 @@ fn c02_cluster_is_bootstrapped_without_a_node_only_after_all_others_are_told() {
     world.run(A_WHILE);
     assert_eq!(world.firsts(), [None, None, None], "one node still waits for the absent one");
     let missing = world.processes[0].machine.as_ref().unwrap().missing();
-    assert_eq!(missing, [(address(1), format!("it still waits for {}", address(2)))]);
+    assert_eq!(missing, [(address(1), format!("it is still waiting for {}", address(2)))]);
     leave_out(&mut world, 1, 2).unwrap();
     world.run(A_WHILE);
     let first = world.processes[0].first.clone().expect("the cluster is bootstrapped");

@@ -52,7 +52,7 @@ fn c26_node_without_the_clusters_format_cannot_join() {
     let Verdict::Answer(JoinAnswer::Refused(refusal)) = decide(&old, &membership, Some(1)) else {
         panic!("version 0.1.0 does not support the format")
     };
-    assert!(refusal.to_string().contains("supports cluster format 1, the cluster needs 2"), "{refusal}");
+    assert!(refusal.to_string().contains("supports cluster format 1, but the cluster requires 2"), "{refusal}");
     let new = JoinRequest { record: with_format_max(old.record.clone(), 2), ..old.clone() };
     let Verdict::Propose(record) = decide(&new, &membership, Some(1)) else { panic!("the node supports the format") };
     assert!(record.metadata.is_empty(), "the format was added to the membership");

@@ -424,7 +424,7 @@ fn operator_commands_work_on_a_single_node() {
         assert!(code == expected && err.contains(part), "{args:?}: {code} {out}{err}");
     };
     fails(&["transfer"], 69, "coracle members");
-    fails(&["leave", &id], 77, "nobody would vote");
+    fails(&["leave", &id], 77, "at least one voter must remain");
     fails(&["leave", &id], 77, "coracle join");
     let other = if id.starts_with('0') { "1" } else { "0" };
     fails(&["leave", other], 1, "coracle members");

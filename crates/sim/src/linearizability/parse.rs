@@ -167,8 +167,10 @@ mod tests {
         let read = "INFO jepsen.util - 0 :invoke :read nil\n";
         assert!(error("hello").starts_with("line 1: expected INFO jepsen.util"));
         assert!(error(&format!("{read}INFO jepsen.util - 0 :ok :read x")).starts_with("line 2: expected a 64-bit"));
-        assert!(error(&format!("{read}{read}")).starts_with("line 2: expected the end of the process's last"));
-        assert!(error("INFO jepsen.util - 0 :ok :read 1").starts_with("line 1: expected the beginning"));
+        assert!(
+            error(&format!("{read}{read}")).starts_with("line 2: expected the completion of the process's previous")
+        );
+        assert!(error("INFO jepsen.util - 0 :ok :read 1").starts_with("line 1: expected an invocation"));
         assert!(error("INFO jepsen.util - 0 :invoke :cas 1 2").starts_with("line 1: expected [FROM TO]"));
         assert!(parse_strings("{:process 0, :type :invoke, :f :get, :key 7, :value nil}").is_err());
         assert!(parse_strings("{:process 0, :type :invoke}").is_err());

@@ -51,12 +51,12 @@ fn c16_members_that_move_hold_every_invariant() {
 
 #[test]
 fn c08_states_from_other_places_hold_every_invariant() {
-    check_setting("shape.has_refreshes", "a state from another place was confirmed");
+    check_setting("shape.has_refreshes", "an externally loaded state was confirmed");
 }
 
 #[test]
 fn delayed_commands_hold_every_invariant() {
-    check_setting("shape.has_delays", "commands have waited for a write");
+    check_setting("shape.has_delays", "commands waited for a write");
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn suite_accepts_complete_write() {
 }
 
 #[test]
-#[should_panic(expected = "after a torn write of the entries 13 to 52 is 49, expected 12 or 52")]
+#[should_panic(expected = "after a torn write of entries 13 to 52 is 49, expected 12 or 52")]
 fn suite_rejects_partly_kept_write() {
     conformance::recovery(|| Torn(MemoryStore::new(), 3));
 }

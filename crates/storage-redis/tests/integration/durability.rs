@@ -64,7 +64,7 @@ fn unsaved_settings_without_config_file_are_rejected() {
     let server = Server::with(&["--appendonly", "no"]);
     set_durable(&server);
     let advice = refusal(&server, "", options());
-    assert!(advice.contains("as arguments"), "{advice}");
+    assert!(advice.contains("as command-line arguments"), "{advice}");
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn password_comes_from_a_file() {
 fn configuration_errors_fail_open_at_once() {
     let server = Server::start();
     let why = refusal(&server, "&password=secret", options());
-    assert!(why.contains("has no password"), "{why}");
+    assert!(why.contains("has none configured"), "{why}");
     let why = refusal(&server, "&db=99", options());
     assert!(why.contains("database"), "{why}");
     server.ask(&["ACL", "SETUSER", "default", "-script"]);

@@ -88,6 +88,6 @@ mod tests {
             assert!(open::<(u64, u64)>(b"n", &out[..at]).is_err(), "cut after {at} bytes");
         }
         assert!(open::<(u64, u64)>(b"m", &out).unwrap_err().contains("checksum"));
-        assert!(open::<u64>(b"n", &out).unwrap_err().contains("8 bytes follow"));
+        assert!(open::<u64>(b"n", &out).unwrap_err().contains("8 trailing bytes"));
     }
 }

@@ -96,7 +96,7 @@ fn h28_proposals_of_a_deposed_leader_are_unknown() {
     assert_eq!(cluster.node(old).outcomes[&proposal], Outcome::Unknown);
 }
 
-/// h27: a second leader in one term is reported and ignored.
+/// h27: two leaders in the same term is reported and ignored.
 #[test]
 fn h27_a_second_leader_in_one_term_is_a_fault() {
     let mut cluster = Cluster::new(3);

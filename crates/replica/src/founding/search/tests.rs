@@ -196,8 +196,8 @@ fn c02_too_few_founders_wait() {
     world.run(A_WHILE);
     assert_eq!(world.clusters(), [None; 3]);
     let missing = |n: usize| world.processes[n].search.as_ref().unwrap().missing();
-    assert_eq!(missing(0), [("other founders".to_owned(), "2 of 3 were found".to_owned())]);
-    assert_eq!(missing(joining), [("a cluster".to_owned(), "none was found yet".to_owned())]);
+    assert_eq!(missing(0), [("other bootstrap nodes".to_owned(), "2 of 3 discovered".to_owned())]);
+    assert_eq!(missing(joining), [("a cluster".to_owned(), "none discovered yet".to_owned())]);
 }
 
 #[test]
