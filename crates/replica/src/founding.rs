@@ -24,9 +24,9 @@ use coracle_storage::MachineId;
 pub use search::{Search, SearchStep};
 pub use wire::{Answer, AnswerState, Inquiry, Question, Wire, WireError};
 
-/// First delay before a peer is asked again.
+/// Initial delay between requests to a peer.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// Maximum delay before a peer is asked again.
+/// Maximum delay between requests to a peer.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time for which the lists may disagree. Other nodes may be restarting with a corrected list, or may not know all their own addresses yet.
 const DISAGREEMENT_MAX: Duration = Duration::from_secs(5);
@@ -373,7 +373,7 @@ impl Founding {
         })
     }
 
-    /// Records that a question to `address` has ended, and schedules the next one.
+    /// Records that a request to `address` has finished, and schedules the next one.
     fn finish_question(&mut self, address: &str, now: Time) -> Option<&mut PeerState> {
         let peer = self.others.iter_mut().find(|peer| peer.address == address)?;
         peer.backoff.finish(now);

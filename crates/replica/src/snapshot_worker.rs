@@ -232,7 +232,7 @@ mod tests {
         let pieces = offsets.iter().map(|offset| match worker.read(NodeId(peer), 1, *offset, 5) {
             Completion::SnapshotRead { data, .. } => data.is_some(),
             Completion::SnapshotDamaged { content: 1, what } => {
-                assert!(what.contains("the snapshot at 9"), "{what}");
+                assert!(what.contains("the snapshot at index 9"), "{what}");
                 false
             }
             other => panic!("unexpected {other:?}"),

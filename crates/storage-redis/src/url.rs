@@ -1,4 +1,4 @@
-//! URLs of Redis stores.
+//! Redis storage URLs.
 
 use std::{
     fmt,
@@ -16,9 +16,9 @@ use url::{Host, Url};
 
 use crate::RedisTls;
 
-/// Default port of a Redis server.
+/// Default Redis port.
 const PORT: u16 = 6379;
-/// Maximum length of a namespace in bytes. The namespace is a part of every key.
+/// Maximum namespace length in bytes. The namespace is part of every key.
 const NAMESPACE_BYTES_MAX: usize = 64;
 /// Maximum size of a password file in bytes.
 const PASSWORD_BYTES_MAX: u64 = 4096;
@@ -57,7 +57,7 @@ pub(crate) struct Login {
     pub(crate) db: u32,
 }
 
-/// Reads a password from the only line of a file.
+/// Reads a password from a single-line file.
 fn read_password(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(PASSWORD_BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -110,7 +110,7 @@ impl RedisUrl {
         text.parse()
     }
 
-    /// Returns the URL of the server that a client is for.
+    /// Builds a URL from a client's connection settings.
     pub(crate) fn from_client(client: &redis::Client, namespace: &str) -> Result<RedisUrl, RedisUrlError> {
         check_namespace(namespace)?;
         let info = client.get_connection_info();
@@ -158,7 +158,7 @@ impl RedisUrl {
         Ok(url)
     }
 
-    /// Reads the certificate files of the URL. Certificates that it does not name are taken from `given`.
+    /// Reads the certificate files named in the URL, falling back to `given`.
     pub(crate) fn tls(&self, given: &RedisTls) -> StorageResult<RedisTls> {
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|error| StorageError::io(format!("read {}", path.display()), error))
@@ -216,7 +216,7 @@ impl FromStr for RedisUrl {
     }
 }
 
-/// Parses the options `ca`, `cert` and `key`.
+/// Parses the `ca`, `cert` and `key` options.
 fn certificates(options: &mut Options) -> Result<Certificates, RedisUrlError> {
     let mut path = |name: &str| match options.take(name)? {
         Some(path) if path.is_empty() => invalid(format!("the {name} option is empty")),

@@ -148,7 +148,7 @@ pub fn lock(dir: &Path) -> Result<File> {
 
 /// Creates the error for a file that the device cannot read. Such a file counts as damaged.
 pub(crate) fn unreadable(path: &Path, error: &std::io::Error) -> StorageError {
-    StorageError::damaged(path.display().to_string(), format!("read failed: {error}"))
+    StorageError::damaged(path.display().to_string(), format!("the data cannot be read: {error}"))
 }
 
 /// Returns a function that adds the operation and the path to an I/O error.
