@@ -253,7 +253,7 @@ mod tests {
             assert_eq!((start.recovered.applied, start.recovered.base.index), (Index(0), Index(3)), "byte {at}");
             assert!(list_of(&machine.query(&[]).unwrap()).is_empty() && start.snapshot.is_none());
             let what = "checksum mismatch in the snapshot at index 3";
-            assert_eq!(start.damaged_snapshots, [format!("damaged data in the snapshot 0000000000000005: {what}")]);
+            assert_eq!(start.damaged_snapshots, [format!("damaged data in snapshot 0000000000000005: {what}")]);
             assert_eq!(store.latest().unwrap(), None, "the damaged snapshot was not discarded");
         }
     }

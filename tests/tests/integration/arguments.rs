@@ -45,7 +45,7 @@ fn invalid_option_is_rejected_with_the_expected_format() {
         ("--log-entries-max", "0", ["0", "--log-entries-max"]),
         ("--log-bytes-max", "0", ["0", "--log-bytes-max"]),
         ("--log-entries-kept", "100000", ["less than --log-entries-max", "100000"]),
-        ("--storage", "rocks:./a", ["\"rocks\" is unknown", "sled:"]),
+        ("--storage", "rocks:./a", ["unknown scheme \"rocks\"", "sled:"]),
         ("--storage", "sled:", ["directory after sled: is missing", "memory:"]),
         ("--storage", "redis://127.0.0.1", ["missing namespace", "redis://"]),
     ] {

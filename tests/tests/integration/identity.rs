@@ -147,7 +147,7 @@ fn check_changed_identity(field: &str, value: &str, parts: &[&str]) {
 
 #[test]
 fn directory_of_another_engine_is_rejected() {
-    check_changed_identity("engine", "other", &["made by other", "file"]);
+    check_changed_identity("engine", "other", &["created by other", "file"]);
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn c18_server_that_lost_writes_is_rejected() {
         }
         assert_lost(store.log().write(&[append(5)]));
         let text = store.log().recover(GROUP, 0).unwrap_err().to_string();
-        let expected = ["lost acknowledged writes", "the lane \"log\" is number 3, expected number 4"];
+        let expected = ["lost acknowledged writes", "in lane \"log\" is number 3, expected number 4"];
         assert!(expected.iter().all(|part| text.contains(part)), "{text}");
         drop(store);
         // A node that is started again no longer knows which writes it acknowledged. It must not open the store unless weaker durability is allowed.
