@@ -64,7 +64,7 @@ macro_rules! process_setters {
             self
         }
 
-        /// Sets where data is stored, as a [`StorageUrl`](crate::StorageUrl). Default: `./coracle-data`, opened with the engine that created it, or as `file:` storage if it is new.
+        /// Sets where data is stored, as a [`StorageUrl`]. Default: `./coracle-data`, opened with the engine that created it, or as `file:` storage if it is new.
         pub fn storage(mut self, url: impl ToString) -> Self {
             self.process.storage = Some(url.to_string().parse());
             self
@@ -126,7 +126,7 @@ macro_rules! process_setters {
 
         /// Runs the node on this runtime.
         ///
-        /// By default, a node gets a dedicated thread and [`Groups`](crate::Groups) get up to four, so blocking code in your application cannot delay heartbeats and trigger an election. The node still stops when the runtime that built it shuts down.
+        /// By default, a node gets a dedicated thread and [multiple groups](crate::Groups) share up to four, so blocking code in your application cannot delay heartbeats and trigger an election. The node still stops when the runtime that built it shuts down.
         /// Passing the current runtime saves a thread wake-up per call, and is the better choice if nothing blocks it.
         pub fn runtime(mut self, runtime: tokio::runtime::Handle) -> Self {
             self.process.runtime = Some(runtime.into());
@@ -168,7 +168,7 @@ macro_rules! group_setters {
             self
         }
 
-        /// Replicates your own state machine instead of the key-value store. Access it with [`Node::propose`](coracle_node::Node::propose) and [`Node::query`](coracle_node::Node::query); [`Node::db`](crate::Node::db) is not available.
+        /// Replicates your own state machine instead of the key-value store. Access it with [`Node::propose`](coracle_node::Node::propose) and [`Node::query`](coracle_node::Node::query); [`Node::db`] is not available.
         pub fn state_machine(mut self, machine: impl coracle_storage::StateMachine + 'static) -> Self {
             self.group.machine = Some($crate::machine::Machine::new(machine));
             self
@@ -196,14 +196,14 @@ macro_rules! group_setters {
             self
         }
 
-        /// Sets the timeout for [`Node::propose`](coracle_node::Node::propose) and for each [`Node::db`](crate::Node::db) operation, including its retries. A command that times out may or may not take effect.
+        /// Sets the timeout for [`Node::propose`](coracle_node::Node::propose) and for each [`Node::db`] operation, including its retries. A command that times out may or may not take effect.
         /// Default: 10 s for `db` operations, and none for `propose`.
         pub fn command_timeout(mut self, timeout: std::time::Duration) -> Self {
             self.group.start.command_timeout = Some(timeout);
             self
         }
 
-        /// Sets the options for handles returned by [`Node::db`](crate::Node::db), such as the retry backoff. [`command_timeout`](Self::command_timeout) overrides their deadline.
+        /// Sets the options for handles returned by [`Node::db`], such as the retry backoff. [`command_timeout`](Self::command_timeout) overrides their deadline.
         pub fn handle_options(mut self, options: coracle_level::HandleOptions) -> Self {
             self.group.kv.handle = options;
             self

@@ -55,7 +55,7 @@ pub enum JoinError {
     #[error("another membership change is in progress: try again later")]
     ChangeInProgress,
     /// The leader rejected the change, and the membership is unchanged.
-    #[error("cannot change the membership: {}", RequestError::Rejected(*.0))]
+    #[error("cannot change the membership: {0}")]
     Rejected(RejectReason),
     /// The node may or may not have joined. Check the member list.
     #[error("the outcome of the membership change is unknown")]

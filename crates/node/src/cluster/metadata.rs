@@ -17,7 +17,7 @@ use crate::{
 /// Maximum size of a node's metadata in bytes. The records of all members have to fit into 256 KiB.
 const BYTES_MAX: usize = 1024;
 
-/// Error from [`Node::set_metadata`].
+/// Error from [`Node::set_metadata`](crate::Node::set_metadata).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MetadataError {
