@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 
 use crate::{
@@ -23,6 +23,8 @@ const FOLDER: &str = "tests/compat/examples";
 /// Examples that are built but not run, with the reason.
 const BUILD_ONLY: [(&str, &str); 3] =
     [("puts", "needs a running server"), ("udp", "needs peers and never exits"), ("encoding", "is a long benchmark")];
+/// Examples that serve HTTP until they are killed.
+const SERVERS: [&str; 2] = ["prometheus", "shortener"];
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 pub(crate) fn run() -> Result<()> {
@@ -49,7 +51,7 @@ pub(crate) fn run() -> Result<()> {
         let program = messages.iter().find_map(|message| executable_in(message, &target));
         let mut command = Command::new(program.with_context(|| format!("cargo did not build {target}"))?);
         let log = release.folder().join(format!("{name}.log"));
-        match run_to_end(command.current_dir(release.folder()), &log, TIMEOUT) {
+        match run_example(command.current_dir(release.folder()), SERVERS.contains(&name.as_str()), &log, TIMEOUT) {
             Ok(()) => println!("ok      {release} {name}"),
             Err(error) => {
                 println!("FAILED  {release} {name}: {error:#}\n{}", tail(&log, 20));
@@ -89,21 +91,25 @@ fn target_name(release: Release, example: &str) -> String {
     format!("v{}_{example}", release.to_string().replace('.', "_"))
 }
 
-/// Runs a program with its output in `log`. Fails unless it exits successfully within `timeout`.
-fn run_to_end(command: &mut Command, log: &Path, timeout: Duration) -> Result<()> {
-    let log = File::create(log)?;
-    let mut child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?;
+/// Runs an example with its output in `log`. Within `timeout`, it must exit successfully or, if it is a server, print
+/// its URL.
+fn run_example(command: &mut Command, is_server: bool, log: &Path, timeout: Duration) -> Result<()> {
+    let output = File::create(log)?;
+    let mut child = command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;
     let deadline = Instant::now() + timeout;
-    while Instant::now() < deadline {
+    let mut is_serving = false;
+    while !is_serving && Instant::now() < deadline {
+        thread::sleep(Duration::from_millis(20));
         if let Some(status) = child.try_wait()? {
             ensure!(status.success(), "{status}");
             return Ok(());
         }
-        thread::sleep(Duration::from_millis(20));
+        is_serving = is_server && tail(log, 20).contains("http://");
     }
     child.kill()?;
     child.wait()?;
-    bail!("timed out after {timeout:?}")
+    ensure!(is_serving, "timed out after {timeout:?}");
+    Ok(())
 }
 
 #[cfg(all(test, unix))]
@@ -111,11 +117,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn example_fails_if_it_exits_with_an_error_or_hangs() {
-        let run =
-            |script: &str, timeout| run_to_end(Command::new("sh").args(["-c", script]), "/dev/null".as_ref(), timeout);
-        run("exit 0", TIMEOUT).unwrap();
-        assert_eq!(run("exit 3", TIMEOUT).unwrap_err().to_string(), "exit status: 3");
-        assert!(run("exec sleep 1000", Duration::ZERO).unwrap_err().to_string().starts_with("timed out"));
+    fn example_must_exit_successfully_or_serve() {
+        let log = std::env::temp_dir().join(format!("coracle-example-{}.log", std::process::id()));
+        let run = |script: &str, is_server: bool, timeout: Duration| {
+            run_example(Command::new("sh").args(["-c", script]), is_server, &log, timeout)
+        };
+        run("exit 0", false, TIMEOUT).unwrap();
+        run("echo http://localhost; exec sleep 1000", true, TIMEOUT).unwrap();
+        assert_eq!(run("exit 3", true, TIMEOUT).unwrap_err().to_string(), "exit status: 3");
+        assert!(run("exec sleep 1000", false, Duration::ZERO).unwrap_err().to_string().starts_with("timed out"));
+        fs::remove_file(&log).unwrap();
     }
 }
