@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use coracle_core::{ClusterId, GroupId, Index, NodeId, NodeRecord, Status, Term};
+use coracle_core::{ClusterId, Fatal, GroupId, Index, NodeId, NodeRecord, Status, Term};
 use coracle_replica::Founder;
 use coracle_storage::MachineId;
 use coracle_transport::{Address, GroupHello, LogLimit, Refusal, Transport, links::LOG_INTERVAL};
@@ -44,6 +44,8 @@ pub(crate) struct SharedNodeState {
     /// Limits log lines about members that have moved, and about copies.
     pub(crate) moved_log: LogLimit,
     pub(crate) state_questions: StateQuestions,
+    /// The Raft error that stopped the node.
+    pub(crate) fatal: OnceLock<Fatal>,
     /// Connection to the state machine if its state is outside of the store.
     external: OnceLock<Arc<ExternalLink>>,
     state: Mutex<State>,
@@ -110,6 +112,7 @@ impl SharedNodeState {
             moves: Moves::default(),
             moved_log: LogLimit::new(1, LOG_INTERVAL),
             state_questions: StateQuestions::default(),
+            fatal: OnceLock::new(),
             external: OnceLock::new(),
             state: Mutex::new(state),
         }

@@ -408,7 +408,12 @@ impl EventLoop {
                 None => self.answer_reads(now, request, result),
             },
             Effect::Event(event) => self.report(now, event),
-            Effect::Fatal { reason, what } => self.fatal = Some(stop_reason(reason, what, self.failure.take())),
+            Effect::Fatal { reason, what } => {
+                if let Some(reason) = reason {
+                    self.state.fatal.get_or_init(|| reason);
+                }
+                self.fatal = Some(stop_reason(reason, what, self.failure.take()));
+            }
             Effect::Wake { .. } => {}
         }
         None

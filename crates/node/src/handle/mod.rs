@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_core::{Config, NodeId, Status};
+use coracle_core::{Config, Fatal, NodeId, Status};
 use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId};
 use coracle_transport::{Address, Transport};
 use tokio::{
@@ -179,6 +179,12 @@ impl Node {
             Ok(reason) => reason.clone().unwrap_or(StopReason::Shutdown),
             Err(_) => StopReason::Internal("the runtime shut down while the node was running".to_owned()),
         }
+    }
+
+    /// Returns the Raft error that stopped the node, if any. Unlike the text in [`StopReason::Damaged`], it can be
+    /// matched on, for example to tell a lost log from a corrupt entry.
+    pub fn fatal_error(&self) -> Option<Fatal> {
+        self.shared.state.fatal.get().copied()
     }
 
     /// Shuts the node down gracefully: rejects new requests, briefly waits for those in flight, flushes the state, closes the transport and waits for the node's threads to exit.

@@ -3,8 +3,8 @@
 use std::{io, net::SocketAddr};
 
 use coracle::{
-    BuildError, Configuration, NodeStatus, StartError, StopReason,
-    core::{ConfigError, Fatal, Index},
+    BuildError, Configuration, Node, StartError, StopReason,
+    core::{ConfigError, Fatal},
 };
 
 use super::next_steps::{self, Steps};
@@ -65,20 +65,23 @@ pub(super) fn from_listen_error(
 }
 
 /// Returns the failure for a node that has stopped. `replacement` returns the steps for a node whose data is older than what it has acknowledged.
-fn from_stop_reason(reason: &StopReason, args: &ServeArgs, replacement: impl FnOnce() -> Steps) -> Outcome {
+fn from_stop_reason(
+    reason: &StopReason,
+    fatal: Option<Fatal>,
+    args: &ServeArgs,
+    replacement: impl FnOnce() -> Steps,
+) -> Outcome {
     let code = match reason {
         StopReason::Shutdown => return Ok(()),
         StopReason::Storage(_) => Code::Io,
         StopReason::Damaged(_) => Code::Damaged,
         _ => Code::Internal,
     };
-    let (none, again) = (Index::ZERO, next_steps::restart(args));
+    let again = next_steps::restart(args);
     let directory = args.directory();
     let (text, commands) = match reason {
-        StopReason::Damaged(cause) if is_caused_by(cause, &Fatal::LostLog { acknowledged: none, last_index: none }) => {
-            replacement()
-        }
-        StopReason::Damaged(cause) if is_caused_by(cause, &Fatal::Damaged { at: none }) => (
+        StopReason::Damaged(_) if matches!(fatal, Some(Fatal::LostLog { .. })) => replacement(),
+        StopReason::Damaged(_) if matches!(fatal, Some(Fatal::Damaged { .. })) => (
             "Restarting will not help, because no other member has a copy. \
              If you have a newer backup, use `coracle restore`. Otherwise, recover everything before the damage:"
                 .to_owned(),
@@ -97,51 +100,48 @@ fn from_stop_reason(reason: &StopReason, args: &ServeArgs, replacement: impl FnO
     Err(Failure::new(code, format!("node stopped: {reason}")).steps(&text, commands))
 }
 
-/// Returns the failure for a node that has stopped, given its last status.
-pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, status: &NodeStatus) -> Outcome {
+/// Returns the failure for a node that has stopped, unless it was shut down.
+pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, node: &Node) -> Outcome {
+    let status = &node.status();
     if matches!(reason, StopReason::Damaged(_)) && status.is_state_behind && status.damaged_entries == 0 {
         let (text, commands) = next_steps::after_failed_rebuild(args, status);
         return Err(Failure::new(Code::Damaged, format!("node stopped: {reason}")).steps(&text, commands));
     }
-    from_stop_reason(reason, args, || next_steps::replace_restored(args, status))
-}
-
-/// Returns whether a node stopped because of this error, with any indices. The cause is only available as text.
-fn is_caused_by(cause: &str, fatal: &Fatal) -> bool {
-    let without_digits = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
-    without_digits(cause).starts_with(&without_digits(&fatal.to_string()))
+    from_stop_reason(reason, node.fatal_error(), args, || next_steps::replace_restored(args, status))
 }
 
 #[cfg(test)]
 mod tests {
+    use coracle::core::Index;
+
     use super::*;
 
     #[test]
     fn stopped_node_has_the_exit_code_of_its_reason() {
         let (args, steps) = (next_steps::tests::args("--storage file:./data"), || ("steps".to_owned(), Vec::new()));
-        assert_eq!(from_stop_reason(&StopReason::Shutdown, &args, steps), Ok(()));
+        assert_eq!(from_stop_reason(&StopReason::Shutdown, None, &args, steps), Ok(()));
         for (reason, expected) in [
             (StopReason::Storage("x".to_owned()), 74),
             (StopReason::Damaged("x".to_owned()), 65),
             (StopReason::Internal("x".to_owned()), 70),
         ] {
-            assert_eq!(from_stop_reason(&reason, &args, steps).unwrap_err().code as u8, expected);
+            assert_eq!(from_stop_reason(&reason, None, &args, steps).unwrap_err().code as u8, expected);
         }
     }
 
     #[test]
     fn steps_after_damage_depend_on_the_cause() {
         let args = next_steps::tests::args("--storage file:./data");
-        let steps = |cause: String| {
+        let steps = |fatal: Option<Fatal>| {
             let replacement = || ("the steps".to_owned(), Vec::new());
-            from_stop_reason(&StopReason::Damaged(cause), &args, replacement).unwrap_err().to_string()
+            from_stop_reason(&StopReason::Damaged("x".to_owned()), fatal, &args, replacement).unwrap_err().to_string()
         };
         let lost = Fatal::LostLog { acknowledged: Index(17), last_index: Index(3) };
-        assert!(steps(lost.to_string()).ends_with("\nthe steps"));
+        assert!(steps(Some(lost)).ends_with("\nthe steps"));
         let alone = Fatal::Damaged { at: Index(5) };
-        let recover = steps(format!("{alone}: more"));
+        let recover = steps(Some(alone));
         assert!(recover.contains("\n  coracle recover /") && recover.ends_with("/data"), "{recover}");
-        let other = steps("the log could not be written: damaged data in d: x".to_owned());
+        let other = steps(Some(Fatal::PersistFailed));
         assert!(other.contains("Restart the node") && other.contains("\n  coracle serve /ip4/"), "{other}");
     }
 }

@@ -76,7 +76,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     if let Some(discovery) = discovery {
         discovery.stop().await;
     }
-    failure::from_stopped_node(&node.shutdown().await, &args, &node.status())?;
+    failure::from_stopped_node(&node.shutdown().await, &args, &node)?;
     ended
 }
 
@@ -320,7 +320,7 @@ async fn wait_for_end(node: &Node, args: &ServeArgs, shutdown: &mut ShutdownRequ
             tracing::info!(source, "shutting down");
             Ok(())
         }
-        reason = node.stopped() => failure::from_stopped_node(&reason, args, &node.status()),
+        reason = node.stopped() => failure::from_stopped_node(&reason, args, node),
         error = server.failed() => Err(failed(error, args)),
     }
 }
