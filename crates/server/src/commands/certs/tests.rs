@@ -132,7 +132,11 @@ fn invalid_ca_is_rejected_before_files_are_created() {
         (None, Some(key.as_slice()), "contains ca.key but not ca.pem"),
         (Some(b"nonsense".as_slice()), Some(key.as_slice()), &invalid("ca.pem")),
         (Some(certificate.as_slice()), Some(b"nonsense".as_slice()), &invalid("ca.key")),
-        (Some(certificate.as_slice()), Some(fs::read(path("a.example.key")).unwrap().as_slice()), "is not of the CA"),
+        (
+            Some(certificate.as_slice()),
+            Some(fs::read(path("a.example.key")).unwrap().as_slice()),
+            "is not signed by the CA",
+        ),
     ] {
         for (name, content) in [("ca.pem", certificate), ("ca.key", key)] {
             let _ = fs::remove_file(path(name));
