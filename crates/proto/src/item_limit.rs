@@ -100,7 +100,7 @@ fn count(bytes: &[u8], paths: &[&[u64]]) -> Result<usize, Malformed> {
 fn limit_exceeded(limit: &str, items: usize) -> Status {
     const CODE: &str = "LEVEL_LIMIT_EXCEEDED";
     let (max, got) = (ITEMS_MAX as u64, items as u64);
-    let message = format!("{limit} is limited to {max}: got {got}");
+    let message = format!("limit exceeded for {limit}: got {got}, maximum {max}");
     let text = format!("{CODE}: {message}");
     let detail = Detail::LimitExceeded(client::LimitExceeded { limit: limit.to_owned(), max, got });
     let error = client::Error { code: CODE.to_owned(), message, detail: Some(detail) };
