@@ -77,10 +77,11 @@ pub mod handle {
     };
 }
 
-/// The low-level interface under [`Level`], without retries.
-///
-/// Use [`Kv`](store::Kv) to call a store directly, and implement [`Backend`](store::Backend) to write or wrap one.
 pub mod store {
+    //! The low-level interface under [`Level`](crate::Level), without retries.
+    //!
+    //! Use [`Kv`] to call a store directly, and implement [`Backend`] to write or wrap one.
+
     pub use crate::{
         api::{
             Answer, Call, ChangeStream, IdempotencyKey, Kv, KvPipeline, Limits, Pipeline, ReadRequest, ReadResponse,

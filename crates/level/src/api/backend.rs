@@ -15,7 +15,7 @@ use crate::api::{
 /// The trait to implement for a new store or a wrapper around one. Every `Backend` is a [`Kv`].
 ///
 /// Only [`call`](Backend::call) is required. Callers use [`Kv`], whose typed methods all go through `call`.
-/// The two traits share method names, so refer to this one by its path instead of importing both.
+/// The two traits share method names, so refer to this one by its path, and hold a wrapped store as `Arc<dyn Kv>`.
 ///
 /// ```
 /// use std::sync::Arc;

@@ -15,7 +15,7 @@ const STEP_MIN: Duration = Duration::from_millis(1);
 ///
 /// ```
 /// # use std::time::Duration;
-/// let mut backoff = coracle_level::Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+/// let mut backoff = coracle_level::internal::Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// assert!(backoff.next_pause() <= Duration::from_millis(20));
 /// assert!(backoff.next_pause() >= Duration::from_millis(20));
 /// ```

@@ -1,61 +1,22 @@
 //! Tests of single requests at chosen times.
 
-use bytes::Bytes;
 use coracle_level::{
-    ChangeStream, Committed, IdempotencyKey, MemoryKv, Prefix, ReadAt, ReadRequest, ReadResponse, Revision, ScanPage,
-    ScanSpec, SessionId, Txn, Update as KvUpdate, Value, Versioned, WatchSpec, WriteResponse,
+    MemoryKv, Prefix,
+    store::{self, Answer, Call, ChangeStream, WatchSpec},
 };
 use tokio::time::timeout;
 
 use super::*;
 
-type KvResult<T> = coracle_level::Result<T>;
-
 /// Database that takes 400 ms to read many keys.
-struct SlowKv(MemoryKv);
+struct SlowKv(Arc<dyn Kv>);
 
-#[async_trait]
-impl Kv for SlowKv {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> KvResult<Versioned<Vec<Option<Value>>>> {
-        self.0.get_many(at, keys).await
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> KvResult<Versioned<Vec<bool>>> {
-        self.0.contains_many(at, keys).await
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> KvResult<Versioned<ScanPage>> {
-        sleep(Duration::from_millis(400)).await;
-        self.0.page(at, scan).await
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> KvResult<Committed> {
-        self.0.commit(txn, once).await
-    }
-
-    async fn snapshot(&self, hold: Duration) -> KvResult<Revision> {
-        sleep(Duration::from_millis(400)).await;
-        self.0.snapshot(hold).await
-    }
-
-    async fn release(&self, revision: Revision) -> KvResult<()> {
-        self.0.release(revision).await
-    }
-
-    async fn open_session(&self) -> KvResult<SessionId> {
-        self.0.open_session().await
-    }
-
-    async fn close_session(&self, session: SessionId) -> KvResult<()> {
-        self.0.close_session(session).await
-    }
-
-    async fn update(&self, update: KvUpdate, once: Option<IdempotencyKey>) -> KvResult<WriteResponse> {
-        self.0.update(update, once).await
-    }
-
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> KvResult<Versioned<ReadResponse>> {
-        self.0.lookup(at, lookup).await
+impl store::Backend for SlowKv {
+    async fn call(&self, call: Call) -> coracle_level::Result<Answer> {
+        if matches!(call, Call::Page { .. } | Call::Snapshot { .. }) {
+            sleep(Duration::from_millis(400)).await;
+        }
+        self.0.call(call).await
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
@@ -145,7 +106,7 @@ async fn death_is_dropped_at_the_limit_together_with_its_claim() {
 
 #[tokio::test(start_paused = true)]
 async fn lease_lasts_while_the_keys_are_loaded() {
-    let kv: Arc<dyn Kv> = Arc::new(SlowKv(MemoryKv::new()));
+    let kv: Arc<dyn Kv> = Arc::new(SlowKv(Arc::new(MemoryKv::new())));
     let node = node("a", 1);
     let mut session = join(&kv, &node).await;
     // As after a restart of the database.

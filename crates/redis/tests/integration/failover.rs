@@ -7,14 +7,11 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
 };
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use coracle_level::{
-    ChangeStream, Committed, Error, IdempotencyKey, Kv, MemoryKv, ReadAt, ReadRequest, ReadResponse, Result, Revision,
-    ScanPage, ScanSpec, SessionId, Txn, Value, Versioned, WatchSpec, WriteRequest, WriteResponse,
+    Error, MemoryKv, Result,
+    store::{self, Answer, Call, ChangeStream, Kv, SessionId, WatchSpec},
 };
 use tokio::{
     sync::{Notify, RwLock},
@@ -70,52 +67,19 @@ impl Cluster {
     }
 }
 
-#[async_trait]
-impl Kv for Cluster {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        self.wait_for_leader(&self.reads).await;
-        self.kv.get_many(at, keys).await
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        self.kv.contains_many(at, keys).await
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
-        self.kv.page(at, scan).await
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
-        self.write(self.kv.commit(txn, once)).await
-    }
-
-    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
-        self.kv.snapshot(hold).await
-    }
-
-    async fn release(&self, revision: Revision) -> Result<()> {
-        self.kv.release(revision).await
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        self.sessions.fetch_add(1, Ordering::Relaxed);
-        self.kv.open_session().await
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        self.kv.close_session(session).await
-    }
-
-    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
-        self.write(self.kv.update(update, once)).await
-    }
-
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
-        self.kv.lookup(at, lookup).await
+impl store::Backend for Cluster {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        match call {
+            Call::GetMany { .. } => self.wait_for_leader(&self.reads).await,
+            Call::Commit { .. } | Call::Update { .. } => return self.write(Kv::call(&self.kv, call)).await,
+            Call::OpenSession => _ = self.sessions.fetch_add(1, Ordering::Relaxed),
+            _ => {}
+        }
+        Kv::call(&self.kv, call).await
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
-        self.kv.watch(spec)
+        Kv::watch(&self.kv, spec)
     }
 }
 

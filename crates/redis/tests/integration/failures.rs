@@ -8,11 +8,9 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use coracle_level::{
-    ChangeStream, Committed, Error, IdempotencyKey, Kv, MemoryKv, ReadAt, ReadRequest, ReadResponse, Result, Revision,
-    ScanPage, ScanSpec, SessionId, Txn, Value, Versioned, WatchSpec, WriteRequest, WriteResponse,
+    Error, MemoryKv, Result, Revision,
+    store::{self, Answer, Call, ChangeStream, Kv, WatchSpec},
 };
 use futures_util::{StreamExt, stream};
 use tokio::{sync::Notify, time};
@@ -20,7 +18,7 @@ use tokio::{sync::Notify, time};
 use crate::common::{Client, start};
 
 struct FailingStore {
-    kv: MemoryKv,
+    kv: Arc<dyn Kv>,
     /// Whether reads fail, as on a node without a leader.
     is_cut_off: AtomicBool,
     /// Ends the open watches, as the installation of a snapshot does.
@@ -33,48 +31,12 @@ impl FailingStore {
     }
 }
 
-#[async_trait]
-impl Kv for FailingStore {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        self.check()?;
-        self.kv.get_many(at, keys).await
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        self.check()?;
-        self.kv.contains_many(at, keys).await
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
-        self.kv.page(at, scan).await
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
-        self.kv.commit(txn, once).await
-    }
-
-    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
-        self.kv.snapshot(hold).await
-    }
-
-    async fn release(&self, revision: Revision) -> Result<()> {
-        self.kv.release(revision).await
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        self.kv.open_session().await
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        self.kv.close_session(session).await
-    }
-
-    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
-        self.kv.update(update, once).await
-    }
-
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
-        self.kv.lookup(at, lookup).await
+impl store::Backend for FailingStore {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        if matches!(call, Call::GetMany { .. } | Call::ContainsMany { .. }) {
+            self.check()?;
+        }
+        self.kv.call(call).await
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
@@ -84,7 +46,8 @@ impl Kv for FailingStore {
 }
 
 async fn clients<const N: usize>() -> (Arc<FailingStore>, [Client; N]) {
-    let kv = Arc::new(FailingStore { kv: MemoryKv::new(), is_cut_off: false.into(), compacted: Arc::default() });
+    let kv =
+        Arc::new(FailingStore { kv: Arc::new(MemoryKv::new()), is_cut_off: false.into(), compacted: Arc::default() });
     let (address, mut clients) = (start(kv.clone()).await, Vec::new());
     for _ in 0..N {
         clients.push(Client::connect(address).await);

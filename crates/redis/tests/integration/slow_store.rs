@@ -7,15 +7,13 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
-    time::Duration,
 };
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    Answer, Call, ChangeStream, Committed, Error, IdempotencyKey, Kv, KvPipeline, MemoryKv, Op, Pipeline, ReadAt,
-    ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec, SessionId, Txn, Value, Versioned, WatchSpec,
-    WriteRequest, WriteResponse,
+    Error, MemoryKv, Result, Step,
+    store::{self, Answer, Call, ChangeStream, Kv, KvPipeline, Pipeline, WatchSpec},
+    wire::Txn,
 };
 use tokio::{
     sync::{Mutex, Semaphore},
@@ -27,7 +25,7 @@ use tokio::{
 pub(crate) struct SlowStore(Arc<State>);
 
 pub(crate) struct State {
-    kv: MemoryKv,
+    kv: Arc<dyn Kv>,
     /// Held by the write whose turn it is.
     turn: Mutex<()>,
     /// Each write needs a permit.
@@ -51,7 +49,7 @@ impl Deref for SlowStore {
 impl SlowStore {
     pub(crate) fn new(permits: usize) -> SlowStore {
         SlowStore(Arc::new(State {
-            kv: MemoryKv::new(),
+            kv: Arc::new(MemoryKv::new()),
             turn: Mutex::new(()),
             permits: Semaphore::new(permits),
             writes: AtomicUsize::new(0),
@@ -63,8 +61,7 @@ impl SlowStore {
 
     async fn count(&self) {
         if let Some(key) = self.counter.get() {
-            let increment = Op::Increment { key: key.clone(), by: 1 };
-            self.kv.commit(Txn { ops: vec![increment] }, None).await.unwrap();
+            self.kv.call(Call::write(vec![Step::increment(key, 1)], None)).await.unwrap();
         }
     }
 
@@ -79,52 +76,21 @@ impl SlowStore {
     }
 }
 
-#[async_trait]
-impl Kv for SlowStore {
-    async fn get_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<Option<Value>>>> {
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        self.count().await;
-        self.kv.get_many(at, keys).await
-    }
-
-    async fn contains_many(&self, at: ReadAt, keys: Vec<Bytes>) -> Result<Versioned<Vec<bool>>> {
-        self.kv.contains_many(at, keys).await
-    }
-
-    async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>> {
-        self.count().await;
-        self.kv.page(at, scan).await
-    }
-
-    async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed> {
-        self.write(self.kv.commit(txn, once)).await
-    }
-
-    async fn snapshot(&self, hold: Duration) -> Result<Revision> {
-        self.kv.snapshot(hold).await
-    }
-
-    async fn release(&self, revision: Revision) -> Result<()> {
-        self.kv.release(revision).await
-    }
-
-    async fn open_session(&self) -> Result<SessionId> {
-        self.kv.open_session().await
-    }
-
-    async fn close_session(&self, session: SessionId) -> Result<()> {
-        self.kv.close_session(session).await
-    }
-
-    async fn update(&self, update: WriteRequest, once: Option<IdempotencyKey>) -> Result<WriteResponse> {
-        if self.is_first_version.load(Ordering::Relaxed) {
-            return Err(Error::Unsupported("the cluster has format 1".to_owned()));
+impl store::Backend for SlowStore {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        match call {
+            Call::GetMany { .. } => {
+                self.reads.fetch_add(1, Ordering::Relaxed);
+                self.count().await;
+            }
+            Call::Page { .. } => self.count().await,
+            Call::Update { .. } if self.is_first_version.load(Ordering::Relaxed) => {
+                return Err(Error::Unsupported("the cluster has format 1".to_owned()));
+            }
+            Call::Commit { .. } | Call::Update { .. } => return self.write(self.kv.call(call)).await,
+            _ => {}
         }
-        self.write(self.kv.update(update, once)).await
-    }
-
-    async fn lookup(&self, at: ReadAt, lookup: ReadRequest) -> Result<Versioned<ReadResponse>> {
-        self.kv.lookup(at, lookup).await
+        self.kv.call(call).await
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
