@@ -10,7 +10,7 @@ use std::{
 
 use coracle::{
     client::{Client, ClientOptions, NodeView, pb},
-    level::{Committed, Error, HandleOptions, Kv, Level, Txn},
+    level::{Error, HandleOptions, Level, handle::Committed, store::Kv, wire::Txn},
 };
 use serde_json::Value;
 use tempfile::TempDir;

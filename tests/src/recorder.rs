@@ -12,7 +12,11 @@ use std::{
 use bytes::Bytes;
 use coracle::{
     client::Client,
-    level::{Error, Kv, Op, ReadAt, Txn},
+    level::{
+        Error, ReadAt,
+        store::Kv,
+        wire::{Op, Txn},
+    },
 };
 use coracle_sim::linearizability::{
     CallId, History, STEPS_MAX, Store, StoreInput, StoreOp, StoreOutput, Verdict, check,

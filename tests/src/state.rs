@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, ops::Bound, time::Duration};
 use bytes::Bytes;
 use coracle::{
     client::Client,
-    level::{Kv, ReadAt, ScanSpec},
+    level::{
+        ReadAt,
+        store::{Kv, ScanSpec},
+    },
 };
 
 use crate::wait::TIMEOUT;

@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use clap::value_parser;
 use coracle_client::{Client, ClientOptions};
-use coracle_level::{Expiry, HandleOptions, KeyRange, Level, Prefix, Step, Transaction, WatchSpec};
+use coracle_level::{Expiry, HandleOptions, KeyRange, Level, Prefix, Step, Transaction, store::WatchSpec};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use coracle_bench::counting::{self, Allocated, Counting};
 use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
 use coracle_level::{
-    Command, IdempotencyKey, LevelMachine, LevelOptions, Op, Query, SessionId, SessionLimits, Txn, encode_command,
-    encode_query,
+    machine::{LevelMachine, LevelOptions},
+    store::{IdempotencyKey, SessionId, SessionLimits},
+    wire::{Command, Op, Query, Txn, encode_command, encode_query},
 };
 use coracle_storage::{StateMachine, Store};
 use coracle_storage_file::{FileOptions, FileStore};

@@ -20,7 +20,7 @@ use crate::{
 /// Writes and linearizable reads go to the leader. While the leader is unknown, they go to any node, which forwards them.
 ///
 /// A failed request is retried on other nodes until the deadline, provided that it had no effect or is idempotent.
-/// A write without an [`IdempotencyKey`](coracle_level::IdempotencyKey) is never retried once its outcome is unknown.
+/// A write without an [`IdempotencyKey`](coracle_level::store::IdempotencyKey) is never retried once its outcome is unknown.
 /// With [`ClientOptions::rejects_wrong_endpoints`], a call fails immediately if every endpoint is misconfigured,
 /// unless the client has reached its cluster before.
 ///

@@ -7,8 +7,8 @@
 pub(crate) mod wire;
 
 use coracle_level::{
-    Error, Revision, SessionId, Versioned,
-    store::{Answer, Call},
+    Error, Revision, Versioned,
+    store::{Answer, Call, SessionId},
 };
 use tonic::Status;
 

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Instant};
 
 use coracle_level::{
-    ChangeStream, Error, ReadAt, ReadRequest, Result, Revision, ScanPage, ScanSpec, Versioned, WatchSpec, WriteRequest,
-    store::{self, Answer, Call},
+    Error, ReadAt, Result, Revision, Versioned,
+    store::{self, Answer, Call, ChangeStream, ReadRequest, ScanPage, ScanSpec, WatchSpec, WriteRequest},
 };
 use tokio::time;
 

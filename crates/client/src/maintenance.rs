@@ -19,7 +19,7 @@ use crate::{
 /// Time that a node needs without a leader to find out whether the client is an admin, with some reserve.
 const ADMIN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A streaming backup of the cluster at one revision. [`read_backup`](coracle_level::read_backup) parses its contents.
+/// A streaming backup of the cluster at one revision. [`read_backup`](coracle_level::machine::read_backup) parses its contents.
 pub struct Backup {
     node: Arc<Endpoint>,
     pieces: Streaming<pb::BackupResponse>,

@@ -11,7 +11,7 @@ use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Change, Changes, Error, KeyRange, LeaseStatus, ReadAt, Result, Revision, Value, Versioned, WatchSpec,
+    Change, Changes, Error, KeyRange, ReadAt, Result, Revision, Value, Versioned, handle::LeaseStatus, store::WatchSpec,
 };
 
 pub use self::call::{request_from_wire, request_to_wire, response_from_wire, response_to_wire};

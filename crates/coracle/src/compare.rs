@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use coracle_core::{NodeId, Time};
 use coracle_level::{
-    COMPARISON_FORMAT, CommandReply, Comparer, ComparerOptions, Comparison, ComparisonFeed, Error, Pace, Result,
-    Revision, Verdict, decode_reply, encode_comparison_start,
+    Error, Result, Revision,
+    internal::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace},
+    machine::{Comparison, Verdict},
+    wire::{CommandReply, decode_reply, encode_comparison_start},
 };
 use coracle_node::WeakNode;
 use tokio::time::{Instant, sleep, timeout};

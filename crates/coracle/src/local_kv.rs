@@ -13,10 +13,14 @@ use std::{
 use bytes::Bytes;
 use coracle_core::RejectReason;
 use coracle_level::{
-    Answer, BackupFeed, Call, ChangeFeed, ChangeStream, Error, KvPipeline, Limits, Pipeline, ReadAt, ReadRequest,
-    Result, Revision, SessionLimits, UserFeed, UserId, Users, WatchSpec, encode_ordered, ended_watch,
-    store::Backend,
-    wire::{Decode, EncodedCall, encode_call},
+    Error, ReadAt, Result, Revision,
+    auth::{UserId, Users},
+    machine::{BackupFeed, ChangeFeed, UserFeed},
+    store::{
+        Answer, Backend, Call, ChangeStream, KvPipeline, Limits, Pipeline, ReadRequest, SessionLimits, WatchSpec,
+        ended_watch,
+    },
+    wire::{Decode, EncodedCall, encode_call, encode_ordered},
 };
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
@@ -62,7 +66,7 @@ pub struct LocalKv {
 type Response = std::result::Result<Reply, RequestError>;
 
 impl LocalKv {
-    /// Creates a store on `node`, whose state machine must be a [`LevelMachine`](coracle_level::LevelMachine). Must be called within a tokio runtime.
+    /// Creates a store on `node`, whose state machine must be a [`LevelMachine`](coracle_level::machine::LevelMachine). Must be called within a tokio runtime.
     pub fn new(node: Node, limits: Limits, session_limits: SessionLimits) -> LocalKv {
         let pinned = Arc::new(PinnedRevisions::new(node.clone()));
         let has_updates = Arc::default();
@@ -71,19 +75,19 @@ impl LocalKv {
         LocalKv { node, awaited_since, limits, session_limits, pinned, changes, backups, has_updates, users, user }
     }
 
-    /// Enables watches. Get `changes` from the node's state machine with [`LevelMachine::changes`](coracle_level::LevelMachine::changes).
+    /// Enables watches. Get `changes` from the node's state machine with [`LevelMachine::changes`](coracle_level::machine::LevelMachine::changes).
     #[must_use]
     pub fn with_changes(self, changes: ChangeFeed) -> LocalKv {
         LocalKv { changes: Some(changes), ..self }
     }
 
-    /// Enables backups. Get `backups` from the node's state machine with [`LevelMachine::backups`](coracle_level::LevelMachine::backups).
+    /// Enables backups. Get `backups` from the node's state machine with [`LevelMachine::backups`](coracle_level::machine::LevelMachine::backups).
     #[must_use]
     pub fn with_backups(self, backups: BackupFeed) -> LocalKv {
         LocalKv { backups: Some(backups), ..self }
     }
 
-    /// Enables user management. Get `users` from the node's state machine with [`LevelMachine::users`](coracle_level::LevelMachine::users).
+    /// Enables user management. Get `users` from the node's state machine with [`LevelMachine::users`](coracle_level::machine::LevelMachine::users).
     #[must_use]
     pub fn with_users(self, users: UserFeed) -> LocalKv {
         LocalKv { users: Some(users), ..self }

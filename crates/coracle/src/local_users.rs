@@ -4,8 +4,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use coracle_level::{
-    Error, Kv, ReadAt, Result, UserCommand, UserFeed, UserId, UserTable, Users, decode_administered,
-    encode_user_command,
+    Error, ReadAt, Result,
+    auth::{UserCommand, UserId, UserTable, Users},
+    machine::UserFeed,
+    store::Kv,
+    wire::{decode_administered, encode_user_command},
 };
 
 use crate::LocalKv;

@@ -6,7 +6,11 @@ use std::{
 };
 
 use coracle_core::{GroupId, NodeId};
-use coracle_level::{BackupFeed, ChangeFeed, ComparisonFeed, LevelMachine, LevelOptions, Limits, SizeFeed, UserFeed};
+use coracle_level::{
+    internal::{ComparisonFeed, SizeFeed},
+    machine::{BackupFeed, ChangeFeed, LevelMachine, LevelOptions, UserFeed},
+    store::Limits,
+};
 use coracle_node::{Configuration, StartOptions};
 use coracle_storage::{MachineId, MachineKind, StateMachine, Store};
 

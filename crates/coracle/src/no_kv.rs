@@ -1,8 +1,8 @@
 //! Placeholder store for a node with a custom state machine.
 
 use coracle_level::{
-    ChangeStream, Error, Result, WatchSpec, ended_watch,
-    store::{Answer, Backend, Call},
+    Error, Result,
+    store::{Answer, Backend, Call, ChangeStream, WatchSpec, ended_watch},
 };
 
 /// Rejects every call, so that key-value commands never reach a custom state machine.

@@ -2,7 +2,12 @@
 
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
-use coracle_level::{ComparerOptions, ComparisonFeed, HandleOptions, Kv, Level, Limits, SessionLimits, Sessions};
+use coracle_level::{
+    HandleOptions, Level,
+    handle::Sessions,
+    internal::{ComparerOptions, ComparisonFeed},
+    store::{Kv, Limits, SessionLimits},
+};
 use coracle_node::Configuration;
 
 use crate::{Builder, LocalKv, compare, machine::MachineChanges, no_kv::NoKv, space::Space};

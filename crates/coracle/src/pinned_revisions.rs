@@ -6,7 +6,12 @@ use std::{
 };
 
 use coracle_core::RejectReason;
-use coracle_level::{HoldDeadlines, Query, Revision, UserId, UserTable, encode_query_of};
+use coracle_level::{
+    Revision,
+    auth::{UserId, UserTable},
+    internal::HoldDeadlines,
+    wire::{Query, encode_query_of},
+};
 use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
 use parking_lot::{Mutex, MutexGuard};

@@ -1,6 +1,6 @@
 //! The most commonly used types: `use coracle::prelude::*;`.
 
-pub use coracle_level::{Kv, Level, ReadAt};
+pub use coracle_level::{Level, ReadAt, store::Kv};
 pub use coracle_storage::{InMemory, Machine, StateMachine};
 
 pub use crate::{Builder, Consistency, Groups, JoinRole, Node};

@@ -13,7 +13,10 @@ use coracle_core::{
     Base, ClusterId, FORMAT_MAX, GroupId, HardState, Incarnation, Index, LogRead, MemberRole, Membership, NodeId,
     NodeRecord, Recovered, SnapshotMeta, Term,
 };
-use coracle_level::{BackupCopy, BackupSummary, LevelMachine, LevelOptions, Revision};
+use coracle_level::{
+    Revision,
+    machine::{BackupCopy, BackupSummary, LevelMachine, LevelOptions},
+};
 use coracle_replica::{Start, recover};
 use coracle_storage::{
     Identity, KvStore, LogBatch, LogStore, ScanRange, SnapshotSource, StateMachine, StorageError, Store, files,
@@ -233,7 +236,7 @@ pub struct BackupReader {
 }
 
 impl BackupReader {
-    /// Wraps a backup source, such as the result of [`Kv::backup`](coracle_level::Kv::backup).
+    /// Wraps a backup source, such as the result of [`Kv::backup`](coracle_level::store::Kv::backup).
     pub fn new(source: Box<dyn SnapshotSource>) -> BackupReader {
         BackupReader { source, piece: Bytes::new() }
     }

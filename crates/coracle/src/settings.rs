@@ -238,7 +238,11 @@ macro_rules! group_setters {
         }
 
         /// Sets the key-value store's limits.
-        pub fn limits(mut self, limits: coracle_level::Limits, session_limits: coracle_level::SessionLimits) -> Self {
+        pub fn limits(
+            mut self,
+            limits: coracle_level::store::Limits,
+            session_limits: coracle_level::store::SessionLimits,
+        ) -> Self {
             (self.group.kv.limits, self.group.kv.session_limits) = (limits, session_limits);
             self
         }

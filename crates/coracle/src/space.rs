@@ -8,7 +8,13 @@ use std::{
 };
 
 use coracle_core::{GroupId, RejectReason};
-use coracle_level::{DataSize, Error, Kv, ReadAt, Result, SizeFeed, decode_administered, encode_quota, may_grow};
+use coracle_level::{
+    Error, ReadAt, Result,
+    internal::SizeFeed,
+    machine::DataSize,
+    store::Kv,
+    wire::{decode_administered, encode_quota, may_grow},
+};
 use coracle_node::{DiskReserve, RequestError, StartOptions};
 use coracle_storage::{Store, files};
 use parking_lot::Mutex;

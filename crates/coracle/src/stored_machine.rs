@@ -1,7 +1,7 @@
 //! Finds the state machine that owns a group's data (C28).
 
 use coracle_core::{EntryKind, FORMAT_MAX, GroupId, Index, LogRead, SnapshotMeta};
-use coracle_level::LevelMachine;
+use coracle_level::machine::LevelMachine;
 use coracle_node::recorded_machine;
 use coracle_storage::{LogStore, MachineId, MachineKind, RecoveredLog, Result, SnapshotStore, StateMachine, Store};
 

@@ -7,7 +7,10 @@ use coracle_client::{
     status, wire,
 };
 use coracle_level::{
-    Call, Committed, Error, IdempotencyKey, Op, ReadAt, Revision, ScanPage, SessionId, Txn, Value, Versioned,
+    Error, ReadAt, Revision, Value, Versioned,
+    handle::Committed,
+    store::{Call, IdempotencyKey, ScanPage, SessionId},
+    wire::{Op, Txn},
 };
 use prost::Message;
 use tonic::{Code, Status};

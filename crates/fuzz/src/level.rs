@@ -5,12 +5,18 @@ use std::{ops::Bound, time::Duration};
 use bytes::Bytes;
 use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Membership, NodeId, Term};
 use coracle_level::{
-    Command, CommandReply, Committed, Condition, Error, Expiry, IdempotencyKey, KeyRange, LeaseId, LeaseStatus,
-    LevelMachine, LevelOptions, Op, Outcome, Query, QueryReply, ReadRequest, ReadResponse, Revision, ScanPage,
-    ScanSpec, SessionId, SessionLimits, Step, StepResult, Transaction, Txn, Value, Versioned, WriteRequest,
-    WriteResponse, decode_answer, decode_command, decode_found, decode_lookup, decode_query, decode_reply,
-    decode_update, decode_updated, encode_answer, encode_command, encode_found, encode_lookup, encode_query,
-    encode_reply, encode_update, encode_updated,
+    Condition, Error, Expiry, KeyRange, LeaseId, Outcome, Revision, Step, StepResult, Transaction, Value, Versioned,
+    handle::{Committed, LeaseStatus},
+    machine::{LevelMachine, LevelOptions},
+    store::{
+        IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, SessionLimits, WriteRequest,
+        WriteResponse,
+    },
+    wire::{
+        Command, CommandReply, Op, Query, QueryReply, Txn, decode_answer, decode_command, decode_found, decode_lookup,
+        decode_query, decode_reply, decode_update, decode_updated, encode_answer, encode_command, encode_found,
+        encode_lookup, encode_query, encode_reply, encode_update, encode_updated,
+    },
 };
 use coracle_storage::{StateMachine, Store};
 use coracle_storage_memory::MemoryStore;
@@ -46,7 +52,7 @@ pub(crate) fn messages(data: &[u8]) {
             let (mut machine, message) = (machine(usize::MAX), source.rest());
             let command = || Entry::command(message.to_vec());
             apply_all(&mut machine, &[switch(3), command(), switch(4), command(), switch(5), command()]);
-            coracle_level::may_grow(message);
+            coracle_level::wire::may_grow(message);
             assert!(machine.query(message).is_ok(), "an invalid query gets a response");
         }
     }

@@ -8,9 +8,13 @@ use coracle_client::{
     wire,
 };
 use coracle_level::{
-    Call, Change, Changes, Condition, Expiry, IdempotencyKey, KeyRange, LeaseId, LeaseStatus, Outcome, ReadAt,
-    ReadRequest, ReadResponse, Result, Revision, ScanPage, ScanSpec, SessionId, Step, StepResult, Transaction, Value,
-    Versioned, WatchSpec, WriteRequest, WriteResponse,
+    Change, Changes, Condition, Expiry, KeyRange, LeaseId, Outcome, ReadAt, Result, Revision, Step, StepResult,
+    Transaction, Value, Versioned,
+    handle::LeaseStatus,
+    store::{
+        Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WatchSpec, WriteRequest,
+        WriteResponse,
+    },
 };
 use prost::Message;
 

@@ -1,5 +1,7 @@
 //! Names and paths from earlier releases. They are re-exports, because a type alias cannot construct or match every type.
 
+use crate::{api::Transaction, db::WriteBatch};
+
 #[doc(hidden)]
 #[deprecated(since = "0.1.2", note = "renamed to `IdempotencyKey`")]
 pub use crate::api::IdempotencyKey as Once;
@@ -70,20 +72,12 @@ pub use crate::wire::{
 #[doc(hidden)]
 #[deprecated(since = "0.1.2", note = "use `Step` and `Transaction`")]
 pub use crate::wire::{Op, Txn};
-#[doc(hidden)]
-pub use crate::{
-    handle::WatchEvent,
-    internal::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace, SizeFeed},
-    machine::{BackupCopy, ComparedReplica, Comparison, DataSize, Standing, StateHash, Verdict},
-    store::{IdempotencyKey, OrderedWriter, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
-    wire::{encode_comparison_start, encode_lookup_of, encode_ordered, encode_query_of, encode_quota, may_grow},
-}; // UNRELEASED
 
 /// # Panics
 /// If the batch contains an expiry or a range delete. Convert such a batch to a `Transaction`.
 #[doc(hidden)]
-impl From<crate::WriteBatch> for Txn {
-    fn from(batch: crate::WriteBatch) -> Txn {
-        Txn::from_plain(crate::Transaction::from(batch).then)
+impl From<WriteBatch> for Txn {
+    fn from(batch: WriteBatch) -> Txn {
+        Txn::from_plain(Transaction::from(batch).then)
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use async_trait::async_trait;
 use coracle_level::{
-    Condition, HandleOptions, KeyRange, Kv, Lease, LeaseId, Level, Step, StepResult, Transaction, Watch,
+    Condition, HandleOptions, KeyRange, Lease, LeaseId, Level, Step, StepResult, Transaction, Watch, store::Kv,
 };
 use tokio::time::{Instant, sleep};
 

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 use coracle_client::{pb, status};
-use coracle_level::{Error, Limits};
+use coracle_level::{Error, store::Limits};
 use coracle_proto::codec::decode;
 
 #[test]

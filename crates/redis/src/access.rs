@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
-use coracle_level::{Kv, Result, User};
+use coracle_level::{Result, auth::User, store::Kv};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,

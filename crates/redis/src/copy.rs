@@ -6,7 +6,10 @@
 use std::{iter, mem, ops::Bound};
 
 use bytes::Bytes;
-use coracle_level::{Condition, Expiry, KeyRange, ListPositions, RankingKeys, Revision, Score, Step};
+use coracle_level::{
+    Condition, Expiry, KeyRange, Revision, Step,
+    collections::{ListPositions, RankingKeys, Score},
+};
 
 pub use crate::layout::Collection;
 use crate::{

@@ -4,8 +4,8 @@ use std::{ops::Bound, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Backoff, Condition, Error, KeyRange, Level, Outcome, ReadAt, Revision, Step, StepResult, Transaction, Value,
-    WriteRequest,
+    Condition, Error, KeyRange, Level, Outcome, ReadAt, Revision, Step, StepResult, Transaction, Value,
+    internal::Backoff, store::WriteRequest,
 };
 use futures_util::{
     FutureExt,

@@ -5,9 +5,9 @@
 //! | String | The same | The same |
 //! | Hash, list, set, sorted set | The same | [`Kind::marker`] |
 //! | Field of a hash | `!redis!h`, length of the hash's key, `:`, the hash's key, field | The value |
-//! | [List](coracle_level::ListPositions) | `!redis!l`, length of the list's key, `:`, the list's key | Positions |
+//! | [List](coracle_level::collections::ListPositions) | `!redis!l`, length of the list's key, `:`, the list's key | Positions |
 //! | Member of a set | `!redis!s`, length of the set's key, `:`, the set's key, member | Empty |
-//! | [Ranking](coracle_level::RankingKeys) of a sorted set | `!redis!z`, length of the set's key, `:`, the set's key | Number of members |
+//! | [Ranking](coracle_level::collections::RankingKeys) of a sorted set | `!redis!z`, length of the set's key, `:`, the set's key | Number of members |
 //! | Published message | `!redis!m`, number | Length of the channel, `:`, the channel, message |
 //! | Mark of the [sweeper](crate::sweeper) | `!redis!cleaned` | Empty |
 //!
@@ -15,7 +15,7 @@
 //! The elements stay behind. Creating a collection removes them, and so does the sweeper.
 
 use bytes::Bytes;
-use coracle_level::{KeyRange, RankingKeys};
+use coracle_level::{KeyRange, collections::RankingKeys};
 
 use crate::number;
 

@@ -13,7 +13,10 @@ use std::{
 
 use bytes::Bytes;
 use coracle_level::{
-    Error, KeyRange, Kv, Level, OrderedWriter, Outcome, ReadAt, Sessions, Transaction, User, UserId, WriteRequest,
+    Error, KeyRange, Level, Outcome, ReadAt, Transaction,
+    auth::{User, UserId},
+    handle::Sessions,
+    store::{Kv, OrderedWriter, WriteRequest},
 };
 use coracle_listener::Slots;
 use parking_lot::Mutex;

@@ -2,7 +2,7 @@
 
 use std::ops::{Bound, Range};
 
-use coracle_level::Score;
+use coracle_level::collections::Score;
 
 use crate::{error, number, resp::Reply};
 

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use coracle_level::Kv;
+use coracle_level::store::Kv;
 use coracle_listener::Activity;
 use tokio::{
     io::AsyncWriteExt,
@@ -26,7 +26,7 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// That wait has no timeout: drop the future to close all connections at once. It must run within a tokio runtime.
 ///
-/// A connection pipelines its writes only if the store [supports ordering](coracle_level::Pipeline::supports_order), as
+/// A connection pipelines its writes only if the store [supports ordering](coracle_level::store::Pipeline::supports_order), as
 /// a node's store does.
 pub async fn serve(listener: TcpListener, kv: Arc<dyn Kv>, options: Options, stop: impl Future<Output = ()>) {
     let node = Arc::new(Node::new(kv, options));

@@ -6,7 +6,8 @@ use std::{collections::BTreeSet, ops::Bound, sync::Weak, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Condition, Error, Expiry, KeyRange, Level, ReadAt, ScanSpec, Step, StepResult, Transaction, Value, WriteRequest,
+    Condition, Error, Expiry, KeyRange, Level, ReadAt, Step, StepResult, Transaction, Value,
+    store::{ScanSpec, WriteRequest},
 };
 use tokio::time::sleep;
 

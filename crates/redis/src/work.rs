@@ -5,8 +5,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_level::{
-    Answer, Call, Condition, Error, Expiry, Op, Outcome, Revision, Step, StepResult, Transaction, Txn, WriteRequest,
-    WriteResponse,
+    Condition, Error, Expiry, Outcome, Revision, Step, StepResult, Transaction,
+    store::{Answer, Call, WriteRequest, WriteResponse},
+    wire::{Op, Txn},
 };
 
 use crate::{attempt::Attempt, blocking::Blocking, resp::Reply};

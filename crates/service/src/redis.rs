@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle::{
     Node,
     client::Credentials,
-    level::{Kv, Result, User},
+    level::{Result, auth::User, store::Kv},
 };
 use coracle_redis::{Options, Rights, Status, Stream};
 use tokio::{

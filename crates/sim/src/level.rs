@@ -16,9 +16,14 @@ use std::{collections::BTreeSet, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{Index, Rng, Time};
 use coracle_level::{
-    Command, CommandReply, Committed, ComparisonFeed, Condition, IdempotencyKey, Op, Query, QueryReply, Revision,
-    ScanSpec, SessionId, SessionLimits, Transaction, Txn, WriteRequest, decode_answer, decode_command, decode_reply,
-    decode_updated, encode_command, encode_query, encode_update,
+    Condition, Revision, Transaction,
+    handle::Committed,
+    internal::ComparisonFeed,
+    store::{IdempotencyKey, ScanSpec, SessionId, SessionLimits, WriteRequest},
+    wire::{
+        Command, CommandReply, Op, Query, QueryReply, Txn, decode_answer, decode_command, decode_reply, decode_updated,
+        encode_command, encode_query, encode_update,
+    },
 };
 use coracle_replica::{Consistency, Reply};
 use coracle_storage::{KvStore, StateMachine};

@@ -13,7 +13,11 @@ use std::{
 use bytes::Bytes;
 use coracle::{
     client::Client,
-    level::{Error, Kv, Level, Op, Txn},
+    level::{
+        Error, Level,
+        store::Kv,
+        wire::{Op, Txn},
+    },
 };
 use coracle_tests::{cluster::Cluster, node::Node, state, wait::eventually};
 

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use coracle::level::{Op, Txn};
+use coracle::level::wire::{Op, Txn};
 use coracle_tests::{
     cli::{CommandOutput, coracle_with},
     cluster::Cluster,

@@ -15,7 +15,11 @@ use coracle::{
         status, wire,
     },
     core::{ClusterId, GroupId, Incarnation, NodeId},
-    level::{Error, Kv, Op, Txn},
+    level::{
+        Error,
+        store::Kv,
+        wire::{Op, Txn},
+    },
     transport::{GroupHello, Hello, PROTOCOL_VERSION},
 };
 use coracle_tests::{

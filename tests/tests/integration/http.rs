@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use coracle::level::{Op, Txn};
+use coracle::level::wire::{Op, Txn};
 use coracle_tests::{
     cluster::Cluster,
     http,

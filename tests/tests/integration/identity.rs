@@ -5,7 +5,10 @@ use std::{fs, time::Duration};
 use coracle::{
     StorageUrl,
     core::NodeId,
-    level::{IdempotencyKey, Kv, Op, Txn},
+    level::{
+        store::{IdempotencyKey, Kv},
+        wire::{Op, Txn},
+    },
     open_store,
     storage::Identity,
 };

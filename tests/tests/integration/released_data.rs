@@ -29,8 +29,10 @@ use coracle::{
     StoppedNode, StorageUrl, StoreOptions,
     client::{Client, ClientOptions, Credentials},
     level::{
-        Error, Expiry, IdempotencyKey, Kv, LeaseId, Level, LevelMachine, LevelOptions, Op, Query, Revision, SessionId,
-        Txn, WriteRequest, WriteResponse, decode_answer, encode_query, read_backup,
+        Error, Expiry, LeaseId, Level, Revision,
+        machine::{LevelMachine, LevelOptions, read_backup},
+        store::{IdempotencyKey, Kv, SessionId, WriteRequest, WriteResponse},
+        wire::{Op, Query, Txn, decode_answer, encode_query},
     },
     open_store,
     storage::StateMachine,

@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::FileExt, path::Path};
 use bytes::Bytes;
 use coracle::{
     StoreOptions,
-    level::{Kv, Level, Prefix, ReadAt},
+    level::{Level, Prefix, ReadAt, store::Kv},
 };
 use coracle_tests::{
     cli::coracle,

@@ -10,7 +10,10 @@ use coracle_client::{
         step, store_client::StoreClient, update_request::Update, update_response::Updated, watch_event::Event,
     },
 };
-use coracle_level::{Kv, Op, Txn};
+use coracle_level::{
+    store::Kv,
+    wire::{Op, Txn},
+};
 use tonic::{Streaming, transport::Channel};
 
 use super::Failure;

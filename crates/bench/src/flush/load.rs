@@ -9,7 +9,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle::level::{Error, Kv, Op, Txn};
+use coracle::level::{
+    Error,
+    store::Kv,
+    wire::{Op, Txn},
+};
 use tokio::{task::JoinSet, time};
 
 use crate::{

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use coracle::{Node, level::Kv, transport::Address};
+use coracle::{Node, level::store::Kv, transport::Address};
 use coracle_storage_file::{FileOptions, FileStore};
 use coracle_storage_redb::{RedbEngine, RedbOptions};
 use tempfile::TempDir;

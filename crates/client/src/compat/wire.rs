@@ -4,9 +4,13 @@
 use std::time::Duration;
 
 use coracle_level::{
-    Committed, Error, IdempotencyKey, LeaseId, Op, Outcome, ReadAt, ReadRequest, ReadResponse, Result, Revision,
-    ScanPage, ScanSpec, SessionId, Txn, Versioned, WriteRequest, WriteResponse,
-    store::{Answer, Call},
+    Error, LeaseId, Outcome, ReadAt, Result, Revision, Versioned,
+    handle::Committed,
+    store::{
+        Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WriteRequest,
+        WriteResponse,
+    },
+    wire::{Op, Txn},
 };
 use prost::Message;
 

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use coracle_level::{
-    Committed, Error, IdempotencyKey, KeyRange, LeaseId, Outcome, ReadAt, ReadRequest, ReadResponse, Result, Revision,
-    ScanPage, ScanSpec, SessionId, StepResult, Transaction, Versioned, WriteRequest, WriteResponse,
-    store::{Answer, Call},
+    Error, KeyRange, LeaseId, Outcome, ReadAt, Result, Revision, StepResult, Transaction, Versioned,
+    handle::Committed,
+    store::{
+        Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WriteRequest,
+        WriteResponse,
+    },
 };
 
 use super::{

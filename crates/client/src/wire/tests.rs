@@ -2,9 +2,13 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle_level::{
-    Committed, Condition, Expiry, IdempotencyKey, LeaseId, Op, Outcome, ReadRequest, ReadResponse, ScanPage, ScanSpec,
-    SessionId, Step, StepResult, Transaction, Txn, WriteRequest, WriteResponse,
-    store::{Answer, Call},
+    Condition, Expiry, LeaseId, Outcome, Step, StepResult, Transaction,
+    handle::Committed,
+    store::{
+        Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WriteRequest,
+        WriteResponse,
+    },
+    wire::{Op, Txn},
 };
 
 use super::*;

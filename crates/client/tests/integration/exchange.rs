@@ -5,7 +5,11 @@ use std::sync::atomic::Ordering;
 use crate::common::{Mode, Node, Streams, eventually, leader, put};
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions, status};
-use coracle_level::{Error, IdempotencyKey, Kv, Op, ReadAt, Revision, SessionId, Txn};
+use coracle_level::{
+    Error, ReadAt, Revision,
+    store::{IdempotencyKey, Kv, SessionId},
+    wire::{Op, Txn},
+};
 use tonic::Status;
 
 fn txn() -> Txn {

@@ -8,7 +8,11 @@ use std::{
 use crate::common::{Mode, Node, eventually, follower, leader, put, unused_address};
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions, ConnectError, pb};
-use coracle_level::{Error, IdempotencyKey, Kv, Op, ReadAt, Revision, SessionId, Txn};
+use coracle_level::{
+    Error, ReadAt, Revision,
+    store::{IdempotencyKey, Kv, SessionId},
+    wire::{Op, Txn},
+};
 
 fn options() -> ClientOptions {
     let mut options = ClientOptions::default();

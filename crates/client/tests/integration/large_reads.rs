@@ -3,7 +3,10 @@
 use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
 use coracle_client::{Client, ClientOptions};
-use coracle_level::{KeyRange, Kv, ReadAt, ReadRequest, ReadResponse, Result};
+use coracle_level::{
+    KeyRange, ReadAt, Result,
+    store::{Kv, ReadRequest, ReadResponse},
+};
 use tokio::task::JoinHandle;
 
 use crate::common::{Mode, Node, eventually};

@@ -4,7 +4,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use crate::common::{Node, eventually, leader, put, unused_address};
 use coracle_client::{Client, ClientOptions, pb};
-use coracle_level::{Kv, ReadAt, Txn};
+use coracle_level::{ReadAt, store::Kv, wire::Txn};
 
 fn options() -> ClientOptions {
     let mut options = ClientOptions::default().with_deadline(Duration::from_secs(60));

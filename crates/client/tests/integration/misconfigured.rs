@@ -12,7 +12,11 @@ use std::{
 };
 
 use coracle_client::{Client, ClientOptions, ConnectError};
-use coracle_level::{Error, IdempotencyKey, Kv, SessionId, Txn};
+use coracle_level::{
+    Error,
+    store::{IdempotencyKey, Kv, SessionId},
+    wire::Txn,
+};
 use tokio::time::timeout;
 
 use crate::common::{Node, eventually, put};

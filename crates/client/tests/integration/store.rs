@@ -6,7 +6,8 @@ use crate::common::Node;
 use bytes::Bytes;
 use coracle_client::{Client, ClientOptions};
 use coracle_level::{
-    Change, Changes, Error, KeyRange, Kv, LeaseId, ReadAt, ReadRequest, Revision, WatchSpec, WriteRequest,
+    Change, Changes, Error, KeyRange, LeaseId, ReadAt, Revision,
+    store::{Kv, ReadRequest, WatchSpec, WriteRequest},
 };
 
 fn is_unsupported<T: std::fmt::Debug>(result: &Result<T, Error>) {

@@ -8,7 +8,10 @@ use coracle::{
     BackupReader, BuildError, Builder, Configuration, Consistency, FoundingRefusal, Groups, JoinError, JoinRefusal,
     JoinRole, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode, StorageUrl, StoreOptions,
     core::{Base, EntryBatch, GroupId, Index, NodeId},
-    level::{LevelMachine, LevelOptions, Query, encode_query},
+    level::{
+        machine::{LevelMachine, LevelOptions},
+        wire::{Query, encode_query},
+    },
     open_store, restore,
     storage::{
         self, Applied, InMemory, LogBatch, Machine, MachineId, MachineKind, SnapshotReader, SnapshotSource,

@@ -16,7 +16,11 @@ use coracle::{
     BuildError, Builder, Detail, FoundingRefusal, MemoryNetwork, Node, NodeEvent, Observation, RequestError,
     StartError, StopReason,
     core::{RejectReason, Role},
-    level::{Answer, Call, Error, Op, Pipeline, ReadAt, ScanSpec, Txn},
+    level::{
+        Error, ReadAt,
+        store::{Answer, Call, Pipeline, ScanSpec},
+        wire::{Op, Txn},
+    },
     prelude::*,
     storage::Store,
 };

@@ -5,7 +5,7 @@ use std::{fs, io::BufReader, path::Path};
 
 use coracle::{
     MemoryNetwork, Node, StoppedNode, StorageUrl, StoreOptions,
-    level::{BackupCopy, LevelMachine, LevelOptions},
+    level::machine::{BackupCopy, LevelMachine, LevelOptions},
 };
 use coracle_core::{Entry, EntryBatch, EntryKind, GroupId, Index, Membership, NodeId, Term};
 use coracle_storage::{KvEngine, StateMachine};

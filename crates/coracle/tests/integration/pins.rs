@@ -7,8 +7,9 @@ use bytes::Bytes;
 use coracle::{
     MemoryNetwork, Node,
     level::{
-        Call, Error, KeyRange, Kv, KvPipeline, ReadAt, ReadRequest, Revision, ScanSpec, UserChange, UserCommand,
-        UserRole,
+        Error, KeyRange, ReadAt, Revision,
+        auth::{UserChange, UserCommand, UserRole},
+        store::{Call, Kv, KvPipeline, ReadRequest, ScanSpec},
     },
 };
 use tokio::time::timeout;

@@ -11,7 +11,10 @@ use std::{
 use coracle::{
     BackupReader, BuildError, Configuration, Groups, MemoryNetwork, Node, RecoveryError, StartError, StoppedNode,
     StorageUrl, StoreOptions, incomplete_restore,
-    level::{Condition, Error, KeyRange, Revision, Transaction, UserChange, UserCommand, UserRole},
+    level::{
+        Condition, Error, KeyRange, Revision, Transaction,
+        auth::{UserChange, UserCommand, UserRole},
+    },
     restore, restore_at,
 };
 

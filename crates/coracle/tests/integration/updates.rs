@@ -13,8 +13,8 @@ use bytes::Bytes;
 use coracle::{
     MemoryNetwork, Node,
     level::{
-        Answer, Call, Error, KeyRange, Level, Outcome, Prefix, ReadAt, ReadRequest, ReadResponse, ScanSpec, Step,
-        Transaction, WatchSpec, WriteRequest, WriteResponse,
+        Error, KeyRange, Level, Outcome, Prefix, ReadAt, Step, Transaction,
+        store::{Answer, Call, ReadRequest, ReadResponse, ScanSpec, WatchSpec, WriteRequest, WriteResponse},
     },
     storage::{InMemory, Machine},
 };
@@ -106,7 +106,9 @@ async fn pipeline_answers_updates_and_lookups() {
             "{answer:?}"
         );
     }
-    assert!(matches!(&answers[2], (2, Answer::Found(read)) if read.value == coracle::level::ReadResponse::Count(3)));
+    assert!(
+        matches!(&answers[2], (2, Answer::Found(read)) if read.value == coracle::level::store::ReadResponse::Count(3))
+    );
     let Answer::Found(opened) = &answers[3].1 else { panic!("{:?}", answers[3]) };
     // The scan has more keys, so its revision stays readable.
     kv.contains_many(ReadAt::Revision(opened.revision), Vec::new()).await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::{MemoryNetwork, Node, level::Verdict};
+use coracle::{MemoryNetwork, Node, level::machine::Verdict};
 
 use crate::common::{DEADLINE, build_all, wait_until};
 

@@ -4,7 +4,10 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use coracle_level::{
-    Error, Expiry, KeyRange, Limits, ListPositions, Ranked, RankedScan, RankingKeys, ScanSpec, Score, StepResult,
+    Error, Expiry, KeyRange, StepResult,
+    collections::{ListPositions, Ranked, RankingKeys, Score},
+    internal::RankedScan,
+    store::{Limits, ScanSpec},
 };
 
 use super::{Attempt, entries_bytes, has_kind};

@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, ops::Bound, slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Condition, Error, Expiry, KeyRange, ReadAt, ReadRequest, ReadResponse, Revision, ScanPage, ScanSpec, Snapshot,
-    Step, Transaction,
+    Condition, Error, Expiry, KeyRange, ReadAt, Revision, Snapshot, Step, Transaction,
+    store::{ReadRequest, ReadResponse, ScanPage, ScanSpec},
 };
 use futures_util::future;
 use tokio::sync::OwnedSemaphorePermit;

@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{Expiry, Op};
+use coracle_level::{Expiry, wire::Op};
 
 use super::{Parsed, args::Arguments, unknown_subcommand};
 use crate::{

@@ -4,7 +4,7 @@ use std::{slice, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{Condition, Expiry, ListPositions, ReadAt, Step, StepResult, Transaction};
+use coracle_level::{Condition, Expiry, ReadAt, Step, StepResult, Transaction, collections::ListPositions};
 
 use super::{
     args::Arguments,

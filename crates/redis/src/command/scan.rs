@@ -8,7 +8,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{Error, KeyRange, ScanPage, Score};
+use coracle_level::{Error, KeyRange, collections::Score, store::ScanPage};
 
 use super::args::Arguments;
 use crate::{

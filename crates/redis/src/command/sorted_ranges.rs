@@ -4,7 +4,10 @@ use std::ops::Bound;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{KeyRange, Ranked, RankingKeys, Score};
+use coracle_level::{
+    KeyRange,
+    collections::{Ranked, RankingKeys, Score},
+};
 
 use super::{
     args::Arguments,

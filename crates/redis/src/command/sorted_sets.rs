@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, iter, ops::Bound};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{KeyRange, Ranked, RankingKeys, Score, Step, StepResult};
+use coracle_level::{
+    KeyRange, Step, StepResult,
+    collections::{Ranked, RankingKeys, Score},
+};
 
 use super::{
     args::Arguments,

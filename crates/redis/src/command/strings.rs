@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{Condition, Error, Expiry, Limits, Op, Step, StepResult};
+use coracle_level::{Condition, Error, Expiry, Step, StepResult, store::Limits, wire::Op};
 
 use super::args::{Arguments, Unit, checked_key, checked_value};
 use crate::{

@@ -3,7 +3,7 @@
 //! The commands take effect in their order, as in Redis, although many are in flight at a time:
 //!
 //! - Writes follow each other at once. They share a write to the log and its sync, and each has an entry of its own.
-//!   The [`OrderedWriter`](coracle_level::OrderedWriter) retries them across elections, exactly once and in order.
+//!   The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across elections, exactly once and in order.
 //! - Consecutive reads of keys are one request, and consecutive procedures that only read run at the same time.
 //! - A read waits for the writes before it. If another write follows, a read of few keys goes through the log, where it has its place between the two. With more keys, the write waits for the read.
 
@@ -15,7 +15,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Answer, Call, Error, KvPipeline, Pipeline, ReadAt, Step, Transaction, WriteRequest};
+use coracle_level::{
+    Error, ReadAt, Step, Transaction,
+    store::{Answer, Call, KvPipeline, Pipeline, WriteRequest},
+};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::Instant;
 

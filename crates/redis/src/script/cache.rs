@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use coracle_level::{User, UserId, UserRole};
+use coracle_level::auth::{User, UserId, UserRole};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::User;
+use coracle_level::auth::User;
 
 pub(crate) use self::cache::Scripts;
 use self::{

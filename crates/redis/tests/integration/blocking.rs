@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use coracle_level::{Kv, MemoryKv};
+use coracle_level::{MemoryKv, store::Kv};
 use coracle_redis::{Options, serve};
 use tokio::{
     net::TcpListener,

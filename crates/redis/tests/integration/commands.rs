@@ -6,7 +6,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Kv, Level, MemoryKv, ReadAt, ReadRequest, ReadResponse};
+use coracle_level::{
+    Level, MemoryKv, ReadAt,
+    store::{Kv, ReadRequest, ReadResponse},
+};
 use tokio::{
     task::yield_now,
     time::{self, sleep, timeout},

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use coracle_level::{Kv, MemoryKv};
+use coracle_level::{MemoryKv, store::Kv};
 use coracle_redis::{Options, serve};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;

@@ -8,7 +8,12 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{Kv, MemoryKv, Op, ReadAt, Result, Txn, User};
+use coracle_level::{
+    MemoryKv, ReadAt, Result,
+    auth::User,
+    store::Kv,
+    wire::{Op, Txn},
+};
 use coracle_redis::{Credentials, Gate, Login, Options, Rights, Status, Stream, reject, serve};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex},

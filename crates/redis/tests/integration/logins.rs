@@ -4,7 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{Error, Kv, MemoryKv, Result, User, UserChange, UserCommand, UserRole, Users};
+use coracle_level::{
+    Error, MemoryKv, Result,
+    auth::{User, UserChange, UserCommand, UserRole, Users},
+    store::Kv,
+};
 use coracle_redis::{Credentials, Gate, Login, Options, Rights, Stream, serve};
 use tokio::net::{TcpListener, TcpStream};
 

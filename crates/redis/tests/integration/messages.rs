@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_level::{Kv, MemoryKv};
+use coracle_level::{MemoryKv, store::Kv};
 
 use crate::common::{Client, new_client, start};
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
-use coracle_level::{Kv, MemoryKv, ReadAt, Revision};
+use coracle_level::{MemoryKv, ReadAt, Revision, store::Kv};
 
 use crate::{
     common::{Client, start},

@@ -3,7 +3,11 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
-use coracle_level::{KeyRange, Kv, Level, MemoryKv, Op, Txn};
+use coracle_level::{
+    KeyRange, Level, MemoryKv,
+    store::Kv,
+    wire::{Op, Txn},
+};
 
 use crate::common::{Client, start};
 

@@ -13,7 +13,6 @@ use bytes::Bytes;
 use coracle_level::{
     Error, MemoryKv, Result, Step,
     store::{self, Answer, Call, ChangeStream, Kv, KvPipeline, Pipeline, WatchSpec},
-    wire::Txn,
 };
 use tokio::{
     sync::{Mutex, Semaphore},

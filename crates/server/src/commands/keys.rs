@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use coracle::level::{
-    Condition, Error, Expiry, KeyRange, Kv, LeaseId, Level, ReadAt, ReadRequest, ReadResponse, Revision, Step,
-    StepResult, Transaction, Value,
+    Condition, Error, Expiry, KeyRange, LeaseId, Level, ReadAt, Revision, Step, StepResult, Transaction, Value,
+    store::{Kv, ReadRequest, ReadResponse},
 };
 use coracle_redis::copy::without_reserved;
 use serde_json::{Value as Json, json};

@@ -5,7 +5,11 @@ use std::time::Duration;
 use clap::Subcommand;
 use coracle::{
     client::Client,
-    level::{Error, Kv, LeaseId, LeaseStatus, ReadAt, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
+    level::{
+        Error, LeaseId, ReadAt,
+        handle::LeaseStatus,
+        store::{Kv, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
+    },
 };
 use serde_json::json;
 use tokio::time::{Instant, sleep};

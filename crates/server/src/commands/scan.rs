@@ -3,7 +3,10 @@
 use std::ops::Bound;
 
 use clap::Args;
-use coracle::level::{KeyRange, Kv, ReadAt, ScanSpec};
+use coracle::level::{
+    KeyRange, ReadAt,
+    store::{Kv, ScanSpec},
+};
 use serde_json::json;
 
 use crate::{

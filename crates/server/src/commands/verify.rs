@@ -3,7 +3,7 @@
 use clap::Args;
 use coracle::{
     client::{Client, NodeView, pb},
-    level::Verdict,
+    level::machine::Verdict,
 };
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};

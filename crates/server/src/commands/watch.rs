@@ -1,7 +1,7 @@
 //! `coracle watch`: prints the changes of keys as they are committed.
 
 use clap::Args;
-use coracle::level::{Change, KeyRange, Revision, WatchEvent};
+use coracle::level::{Change, KeyRange, Revision, handle::WatchEvent};
 use serde_json::{Value as Json, json};
 
 use crate::{

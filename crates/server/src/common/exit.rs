@@ -246,7 +246,7 @@ mod tests {
     use coracle::{
         Configuration,
         core::{ClusterId, NodeId},
-        level::{LeaseId, Revision, SessionId},
+        level::{LeaseId, Revision, store::SessionId},
     };
 
     use super::*;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle::{
     client::{ClusterError, pb, status},
     core::{Index, NodeId, Term},
-    level::{Comparison, Error, Revision},
+    level::{Error, Revision, machine::Comparison},
     transport::Address,
 };
 use tonic::Status;

@@ -15,7 +15,7 @@ use coracle::{
         pb::{self, Member, MemberMetadata, MembersResponse, MetadataResponse, Role, StatusResponse},
     },
     core::{CallOff, CalledOff, Index, MemberRole, NodeId, RejectReason, Term},
-    level::{Comparison, Error, ReadAt, Revision},
+    level::{Error, ReadAt, Revision, machine::Comparison},
     storage::Durability,
     transport::Address,
 };

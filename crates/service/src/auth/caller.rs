@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use coracle::level::{Error, Kv, Result, User, UserId, UserTable};
+use coracle::level::{
+    Error, Result,
+    auth::{User, UserId, UserTable},
+    store::Kv,
+};
 use parking_lot::Mutex;
 
 use super::{AccessControl, NEW_STATE_TIMEOUT, REFRESH_TIMEOUT, denied, store::CheckedKv};

@@ -16,7 +16,11 @@ use std::{io, path::Path, sync::Arc, time::Duration};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use coracle::{
     client::Credentials,
-    level::{Error, Kv, ReadAt, Result, UserTable, Users},
+    level::{
+        Error, ReadAt, Result,
+        auth::{UserTable, Users},
+        store::Kv,
+    },
     storage::SnapshotSource,
 };
 use tokio::time::timeout;

@@ -10,8 +10,9 @@ use std::{
 };
 
 use coracle::level::{
-    Answer, Call, ChangeStream, Changes, Error, KeyRange, Kv, Pipeline, ReadResponse, Result, User, Versioned,
-    WatchSpec, ended_watch, store,
+    Changes, Error, KeyRange, Result, Versioned,
+    auth::User,
+    store::{self, Answer, Call, ChangeStream, Kv, Pipeline, ReadResponse, WatchSpec, ended_watch},
 };
 use futures_util::{Stream, future::BoxFuture};
 
@@ -196,7 +197,11 @@ mod tests {
     use std::future::poll_fn;
 
     use bytes::Bytes;
-    use coracle::level::{KvPipeline, MemoryKv, ReadAt, Revision, Step, UserChange, UserCommand, UserRole};
+    use coracle::level::{
+        MemoryKv, ReadAt, Revision, Step,
+        auth::{UserChange, UserCommand, UserRole},
+        store::KvPipeline,
+    };
     use futures_util::{StreamExt, stream};
 
     use super::{super::AccessControl, *};

@@ -4,8 +4,11 @@ use std::future::pending;
 
 use bytes::Bytes;
 use coracle::level::{
-    Committed, IdempotencyKey, KeyRange, MemoryKv, Op, Revision, ScanPage, ScanSpec, SessionId, Txn, UserChange,
-    UserCommand, UserRole, Value, Versioned, WatchSpec,
+    KeyRange, MemoryKv, Revision, Value, Versioned,
+    auth::{UserChange, UserCommand, UserRole},
+    handle::Committed,
+    store::{IdempotencyKey, ScanPage, ScanSpec, SessionId, WatchSpec},
+    wire::{Op, Txn},
 };
 use futures_util::{FutureExt, StreamExt};
 

@@ -3,7 +3,10 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
-use coracle::level::{Error, KeyRange, Kv, ReadAt, Result, Revision, ScanSpec};
+use coracle::level::{
+    Error, KeyRange, ReadAt, Result, Revision,
+    store::{Kv, ScanSpec},
+};
 use serde_json::{Value as Json, json};
 use url::form_urlencoded;
 

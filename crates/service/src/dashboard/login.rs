@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use coracle::level::{Error, Result, UserId};
+use coracle::level::{Error, Result, auth::UserId};
 use parking_lot::Mutex;
 use tonic::codegen::http::{
     HeaderMap, HeaderValue,

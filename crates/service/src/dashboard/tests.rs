@@ -5,7 +5,12 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use bytes::Bytes;
 use coracle::{
     Node,
-    level::{Kv, MemoryKv, Op, Txn, UserChange, UserCommand, UserRole},
+    level::{
+        MemoryKv,
+        auth::{UserChange, UserCommand, UserRole},
+        store::Kv,
+        wire::{Op, Txn},
+    },
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines},

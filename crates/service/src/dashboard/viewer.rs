@@ -10,7 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle::level::{ChangeStream, Error, KeyRange, Kv, Result, Revision, WatchSpec};
+use coracle::level::{
+    Error, KeyRange, Result, Revision,
+    store::{ChangeStream, Kv, WatchSpec},
+};
 use futures_util::{
     StreamExt,
     stream::{self, BoxStream},

@@ -130,7 +130,11 @@ mod tests {
 
     use coracle::{
         client::{Client, ClientOptions, ClusterError, Credentials, pb},
-        level::{Error, Kv, Level, MemoryKv, Op, Prefix, Txn},
+        level::{
+            Error, Level, MemoryKv, Prefix,
+            store::Kv,
+            wire::{Op, Txn},
+        },
     };
     use tokio::time::timeout;
 

@@ -8,8 +8,8 @@ use coracle::{
         status, wire,
     },
     level::{
-        Error, ReadRequest, Result, Revision, SessionId,
-        store::{Answer, Call, Kv},
+        Error, Result, Revision,
+        store::{Answer, Call, Kv, ReadRequest, SessionId},
     },
 };
 use futures_util::TryStreamExt;

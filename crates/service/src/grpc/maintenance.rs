@@ -137,7 +137,12 @@ fn read(mut source: Box<dyn SnapshotSource>, pieces: &mpsc::Sender<Piece>, _perm
 mod tests {
     use coracle::{
         client::{Client, ClientOptions},
-        level::{Kv, MemoryKv, Op, Txn, read_backup},
+        level::{
+            MemoryKv,
+            machine::read_backup,
+            store::Kv,
+            wire::{Op, Txn},
+        },
     };
 
     use super::{

@@ -17,8 +17,8 @@ use std::{
 use coracle::{
     client::status,
     level::{
-        Error, KvPipeline, Result,
-        store::{Answer, Call, Pipeline},
+        Error, Result,
+        store::{Answer, Call, KvPipeline, Pipeline},
     },
 };
 use futures_util::{Stream, StreamExt, future::BoxFuture};

@@ -9,9 +9,9 @@ use coracle::{
         pb::{self, store_client::StoreClient},
     },
     level::{
-        Change, Changes, Condition, Error, Expiry, HandleOptions, IdempotencyKey, Key, KeyRange, Kv, Level, MemoryKv,
-        Outcome, Prefix, ReadAt, ReadRequest, ReadResponse, Revision, ScanSpec, Step, StepResult, Transaction,
-        Versioned, WatchSpec, WriteRequest, WriteResponse,
+        Change, Changes, Condition, Error, Expiry, HandleOptions, Key, KeyRange, Level, MemoryKv, Outcome, Prefix,
+        ReadAt, Revision, Step, StepResult, Transaction, Versioned,
+        store::{IdempotencyKey, Kv, ReadRequest, ReadResponse, ScanSpec, WatchSpec, WriteRequest, WriteResponse},
     },
 };
 use futures_util::{Stream, StreamExt};

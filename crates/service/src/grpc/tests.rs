@@ -17,7 +17,11 @@ use coracle::{
         status, wire,
     },
     core::{Index, NodeId, Term},
-    level::{Error, IdempotencyKey, Kv, Level, MemoryKv, Op, ReadAt, Revision, ScanSpec, SessionId, Txn},
+    level::{
+        Error, Level, MemoryKv, ReadAt, Revision,
+        store::{IdempotencyKey, Kv, ScanSpec, SessionId},
+        wire::{Op, Txn},
+    },
     transport::Address,
 };
 use tokio::{
@@ -85,7 +89,7 @@ impl NodeControl for FakeNode {
         Err(Error::Closed)
     }
 
-    fn last_comparison(&self) -> Option<coracle::level::Comparison> {
+    fn last_comparison(&self) -> Option<coracle::level::machine::Comparison> {
         None
     }
 

@@ -7,7 +7,10 @@ use coracle::{
         pb::{self, Right, users_server::Users},
         status,
     },
-    level::{Error, UserChange, UserCommand, UserRole},
+    level::{
+        Error,
+        auth::{UserChange, UserCommand, UserRole},
+    },
 };
 use tonic::{Request, Response, Status};
 

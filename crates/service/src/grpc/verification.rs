@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use coracle::{
     client::pb::{self, verification_server::Verification},
-    level::{ComparedReplica, Comparison, Error},
+    level::{
+        Error,
+        machine::{ComparedReplica, Comparison},
+    },
 };
 use tonic::{Request, Response};
 

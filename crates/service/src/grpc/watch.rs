@@ -16,7 +16,10 @@ use std::{
 use bytes::Bytes;
 use coracle::{
     client::{pb, status, wire},
-    level::{Change, ChangeStream, Changes, Error, KeyRange, Kv, Result},
+    level::{
+        Change, Changes, Error, KeyRange, Result,
+        store::{ChangeStream, Kv},
+    },
 };
 use futures_util::{Stream, future::BoxFuture};
 use tokio::{

@@ -19,7 +19,10 @@ use coracle::{
         pb::{self, watch_event::Event},
         status, wire,
     },
-    level::{ChangeStream, Changes, Error, KeyRange, Kv, Result},
+    level::{
+        Changes, Error, KeyRange, Result,
+        store::{ChangeStream, Kv},
+    },
 };
 use futures_util::{Stream, StreamExt};
 use tokio::sync::watch;

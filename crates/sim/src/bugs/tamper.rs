@@ -9,8 +9,9 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Body, Entry, EntryBatch, EntryKind, Index, LogTime, Message};
 use coracle_level::{
-    ChangeStream, Changes, Condition, Expiry, Query, QueryReply, Step, Value, WriteRequest, decode_answer,
-    decode_update, encode_query, encode_update,
+    Changes, Condition, Expiry, Step, Value,
+    store::{ChangeStream, WriteRequest},
+    wire::{Query, QueryReply, decode_answer, decode_update, encode_query, encode_update},
 };
 use coracle_storage::{
     Applied, KvBatch, KvStore, Page, Rebuild, Result, ScanRange, SnapshotReader, SnapshotSource, StateMachine,

@@ -5,7 +5,10 @@ use std::{ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{EntryBatch, EntryKind, Index, LogTime};
 use coracle_level::{
-    ChangeFeed, ComparisonFeed, LevelMachine, LevelOptions, Query, ScanSpec, decode_answer, encode_query,
+    internal::ComparisonFeed,
+    machine::{ChangeFeed, LevelMachine, LevelOptions},
+    store::ScanSpec,
+    wire::{Query, decode_answer, encode_query},
 };
 use coracle_replica::Reply;
 use coracle_storage::{Applied, FlushJob, KvStore, Rebuild, Result, SnapshotReader, SnapshotSource, StateMachine};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coracle_level::{Committed, Revision, ScanPage, Value, Versioned};
+use coracle_level::{Revision, Value, Versioned, handle::Committed, store::ScanPage};
 
 use super::{counter_key, register_key};
 use crate::{

@@ -9,10 +9,15 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Entry, EntryKind, LogTime, Membership, TIME_RESOLUTION};
 use coracle_level::{
-    Change, Command, CommandReply, Committed, Condition, Error, Expiry, IdempotencyKey, KeyRange, LeaseId,
-    LevelMachine, Op, Outcome, Query, QueryReply, Result, Revision, ScanPage, ScanSpec, SessionId, Step, StepResult,
-    Transaction, Txn, Value, Versioned, WriteRequest, WriteResponse, decode_command, decode_query, decode_reply,
-    decode_update, decode_updated,
+    Change, Condition, Error, Expiry, KeyRange, LeaseId, Outcome, Result, Revision, Step, StepResult, Transaction,
+    Value, Versioned,
+    handle::Committed,
+    machine::LevelMachine,
+    store::{IdempotencyKey, ScanPage, ScanSpec, SessionId, WriteRequest, WriteResponse},
+    wire::{
+        Command, CommandReply, Op, Query, QueryReply, Txn, decode_command, decode_query, decode_reply, decode_update,
+        decode_updated,
+    },
 };
 
 use crate::linearizability::integer;

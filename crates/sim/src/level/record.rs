@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use coracle_core::Time;
-use coracle_level::Committed;
+use coracle_level::handle::Committed;
 
 use crate::{
     Invariant, Operation, Violation,

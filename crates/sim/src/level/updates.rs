@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::Rng;
-use coracle_level::{Condition, Expiry, KeyRange, LeaseId, Revision, Step, Transaction, WriteRequest, WriteResponse};
+use coracle_level::{
+    Condition, Expiry, KeyRange, LeaseId, Revision, Step, Transaction,
+    store::{WriteRequest, WriteResponse},
+};
 
 use super::model::Model;
 

@@ -10,7 +10,10 @@ use std::{
 };
 
 use coracle_core::Rng;
-use coracle_level::{ChangeStream, Changes, Error, KeyRange, Revision, WatchSpec};
+use coracle_level::{
+    Changes, Error, KeyRange, Revision,
+    store::{ChangeStream, WatchSpec},
+};
 
 use super::{audit::Replica, model::Model, updates};
 use crate::{Bug, Counts, bugs, coverage::Milestone};

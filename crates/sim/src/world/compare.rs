@@ -6,7 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_core::Rng;
-use coracle_level::{Comparer, ComparerOptions, Comparison, ComparisonFeed, Revision, Standing, Verdict};
+use coracle_level::{
+    Revision,
+    internal::{Comparer, ComparerOptions, ComparisonFeed},
+    machine::{Comparison, Standing, Verdict},
+};
 use coracle_replica::{Input, RequestId};
 use coracle_storage::KvOp;
 

@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use coracle_core::Rng;
-use coracle_level::{LevelMachine, LevelOptions, WriteRequest, encode_update};
+use coracle_level::{
+    machine::{LevelMachine, LevelOptions},
+    store::WriteRequest,
+    wire::encode_update,
+};
 use coracle_sim::{Bug, Failure, Invariant, Options, Report, SimpleWorkload, run_with};
 
 fn run(seed: u64, bug: Option<Bug>) -> Result<Report, Box<Failure>> {

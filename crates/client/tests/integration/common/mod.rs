@@ -19,8 +19,9 @@ use coracle_client::{
     status, wire,
 };
 use coracle_level::{
-    Error, Op, ReadResponse, Revision, Versioned,
-    store::{Answer, Call},
+    Error, Revision, Versioned,
+    store::{Answer, Call, ReadResponse},
+    wire::Op,
 };
 use prost::Message;
 use tokio::runtime::{Builder, Runtime};

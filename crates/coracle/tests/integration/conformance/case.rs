@@ -11,7 +11,10 @@ use std::{
     },
 };
 
-use coracle::level::{Codec, Error, HandleOptions, KeyCodec, Level, Result, Sublevel};
+use coracle::level::{
+    Error, HandleOptions, Level, Result, Sublevel,
+    codec::{Codec, KeyCodec},
+};
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::common::DEADLINE;

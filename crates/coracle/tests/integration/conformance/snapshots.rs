@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::level::{Counter, Error, Result, Snapshot, Sublevel, Typed};
+use coracle::level::{Error, Result, Snapshot, Sublevel, codec::Counter, handle::Typed};
 
 use super::{
     case::{Case, Scope, Texts, all_keys, entries, functions, keys},

@@ -1,7 +1,11 @@
 //! Sublevels: their prefixes, their isolation, and the order of typed keys.
 
 use bytes::Bytes;
-use coracle::level::{Counter, Error, Json, Key, Prefix, Result, Sublevel, SublevelChange, SublevelPath};
+use coracle::level::{
+    Error, Key, Prefix, Result, Sublevel,
+    codec::{Counter, Json},
+    handle::{SublevelChange, SublevelPath},
+};
 
 use super::case::{Case, Scope, Texts, all_keys, functions, keys};
 

@@ -13,7 +13,7 @@ use coracle_storage::StateMachine;
 use parking_lot::MutexGuard;
 
 use super::support::*;
-use crate::machine::map_store::MapStore;
+use crate::machine::{command::encode_ordered, map_store::MapStore};
 
 /// Fate of a command.
 #[derive(Clone, Copy, PartialEq)]

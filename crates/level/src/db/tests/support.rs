@@ -13,7 +13,7 @@ pub(super) use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(super) use super::super::*;
-pub(super) use crate::*;
+pub(super) use crate::{api::*, *};
 
 /// Fault of a single commit.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle::level::{Backoff, Error, Level};
+use coracle::level::{Error, Level, internal::Backoff};
 use hdrhistogram::Histogram;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use coracle::{
     client::{Client, ClusterError, RefusalKind, pb},
-    level::Backoff,
+    level::internal::Backoff,
     transport::Address,
 };
 use indicatif::ProgressBar;

@@ -11,8 +11,8 @@ use std::{
 use bytes::Bytes;
 use clap::Args;
 use coracle::level::{
-    Error, KeyRange, Kv, Level, ReadAt, ReadRequest, ReadResponse, Revision, Scan, Snapshot, WriteRequest,
-    WriteResponse,
+    Error, KeyRange, Level, ReadAt, Revision, Scan, Snapshot,
+    store::{Kv, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
 };
 use coracle_redis::copy::Row;
 use futures_util::{StreamExt, stream};

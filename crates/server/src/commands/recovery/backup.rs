@@ -9,7 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use coracle::{
     BackupReader,
-    level::BackupSummary,
+    level::machine::BackupSummary,
     storage::{Result, SnapshotSource},
 };
 use tokio::sync::mpsc;

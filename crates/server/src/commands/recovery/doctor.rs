@@ -7,7 +7,7 @@ use clap::Args;
 use coracle::{
     RecoveryError, StoppedNode, StorageUrl,
     core::{GroupId, NodeRecord},
-    level::BackupSummary,
+    level::machine::BackupSummary,
     storage::files::identity,
     transport::Address,
 };

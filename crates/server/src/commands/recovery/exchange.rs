@@ -8,7 +8,7 @@ use std::{
 use coracle::{
     RecoveryError, RestoredCluster, StoppedNode, StorageUrl, StoreOptions,
     core::{ClusterId, NodeId},
-    level::{BackupSummary, Revision},
+    level::{Revision, machine::BackupSummary},
     storage::files,
 };
 #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]

@@ -3,7 +3,10 @@
 use std::{mem, time::Duration};
 
 use coracle::{
-    level::{BackupExpiry, BackupKey, BackupSummary, Level, WriteBatch},
+    level::{
+        Level, WriteBatch,
+        machine::{BackupExpiry, BackupKey, BackupSummary},
+    },
     storage::{Result, StorageError},
 };
 use serde_json::json;

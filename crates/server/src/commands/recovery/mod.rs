@@ -19,7 +19,7 @@ use std::{
 use clap::Args;
 use coracle::{
     BuildError, RecoveryError, StoppedNode, StorageUrl, StoreOptions,
-    level::{BackupSummary, Revision},
+    level::{Revision, machine::BackupSummary},
     storage::StorageError,
 };
 use serde_json::{Value as Json, json};

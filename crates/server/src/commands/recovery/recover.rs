@@ -11,7 +11,7 @@ use clap::Args;
 use coracle::{
     client::{ClientOptions, pb},
     core::{ClusterId, Index, Membership, NodeId, Term},
-    level::{BackupSummary, Error, Revision},
+    level::{Error, Revision, machine::BackupSummary},
 };
 use serde_json::{Value as Json, json};
 use tokio::time::sleep;

@@ -7,7 +7,7 @@ use std::{
 
 use coracle::{
     BuildError, RecoveryError, StoppedNode, StorageUrl,
-    level::{BackupKey, BackupSummary, read_backup},
+    level::machine::{BackupKey, BackupSummary, read_backup},
     storage::{Result, StorageError},
 };
 

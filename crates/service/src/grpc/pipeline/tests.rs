@@ -18,8 +18,10 @@ use coracle::{
         status,
     },
     level::{
-        Committed, Error, IdempotencyKey, Kv, Level, MemoryKv, ReadAt, Result, Revision, ScanPage, ScanSpec, SessionId,
-        Txn, Value, Versioned,
+        Error, Level, MemoryKv, ReadAt, Result, Revision, Value, Versioned,
+        handle::Committed,
+        store::{IdempotencyKey, Kv, ScanPage, ScanSpec, SessionId},
+        wire::Txn,
     },
 };
 use futures_util::stream;
@@ -58,7 +60,7 @@ impl Gated {
     /// Creates a store with one value of this length.
     async fn with_value(key: &'static str, len: usize) -> Arc<Gated> {
         let gated = Gated::new();
-        let op = coracle::level::Op::Put { key: Bytes::from(key), value: vec![0; len].into() };
+        let op = coracle::level::wire::Op::Put { key: Bytes::from(key), value: vec![0; len].into() };
         gated.kv.commit(Txn { ops: vec![op] }, None).await.unwrap();
         gated
     }
@@ -282,7 +284,7 @@ async fn too_large_message_ends_the_stream_after_earlier_answers() {
 async fn too_large_answer_fails_only_its_own_call() {
     let kv = Arc::new(MemoryKv::new());
     let served = start_with(kv.clone(), ApiLimits { message_bytes_max: 1000, ..ApiLimits::default() }).await;
-    let op = coracle::level::Op::Put { key: Bytes::from("large"), value: vec![0; 2000].into() };
+    let op = coracle::level::wire::Op::Put { key: Bytes::from("large"), value: vec![0; 2000].into() };
     kv.commit(Txn { ops: vec![op] }, None).await.unwrap();
     let mut stream = open(&channel(&served).await).await.unwrap();
     stream.send(vec![get(1, "large"), get(2, "small")]).await;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use coracle::{
     client::pb::store_client::StoreClient,
-    level::{Level, MemoryKv, Revision, WatchSpec},
+    level::{Level, MemoryKv, Revision, store::WatchSpec},
 };
 use futures_util::stream;
 use tokio::sync::mpsc;
