@@ -36,7 +36,7 @@ fn is_same(caller: &Caller, user: &Arc<User>) -> bool {
 }
 
 fn changed() -> Error {
-    Error::Unavailable("the user has changed during the call".to_owned())
+    Error::Unavailable("permissions changed during the request; retry it".to_owned())
 }
 
 /// Checks the answer to a read. `is_same_user` reports whether the caller still has the roles that allowed the read.
