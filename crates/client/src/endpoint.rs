@@ -80,17 +80,15 @@ impl Endpoint {
         let max = options.message_bytes_max;
         let answers_max = max.max(ANSWERS_BYTES_MAX);
         let channel = InterceptedService::new(endpoint.connect_lazy(), cluster.clone());
-        let streams = |channel| KeyValueStoreClient::new(channel).max_decoding_message_size(answers_max);
+        let calls = KeyValueStoreClient::new(channel.clone()).max_decoding_message_size(answers_max);
+        // Watches get their own connection, so that a burst of changes does not delay other calls.
+        let watches = StoreClient::new(InterceptedService::new(endpoint.connect_lazy(), cluster.clone()));
         Ok(Endpoint {
             address,
             node_id: AtomicU64::new(0),
-            pipeline: Arc::new(Pipeline::new(streams(channel.clone()).max_encoding_message_size(max), max)),
+            pipeline: Arc::new(Pipeline::new(calls.max_encoding_message_size(max), max)),
             channel,
-            // Watches get their own connection, so that a burst of changes does not delay other calls.
-            shared_watches: SharedWatches::new(streams(InterceptedService::new(
-                endpoint.connect_lazy(),
-                cluster.clone(),
-            ))),
+            shared_watches: SharedWatches::new(watches.max_decoding_message_size(answers_max)),
             watches: WatchConnections::new(endpoint, cluster.clone(), answers_max),
             message_bytes_max: max,
         })

@@ -24,7 +24,7 @@ use tonic::Status;
 
 use crate::{
     endpoint::ClusterChannel,
-    pb::{self, change::Change, key_value_store_client::KeyValueStoreClient, watch_event::Event},
+    pb::{self, change::Change, store_client::StoreClient, watch_event::Event},
     pipeline::{UNSUPPORTED_FOR, is_unsupported},
     routing::RpcResult,
     status,
@@ -45,7 +45,7 @@ const COPIED_BYTES_MAX: usize = 4 << 10;
 
 /// Opens watches of one node. Their stream opens with the first one, and again after it broke.
 pub(crate) struct SharedWatches {
-    store: KeyValueStoreClient<ClusterChannel>,
+    store: StoreClient<ClusterChannel>,
     state: Mutex<State>,
 }
 
@@ -58,7 +58,7 @@ struct State {
 
 impl SharedWatches {
     /// Returns a closed stream.
-    pub(crate) fn new(store: KeyValueStoreClient<ClusterChannel>) -> SharedWatches {
+    pub(crate) fn new(store: StoreClient<ClusterChannel>) -> SharedWatches {
         SharedWatches { store, state: Mutex::default() }
     }
 
@@ -128,7 +128,7 @@ struct Reader(Arc<WatchSet>);
 
 impl Reader {
     /// Opens the stream, and distributes its events until it ends.
-    async fn run(&self, mut store: KeyValueStoreClient<ClusterChannel>) -> End {
+    async fn run(&self, mut store: StoreClient<ClusterChannel>) -> End {
         let mut responses = match store.watch_many(Requests(Arc::clone(&self.0))).await {
             Ok(response) => response.into_inner(),
             Err(status) if is_unsupported(&status) => return End::Unsupported,

@@ -54,7 +54,7 @@ async fn serve(
         node = ready => node,
         () = coracle_redis::reject(&listener, secure, "this node has not joined a cluster yet") => return,
     };
-    // Without a node, the process ends.
+    // The listeners were dropped before a node was served.
     let Ok((node, access)) = node else { return };
     let (kv, gate) = (node.kv(), Gate { security, access });
     let options = Options { connections_max, status: Arc::new(move || status(&node)), gate: Some(Arc::new(gate)) };

@@ -124,7 +124,7 @@ fn standby_node_reports_its_state_to_clients_until_it_joins() {
     eventually("clients get the reason", || {
         let output = cluster.cli_at(node, &["put", "boat", "coracle", "--timeout", "1s"]);
         let is_reported =
-            output.code == Some(69) && output.stderr.contains("waits until `coracle join` adds it to a cluster");
+            output.code == Some(69) && output.stderr.contains("waiting for `coracle join` to add it to a cluster");
         if is_reported { Ok(()) } else { Err(format!("{output:?}")) }
     });
     // The test does not wait for this timeout.

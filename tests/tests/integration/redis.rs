@@ -114,7 +114,8 @@ fn status_and_members_show_the_current_durability_of_redis() {
     };
     assert_eq!(shown(), ["power-loss", "process-crash", "power-loss"]);
     cluster.nodes[1].wait_for_log("durability=process-crash");
-    cluster.nodes[1].wait_for_log("acknowledged writes survive the crash of a process, but not that of the machine");
+    cluster.nodes[1]
+        .wait_for_log("acknowledged writes survive a process crash, but can be lost if the machine crashes");
     assert!(!cluster.nodes[0].log().contains("acknowledged writes survive"));
     let table = cluster.cli(&["members"]).expect(0).stdout;
     assert!(table.lines().next().unwrap().ends_with("DURABILITY") && table.contains("process-crash"), "{table}");

@@ -36,8 +36,8 @@ impl Attempt {
         };
         self.reply_bytes += reply.bytes();
         for (limit, max, got) in [
-            ("the reply size of a transaction or script", KEPT_BYTES_MAX, self.reply_bytes),
-            ("the write size of a transaction or script", KEPT_BYTES_MAX, self.written_bytes),
+            ("transaction or script reply size", KEPT_BYTES_MAX, self.reply_bytes),
+            ("transaction or script write size", KEPT_BYTES_MAX, self.written_bytes),
             ("the number of messages in a transaction", MESSAGES_MAX, self.messages.len()),
         ] {
             if got > max {

@@ -112,7 +112,7 @@ impl Attempt {
     pub(crate) async fn keep(&mut self, bytes: usize) -> Result<(), Error> {
         self.kept_bytes = self.kept_bytes.saturating_add(bytes);
         if self.kept_bytes > KEPT_BYTES_MAX {
-            let (limit, max) = ("the size of everything that a command reads".to_owned(), KEPT_BYTES_MAX as u64);
+            let (limit, max) = ("bytes read per command".to_owned(), KEPT_BYTES_MAX as u64);
             return Err(Error::LimitExceeded { limit, max, got: self.kept_bytes as u64 });
         }
         let bytes = self.kept_bytes + self.written_bytes + self.reply_bytes;

@@ -28,12 +28,12 @@ async fn transactions_and_scripts_are_limited_in_what_they_build() {
     let mut client = new_client().await;
     let fill = |key: u32| format!("SETRANGE {key} 1000000 x");
     let reply = exec(&mut client, [fill(0), format!("MGET{}", " 0".repeat(70))]).await;
-    assert!(reply.starts_with("-ERR the reply size"), "{reply:.80}");
+    assert!(reply.starts_with("-ERR limit exceeded for transaction or script reply size"), "{reply:.80}");
     let reply = exec(&mut client, (0..70).map(fill)).await;
-    assert!(reply.starts_with("-ERR the write size"), "{reply:.80}");
+    assert!(reply.starts_with("-ERR limit exceeded for transaction or script write size"), "{reply:.80}");
     let code = "redis.call('setrange', 0, 1000000, 'x') for i = 1, 70 do redis.pcall('get', 0) end";
     let reply = client.ask(&format!("EVAL \"{code}\" 0")).await;
-    assert!(reply.starts_with("-ERR the reply size"), "{reply:.80}");
+    assert!(reply.starts_with("-ERR limit exceeded for transaction or script reply size"), "{reply:.80}");
     let publish = "EVAL \"for i = 1, 200 do redis.call('publish', 'a', i) end\" 0";
     let reply = exec(&mut client, [publish; 3].map(str::to_owned)).await;
     assert!(reply.starts_with("-ERR the number of messages"), "{reply:.80}");
@@ -51,7 +51,7 @@ async fn long_key_is_not_copied_for_each_member() {
     client.ask(&format!("SADD s {members}")).await;
     for request in [format!("COPY s {key} REPLACE"), format!("SUNIONSTORE {key} s")] {
         let reply = client.ask(&request).await;
-        assert!(reply.starts_with("-ERR the size of everything"), "{reply:.80}");
+        assert!(reply.starts_with("-ERR limit exceeded for bytes read per command"), "{reply:.80}");
     }
 }
 

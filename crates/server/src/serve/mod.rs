@@ -60,7 +60,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     let node = tokio::select! {
         node = start(builder, &args, api, log_entries_kept, control, discovery.as_ref()) => node?,
         source = shutdown.wait() => {
-            tracing::info!(source, "shutting down before the node is part of a cluster");
+            tracing::info!(source, "shutting down before joining a cluster");
             return Ok(());
         }
     };
@@ -72,11 +72,13 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     warn_of_durability(&args, &node.status());
     let ended = wait_for_end(&node, &args, &mut shutdown, &mut server).await;
     manager.report("STOPPING=1");
-    server.shutdown().await;
+    server.drain().await;
     if let Some(discovery) = discovery {
         discovery.stop().await;
     }
-    failure::from_stopped_node(&node.shutdown().await, &args, &node)?;
+    let reason = node.shutdown().await;
+    server.shutdown().await;
+    failure::from_stopped_node(&reason, &args, &node)?;
     ended
 }
 
@@ -96,11 +98,11 @@ fn watch_log_level(args: &ServeArgs, reload: Reload) -> Outcome {
         return Ok(());
     }
     let mut requests =
-        signal(SignalKind::hangup()).map_err(|error| Failure::io("could not listen for signals", &error))?;
+        signal(SignalKind::hangup()).map_err(|error| Failure::io("cannot install a signal handler", &error))?;
     tokio::spawn(async move {
         while requests.recv().await.is_some() {
             if let Err(reason) = reload() {
-                tracing::warn!(reason, "the log level stays as it is");
+                tracing::warn!(reason, "failed to reload the log level");
             }
         }
     });
@@ -234,13 +236,13 @@ fn client_address(args: &ServeArgs, api: SocketAddr) -> String {
 /// Returns what clients are told until the node has joined a cluster.
 fn not_ready_reason(args: &ServeArgs) -> &'static str {
     if !args.peers.is_empty() {
-        "this node bootstraps a cluster, and waits until all nodes of its --peers have responded; `coracle bootstrap` names the missing ones"
+        "this node is bootstrapping, and is waiting for all --peers to respond; `coracle bootstrap` lists the missing ones"
     } else if !args.join.is_empty() {
-        "this node waits until one of the nodes of its --join adds it to the cluster"
+        "this node is waiting for a --join node to add it to the cluster"
     } else if args.standby {
-        "this node waits until `coracle join` adds it to a cluster"
+        "this node is waiting for `coracle join` to add it to a cluster"
     } else if args.discover {
-        "this node searches for its cluster; `coracle bootstrap` names the nodes for which it waits"
+        "this node is discovering its cluster; `coracle bootstrap` lists the nodes it is waiting for"
     } else {
         "this node is starting"
     }
@@ -287,8 +289,8 @@ fn warn_of_durability(args: &ServeArgs, status: &NodeStatus) {
     let durability = status.durability;
     if args.allow_weaker_durability && durability < Durability::PowerLoss {
         let warning = match durability {
-            Durability::Volatile => "acknowledged writes survive nothing, not even a crash of the storage server",
-            _ => "acknowledged writes survive the crash of a process, but not that of the machine",
+            Durability::Volatile => "acknowledged writes can be lost if the storage server crashes",
+            _ => "acknowledged writes survive a process crash, but can be lost if the machine crashes",
         };
         tracing::warn!(storage = status.engine, %durability, "{warning}");
     }
@@ -303,12 +305,12 @@ fn warn_of_peers(args: &ServeArgs, node: &Node) {
     if args.peers.iter().any(|peer| !own.contains(peer)) {
         let address = own.first().map(ToString::to_string).unwrap_or_default();
         tracing::warn!(
-            "--peers is ignored: {place} has a cluster with this node as its only member. To bootstrap a new cluster with these peers, start this node with another --storage. To add the peers to the existing cluster, start them with --join {address}"
+            "--peers is ignored: {place} already contains a single-node cluster. To bootstrap a new cluster with these peers, start this node with another --storage. To add the peers to the existing cluster, start them with --join {address}"
         );
     }
     if !args.join.is_empty() {
         tracing::warn!(
-            "--join is ignored: {place} has a cluster with this node as its only member. To join another cluster, start this node with another --storage"
+            "--join is ignored: {place} already contains a single-node cluster. To join another cluster, start this node with another --storage"
         );
     }
 }

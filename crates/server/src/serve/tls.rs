@@ -24,9 +24,9 @@ pub(super) fn load(
         return Ok((builder, server));
     };
     if !args.tls.api_tls && !args.addresses.iter().chain(&args.peers).chain(&args.join).any(Address::is_tls) {
-        let failure = Failure::new(Code::Usage, "there are certificates, but no address uses TLS");
+        let failure = Failure::new(Code::Usage, "TLS certificates were given, but no address uses TLS");
         let text =
-            "Addresses with TLS end with /tls, like /ip4/10.0.0.1/tcp/9490/tls. For TLS with clients, add --api-tls:";
+            "For peer TLS, end addresses with /tls, as in /ip4/10.0.0.1/tcp/9490/tls. For client TLS, add --api-tls:";
         return Err(failure.steps(text, [next_steps::with_switch(args, "api-tls")]));
     }
     let files = TlsFiles { ca: ca.clone(), certificate: certificate.clone(), key: key.clone() };

@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, fmt, io, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, fmt, future::pending, io, net::SocketAddr, sync::Arc};
 
 #[cfg(feature = "tls")]
 use coracle::transport::tls::Tls;
@@ -216,11 +216,12 @@ impl Listeners {
     /// Sets a node's [client address](coracle::Builder::client_address) to the gRPC port, and lets `coracle bootstrap`
     /// inspect its bootstrap.
     ///
-    /// A wildcard address such as `0.0.0.0` is of no use to clients, so it needs [`Builder::advertise`].
+    /// This overrides a client address that was set earlier. If clients cannot use the listen address, as with
+    /// `0.0.0.0`, call [`Builder::advertise`].
     pub fn configure(&self, node: coracle::Builder) -> coracle::Builder {
         let node = node.bootstrap_control(self.control.clone());
-        let bound = self.address(Port::Grpc).filter(|address| !address.ip().is_unspecified());
-        match self.advertised.clone().or(bound.map(|address| address.to_string())) {
+        let Some(bound) = self.address(Port::Grpc) else { return node };
+        match self.advertised.clone().or_else(|| (!bound.ip().is_unspecified()).then(|| bound.to_string())) {
             Some(address) => node.client_address(address),
             None => node,
         }
@@ -234,7 +235,7 @@ impl Listeners {
     /// Starts serving `node` on the current tokio runtime.
     ///
     /// This replaces any handler set with `Node::answer_members`: servers use it to forward admin requests to the
-    /// leader.
+    /// leader. For the same reason, a node should have only one server at a time.
     ///
     /// # Errors
     /// Fails if the system's random number generator does.
@@ -242,19 +243,20 @@ impl Listeners {
         let access = AccessControl::new(node.kv(), node.data_dir())?;
         let local = LocalNode::start(node.clone(), self.set_log_level);
         let (mut ports, mut feed) = (Vec::new(), JoinSet::new());
-        if let Some(port) = self.http {
-            ports.push((Port::Http, port.start(&local, &access, self.advertised.as_deref(), &mut feed)));
-        }
-        if let Some(port) = self.redis {
-            ports.push((Port::Redis, port.start(node, &access)));
-        }
+        // gRPC starts first, because the HTTP port reports the node as ready.
         if let Some(port) = self.grpc {
             if node.status().members.iter().any(|member| member.is_self && member.client_address.is_empty()) {
                 tracing::warn!(
                     "this node joined its cluster without a client address, so clients cannot discover it; list it in their endpoints"
                 );
             }
-            ports.push((Port::Grpc, port.start(Arc::clone(&local), access).await));
+            ports.push((Port::Grpc, port.start(Arc::clone(&local), access.clone()).await));
+        }
+        if let Some(port) = self.http {
+            ports.push((Port::Http, port.start(&local, &access, self.advertised.as_deref(), &mut feed)));
+        }
+        if let Some(port) = self.redis {
+            ports.push((Port::Redis, port.start(node, &access)));
         }
         Ok(Server { addresses: self.addresses, ports, feed, _local: local })
     }
@@ -267,7 +269,6 @@ impl Listeners {
 #[must_use = "dropping the server closes its ports"]
 pub struct Server {
     addresses: BTreeMap<Port, SocketAddr>,
-    /// Never empty.
     ports: Vec<(Port, ServingTask)>,
     /// Tasks that update the dashboard.
     feed: JoinSet<()>,
@@ -298,13 +299,24 @@ impl Server {
     /// The server outlives a node that has stopped, and reports it in its health checks. Use `Node::stopped` to wait
     /// for that.
     pub async fn failed(&mut self) -> Error {
+        if self.ports.is_empty() {
+            return pending().await;
+        }
         let failures = self.ports.iter_mut().map(|(port, task)| {
             Box::pin(async move { Error::Stopped { port: *port, reason: task.failed().await.to_string() } })
         });
         select_all(failures).await.0
     }
 
-    /// Closes the ports, and gives gRPC and Redis requests in flight two seconds to finish.
+    /// Closes the gRPC and Redis ports, and gives requests in flight two seconds to finish.
+    ///
+    /// The HTTP port stays open, so that health checks and metrics keep working while you shut down the node.
+    pub async fn drain(&mut self) {
+        let drained = self.ports.extract_if(.., |(port, _)| *port != Port::Http);
+        join_all(drained.map(|(_, task)| task.stop()).collect::<Vec<_>>()).await;
+    }
+
+    /// Closes all ports, and gives gRPC and Redis requests in flight two seconds to finish.
     ///
     /// The node keeps running; shut it down afterwards.
     pub async fn shutdown(mut self) {

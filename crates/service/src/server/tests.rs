@@ -55,6 +55,16 @@ async fn ports_answer_before_the_node_starts_and_the_node_outlives_them() {
 }
 
 #[tokio::test]
+async fn drained_server_answers_health_checks_while_its_node_stops() {
+    let node = Node::builder().address("/memory/9719").storage("memory:").build().await.unwrap();
+    let mut server = Server::builder().grpc(ANY_PORT).http(ANY_PORT).serve(&node).await.unwrap();
+    server.drain().await;
+    node.shutdown().await;
+    let ready = exchange(server.address(Port::Http), "GET /health/ready HTTP/1.0\r\n\r\n").await;
+    assert!(ready.starts_with("HTTP/1.0 503") && ready.contains("shutting down"), "{ready}");
+}
+
+#[tokio::test]
 async fn dropped_server_releases_its_node() {
     let node = Node::builder().address("/memory/9712").storage("memory:").build().await.unwrap();
     let server = Server::builder().grpc(ANY_PORT).redis(ANY_PORT).http(ANY_PORT).serve(&node).await.unwrap();

@@ -138,8 +138,8 @@ fn missing_and_wrong_files_are_named_in_the_error() {
         (&good.ca, &good.certificate, &missing, ["cannot read", "missing.pem"]),
         (&good.ca, &text, &good.key, ["is not PEM", "text.pem"]),
         (&good.ca, &torn, &good.key, ["is not PEM", "torn.pem"]),
-        (&good.ca, &good.key, &good.key, ["there is no certificate in", "a.example.key"]),
-        (&good.ca, &good.certificate, &good.certificate, ["there is no private key in", "a.example.pem"]),
+        (&good.ca, &good.key, &good.key, ["no certificate found in", "a.example.key"]),
+        (&good.ca, &good.certificate, &good.certificate, ["no private key found in", "a.example.pem"]),
         (&good.ca, &damaged, &good.key, ["cannot be used", "damaged.pem"]),
         (&damaged, &good.certificate, &good.key, ["cannot be used", "damaged.pem"]),
         (&good.ca, &huge, &good.key, ["larger than 1048576 bytes", "huge.pem"]),
@@ -194,7 +194,7 @@ fn ca_with_an_unsupported_kind_of_signature_is_named_in_the_error() {
     for name in ["p521", "ecdsa-sha512"] {
         let reason = load_error(&files(name));
         assert!(reason.contains(&format!("{name}.pem cannot be used")), "{reason}");
-        assert!(reason.contains("on the curve P-521, or with ECDSA and SHA-512"), "{reason}");
+        assert!(reason.contains("P-521 or ECDSA with SHA-512"), "{reason}");
     }
     let key = load_error(&TlsFiles { key: file("p521-own.key"), ..files("rsa-sha512") });
     assert!(key.contains("p521-own.key cannot be used") && key.contains("P-256 or P-384"), "{key}");
@@ -375,7 +375,7 @@ async fn a_certificate_for_another_host_is_refused_on_both_sides() {
         both(&met, ("does not match the host name", &format!("is valid for {host}, not {dialled}")));
     }
     let nameless = ca.load("a.example").connect("no name", tokio::io::duplex(1).0).await.unwrap_err();
-    assert!(nameless.to_string().contains("\"no name\" is neither"), "{nameless}");
+    assert!(nameless.to_string().contains("\"no name\" is not a valid TLS server name"), "{nameless}");
 }
 
 #[tokio::test]
@@ -383,7 +383,7 @@ async fn different_protocols_inside_tls_fail() {
     let ca = Ca::new("a");
     let (one, other) = (ca.load("a.example").speaking(b"one"), ca.load("b.example").speaking(b"other"));
     let met = texts(shake_hands(&one, &other, "a.example").await);
-    both(&met, ("another protocol over TLS", "a different protocol over TLS"));
+    both(&met, ("a different protocol over TLS", "a different protocol over TLS"));
     shake_hands(&one, &other.speaking(b"one"), "a.example").await.1.unwrap();
 }
 
@@ -464,7 +464,10 @@ fn a_member_is_admitted_only_with_a_certificate_for_one_of_its_addresses() {
     at(&["/unix/a"]).expect("the address has no host");
     at(&["/dns4/b.example/tcp/1/tls", "/dns4/a.example/tcp/1/tls/http"]).unwrap();
     let refusal = at(&["/ip4/10.0.0.1/tcp/1/tls", "/dns4/b.example/tcp/1"]).unwrap_err().to_string();
-    assert!(refusal.contains("is for a.example, and node 0000000000000007 is at 10.0.0.1, b.example"), "{refusal}");
+    assert!(
+        refusal.contains("is valid for a.example, but node 0000000000000007 is at 10.0.0.1, b.example"),
+        "{refusal}"
+    );
 }
 
 #[test]

@@ -234,7 +234,7 @@ impl tonic::codegen::Service<tonic::codegen::http::Request<tonic::body::Body>> f
     }
 
     fn call(&mut self, request: tonic::codegen::http::Request<tonic::body::Body>) -> Self::Future {
-        if request.uri().path() == "/coracle.v1.KeyValueStore/WatchMany" {
+        if request.uri().path() == "/coracle.v1.Store/WatchMany" {
             self.state.shared_streams.fetch_add(1, Ordering::SeqCst);
         }
         if request.uri().path() == "/coracle.v1.KeyValueStore/Pipeline" {
