@@ -11,7 +11,7 @@ use crate::{Completion, log_worker::complete};
 #[derive(Debug, Default)]
 pub struct GroupWrites {
     batches: Vec<LogBatch>,
-    /// Ticket of each batch.
+    /// Each batch's write sequence number.
     tickets: Vec<WriteSeq>,
 }
 

@@ -236,6 +236,11 @@ fn parse_server(place: &str, is_tls: bool, options: &mut Options) -> Result<Redi
     // `Url` silently drops tabs, newlines and trailing spaces, which may be part of a password.
     let escaped = utf8_percent_encode(place, const { &CONTROLS.add(b' ') });
     let url = Url::parse(&format!("redis://{escaped}")).or_else(|error| invalid(error.to_string()))?;
+    // `Url` also accepts an empty port and resolves `..`. Either would silently select another server or database.
+    let (authority, db) = place.split_once('/').unwrap_or((place, ""));
+    if authority.ends_with(':') {
+        return invalid("missing port after the colon");
+    }
     let host = match url.host() {
         None | Some(Host::Domain("")) => return invalid("missing host"),
         Some(Host::Domain(name)) => parse_host_name(name)?,
@@ -244,7 +249,7 @@ fn parse_server(place: &str, is_tls: bool, options: &mut Options) -> Result<Redi
     };
     let credential = |text| percent_decode(text).map(|text| Some(text).filter(|text| !text.is_empty()));
     let (user, password) = (credential(url.username())?, credential(url.password().unwrap_or(""))?);
-    let db = match (url.path().strip_prefix('/').unwrap_or(""), options.take("db")?) {
+    let db = match (db, options.take("db")?) {
         ("", None) => 0,
         ("", Some(db)) => parse_db(&db)?,
         (db, None) => parse_db(db)?,
@@ -528,5 +533,12 @@ mod tests {
         }
         let secret = RedisUrl::parse("redis://u:secret@h?namespace=n1").unwrap();
         assert!(!format!("{secret} {secret:?}").contains("secret"));
+    }
+
+    #[test]
+    fn empty_port_and_dot_segments_are_rejected() {
+        for url in ["redis://localhost:?namespace=n", "redis://localhost:1/..?namespace=n"] {
+            assert!(url.parse::<RedisUrl>().is_err(), "{url}");
+        }
     }
 }

@@ -69,12 +69,12 @@ impl RateLimiter {
         self.refill(now);
         self.backoffs.retain(|_, backoff| now < backoff.until + BACKOFF_MAX);
         let duration = match self.backoffs.get(&id) {
-            Some(backoff) if now < backoff.until => return Err("the node asks for changes too often"),
+            Some(backoff) if now < backoff.until => return Err("this node is requesting membership changes too often"),
             Some(backoff) => (backoff.duration * 2).min(BACKOFF_MAX),
             None => BACKOFF_MIN,
         };
         if self.taken >= BURST_MAX {
-            return Err("too many nodes have asked recently");
+            return Err("too many recent join requests");
         }
         self.taken += 1;
         self.backoffs.insert(id, Backoff { until: now + duration, duration });

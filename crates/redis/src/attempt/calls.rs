@@ -38,7 +38,7 @@ impl Attempt {
         for (limit, max, got) in [
             ("transaction or script reply size", KEPT_BYTES_MAX, self.reply_bytes),
             ("transaction or script write size", KEPT_BYTES_MAX, self.written_bytes),
-            ("the number of messages in a transaction", MESSAGES_MAX, self.messages.len()),
+            ("messages per transaction", MESSAGES_MAX, self.messages.len()),
         ] {
             if got > max {
                 return Err(Error::LimitExceeded { limit: limit.to_owned(), max: max as u64, got: got as u64 });

@@ -36,7 +36,7 @@ async fn transactions_and_scripts_are_limited_in_what_they_build() {
     assert!(reply.starts_with("-ERR limit exceeded for transaction or script reply size"), "{reply:.80}");
     let publish = "EVAL \"for i = 1, 200 do redis.call('publish', 'a', i) end\" 0";
     let reply = exec(&mut client, [publish; 3].map(str::to_owned)).await;
-    assert!(reply.starts_with("-ERR the number of messages"), "{reply:.80}");
+    assert!(reply.starts_with("-ERR limit exceeded for messages per transaction"), "{reply:.80}");
     assert_eq!(client.ask("DBSIZE").await, ":0");
 }
 

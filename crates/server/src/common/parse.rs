@@ -57,6 +57,10 @@ fn duration_up_to((longest, longest_name): (Duration, &str), text: &str) -> Resu
 fn any_duration(text: &str) -> Result<Duration, String> {
     let invalid = |problem: &str| format!("{problem}; expected a number and a unit, such as 100ms, 1.5s or 2m");
     let unit_at = text.find(char::is_alphabetic).ok_or_else(|| invalid("missing unit"))?;
+    // `humantime` reads `5M` as five months, but it is usually a typo for five minutes.
+    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return Err("ambiguous unit \"M\"; use m for minutes, or write months".to_owned());
+    }
     // `humantime` can panic if the parts add up to `u64::MAX` seconds, which takes more digits than this.
     if text.matches(char::is_numeric).count() <= 15
         && let Ok(duration) = humantime::parse_duration(text)
@@ -253,6 +257,7 @@ mod tests {
         for text in ["1h30m", "1h 30min", "90 minutes", "1hour 1800secs"] {
             assert_eq!(duration(text), Ok(Duration::from_secs(5400)), "{text}");
         }
+        assert!(duration("5M").unwrap_err().contains("ambiguous"));
     }
 
     #[test]

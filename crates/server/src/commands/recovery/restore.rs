@@ -64,7 +64,7 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
     if storage == Some(StorageUrl::Memory) {
         return Err(Failure::new(
             Code::Usage,
-            "cannot restore to memory: storage, because the data would be lost when the command exits",
+            "cannot restore to `memory:` storage: the data would be lost when the command exits",
         ));
     }
     let mut start = "coracle serve /ip4/127.0.0.1/tcp/9490".to_owned();
@@ -108,7 +108,7 @@ fn create(backup: &str, storage: Option<StorageUrl>, name: &str, start: Revision
     bar.finish_and_clear();
     let restored = restored.map_err(|error| match error {
         RecoveryError::Store(BuildError::Storage(ref error @ StorageError::Damaged { ref place, .. }))
-            if directory.is_none_or(|path| !Path::new(place).starts_with(path)) =>
+            if directory.is_none_or(|path| !place.contains(&path.display().to_string())) =>
         {
             unreadable(&source.input.name, error)
         }
