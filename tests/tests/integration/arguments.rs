@@ -46,7 +46,7 @@ fn invalid_option_is_rejected_with_the_expected_format() {
         ("--log-bytes-max", "0", ["0", "--log-bytes-max"]),
         ("--log-entries-kept", "100000", ["less than --log-entries-max", "100000"]),
         ("--storage", "rocks:./a", ["unknown scheme \"rocks\"", "sled:"]),
-        ("--storage", "sled:", ["directory after sled: is missing", "memory:"]),
+        ("--storage", "sled:", ["missing directory after sled:", "memory:"]),
         ("--storage", "redis://127.0.0.1", ["missing namespace", "redis://"]),
     ] {
         let address = format!("/ip4/127.0.0.1/tcp/{}", ports::free());

@@ -90,7 +90,7 @@ fn directory_of_another_cluster_name_is_rejected() {
     cluster.nodes[0].kill();
     cluster.nodes[0].wait();
     cluster.nodes[0].cluster = Some("other".to_owned());
-    coracle(cluster.nodes[0].arguments()).expect(78).stderr_has(&["cluster \"coracle\"", "\"other\""]);
+    coracle(cluster.nodes[0].arguments()).expect(78).stderr_has(&["belongs to \"coracle\"", "\"other\""]);
 }
 
 #[test]
