@@ -266,7 +266,9 @@ fn c16_invalid_changes_are_rejected_and_pending_ones_can_be_reverted() {
     let mut other_incarnation = records(&[1, 2, 3], &[]);
     other_incarnation[0].incarnation.0 += 1;
     let twice = [records(&[1, 2, 3], &[]), records(&[1], &[])].concat();
-    for (nodes, part) in [(records(&[], &[1, 2]), "vote"), (other_incarnation, "incarnation"), (twice, "twice")] {
+    for (nodes, part) in
+        [(records(&[], &[1, 2]), "vote"), (other_incarnation, "incarnation"), (twice, "more than once")]
+    {
         let id = cluster.change_membership(leader, nodes);
         let Outcome::Rejected(RejectReason::Membership { why }) = cluster.node(leader).outcomes[&id] else {
             panic!("the change is not rejected")
