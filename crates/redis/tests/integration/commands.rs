@@ -91,10 +91,7 @@ async fn too_many_random_members_are_an_error() {
     client.ask("SADD s a").await;
     for count in [-100_000_000, -i64::MAX] {
         let reply = client.ask(&format!("SRANDMEMBER s {count}")).await;
-        assert!(
-            reply.contains("everything that a command reads: got ") && reply.ends_with("maximum 67108864"),
-            "{reply}"
-        );
+        assert!(reply.contains("bytes read per command: got ") && reply.ends_with("maximum 67108864"), "{reply}");
     }
 }
 
