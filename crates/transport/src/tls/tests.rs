@@ -383,7 +383,7 @@ async fn different_protocols_inside_tls_fail() {
     let ca = Ca::new("a");
     let (one, other) = (ca.load("a.example").speaking(b"one"), ca.load("b.example").speaking(b"other"));
     let met = texts(shake_hands(&one, &other, "a.example").await);
-    both(&met, ("a different protocol over TLS", "a different protocol over TLS"));
+    both(&met, ("another protocol over TLS", "another protocol over TLS"));
     shake_hands(&one, &other.speaking(b"one"), "a.example").await.1.unwrap();
 }
 
