@@ -36,7 +36,7 @@ pub(super) fn check(findings: &mut Findings) -> Result<()> {
 /// Returns the first segment of every `crate::` path, outside of comments and test code.
 fn modules_in(source: &str) -> Vec<String> {
     let source = source.replace("#[cfg(test)]\nuse ", "// ");
-    let lines = source.lines().take_while(|line| *line != "mod tests {");
+    let lines = source.lines().take_while(|line| !line.ends_with("mod tests {"));
     let code: String = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
     let name = |path: &str| path.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
     let mut modules = Vec::new();
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn imports_are_read_from_paths_and_groups() {
-        let source = "#[cfg(test)]\nuse crate::z;\nuse crate::{\n    a::{x, y},\n    b,\n};\n/// [`crate::c`]\nfn f() { crate::d::g(1, e) }\nmod tests {\nuse crate::e;";
+        let source = "#[cfg(test)]\nuse crate::z;\nuse crate::{\n    a::{x, y},\n    b,\n};\n/// [`crate::c`]\nfn f() { crate::d::g(1, e) }\npub(super) mod tests {\nuse crate::e;";
         assert_eq!(modules_in(source), ["a", "b", "d"]);
     }
 

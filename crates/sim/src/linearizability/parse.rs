@@ -27,7 +27,8 @@ type Parsed<T> = Result<T, &'static str>;
 /// Each line has the form `INFO jepsen.util - PROCESS :invoke|:ok|:fail|:info :read|:write|:cas VALUE`,
 /// separated by any whitespace.
 ///
-/// Line numbers serve as times. `:fail` means that the operation definitely did not take effect; after `:info`, or with no completion, it may have.
+/// Line numbers serve as times. `:fail` means that the operation definitely did not take effect; after `:info`,
+/// or with no completion, it may have.
 ///
 /// # Errors
 /// Returns an error if a line is invalid, if an operation completes without being invoked, or if a process invokes an operation before its previous one has completed.
