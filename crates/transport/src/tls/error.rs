@@ -47,7 +47,7 @@ pub enum TlsError {
     },
     /// The peer negotiated a different application protocol.
     // `coracle join` matches on "speaks another protocol" and on "does not speak", also in released versions.
-    #[error("the peer speaks a different protocol over TLS")]
+    #[error("the peer speaks another protocol over TLS")]
     Protocol,
     /// The peer rejected this node's certificate or handshake.
     #[error("the peer rejected this node's certificate or handshake: {reason}")]
