@@ -1,19 +1,19 @@
-//! Messages of the gRPC service `Store`: conditional updates, lookups, watches, and their results.
+//! Messages for the `KeyValueStore` and `Store` gRPC services: transactions, leases, reads, watches and their results.
 
 use std::{fmt::Debug, ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use coracle_client::{
-    pb::{self, store_call::Call as PbCall},
+    pb::{self, pipeline_call::Request, store_call::Call as PbCall},
     wire,
 };
 use coracle_level::{
-    Change, Changes, Condition, Expiry, KeyRange, LeaseId, Outcome, ReadAt, Result, Revision, Step, StepResult,
+    Change, Changes, Condition, Error, Expiry, KeyRange, LeaseId, Outcome, ReadAt, Result, Revision, Step, StepResult,
     Transaction, Value, Versioned,
     handle::LeaseStatus,
     store::{
-        Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WatchSpec, WriteRequest,
-        WriteResponse,
+        Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WatchSpec,
+        WriteRequest, WriteResponse,
     },
 };
 use prost::Message;
@@ -23,15 +23,39 @@ use crate::{client::of, source::Source};
 /// Checks requests and responses. The first byte selects the type. A decoded message has to stay the same after it is encoded again.
 pub(crate) fn messages(data: &[u8]) {
     let mut source = Source::new(data);
-    match source.below(7) {
+    match source.below(9) {
         0 => check(source.rest(), wire::update_from_wire, |(update, once)| wire::update_to_wire(update, once)),
         1 => check(source.rest(), wire::updated_from_wire, wire::updated_to_wire),
         2 => check(source.rest(), wire::lookup_from_wire, |(at, lookup)| lookup_to_wire(at, lookup)),
         3 => check(source.rest(), wire::found_from_wire, wire::found_to_wire),
         4 => check(source.rest(), |watch| Ok(wire::watch_from_wire(watch)), wire::watch_to_wire),
         5 => check(source.rest(), wire::changes_from_wire, changes_to_wire),
-        _ => check(source.rest(), |call: pb::StoreCall| wire::store_call_from_wire(call.call), call_to_wire),
+        6 => check(source.rest(), |call: pb::StoreCall| wire::store_call_from_wire(call.call), call_to_wire),
+        7 => check(source.rest(), pipeline_call_from_wire, pipeline_call_to_wire),
+        _ => pipeline_reply(source.rest()),
     }
+}
+
+fn pipeline_call_from_wire(call: pb::PipelineCall) -> Result<Call> {
+    wire::request_from_wire(call.request.ok_or(Error::Closed)?)
+}
+
+fn pipeline_call_to_wire(call: Call) -> pb::PipelineCall {
+    pb::PipelineCall { id: 1, request: wire::request_to_wire(call).ok() }
+}
+
+/// Checks a reply against each kind of request that changes how it is decoded.
+fn pipeline_reply(data: &[u8]) {
+    let scan = pb::ScanRequest { snapshot: Some(pb::SnapshotRequest::default()), ..pb::ScanRequest::default() };
+    let blind = pb::TransactRequest { blind: true, ..pb::TransactRequest::default() };
+    for request in [Request::Scan(scan), Request::Transact(blind), Request::Transact(pb::TransactRequest::default())] {
+        let from = |reply: pb::PipelineReply| wire::response_from_wire(&request, reply.response.ok_or(Error::Closed)?);
+        check(data, from, pipeline_reply_to_wire);
+    }
+}
+
+fn pipeline_reply_to_wire(answer: Answer) -> pb::PipelineReply {
+    pb::PipelineReply { id: 1, response: wire::response_to_wire(answer).ok() }
 }
 
 fn check<M: Message + Default, T: Clone + PartialEq + Debug>(
@@ -84,7 +108,11 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         some_found().into_iter().map(|value| of(3, &wire::found_to_wire(Versioned { value, revision: Revision(4) })));
     let others = watches.iter().map(|watch| of(4, watch)).chain([of(5, &changes)]);
     let calls = calls.into_iter().map(|call| of(6, &call_to_wire(call)));
-    updates.chain(results).chain(lookups).chain(found).chain(others).chain(calls).collect()
+    let writes = some_updates().into_iter().map(|update| Call::Update { update, once: Some(once()) });
+    let requests = writes.take(2).map(|call| of(7, &pipeline_call_to_wire(call)));
+    let replies = some_results().into_iter().take(2).map(|it| of(8, &pipeline_reply_to_wire(Answer::Updated(it))));
+    let released = updates.chain(results).chain(lookups).chain(found).chain(others).chain(calls);
+    released.chain(requests).chain(replies).collect()
 }
 
 fn key() -> Bytes {

@@ -103,6 +103,10 @@ impl Caller {
         }
     }
 
+    pub(super) fn name(&self) -> Option<&str> {
+        if let Login::User { name, .. } = &self.0.login { Some(name) } else { None }
+    }
+
     fn id(&self) -> UserId {
         if let Login::User { id, .. } = &self.0.login { *id } else { UserId::ANYONE }
     }

@@ -5,18 +5,22 @@
 
 use std::{
     pin::Pin,
+    slice,
     sync::Arc,
     task::{Context, Poll, ready},
 };
 
 use coracle::level::{
-    Changes, Error, KeyRange, Result, Versioned,
+    Changes, Error, KeyRange, Result, Step, Transaction, Versioned,
     auth::User,
-    store::{self, Answer, Call, ChangeStream, Kv, Pipeline, ReadResponse, WatchSpec, ended_watch},
+    store::{self, Answer, Call, ChangeStream, Kv, Pipeline, ReadResponse, WatchSpec, WriteRequest, ended_watch},
 };
 use futures_util::{Stream, future::BoxFuture};
 
 use super::Caller;
+
+/// Longest part of a key that an error shows.
+const SHOWN_KEY_BYTES: usize = 100;
 
 /// Store of a caller.
 pub(super) struct CheckedKv {
@@ -39,6 +43,43 @@ fn changed() -> Error {
     Error::Unavailable("permissions changed during the request; retry it".to_owned())
 }
 
+/// Checks a call against the user's roles. The error names the user, and the key if a single one is to blame.
+fn check_call(caller: &Caller, user: &User, call: &Call) -> Result<()> {
+    user.check_call(call).map_err(|error| match caller.name() {
+        Some(name) => Error::PermissionDenied(format!("user {name:?} cannot {}", denied_action(user, call))),
+        None => error,
+    })
+}
+
+/// Describes the part of a denied call that the user's roles do not cover.
+fn denied_action(user: &User, call: &Call) -> String {
+    let show = |verb: &str, key: &[u8]| {
+        let ellipsis = if key.len() > SHOWN_KEY_BYTES { "..." } else { "" };
+        format!("{verb} key \"{}{ellipsis}\"", key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii())
+    };
+    let denied_step = |step: &Step| {
+        let action = match step {
+            Step::Get(key) => show("read", key),
+            Step::Put { key, .. } | Step::Delete(key) | Step::Increment(key, _) => show("write", key),
+            _ => return None,
+        };
+        let alone = Transaction { then: vec![step.clone()], ..Transaction::default() };
+        user.check_update(&WriteRequest::Transaction(alone)).is_err().then_some(action)
+    };
+    let action = match call {
+        Call::GetMany { keys, .. } | Call::ContainsMany { keys, .. } => {
+            keys.iter().find(|key| user.check_keys(slice::from_ref(key)).is_err()).map(|key| show("read", key))
+        }
+        Call::Commit { txn, .. } => Transaction::from(txn.clone()).then.iter().find_map(denied_step),
+        Call::Update { update: WriteRequest::Transaction(transaction), .. } => {
+            transaction.then.iter().chain(&transaction.otherwise).find_map(denied_step)
+        }
+        Call::After { write, .. } => return denied_action(user, write),
+        _ => None,
+    };
+    action.unwrap_or_else(|| if call.read_at().is_some() { "read these keys" } else { "make this request" }.to_owned())
+}
+
 /// Checks the answer to a read. `is_same_user` reports whether the caller still has the roles that allowed the read.
 fn check_answer(user: &User, answer: &Answer, is_same_user: impl FnOnce() -> bool) -> Result<()> {
     match answer {
@@ -53,7 +94,7 @@ fn check_answer(user: &User, answer: &Answer, is_same_user: impl FnOnce() -> boo
 impl store::Backend for CheckedKv {
     async fn call(&self, call: Call) -> Result<Answer> {
         let user = self.caller.user()?;
-        user.check_call(&call)?;
+        check_call(&self.caller, &user, &call)?;
         let answer = self.kv.call(call).await?;
         check_answer(&user, &answer, || is_same(&self.caller, &user))?;
         Ok(answer)
@@ -95,10 +136,10 @@ impl CheckedPipeline {
         if let Some((known, user)) = &self.user
             && *known == version
         {
-            return user.check_call(call);
+            return check_call(&self.caller, user, call);
         }
         let user = self.caller.user()?;
-        user.check_call(call)?;
+        check_call(&self.caller, &user, call)?;
         if self.in_flight > 0 && self.user.as_ref().is_none_or(|(_, known)| *known != user) {
             return Err(changed());
         }

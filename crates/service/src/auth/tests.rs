@@ -55,6 +55,17 @@ async fn get(caller: &Caller, key: &'static str) -> Result<()> {
 }
 
 #[tokio::test]
+async fn permission_error_names_the_user_and_the_key() {
+    let access = access();
+    set(&access, "ada", &[UserRole::Admin], UserChange { has_certificate: Some(true), ..UserChange::default() }).await;
+    set(&access, "web", &[UserRole::Read(Bytes::from("b"))], with_token(TOKEN)).await;
+    let web = access.log_in(&Peer::with(false, None), Some(&token(TOKEN))).await.unwrap();
+    let (read, write) = (get(&web, "a\n").await.unwrap_err(), put(&web, "b").await.unwrap_err());
+    assert_eq!(read.to_string(), r#"permission denied: user "web" cannot read key "a\n""#);
+    assert_eq!(write.to_string(), r#"permission denied: user "web" cannot write key "b""#);
+}
+
+#[tokio::test]
 async fn trusted_clients_may_do_everything_until_there_are_users() {
     let (access, local) = (access(), Peer::with(true, None));
     let caller = access.log_in(&local, None).await.unwrap();

@@ -185,7 +185,7 @@ async fn questions_are_answered_without_admission() {
     let there = Address::memory(2);
     assert_eq!(outsider.ask(&there, Bytes::from_static(b"who?")).await.unwrap(), "who?");
     let oversized = outsider.ask(&there, Bytes::new()).await.unwrap_err();
-    assert!(oversized.to_string().contains("answer has 1048577 bytes"), "{oversized}");
+    assert!(oversized.to_string().contains("answer is too large: 1048577 bytes"), "{oversized}");
     network.disconnect(1, 2);
     assert!(matches!(a.transport.ask(&there, Bytes::from_static(b"?")).await, Err(TransportError::Unanswered { .. })));
 }
