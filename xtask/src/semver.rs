@@ -30,6 +30,20 @@ const RUSTDOC_FLAGS: &str =
 /// File that lists the libraries in a JSON directory. It is written last, so it marks the directory as complete.
 const INDEX: &str = "libraries.json";
 
+/// Findings that break no program: the lint, and part of the reported item.
+const ACCEPTED: [(&str, &str); 7] = [
+    // These moved to `coracle-proto`, and the tool does not follow re-exports into other crates.
+    ("_missing", "crates/client/src/pb/"),
+    ("function_missing", "coracle_client::wire::decode"),
+    // The tool mixes up the methods of two impls. Both are unchanged.
+    ("method_receiver_ref_became_mut", "coracle_level::Typed::"),
+    // Version 0.1.1 inserted variants, so no order matches both releases. Only `Invariant` can be cast to a number.
+    ("enum_no_repr_variant_discriminant_changed", "variant ConnectError::Unreachable 3 -> 4"),
+    ("enum_no_repr_variant_discriminant_changed", "variant ConfigError::Recovered 3 -> 4"),
+    ("enum_no_repr_variant_discriminant_changed", "variant Refusal::"),
+    ("enum_no_repr_variant_discriminant_changed", "variant Invariant::"),
+];
+
 /// Options of `cargo xtask semver`.
 #[derive(Args, Default)]
 pub(crate) struct Options {
@@ -89,14 +103,33 @@ pub(crate) fn run(options: &Options) -> Result<()> {
             check.args(["semver-checks", "--release-type", "minor"]);
             check.arg("--baseline-rustdoc").arg(baseline.join(&old.file));
             check.arg("--current-rustdoc").arg(folder.join(&new.file));
-            if !check.status().with_context(|| format!("could not run {}", tool.display()))?.success() {
-                broken.push(format!("{name} {release}: see the cargo-semver-checks output above"));
-            }
+            let output = check.args(["--color", "never"]).output();
+            let output = output.with_context(|| format!("could not run {}", tool.display()))?;
+            let report = String::from_utf8_lossy(&output.stdout);
+            let found = findings(&report);
+            ensure!(output.status.success() || !found.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
+            let new = found.into_iter().filter(|(lint, item)| !is_accepted(release, lint, item));
+            broken.extend(new.map(|(lint, item)| format!("{name} {release}: {lint}: {item}")));
         }
     }
     ensure!(broken.is_empty(), "the API is incompatible with a release:\n{}", broken.join("\n"));
     println!("== the API is compatible with all releases");
     Ok(())
+}
+
+/// Returns each lint and item in a report from cargo-semver-checks.
+fn findings(report: &str) -> Vec<(&str, &str)> {
+    let sections = report.split("--- failure ").skip(1).filter_map(|section| {
+        let (lint, items) = (section.split_once(':')?.0, section.split_once("Failed in:\n")?.1);
+        Some(items.lines().take_while(|line| !line.is_empty()).map(move |item| (lint, item.trim())))
+    });
+    sections.flatten().collect()
+}
+
+fn is_accepted(release: Release, lint: &str, item: &str) -> bool {
+    // Discriminants must still match the latest release.
+    let is_exempt = !lint.contains("discriminant") || release == Release::V0_1_0;
+    is_exempt && ACCEPTED.iter().any(|(name, part)| lint.ends_with(name) && item.contains(part))
 }
 
 /// Writes rustdoc JSON for libraries of the workspace at `source` to `output`.
@@ -140,6 +173,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_listed_findings_are_accepted() {
+        let report =
+            "--- failure struct_missing: gone ---\n\nFailed in:\n  A in crates/client/src/pb/a.rs\n  B in b.rs\n\n";
+        let accepted = findings(report).into_iter().map(|(lint, item)| is_accepted(Release::V0_1_0, lint, item));
+        assert_eq!(accepted.collect::<Vec<_>>(), [true, false]);
+    }
 
     #[test]
     fn only_published_libraries_and_public_features_are_checked() {

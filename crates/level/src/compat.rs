@@ -81,3 +81,13 @@ impl From<WriteBatch> for Txn {
         Txn::from_plain(Transaction::from(batch).then)
     }
 }
+
+// Auto traits that these types had in earlier releases, and that their fields no longer imply.
+impl std::panic::UnwindSafe for crate::machine::BackupFeed {}
+impl std::panic::RefUnwindSafe for crate::machine::BackupFeed {}
+impl std::panic::UnwindSafe for crate::machine::ChangeFeed {}
+impl std::panic::RefUnwindSafe for crate::machine::ChangeFeed {}
+impl std::panic::UnwindSafe for crate::MemoryKv {}
+impl std::panic::RefUnwindSafe for crate::MemoryKv {}
+impl std::panic::UnwindSafe for crate::machine::UserFeed {}
+impl std::panic::RefUnwindSafe for crate::machine::UserFeed {}

@@ -32,3 +32,19 @@ impl Node {
         self.status().members
     }
 }
+
+// Auto traits that these types had in earlier releases, and that their fields no longer imply.
+impl std::panic::UnwindSafe for crate::BootstrapControl {}
+impl std::panic::RefUnwindSafe for crate::BootstrapControl {}
+impl std::panic::UnwindSafe for crate::Reservation {}
+impl std::panic::RefUnwindSafe for crate::Reservation {}
+impl std::panic::UnwindSafe for crate::Observer {}
+impl std::panic::RefUnwindSafe for crate::Observer {}
+impl std::panic::UnwindSafe for crate::Observers {}
+impl std::panic::RefUnwindSafe for crate::Observers {}
+impl std::panic::UnwindSafe for crate::NodeOptions {}
+impl std::panic::RefUnwindSafe for crate::NodeOptions {}
+impl std::panic::UnwindSafe for crate::GroupOptions {}
+impl std::panic::RefUnwindSafe for crate::GroupOptions {}
+impl<S: std::panic::UnwindSafe> std::panic::UnwindSafe for crate::External<S> {}
+impl<S: std::panic::RefUnwindSafe> std::panic::RefUnwindSafe for crate::External<S> {}

@@ -158,6 +158,12 @@ pub enum FoundingRefusal {
         /// The ID that both nodes share.
         id: NodeId,
     },
+    /// A peer's first log entry cannot be decoded.
+    #[error("cannot decode the first log entry from the node at {address}")]
+    Undecodable {
+        /// Address of the peer.
+        address: String,
+    },
     /// A peer runs a different state machine.
     #[error(
         "state machine mismatch: the node at {address} runs {theirs}, but this node runs {ours}; start all nodes with the same state machine"
@@ -169,12 +175,6 @@ pub enum FoundingRefusal {
         theirs: MachineId,
         /// This node's state machine.
         ours: MachineId,
-    },
-    /// A peer's first log entry cannot be decoded.
-    #[error("cannot decode the first log entry from the node at {address}")]
-    Undecodable {
-        /// Address of the peer.
-        address: String,
     },
 }
 

@@ -6,6 +6,7 @@
 
 mod clock_reading;
 mod compaction_policy;
+mod compat;
 mod effects;
 mod envelope;
 mod format_log;

@@ -34,6 +34,7 @@
 mod bugs;
 mod check;
 mod clock;
+mod compat;
 mod coverage;
 mod disk;
 mod faults;

@@ -11,6 +11,7 @@
 //! assert!(store.log().never_blocks());
 //! ```
 
+mod compat;
 mod kv;
 mod log;
 mod snapshot;

@@ -51,6 +51,7 @@
 //! ```
 
 mod codec;
+mod compat;
 mod connection;
 mod fence;
 #[cfg(feature = "fuzzing")]

@@ -6,6 +6,7 @@
 //!
 //! All traits are synchronous and object-safe, so the caller chooses which thread they run on.
 
+mod compat;
 mod error;
 mod external;
 mod in_memory;

@@ -6,6 +6,7 @@
 //!
 //! `send` passes a frame directly to the receiving host. There is no queue, so `send` never returns `Full`.
 
+mod compat;
 mod network;
 mod transport;
 

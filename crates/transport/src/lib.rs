@@ -15,6 +15,7 @@ mod address;
 mod address_parse;
 mod admission;
 pub mod codec;
+mod compat;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 pub mod datagram;

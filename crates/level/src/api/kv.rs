@@ -157,7 +157,6 @@ pub trait Kv: Send + Sync {
     async fn page(&self, at: ReadAt, scan: ScanSpec) -> Result<Versioned<ScanPage>>;
 
     /// Applies an unconditional write. With `once`, a retry returns the first attempt's result.
-    #[doc(hidden)]
     #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `call` with `Call::write`"))]
     async fn commit(&self, txn: Txn, once: Option<IdempotencyKey>) -> Result<Committed>;
 
