@@ -18,7 +18,8 @@ pub fn binary() -> &'static Path {
 fn build() -> PathBuf {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    // Variables that cargo sets for the test's own package would make some build scripts run again, both now and in the next `cargo test`.
+    // Variables that cargo sets for the test's own package would make some build scripts run again, both now and in the
+    // next `cargo test`.
     for (name, _) in env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
             command.env_remove(name);

@@ -24,7 +24,8 @@ const OPTIONS: [&str; 7] = [
 ];
 /// Name of an element's ID in the protocol.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
-/// Folder in memory for the browser's data and pictures. On the disk, they would wait for the syncs of the nodes, and delay those.
+/// Folder in memory for the browser's data and pictures. On the disk, they would wait for the syncs of the nodes, and
+/// delay those.
 const MEMORY: &str = "/dev/shm";
 /// Minimum free space in that folder, in megabytes. Containers often have less.
 const MEMORY_MIN: u64 = 512;

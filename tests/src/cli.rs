@@ -119,7 +119,8 @@ fn run(command: &mut Command, description: &str, input: &[u8]) -> CommandOutput 
     output
 }
 
-/// Waits for the exit code. Returns `None` if the process had to be killed at the deadline, and `Some(None)` if another signal ended it.
+/// Waits for the exit code. Returns `None` if the process had to be killed at the deadline, and `Some(None)` if another
+/// signal ended it.
 fn wait(child: &mut Child, deadline: Instant) -> Option<Option<i32>> {
     while Instant::now() < deadline {
         if let Some(status) = child.try_wait().unwrap() {

@@ -42,7 +42,8 @@ impl Cluster {
         Cluster::with_nodes(3, extra)
     }
 
-    /// Starts `count` nodes that bootstrap a cluster, with `extra` arguments of `serve`, and waits until they are ready.
+    /// Starts `count` nodes that bootstrap a cluster, with `extra` arguments of `serve`, and waits until they are
+    /// ready.
     ///
     /// # Panics
     /// Panics if the nodes do not become ready.
@@ -84,7 +85,8 @@ impl Cluster {
         })
     }
 
-    /// Adds a node that is not started, with `extra` arguments of `serve`, and returns its index. The endpoints of later commands include this node.
+    /// Adds a node that is not started, with `extra` arguments of `serve`, and returns its index. The endpoints of
+    /// later commands include this node.
     pub fn add(&mut self, extra: &[&str]) -> usize {
         let index = self.nodes.len();
         let mut node = Node::new(&format!("n{}", index + 1), self.folder.path());
@@ -238,7 +240,8 @@ impl Cluster {
         self.leader_among(&all)
     }
 
-    /// Returns the status of each node, as [`Cluster::statuses`] does, but without a process. Tests wait for leaders and members so often that the processes took a part of their time.
+    /// Returns the status of each node, as [`Cluster::statuses`] does, but without a process. Tests wait for leaders
+    /// and members so often that the processes took a part of their time.
     fn views(&self) -> Vec<NodeView> {
         let endpoints: Vec<String> = self.nodes.iter().map(Node::endpoint).collect();
         block_on(async move {

@@ -59,7 +59,8 @@ impl Cutter {
         Cutter { shared }
     }
 
-    /// Starts to count bytes, and to cut the connections up to `cuts` times: after the `first` bytes, and then after each `interval`.
+    /// Starts to count bytes, and to cut the connections up to `cuts` times: after the `first` bytes, and then after
+    /// each `interval`.
     pub fn arm(&self, cuts: usize, first: u64, interval: u64) {
         self.shared.bytes.store(0, Ordering::SeqCst);
         self.shared.cuts.store(0, Ordering::SeqCst);

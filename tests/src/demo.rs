@@ -72,7 +72,8 @@ impl WordCount {
         fs::read_to_string(self.file("err")).unwrap_or_default()
     }
 
-    /// Waits until the count is complete. All counts have to be correct, and the outcome of each increment has to be known.
+    /// Waits until the count is complete. All counts have to be correct, and the outcome of each increment has to be
+    /// known.
     ///
     /// # Panics
     /// Panics if this is not the result.

@@ -33,7 +33,8 @@ pub fn total_len(path: &Path) -> u64 {
 
 /// Returns the length of a file's content without the zeros at its end.
 pub fn used_len(bytes: &[u8]) -> usize {
-    // Most of a segment is unused. Comparing blocks is much faster than comparing bytes, because tests are built without optimization.
+    // Most of a segment is unused. Comparing blocks is much faster than comparing bytes, because tests are built
+    // without optimization.
     const ZEROS: [u8; 4096] = [0; 4096];
     let mut used = bytes;
     while let Some(rest) = used.strip_suffix(&ZEROS) {

@@ -1,4 +1,5 @@
-//! Writes to a store that can be checked after any interruption. One process writes and prints each acknowledged write, and another one checks the store.
+//! Writes to a store that can be checked after any interruption. One process writes and prints each acknowledged write,
+//! and another one checks the store.
 //!
 //! Each entry, each batch of key-value data and each snapshot is a function of its index.
 //! At some indices, the log gets a wrong tail, which the next entry truncates, or it is compacted.

@@ -16,8 +16,8 @@ pub struct FailingSyncs {
 }
 
 impl FailingSyncs {
-    /// Makes the `nth` call of `fdatasync` in each thread of the process fail with EIO. With `only`, calls on other files do not count.
-    /// The trace is written to `output`.
+    /// Makes the `nth` call of `fdatasync` in each thread of the process fail with EIO. With `only`, calls on other
+    /// files do not count. The trace is written to `output`.
     ///
     /// # Errors
     /// Returns an error if `strace` is missing, or is not allowed to trace.

@@ -1,6 +1,7 @@
 //! Writers whose data shows lost, wrong and repeated writes, on any node and at any time.
 //!
-//! The nth transaction of a writer puts the writer's nth key, whose value is a function of its number, and adds one to the writer's counter.
+//! The nth transaction of a writer puts the writer's nth key, whose value is a function of its number, and adds one to
+//! the writer's counter.
 
 use std::{
     collections::BTreeMap,

@@ -1,8 +1,8 @@
 //! Real processes on real sockets and disks, for the tests across crates.
 //!
-//! The tests run the binary that `CORACLE_BIN` names, or build it.
-//! No test sleeps for a fixed time. Each one waits for conditions with [`wait::eventually`], which has a long deadline because machines may be busy.
-//! A failed test prints the end of its nodes' logs.
+//! The tests run the binary that `CORACLE_BIN` names, or build it. No test sleeps for a fixed time. Each one waits for
+//! conditions with [`wait::eventually`], which has a long deadline because machines may be busy. A failed test prints
+//! the end of its nodes' logs.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 pub mod binary;

@@ -17,7 +17,8 @@ use crate::wait::eventually;
 /// Number of further acknowledged writes that count as progress.
 const PROGRESS: usize = 20;
 
-/// Increments a counter in a session until it is stopped. Each reply has to be one more than the last, so that each increment takes effect exactly once.
+/// Increments a counter in a session until it is stopped. Each reply has to be one more than the last, so that each
+/// increment takes effect exactly once.
 #[derive(Debug)]
 pub struct Load {
     key: String,
@@ -78,7 +79,8 @@ impl Load {
         times[first..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     }
 
-    /// Returns the longest time between two acknowledgements. The time of the given outages, each from its beginning to its end, does not count.
+    /// Returns the longest time between two acknowledgements. The time of the given outages, each from its beginning to
+    /// its end, does not count.
     pub fn longest_gap_outside(&self, outages: &[(Instant, Instant)]) -> Duration {
         let times = lock(&self.acknowledged);
         let gap = |pair: &[Instant]| {

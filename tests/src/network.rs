@@ -1,8 +1,9 @@
 //! Network between processes that can isolate one node.
 //!
-//! Each node's peer port belongs to a proxy, and peers only have the addresses of the proxies.
-//! While a node is isolated, the proxies hold back its messages in one or both directions, and deliver them afterwards. Late messages are a harder test than lost ones.
-//! The proxies use the system's table of sockets to find the process that made a connection, so that this needs Linux.
+//! Each node's peer port belongs to a proxy, and peers only have the addresses of the proxies. While a node is
+//! isolated, the proxies hold back its messages in one or both directions, and deliver them afterwards. Late messages
+//! are a harder test than lost ones. The proxies use the system's table of sockets to find the process that made a
+//! connection, so that this needs Linux.
 
 use std::{
     fs,
@@ -52,7 +53,8 @@ impl Default for Network {
 }
 
 impl Network {
-    /// Starts a proxy on `port` that forwards to `target`. Returns `false` if another process uses the port. Has to be called within a tokio runtime.
+    /// Starts a proxy on `port` that forwards to `target`. Returns `false` if another process uses the port. Has to be
+    /// called within a tokio runtime.
     ///
     /// # Panics
     /// Panics if the listener cannot be used.
@@ -149,7 +151,8 @@ struct Source {
     port: u16,
     /// Port of the proxy. Another connection can have the same first port.
     proxy: u16,
-    /// Name of the socket among the files of its process, or `None` if the socket is closed. The name is only looked up once, because the system's table has thousands of closed connections.
+    /// Name of the socket among the files of its process, or `None` if the socket is closed. The name is only looked up
+    /// once, because the system's table has thousands of closed connections.
     socket: OnceLock<Option<String>>,
 }
 
@@ -163,7 +166,8 @@ impl Source {
     }
 }
 
-/// Returns the name of a TCP socket among the files of its process. The socket has this local port on loopback, and is connected to the other one.
+/// Returns the name of a TCP socket among the files of its process. The socket has this local port on loopback, and is
+/// connected to the other one.
 fn socket_name(local: u16, remote: u16) -> Option<String> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
     let addresses = format!(": 0100007F:{local:04X} 0100007F:{remote:04X} ");

@@ -336,7 +336,8 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(process) = &mut self.process {
-            // `cargo xtask test` does not rerun a test that timed out because a node had crashed. SIGKILL comes from the test.
+            // `cargo xtask test` does not rerun a test that timed out because a node had crashed. SIGKILL comes from
+            // the test.
             if let Ok(Some(status)) = process.child.try_wait()
                 && !status.success()
                 && status.signal() != Some(SIGKILL)

@@ -9,7 +9,8 @@ use std::{
     },
 };
 
-/// First port. All ports are below those that systems use for outgoing connections, so that the port of a killed node is still free when the node restarts.
+/// First port. All ports are below those that systems use for outgoing connections, so that the port of a killed node
+/// is still free when the node restarts.
 const FIRST: u16 = 12_000;
 const COUNT: u16 = 18_000;
 

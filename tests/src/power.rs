@@ -1,7 +1,9 @@
-//! Simulates power cuts. An ext4 image lies on an XFS file system that can clone files, and a clone of the image has exactly the blocks that had reached the device at that instant.
+//! Simulates power cuts. An ext4 image lies on an XFS file system that can clone files, and a clone of the image has
+//! exactly the blocks that had reached the device at that instant.
 //!
-//! Data that was only in the page cache above the image is not in the clone.
-//! All blocks on the device count as durable, so that a missing flush of a drive's cache goes unnoticed. The tests with [`trace`](crate::trace) therefore check that a sync precedes each acknowledgement.
+//! Data that was only in the page cache above the image is not in the clone. All blocks on the device count as durable,
+//! so that a missing flush of a drive's cache goes unnoticed. The tests with [`trace`](crate::trace) therefore check
+//! that a sync precedes each acknowledgement.
 
 use std::{
     fs::{self, File},
@@ -14,7 +16,8 @@ use crate::tools;
 
 /// Default size of the disk.
 const DISK_BYTES: u64 = 512 << 20;
-/// Size of the lower file system as a multiple of the disk's. A clone shares unchanged blocks, and so takes little space.
+/// Size of the lower file system as a multiple of the disk's. A clone shares unchanged blocks, and so takes little
+/// space.
 const LOWER_FACTOR: u64 = 4;
 
 /// Mounted file system. It is unmounted when this is dropped.
@@ -93,10 +96,12 @@ impl Rig {
         &self.live.at
     }
 
-    /// Cuts the power while processes may be writing, calls `stop` to end them, and mounts the disk as it was at the cut.
+    /// Cuts the power while processes may be writing, calls `stop` to end them, and mounts the disk as it was at the
+    /// cut.
     ///
     /// # Panics
-    /// Panics if this fails, or if a file that was never synced is still there. Such a file means that the simulation does not work on this machine.
+    /// Panics if this fails, or if a file that was never synced is still there. Such a file means that the simulation
+    /// does not work on this machine.
     pub fn cut(&mut self, stop: impl FnOnce()) {
         let canary = format!("canary-{}", self.cuts);
         let mut file = File::create(self.live.at.join(&canary)).unwrap();

@@ -38,11 +38,13 @@ use crate::{
 const CLIENTS: usize = 4;
 /// Deadline of an operation. It is longer than an election.
 const DEADLINE: Duration = Duration::from_secs(5);
-/// Maximum pause of a client after an operation, in milliseconds. Without pauses, the clients would take the processors from the nodes.
+/// Maximum pause of a client after an operation, in milliseconds. Without pauses, the clients would take the processors
+/// from the nodes.
 const PAUSE_MS_MAX: usize = 10;
 /// Number of operations after which the clients use another key. The check of a longer history takes too long.
 const CALLS_MAX: usize = 200;
-/// Number of unknown outcomes after which the clients use another key. Each of them doubles the number of possible histories.
+/// Number of unknown outcomes after which the clients use another key. Each of them doubles the number of possible
+/// histories.
 const UNKNOWN_MAX: usize = 6;
 /// Number of further operations that count as progress.
 const PROGRESS: usize = 40;

@@ -29,7 +29,8 @@ impl Redis {
         // The path has to be short, since the length of socket paths is limited.
         let mut folder = tempfile::Builder::new();
         folder.prefix("rd");
-        // The data is in memory if possible. Tests kill the server but not the machine, and other tests may keep the disk busy.
+        // The data is in memory if possible. Tests kill the server but not the machine, and other tests may keep the
+        // disk busy.
         let memory = Path::new("/dev/shm");
         let folder = if memory.is_dir() { folder.tempdir_in(memory) } else { folder.tempdir() };
         let mut redis = Redis { folder: folder.unwrap(), process: None };
@@ -135,7 +136,8 @@ fn copy_files(from: &Path, to: &Path) {
     }
 }
 
-/// Returns the server's program: the one that `CORACLE_REDIS_SERVER` names, or one that `cargo xtask redis` finds or downloads.
+/// Returns the server's program: the one that `CORACLE_REDIS_SERVER` names, or one that `cargo xtask redis` finds or
+/// downloads.
 fn server() -> &'static Path {
     static SERVER: OnceLock<PathBuf> = OnceLock::new();
     SERVER.get_or_init(|| env::var_os("CORACLE_REDIS_SERVER").map_or_else(find, PathBuf::from))

@@ -65,7 +65,8 @@ impl SmallDisk {
         Mounted::new(&self.image(), self.folder.path().join("disk"))
     }
 
-    /// Flips a bit in each copy of `text` on the device. The text has to fill a part of a file, and no process may use the disk.
+    /// Flips a bit in each copy of `text` on the device. The text has to fill a part of a file, and no process may use
+    /// the disk.
     ///
     /// # Panics
     /// Panics if the device does not have the text, or if the disk cannot be mounted again.

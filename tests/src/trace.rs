@@ -1,4 +1,5 @@
-//! System calls of a process, as `strace` records them. They show whether each write was synced before its acknowledgement.
+//! System calls of a process, as `strace` records them. They show whether each write was synced before its
+//! acknowledgement.
 
 use std::{collections::HashMap, fs, path::Path, process::Command};
 
@@ -74,7 +75,8 @@ impl Trace {
         Trace { calls }
     }
 
-    /// Checks that before `line` was printed, a write with `token` and a later sync of its file were complete, and that the file's name was durable.
+    /// Checks that before `line` was printed, a write with `token` and a later sync of its file were complete, and that
+    /// the file's name was durable.
     ///
     /// # Errors
     /// Returns an error that names what is missing.
@@ -83,7 +85,8 @@ impl Trace {
         let is_line = |call: &&Call| call.name == "write" && call.arguments.contains(&quoted);
         let printed = self.calls.iter().find(is_line).ok_or_else(|| format!("\"{line}\" was never printed"))?.begins;
         let mut missing = format!("no write before \"{line}\" contains \"{token}\"");
-        // The latest writes come first. The search would take long in earlier ones, such as the zeros of a whole segment.
+        // The latest writes come first. The search would take long in earlier ones, such as the zeros of a whole
+        // segment.
         let earlier = self.calls.iter().rev().filter(|call| call.ends < printed && call.name.contains("write"));
         for write in earlier.filter(|write| write.arguments.contains(token)) {
             let Some(sync) = self.sync(&write.path, write.ends, printed) else {
@@ -104,7 +107,8 @@ impl Trace {
         syncs.filter(|call| call.result == "0").find(|call| call.begins > from && call.ends < to)
     }
 
-    /// Returns whether the file's name was durable at `to`: it was not renamed after `from`, or its folder was synced after that.
+    /// Returns whether the file's name was durable at `to`: it was not renamed after `from`, or its folder was synced
+    /// after that.
     fn has_durable_name(&self, path: &str, from: usize, to: usize) -> bool {
         let quoted = format!("\"{path}\"");
         let is_rename = |call: &&Call| call.name.starts_with("rename") && call.arguments.contains(&quoted);

@@ -20,7 +20,8 @@ pub fn eventually<T>(condition: &str, check: impl FnMut() -> Result<T, String>) 
 /// Calls `check` until a node returns the expected data.
 ///
 /// # Panics
-/// Panics with the last error if `check` does not succeed in time. The data may be lost or wrong, so the test is not rerun.
+/// Panics with the last error if `check` does not succeed in time. The data may be lost or wrong, so the test is not
+/// rerun.
 pub fn eventually_correct<T>(condition: &str, check: impl FnMut() -> Result<T, String>) -> T {
     poll(check).unwrap_or_else(|error| panic!("wrong result: {condition}: after {TIMEOUT:?}: {error}"))
 }

@@ -1,6 +1,7 @@
 //! `cargo xtask check-alone`: compiles each published crate by itself.
 //!
-//! A build of the whole workspace unifies the features of dependencies. It therefore hides when a crate needs a feature that it does not enable.
+//! A build of the whole workspace unifies the features of dependencies. It therefore hides when a crate needs a feature
+//! that it does not enable.
 
 use anyhow::Result;
 use clap::Args;
@@ -33,7 +34,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Returns the arguments of `cargo check`: one for each published package, and one for each feature of the integration crate.
+/// Returns the arguments of `cargo check`: one for each published package, and one for each feature of the integration
+/// crate.
 fn checks(metadata: &Value) -> Vec<Vec<String>> {
     let mut checks = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {

@@ -1,6 +1,7 @@
 //! The browser example as WebAssembly, as a part of `cargo xtask check-nostd`.
 //!
-//! The example's logic has tests for any machine. Its build needs the standard library for WebAssembly, which often is not installed.
+//! The example's logic has tests for any machine. Its build needs the standard library for WebAssembly, which often is
+//! not installed.
 
 use std::path::Path;
 

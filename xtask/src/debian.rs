@@ -20,7 +20,8 @@ const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Unpacks a package and its missing dependencies, unless this was done before. Returns the folder.
 ///
 /// # Errors
-/// Returns an error if this system does not use Debian packages, or if the package cannot be downloaded. It says how to install the package instead.
+/// Returns an error if this system does not use Debian packages, or if the package cannot be downloaded. It says how to
+/// install the package instead.
 pub(crate) fn fetch(package: &str) -> Result<PathBuf> {
     cached(package, |folder| unpack(&[package], folder)).with_context(|| {
         format!("could not download the package {package}; install it instead (as root: apt-get install {package})")
@@ -74,7 +75,8 @@ pub(crate) fn program(name: &str, package: &str) -> Result<Command> {
     unpacked(&fetch(package)?, name)
 }
 
-/// Returns the path of an installed program. The search includes the folders for administrators, which are not in everybody's PATH.
+/// Returns the path of an installed program. The search includes the folders for administrators, which are not in
+/// everybody's PATH.
 pub(crate) fn installed(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let folders = env::split_paths(&path).chain(PROGRAM_FOLDERS.map(|folder| Path::new("/").join(folder)));

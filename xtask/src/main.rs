@@ -69,7 +69,8 @@ enum Task {
     },
     /// Check that the core is no_std, uses no clocks, threads or sockets, and runs as WebAssembly
     ///
-    /// The WebAssembly check runs examples/browser. It is skipped without Node.js and the wasm32-unknown-unknown target.
+    /// The WebAssembly check runs examples/browser. It is skipped without Node.js and the wasm32-unknown-unknown
+    /// target.
     CheckNostd,
     /// Run the deterministic simulator (see `cargo xtask sim --help`)
     #[command(disable_help_flag = true)]

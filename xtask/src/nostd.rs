@@ -1,8 +1,8 @@
 //! `cargo xtask check-nostd`: checks that the core needs no standard library.
 //!
-//! It builds a static library with a panic handler and an allocator of its own. This fails if any dependency links `std` (error E0152, a duplicate lang item).
-//! The check works on any host, without the `core` of another target.
-//! One variant links `std` on purpose and has to fail, which shows that the check works.
+//! It builds a static library with a panic handler and an allocator of its own. This fails if any dependency links
+//! `std` (error E0152, a duplicate lang item). The check works on any host, without the `core` of another target. One
+//! variant links `std` on purpose and has to fail, which shows that the check works.
 
 use std::{
     fs,

@@ -34,7 +34,8 @@ pub(crate) fn builder(program: impl AsRef<OsStr>) -> Command {
 
 /// Removes the variables that cargo sets for the package of this program.
 ///
-/// Some build scripts run again when these variables change, both now and in the next plain `cargo`. All crates that depend on theirs would then be compiled again.
+/// Some build scripts run again when these variables change, both now and in the next plain `cargo`. All crates that
+/// depend on theirs would then be compiled again.
 fn remove_package_variables(command: &mut Command, names: impl Iterator<Item = OsString>) {
     let is_for_package = |name: &OsString| {
         name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))

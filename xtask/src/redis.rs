@@ -28,7 +28,8 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Returns the path of a working server: the one in the environment variable, an installed one, or `target/redis/redis-server`, which is downloaded if necessary.
+/// Returns the path of a working server: the one in the environment variable, an installed one, or
+/// `target/redis/redis-server`, which is downloaded if necessary.
 pub(crate) fn server() -> Result<PathBuf> {
     if let Some(path) = env::var_os(SERVER_VARIABLE).map(PathBuf::from) {
         let Some(version) = version_of(&path) else {

@@ -187,7 +187,8 @@ impl Soak {
         Ok(format!("{runs} of {} test groups with extra rounds", ROUNDS.len()))
     }
 
-    /// Runs the tests of a binary whose names contain `filter`, with these numbers as environment variables, and returns the number of tests.
+    /// Runs the tests of a binary whose names contain `filter`, with these numbers as environment variables, and
+    /// returns the number of tests.
     fn run_tests(
         &self,
         (name, package): Binary,

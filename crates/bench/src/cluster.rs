@@ -1,7 +1,9 @@
-//! `cargo xtask bench cluster`: three real processes with real disks on loopback, compared with etcd and Redis in the same run.
+//! `cargo xtask bench cluster`: three real processes with real disks on loopback, compared with etcd and Redis in the
+//! same run.
 //!
-//! One load generator is used for all systems. It has generated gRPC clients as tasks on one thread. Each client sends a request, waits for the response, and repeats. The clients share a few connections to the leader.
-//! The systems run at the same time and are measured in turn, in short rounds, so that other load on the machine affects all of them.
+//! One load generator is used for all systems. It has generated gRPC clients as tasks on one thread. Each client sends
+//! a request, waits for the response, and repeats. The clients share a few connections to the leader. The systems run
+//! at the same time and are measured in turn, in short rounds, so that other load on the machine affects all of them.
 
 mod coracle;
 mod etcd;
@@ -57,13 +59,15 @@ pub(crate) const STORAGE: &str = "file:DIR";
 /// Storages that are compared if `--storage` is not given.
 const STORAGES: [&str; 2] = [STORAGE, "file:DIR?state=memory"];
 
-/// A three-node cluster over gRPC, compared with etcd: throughput, latency, CPU time and memory for puts, gets, watches and leases.
+/// A three-node cluster over gRPC, compared with etcd: throughput, latency, CPU time and memory for puts, gets, watches
+/// and leases.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Run one short round, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only this row: put-1, stream-1, put-64, put-512, put-stream, get-64, stale-64, conditional-64, watch-100, watch-10000, watch-ranges-100, watch-ranges-10000 or leases; can be repeated.
+    /// Measure only this row: put-1, stream-1, put-64, put-512, put-stream, get-64, stale-64, conditional-64,
+    /// watch-100, watch-10000, watch-ranges-100, watch-ranges-10000 or leases; can be repeated.
     #[arg(long, value_name = "ROW", value_parser = rows::named)]
     only: Vec<Row>,
     /// Number of rounds [default: 5, or 1 with --quick].

@@ -1,8 +1,10 @@
-//! `cargo xtask bench connections`: latency of a client while a node has thousands of other connections, compared with its latency alone.
+//! `cargo xtask bench connections`: latency of a client while a node has thousands of other connections, compared with
+//! its latency alone.
 //!
-//! Three processes run on loopback. Half of the other connections are idle, slow or misbehaving ones on the gRPC port, and half on the Redis port of the same node.
-//! Their clients have the lowest priority, so that they delay others only through the node.
-//! The measured client has its operations at a constant rate. An operation that waits for an earlier one counts from the time at which it was due.
+//! Three processes run on loopback. Half of the other connections are idle, slow or misbehaving ones on the gRPC port,
+//! and half on the Redis port of the same node. Their clients have the lowest priority, so that they delay others only
+//! through the node. The measured client has its operations at a constant rate. An operation that waits for an earlier
+//! one counts from the time at which it was due.
 
 mod open_files;
 mod others;
@@ -140,7 +142,8 @@ struct Measured {
 /// Runs the benchmark and prints a table. On Ctrl-C, it stops all processes that it started.
 ///
 /// # Errors
-/// If the limit of open files is too low, a node fails, a request of the measured client is rejected, or the output cannot be written.
+/// If the limit of open files is too low, a node fails, a request of the measured client is rejected, or the output
+/// cannot be written.
 pub fn run(options: Options) -> io::Result<()> {
     let plan = Plan::from(options);
     // The other clients have a thread of their own, so that they do not delay the measured client in this process.

@@ -58,7 +58,8 @@ pub struct Allocated {
     pub bytes: u64,
 }
 
-/// Counts the allocations of the whole process while `work` runs. All counts are zero unless [`Counting`] is the global allocator.
+/// Counts the allocations of the whole process while `work` runs. All counts are zero unless [`Counting`] is the global
+/// allocator.
 pub fn count(work: impl FnOnce()) -> Allocated {
     let before = (ALLOCATIONS.load(Relaxed), BYTES.load(Relaxed));
     IS_COUNTING.store(true, Relaxed);

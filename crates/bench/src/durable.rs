@@ -1,8 +1,8 @@
 //! `cargo xtask bench durable`: durable writes to the stores on disk, compared with a plain file in the same run.
 //!
-//! One thread writes, and waits for each write to be durable.
-//! The stores are measured in turn, in short rounds, so that other load on the disk and the machine affects all of them. Ratios compare neighbouring rounds.
-//! A round is longer than a store needs to prepare a file in the background, so that the cost of this is included.
+//! One thread writes, and waits for each write to be durable. The stores are measured in turn, in short rounds, so that
+//! other load on the disk and the machine affects all of them. Ratios compare neighbouring rounds. A round is longer
+//! than a store needs to prepare a file in the background, so that the cost of this is included.
 
 mod background;
 mod round;

@@ -1,4 +1,5 @@
-//! `cargo xtask bench expiry`: latency of puts while millions of keys load and expire, and during a large count and clear.
+//! `cargo xtask bench expiry`: latency of puts while millions of keys load and expire, and during a large count and
+//! clear.
 //!
 //! The puts arrive at a constant rate. A put that waits for an earlier one counts from the time at which it was due.
 

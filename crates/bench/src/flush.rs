@@ -1,7 +1,9 @@
-//! `cargo xtask bench flush`: latency of puts while the default storage commits a full buffer, compared with other puts of the same run.
+//! `cargo xtask bench flush`: latency of puts while the default storage commits a full buffer, compared with other puts
+//! of the same run.
 //!
-//! Three nodes run inside this process, because only a program can set the size of the buffers. They use the disk, and are connected by Unix sockets.
-//! Puts arrive at a constant rate. A put that waits for an earlier one counts from the time at which it was due.
+//! Three nodes run inside this process, because only a program can set the size of the buffers. They use the disk, and
+//! are connected by Unix sockets. Puts arrive at a constant rate. A put that waits for an earlier one counts from the
+//! time at which it was due.
 
 mod commits;
 mod load;

@@ -1,6 +1,7 @@
 //! `cargo xtask bench groups`: many groups on three nodes, compared with one group in the same run.
 //!
-//! Three nodes run inside this process, with a network in memory and one store each. Each client proposes 100 bytes to the leader of its group, waits for the result, and repeats.
+//! Three nodes run inside this process, with a network in memory and one store each. Each client proposes 100 bytes to
+//! the leader of its group, waits for the result, and repeats.
 
 mod cluster;
 mod store;
@@ -17,7 +18,8 @@ use cpu_time::ProcessTime;
 use self::cluster::Cluster;
 use crate::{machine, measure::Spread};
 
-/// Many Raft groups versus one, on three nodes in one process: throughput, CPU time and log writes, in memory and on disk.
+/// Many Raft groups versus one, on three nodes in one process: throughput, CPU time and log writes, in memory and on
+/// disk.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Do one short run, as a smoke test. The results are not reliable.
@@ -100,7 +102,8 @@ struct Run {
     throughput: f64,
     /// CPU time of the whole process for each operation, in microseconds.
     cpu: f64,
-    /// Number of `LogStore::write` calls of all three nodes for each operation. A store on disk syncs once in each call.
+    /// Number of `LogStore::write` calls of all three nodes for each operation. A store on disk syncs once in each
+    /// call.
     writes: f64,
     /// Number of groups in each call.
     groups_written: f64,

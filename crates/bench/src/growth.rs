@@ -1,4 +1,5 @@
-//! `cargo xtask bench growth`: throughput and memory with more clients, larger values, more keys and more nodes, and memory, snapshots and recovery after many writes.
+//! `cargo xtask bench growth`: throughput and memory with more clients, larger values, more keys and more nodes, and
+//! memory, snapshots and recovery after many writes.
 
 mod memory;
 mod recovery;
@@ -46,13 +47,15 @@ const PARTS: [(&str, Part); 8] = [
     ("restart", Part::Restart),
 ];
 
-/// Scaling with clients, value size, keys and nodes, plus long-run memory use, snapshots and recovery. Takes a long time, and writes plots to target/bench.
+/// Scaling with clients, value size, keys and nodes, plus long-run memory use, snapshots and recovery. Takes a long
+/// time, and writes plots to target/bench.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Run for about two minutes, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only this part: clients, values, keys, nodes, memory, snapshot, recovery or restart; can be repeated. The last three are measured only for Coracle.
+    /// Measure only this part: clients, values, keys, nodes, memory, snapshot, recovery or restart; can be repeated.
+    /// The last three are measured only for Coracle.
     #[arg(long, value_name = "PART", value_parser = part)]
     only: Vec<Part>,
     /// Number of rounds per step [default: 3, or 1 with --quick].

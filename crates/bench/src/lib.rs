@@ -1,7 +1,8 @@
 //! Benchmarks that compare Coracle with other systems. Each one uses the other system in the fastest way.
 //!
-//! Figures are only comparable within the same run. Start reading with [`Trio`], the subject of the core benchmark, and [`measure`](mod@measure), the method.
-//! This crate is a separate workspace, so that the dependencies of other systems stay out of Coracle's lock file.
+//! Figures are only comparable within the same run. Start reading with [`Trio`], the subject of the core benchmark, and
+//! [`measure`](mod@measure), the method. This crate is a separate workspace, so that the dependencies of other systems
+//! stay out of Coracle's lock file.
 
 #[cfg(feature = "cluster")]
 pub mod cluster;
@@ -43,7 +44,8 @@ pub const COMPACT_EVERY: u64 = 4096;
 
 /// Three replicas on one thread, with an elected leader and no messages in flight.
 pub trait Trio {
-    /// Proposes `in_flight` entries to the leader at once. Returns when all replicas have applied them and no message is in flight.
+    /// Proposes `in_flight` entries to the leader at once. Returns when all replicas have applied them and no message
+    /// is in flight.
     ///
     /// # Panics
     /// If a replica has not applied exactly these entries.

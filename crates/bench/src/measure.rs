@@ -75,7 +75,8 @@ pub fn time(trio: &mut dyn Trio, in_flight: usize, duration: Duration) -> Timed 
     Timed { cpu: per_entry(cpu.elapsed()), wall: per_entry(wall.elapsed()) }
 }
 
-/// Counts over at least `entries` entries. Allocations are only counted if [`counting::Counting`] is the global allocator.
+/// Counts over at least `entries` entries. Allocations are only counted if [`counting::Counting`] is the global
+/// allocator.
 pub fn count(trio: &mut dyn Trio, in_flight: usize, entries: usize) -> Counted {
     let messages = trio.messages();
     let mut ran = 0;

@@ -1,7 +1,7 @@
 //! `cargo xtask bench process`: three nodes in one process, compared with openraft in the same run.
 //!
-//! Network, store and state machine are in memory, so that only the software between a client's call and its result is measured.
-//! Each client is a task that proposes 100 bytes to the leader, waits for the result, and repeats.
+//! Network, store and state machine are in memory, so that only the software between a client's call and its result is
+//! measured. Each client is a task that proposes 100 bytes to the leader, waits for the result, and repeats.
 
 #[cfg(feature = "peers")]
 mod openraft;
@@ -240,7 +240,8 @@ pub fn run(options: Options) -> io::Result<()> {
     Ok(())
 }
 
-/// Measures one load on all implementations. Their runs alternate, so that other load on the machine affects all of them.
+/// Measures one load on all implementations. Their runs alternate, so that other load on the machine affects all of
+/// them.
 fn load_rows(plan: &Plan, threads: Threads, clients: usize, progress: &mut Progress) -> Result<Vec<Row>, Failure> {
     let mut counted = Vec::new();
     for kind in &plan.kinds {
@@ -382,7 +383,8 @@ async fn write_each<S: Subject>(subject: &S, clients: usize, each: usize) -> Res
     tasks.join_all().await.into_iter().collect()
 }
 
-/// Counts the allocations of Coracle's nodes for each operation on one thread, for tests. All counts are zero unless [`counting::Counting`] is the global allocator.
+/// Counts the allocations of Coracle's nodes for each operation on one thread, for tests. All counts are zero unless
+/// [`counting::Counting`] is the global allocator.
 ///
 /// # Errors
 /// If the nodes cannot be started.

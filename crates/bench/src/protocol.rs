@@ -85,7 +85,8 @@ fn peers() -> io::Result<Vec<(&'static str, Box<dyn Trio>)>> {
     Ok(Vec::new())
 }
 
-/// Measures one load on all implementations. Their runs are short and alternate, so that other load on the machine affects all of them. Ratios compare neighbouring runs.
+/// Measures one load on all implementations. Their runs are short and alternate, so that other load on the machine
+/// affects all of them. Ratios compare neighbouring runs.
 fn load(
     plan: &Plan,
     trios: &mut [(&'static str, Box<dyn Trio>)],

@@ -1,4 +1,5 @@
-//! Three replicas of the published crate `raft` (raft-rs), used in its fastest way: one proposal with several entries, `batch_append`, and its own `MemStorage`.
+//! Three replicas of the published crate `raft` (raft-rs), used in its fastest way: one proposal with several entries,
+//! `batch_append`, and its own `MemStorage`.
 
 use bytes::Bytes;
 use raft::{

@@ -7,7 +7,8 @@ use tokio::time;
 /// A completed operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operation {
-    /// Time at which the operation was sent. If the client was still waiting for the previous one, the time at which it was due.
+    /// Time at which the operation was sent. If the client was still waiting for the previous one, the time at which it
+    /// was due.
     pub(crate) begun: Instant,
     pub(crate) ended: Instant,
 }

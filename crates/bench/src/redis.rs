@@ -1,6 +1,8 @@
-//! `cargo xtask bench redis`: Coracle's port for Redis clients, compared with one Redis server and with etcd in the same run.
+//! `cargo xtask bench redis`: Coracle's port for Redis clients, compared with one Redis server and with etcd in the
+//! same run.
 //!
-//! The same minimal client is used for Coracle and Redis, with a connection for each client. The systems run at the same time and are measured in turn.
+//! The same minimal client is used for Coracle and Redis, with a connection for each client. The systems run at the
+//! same time and are measured in turn.
 
 use std::{
     cell::Cell,

@@ -1,6 +1,7 @@
 //! Limits the allocations and messages of the core for each entry. This does not depend on the machine's speed.
 //!
-//! Each limit is a little above the measured value. Lower it when the core improves, and raise it only with a reason in the commit.
+//! Each limit is a little above the measured value. Lower it when the core improves, and raise it only with a reason in
+//! the commit.
 
 use coracle_bench::{
     counting::Counting,

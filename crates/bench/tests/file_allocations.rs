@@ -1,6 +1,7 @@
 //! Limits the allocations of the file store for each write. This does not depend on the machine's speed.
 //!
-//! Each limit is a little above the measured value. Lower it when the store improves, and raise it only with a reason in the commit.
+//! Each limit is a little above the measured value. Lower it when the store improves, and raise it only with a reason
+//! in the commit.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 use std::{path::Path, sync::Arc};

@@ -1,6 +1,8 @@
-//! Limits the allocations of three complete nodes and their clients for each operation. This does not depend on the machine's speed.
+//! Limits the allocations of three complete nodes and their clients for each operation. This does not depend on the
+//! machine's speed.
 //!
-//! Each limit is a little above the measured value. Lower it when the nodes improve, and raise it only with a reason in the commit.
+//! Each limit is a little above the measured value. Lower it when the nodes improve, and raise it only with a reason in
+//! the commit.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 use coracle_bench::{counting::Counting, process};

@@ -1,6 +1,8 @@
-//! Limits the allocations of the key-value state in memory for each put and get. This does not depend on the machine's speed.
+//! Limits the allocations of the key-value state in memory for each put and get. This does not depend on the machine's
+//! speed.
 //!
-//! Each limit is a little above the measured value. Lower it when the state improves, and raise it only with a reason in the commit.
+//! Each limit is a little above the measured value. Lower it when the state improves, and raise it only with a reason
+//! in the commit.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
 use bytes::Bytes;
@@ -23,7 +25,8 @@ const KEYS: u64 = 10_000;
 /// Number of entries that are applied at once.
 const RUN: u64 = 100;
 
-/// Returns the entries from `from` to `from + KEYS`, each with a put of 100 bytes. If `is_once` is set, they belong to a session.
+/// Returns the entries from `from` to `from + KEYS`, each with a put of 100 bytes. If `is_once` is set, they belong to
+/// a session.
 fn puts(from: u64, is_once: bool) -> Vec<EntryBatch> {
     let put = |index: u64| {
         let key = Bytes::from(format!("key/{:012}", index * 7919 % KEYS));

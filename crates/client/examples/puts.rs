@@ -2,7 +2,8 @@
 //!
 //! `cargo run --release -p coracle-client --example puts -- 127.0.0.1:9590 CLIENTS IN_FLIGHT PUTS`
 //!
-//! Each client opens its own connection and keeps IN_FLIGHT 100-byte puts in flight, until PUTS have completed in total.
+//! Each client opens its own connection and keeps IN_FLIGHT 100-byte puts in flight, until PUTS have completed in
+//! total.
 #![allow(clippy::print_stdout, reason = "the example prints its result")]
 
 use std::{

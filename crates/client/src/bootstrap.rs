@@ -17,13 +17,15 @@ impl Client {
         Ok(self.ask_once(bootstrap.missing(pb::MissingRequest {})).await?.nodes)
     }
 
-    /// Tells the node at `endpoint` to bootstrap without the missing peer at `address`, as listed by [`Client::missing_nodes`].
-    /// Make the same call for every other waiting node.
+    /// Tells the node at `endpoint` to bootstrap without the missing peer at `address`, as listed by
+    /// [`Client::missing_nodes`]. Make the same call for every other waiting node.
     ///
-    /// This can cause a split brain if the missing peer already belongs to a cluster that another node has lost along with its data.
+    /// This can cause a split brain if the missing peer already belongs to a cluster that another node has lost along
+    /// with its data.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] if the peer is reachable or is not being waited for. Otherwise as for [`Client::missing_nodes`].
+    /// [`ClusterError::Refused`] if the peer is reachable or is not being waited for. Otherwise as for
+    /// [`Client::missing_nodes`].
     pub async fn leave_out(&self, endpoint: &str, address: &str) -> Result<(), ClusterError> {
         let mut bootstrap = self.endpoint(endpoint).map_err(read_error)?.bootstrap();
         let request = pb::LeaveOutRequest { address: address.to_owned() };

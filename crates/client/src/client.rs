@@ -17,15 +17,16 @@ use crate::{
 
 /// A cluster client. Clones are cheap and share connections.
 ///
-/// Writes and linearizable reads go to the leader. While the leader is unknown, they go to any node, which forwards them.
+/// Writes and linearizable reads go to the leader. While the leader is unknown, they go to any node, which forwards
+/// them.
 ///
-/// A failed request is retried on other nodes until the deadline, provided that it had no effect or is idempotent.
-/// A write without an [`IdempotencyKey`](coracle_level::store::IdempotencyKey) is never retried once its outcome is unknown.
-/// With [`ClientOptions::rejects_wrong_endpoints`], a call fails immediately if every endpoint is misconfigured,
-/// unless the client has reached its cluster before.
+/// A failed request is retried on other nodes until the deadline, provided that it had no effect or is idempotent. A
+/// write without an [`IdempotencyKey`](coracle_level::store::IdempotencyKey) is never retried once its outcome is
+/// unknown. With [`ClientOptions::rejects_wrong_endpoints`], a call fails immediately if every endpoint is
+/// misconfigured, unless the client has reached its cluster before.
 ///
-/// Once connected, the client [refreshes its member list](ClientOptions::member_refresh) in the background, even when idle.
-/// It uses a member's advertised address only after a node of the same cluster has answered there.
+/// Once connected, the client [refreshes its member list](ClientOptions::member_refresh) in the background, even when
+/// idle. It uses a member's advertised address only after a node of the same cluster has answered there.
 ///
 /// A client is pinned to one cluster: the one that most of its endpoints, or most of those that respond, belong to.
 /// It never sends requests to another cluster, even if a node moves there later.
@@ -75,7 +76,8 @@ pub enum ConnectError {
         /// What is wrong with it.
         reason: String,
     },
-    /// No node responded before the deadline. Check that the nodes are running and that the endpoints are their client addresses.
+    /// No node responded before the deadline. Check that the nodes are running and that the endpoints are their client
+    /// addresses.
     #[error("no response from {endpoints} within {} ms", .waited.as_millis())]
     Unreachable {
         /// The endpoints, separated by commas.
@@ -173,7 +175,8 @@ impl Client {
     /// Fetches the status of the node at `endpoint`, without retrying.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the node does not respond. [`Error::Protocol`] if the address is invalid or is not a Coracle node.
+    /// [`Error::Unavailable`] if the node does not respond. [`Error::Protocol`] if the address is invalid or is not a
+    /// Coracle node.
     pub async fn status(&self, endpoint: &str) -> Result<pb::StatusResponse> {
         self.request_status(endpoint).await.map_err(read_error)
     }

@@ -41,7 +41,8 @@ pub enum ClusterError {
 type Result<T> = std::result::Result<T, ClusterError>;
 
 impl Client {
-    /// Lists the members as the leader sees them. Without a leader, another node responds, and `leader_id` differs from `node_id`.
+    /// Lists the members as the leader sees them. Without a leader, another node responds, and `leader_id` differs from
+    /// `node_id`.
     ///
     /// # Errors
     /// [`ClusterError::Call`] if no node responds.
@@ -54,7 +55,8 @@ impl Client {
         members.await
     }
 
-    /// Lists member metadata, sorted by node ID. Each node sets its own, such as a rack name or another service's address.
+    /// Lists member metadata, sorted by node ID. Each node sets its own, such as a rack name or another service's
+    /// address.
     ///
     /// # Errors
     /// [`ClusterError::Call`] if no node responds, or the node's version is too old for metadata.
@@ -72,7 +74,8 @@ impl Client {
     /// If the promotion is aborted, the node stays a learner.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] if the cluster or the node rejects the change, or the node is unreachable. Otherwise as for a write.
+    /// [`ClusterError::Refused`] if the cluster or the node rejects the change, or the node is unreachable. Otherwise
+    /// as for a write.
     pub async fn join(&self, address: &str, learner: bool) -> Result<u64> {
         let request = pb::JoinRequest { address: address.to_owned(), learner };
         let joined = self.operate(RequestKind::Idempotent, Target::Leader, |node| {
@@ -129,7 +132,8 @@ impl Client {
         let target = match node_id {
             Some(node_id) => Target::Node(self.member_endpoint(node_id).await?),
             None => {
-                // Otherwise the first request could make a follower take the snapshot. The request reports an error of the search.
+                // Otherwise the first request could make a follower take the snapshot. The request reports an error of
+                // the search.
                 let _ = self.inner.discover().await;
                 Target::Leader
             }

@@ -1,7 +1,8 @@
 //! Pinning of a client to one cluster. Also adds the client's credentials to each request.
 //!
-//! A node that restarts on an empty directory may bootstrap a new cluster at an address that clients use.
-//! The new cluster has other data and other sessions, and could mistake a client's repeated write for the write of another client.
+//! A node that restarts on an empty directory may bootstrap a new cluster at an address that clients use. The new
+//! cluster has other data and other sessions, and could mistake a client's repeated write for the write of another
+//! client.
 
 use std::sync::{Arc, OnceLock};
 
@@ -18,14 +19,15 @@ pub const CLUSTER_ID_HEADER: &str = "coracle-cluster-id";
 
 /// The gRPC metadata key for the largest response that a client accepts, in bytes.
 ///
-/// It also requests [standard error details](crate::status::to_standard). Except on `KeyValueStore`, nodes treat a tonic
-/// client that omits it as version 0.1.0.
+/// It also requests [standard error details](crate::status::to_standard). Except on `KeyValueStore`, nodes treat a
+/// tonic client that omits it as version 0.1.0.
 pub const ANSWER_BYTES_HEADER: &str = "coracle-answer-bytes-max";
 
 /// Key of the gRPC metadata with the client's credentials.
 const AUTHORIZATION_HEADER: &str = "authorization";
 
-/// Metadata of all requests of a client: the ID of its cluster, the size of the answers that it accepts, and its credentials.
+/// Metadata of all requests of a client: the ID of its cluster, the size of the answers that it accepts, and its
+/// credentials.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterPin {
     /// The first discovery sets the ID, and it never changes afterwards.

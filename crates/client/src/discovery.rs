@@ -63,7 +63,8 @@ impl DiscoveryError {
 }
 
 impl Inner {
-    /// Requests the status of all nodes, and sends further requests to the leader. The leader may be a node that the user did not give.
+    /// Requests the status of all nodes, and sends further requests to the leader. The leader may be a node that the
+    /// user did not give.
     pub(crate) async fn discover(self: &Arc<Self>) -> Result<(), DiscoveryError> {
         let nodes = self.query_nodes(Instant::now() + DURATION_MAX).await?;
         if newest_leader(&nodes).is_none() {
@@ -72,7 +73,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Finds out to which cluster the client belongs, if that is unknown. Takes at most half of the time until the deadline.
+    /// Finds out to which cluster the client belongs, if that is unknown. Takes at most half of the time until the
+    /// deadline.
     pub(crate) async fn ensure_cluster(self: &Arc<Self>, deadline: Instant) -> Result<(), DiscoveryError> {
         if self.cluster.is_set() {
             self.follow_members();
@@ -84,9 +86,10 @@ impl Inner {
 
     /// Returns the status of the cluster's nodes, in the order of their responses.
     ///
-    /// The search ends when a majority has responded and the newest term among them has a leader, which becomes the preferred node.
-    /// One response is not enough, because a deposed leader may be the first to respond. In a majority, some node has the term of the new leader.
-    /// If the other nodes do not respond, the search ends after a short time, as soon as the cluster is known or the responses show it.
+    /// The search ends when a majority has responded and the newest term among them has a leader, which becomes the
+    /// preferred node. One response is not enough, because a deposed leader may be the first to respond. In a majority,
+    /// some node has the term of the new leader. If the other nodes do not respond, the search ends after a short time,
+    /// as soon as the cluster is known or the responses show it.
     ///
     /// The first call pins the client to the cluster of most nodes, or of most nodes that respond.
     async fn query_nodes(self: &Arc<Self>, mut until: Instant) -> Result<Vec<NodeStatus>, DiscoveryError> {
@@ -142,8 +145,8 @@ impl Inner {
         Ok(nodes)
     }
 
-    /// Prefers the leader whose address another node reports, if it is a new node and confirms that it leads the same cluster.
-    /// The check is necessary, because the address may belong to another machine in the client's network.
+    /// Prefers the leader whose address another node reports, if it is a new node and confirms that it leads the same
+    /// cluster. The check is necessary, because the address may belong to another machine in the client's network.
     async fn follow_leader_hint(&self, nodes: &[NodeStatus]) {
         let term = newest_term(nodes);
         let hint = nodes.iter().find(|node| node.status.term == term && !node.status.leader_client_address.is_empty());
@@ -162,7 +165,8 @@ impl Inner {
     }
 }
 
-/// Returns the error if no node reported a cluster. The error is permanent only if all endpoints are wrong, and the options reject this: any other one may belong to a node that is starting.
+/// Returns the error if no node reported a cluster. The error is permanent only if all endpoints are wrong, and the
+/// options reject this: any other one may belong to a node that is starting.
 fn no_cluster(endpoints: &[Arc<Endpoint>], failures: Vec<StatusFailure>, rejects_wrong: bool) -> DiscoveryError {
     let is_permanent =
         rejects_wrong && failures.len() == endpoints.len() && failures.iter().all(|failed| failed.is_permanent);
@@ -212,7 +216,8 @@ fn clusters(nodes: &[NodeStatus]) -> Vec<(u64, usize)> {
     clusters
 }
 
-/// Returns whether all nodes that responded belong to one cluster, and most endpoints to the same one. An endpoint that does not respond belongs to the cluster that lists it as a member.
+/// Returns whether all nodes that responded belong to one cluster, and most endpoints to the same one. An endpoint that
+/// does not respond belongs to the cluster that lists it as a member.
 fn is_cluster_of_most(nodes: &[NodeStatus], endpoints: &[Arc<Endpoint>]) -> bool {
     let is_member = |endpoint: &&Arc<Endpoint>| {
         let is_listed = |node: &NodeStatus| {

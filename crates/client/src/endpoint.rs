@@ -36,7 +36,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Channel that adds the ID of the expected cluster to requests, once it is known.
 pub(crate) type ClusterChannel = InterceptedService<Channel, ClusterPin>;
 
-/// Address of a node, and a single connection to it for all calls but watches. The connection opens with the first request, and again after a failure.
+/// Address of a node, and a single connection to it for all calls but watches. The connection opens with the first
+/// request, and again after a failure.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: String,

@@ -92,7 +92,8 @@ fn never_connected(status: &Status) -> bool {
 const OTHER_PROTOCOL: &str = "connection error detected: frame with invalid size";
 const NOT_GRPC: &str = "the server does not speak gRPC; check that this is a Coracle node's client address";
 
-/// Returns the reason if the endpoint is no client address of a node, or the client does not accept the node's certificate. Every other request to this endpoint would fail, too.
+/// Returns the reason if the endpoint is no client address of a node, or the client does not accept the node's
+/// certificate. Every other request to this endpoint would fail, too.
 pub(crate) fn misconfiguration(status: &Status) -> Option<String> {
     #[cfg(feature = "tls")]
     {

@@ -18,12 +18,12 @@
 //! # }
 //! ```
 //!
-//! The client also manages the cluster: [`Client::members`], [`Client::join`], [`Client::leave`], [`Client::transfer`], [`Client::weaken`], [`Client::take_snapshot`].
-//! [`Client::set_user`] and [`Client::remove_user`] manage users, and [`ClientOptions::credentials`] authenticates the client.
-//! [`Client::backup`] streams a backup.
-//! [`Client::set_quota`] limits the data size, and [`Client::defragment`] reclaims unused disk space.
-//! [`Client::verify`] checks that the replicas agree.
-//! [`Client::missing_nodes`] and [`Client::leave_out`] unblock a bootstrap that is waiting for missing nodes.
+//! The client also manages the cluster: [`Client::members`], [`Client::join`], [`Client::leave`], [`Client::transfer`],
+//! [`Client::weaken`], [`Client::take_snapshot`]. [`Client::set_user`] and [`Client::remove_user`] manage users, and
+//! [`ClientOptions::credentials`] authenticates the client. [`Client::backup`] streams a backup. [`Client::set_quota`]
+//! limits the data size, and [`Client::defragment`] reclaims unused disk space. [`Client::verify`] checks that the
+//! replicas agree. [`Client::missing_nodes`] and [`Client::leave_out`] unblock a bootstrap that is waiting for missing
+//! nodes.
 //!
 //! To write your own client or server, use the generated messages and stubs in [`pb`].
 //! [`wire`] and [`status`] convert them to and from [`coracle_level`] types.

@@ -19,7 +19,8 @@ use crate::{
 /// Time that a node needs without a leader to find out whether the client is an admin, with some reserve.
 const ADMIN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A streaming backup of the cluster at one revision. [`read_backup`](coracle_level::machine::read_backup) parses its contents.
+/// A streaming backup of the cluster at one revision. [`read_backup`](coracle_level::machine::read_backup) parses its
+/// contents.
 pub struct Backup {
     node: Arc<Endpoint>,
     pieces: Streaming<pb::BackupResponse>,
@@ -71,7 +72,8 @@ impl Client {
 
     /// Returns the position of the last log entry on the node at `endpoint`. Works without a leader.
     ///
-    /// After quorum loss, the node with the highest term, then the highest index, has every committed entry that the other survivors have.
+    /// After quorum loss, the node with the highest term, then the highest index, has every committed entry that the
+    /// other survivors have.
     ///
     /// # Errors
     /// [`ClusterError::Call`] if the node does not respond, or its version is too old for this call.

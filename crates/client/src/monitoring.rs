@@ -10,7 +10,8 @@ impl Client {
     /// The node starts recording latencies on the first such call.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if the node does not respond. Older nodes return another error, and only offer their [status](Client::status).
+    /// [`Error::Unavailable`] if the node does not respond. Older nodes return another error, and only offer their
+    /// [status](Client::status).
     pub async fn measure(&self, endpoint: &str) -> Result<pb::Measurements> {
         let mut node = self.endpoint(endpoint).map_err(read_error)?.monitoring();
         let time_max = self.inner.options.status;

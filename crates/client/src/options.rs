@@ -21,12 +21,12 @@ pub struct ClientOptions {
     pub status: Duration,
     /// Maximum size of a request or response. Default 8 MiB.
     pub message_bytes_max: usize,
-    /// Whether to fail fast with [`Error::Protocol`](coracle_level::Error::Protocol) if every endpoint is the wrong kind of server or has an untrusted certificate,
-    /// or if the nodes that respond are split evenly between clusters.
+    /// Whether to fail fast with [`Error::Protocol`](coracle_level::Error::Protocol) if every endpoint is the wrong
+    /// kind of server or has an untrusted certificate, or if the nodes that respond are split evenly between clusters.
     /// By default, the client keeps retrying until the deadline.
     pub rejects_wrong_endpoints: bool,
-    /// Interval at which the client refreshes its member list, so that it survives the replacement of all nodes. Default 2 s.
-    /// With `None`, the client uses only the given endpoints and the leaders that they report.
+    /// Interval at which the client refreshes its member list, so that it survives the replacement of all nodes.
+    /// Default 2 s. With `None`, the client uses only the given endpoints and the leaders that they report.
     pub member_refresh: Option<Duration>,
     /// Credentials to authenticate with. Default: none.
     pub credentials: Option<Credentials>,

@@ -70,7 +70,8 @@ impl Pipeline {
         Pipeline { service, message_bytes_max, state: Mutex::new(State { stream: None, unsupported_at: None }) }
     }
 
-    /// Sends a call on the stream and returns its response. `None` means that it had no effect and must be sent as a unary request.
+    /// Sends a call on the stream and returns its response. `None` means that it had no effect and must be sent as a
+    /// unary request.
     pub(crate) async fn call(self: &Arc<Self>, request: &Request) -> CallResult {
         let len = request.encoded_len().saturating_add(CALL_OVERHEAD);
         if len > CALL_BYTES_MAX.min(self.message_bytes_max) {
@@ -264,8 +265,8 @@ impl CallStream {
 
     /// Ends all pending calls after the stream has ended.
     ///
-    /// Queued calls had no effect. The others had no effect only if the node rejected the stream, or ended it with an error of its own.
-    /// Before such an error, a node answers all calls that it has executed.
+    /// Queued calls had no effect. The others had no effect only if the node rejected the stream, or ended it with an
+    /// error of its own. Before such an error, a node answers all calls that it has executed.
     fn finish(&self, reason: &CloseReason) {
         self.close();
         let failure = match reason {
@@ -286,7 +287,8 @@ impl CallStream {
     }
 }
 
-/// Converts the status of a stream to the failure of its calls. Some codes would mean for a single call that it had no effect.
+/// Converts the status of a stream to the failure of its calls. Some codes would mean for a single call that it had no
+/// effect.
 fn unknown_outcome(status: &Status) -> Failure {
     match status.code() {
         Code::Unimplemented | Code::OutOfRange => Status::unknown(status.message()).into(),

@@ -43,7 +43,8 @@ pub(crate) type AttemptResult<T> = std::result::Result<T, Failure>;
 pub(crate) enum RequestKind {
     /// The request changes nothing, so its outcome is never unknown.
     Read,
-    /// As [`RequestKind::Read`], but the response can take long. Another attempt would begin the same work again, so it follows only after a failure.
+    /// As [`RequestKind::Read`], but the response can take long. Another attempt would begin the same work again, so it
+    /// follows only after a failure.
     SlowRead,
     /// The request has the same effect twice as once.
     Idempotent,
@@ -66,7 +67,8 @@ pub(crate) enum Target {
 pub(crate) struct Inner {
     pub(crate) options: ClientOptions,
     pub(crate) cluster: ClusterPin,
-    /// Endpoints that the user gave. They are never forgotten: a name or a load balancer may lead to another node later.
+    /// Endpoints that the user gave. They are never forgotten: a name or a load balancer may lead to another node
+    /// later.
     pub(crate) given: Vec<Arc<Endpoint>>,
     pub(crate) members: Members,
     /// Whether an outage was logged, which happens once for all watches.
@@ -130,7 +132,8 @@ impl Inner {
         self.given.iter().any(|given| Arc::ptr_eq(given, endpoint))
     }
 
-    /// Adds `responding` to the nodes that receive requests, and removes the former members unless no node would remain.
+    /// Adds `responding` to the nodes that receive requests, and removes the former members unless no node would
+    /// remain.
     pub(crate) fn update_nodes(&self, responding: &[&Arc<Endpoint>], is_former: impl Fn(&Arc<Endpoint>) -> bool) {
         let mut nodes = self.nodes();
         let mut all = nodes.all.clone();
@@ -236,7 +239,8 @@ impl Inner {
         self.members.refresh_soon();
     }
 
-    /// Sends a request to one node after another until one serves it, a retry would be useless or unsafe, or the deadline is reached.
+    /// Sends a request to one node after another until one serves it, a retry would be useless or unsafe, or the
+    /// deadline is reached.
     pub(crate) async fn call<T, A, F>(self: &Arc<Self>, kind: RequestKind, target: Target, attempt: A) -> Result<T>
     where
         A: Fn(Arc<Endpoint>) -> F + Send + Sync,
@@ -276,7 +280,8 @@ impl Inner {
         }
     }
 
-    /// Waits for the response of one node. Gives up early if the request can be repeated, may go to another node, and another node is the leader.
+    /// Waits for the response of one node. Gives up early if the request can be repeated, may go to another node, and
+    /// another node is the leader.
     async fn attempt<T>(
         self: &Arc<Self>,
         kind: RequestKind,
@@ -340,10 +345,12 @@ impl Inner {
         nodes.is_leader && !Arc::ptr_eq(&nodes.all[nodes.preferred], endpoint)
     }
 
-    /// Returns the error of a call whose last attempt ended with `failure`. `timed_out` is set if only the deadline prevented another attempt.
+    /// Returns the error of a call whose last attempt ended with `failure`. `timed_out` is set if only the deadline
+    /// prevented another attempt.
     fn final_error(&self, endpoint: &Endpoint, failure: Failure, history: History, timed_out: bool) -> Error {
         let History { may_have_taken_effect, no_space } = history;
-        // If all disks are full, there is no leader, and the last failure may be a mere timeout. The earlier one explains more.
+        // If all disks are full, there is no leader, and the last failure may be a mere timeout. The earlier one
+        // explains more.
         let no_space = no_space.filter(|_| timed_out && !matches!(failure, Failure::Error(Error::NoSpace(_))));
         let text = match &failure {
             _ if timed_out => {

@@ -73,7 +73,8 @@ pub fn to_wire(error: &Error) -> pb::Error {
     pb::Error { code: code(error).to_owned(), message, detail: detail(error) }
 }
 
-/// Extracts the error from bare or standard status details. Returns `None` if there is none, as in a status from a proxy.
+/// Extracts the error from bare or standard status details. Returns `None` if there is none, as in a status from a
+/// proxy.
 pub fn to_error(status: &Status) -> Option<Error> {
     if status.details().is_empty() {
         return None;
@@ -86,7 +87,8 @@ pub(crate) fn from_details(details: &pb::Error) -> Status {
     Status::with_details(Code::Unknown, details.code.clone(), details.encode_to_vec().into())
 }
 
-/// Converts a protobuf message to an error. An unknown code becomes [`Error::Protocol`], which keeps the code and message.
+/// Converts a protobuf message to an error. An unknown code becomes [`Error::Protocol`], which keeps the code and
+/// message.
 pub fn from_wire(details: &pb::Error) -> Error {
     match (details.code.as_str(), &details.detail) {
         ("LEVEL_LIMIT_EXCEEDED", Some(Detail::LimitExceeded(limit))) => {

@@ -6,7 +6,8 @@ use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
 use crate::ConnectError;
 
-/// TLS configuration, from PEM data. The client then uses TLS for every node, and verifies its certificate against the endpoint's host.
+/// TLS configuration, from PEM data. The client then uses TLS for every node, and verifies its certificate against the
+/// endpoint's host.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientTls {
     ca: Vec<u8>,

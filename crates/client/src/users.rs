@@ -28,7 +28,8 @@ impl Client {
         self.set_user_at(Target::Leader, request).await
     }
 
-    /// Like [`Client::set_user`], but through the node at `endpoint`, so it works with credentials that only that node accepts.
+    /// Like [`Client::set_user`], but through the node at `endpoint`, so it works with credentials that only that node
+    /// accepts.
     ///
     /// # Errors
     /// As for [`Client::set_user`].

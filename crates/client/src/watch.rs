@@ -96,7 +96,8 @@ pub(crate) enum Messages {
 }
 
 impl Messages {
-    /// Returns the entries of the next message. Returns `None` if the program was too slow, so that the watch has to be opened again.
+    /// Returns the entries of the next message. Returns `None` if the program was too slow, so that the watch has to be
+    /// opened again.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<RpcResult<Option<Vec<pb::Changes>>>> {
         match self {
             Messages::Shared(watch) => watch.poll_next(cx),
@@ -194,7 +195,8 @@ async fn open(client: Arc<Inner>, request: pb::WatchRequest) -> Result<OpenWatch
     opened
 }
 
-/// Records a node that does not have the changes any more. Returns a failure that leads to an attempt at another node, unless all known nodes were tried.
+/// Records a node that does not have the changes any more. Returns a failure that leads to an attempt at another node,
+/// unless all known nodes were tried.
 fn note_compacted(failure: Failure, node: &Endpoint, known: usize, compacted: &Mutex<Vec<(String, Error)>>) -> Failure {
     let Failure::Error(error @ Error::Compacted { .. }) = &failure else { return failure };
     let mut compacted = compacted.lock();

@@ -1,6 +1,7 @@
 //! Connections for watches that need their own stream: large requests, and nodes older than version 0.1.2.
 //!
-//! Each watch keeps a stream of HTTP/2 open, and a node permits a limited number on a connection. Other calls would wait for a free one.
+//! Each watch keeps a stream of HTTP/2 open, and a node permits a limited number on a connection. Other calls would
+//! wait for a free one.
 
 use std::{
     fmt,

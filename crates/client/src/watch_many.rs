@@ -1,6 +1,7 @@
 //! One gRPC stream for all watches of a node.
 //!
-//! A task reads the stream, and never waits for a watch. A watch whose program is too slow is closed, and opened again once the program has caught up.
+//! A task reads the stream, and never waits for a watch. A watch whose program is too slow is closed, and opened again
+//! once the program has caught up.
 
 #[cfg(test)]
 mod tests;
@@ -30,7 +31,8 @@ use crate::{
     status,
 };
 
-/// Maximum size of a request for a watch on the stream. A larger one could exceed a limit of the node, which would end all watches.
+/// Maximum size of a request for a watch on the stream. A larger one could exceed a limit of the node, which would end
+/// all watches.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Maximum size of a message of requests.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
@@ -275,7 +277,8 @@ impl Watches {
 }
 
 impl Received {
-    /// Returns whether the watch has to be closed. It can continue after a whole entry, so a large entry alone is never too much.
+    /// Returns whether the watch has to be closed. It can continue after a whole entry, so a large entry alone is never
+    /// too much.
     fn is_full(&self) -> bool {
         self.has_whole_entry && self.bytes >= QUEUE_BYTES_MAX
     }
@@ -296,7 +299,8 @@ fn size(change: &pb::Change) -> usize {
     CHANGE_OVERHEAD + change.key.len() + value
 }
 
-/// Copies a short key and value, which would otherwise keep the whole message with the changes of all watches in memory.
+/// Copies a short key and value, which would otherwise keep the whole message with the changes of all watches in
+/// memory.
 fn copy_change(change: &mut pb::Change) {
     let copy = |bytes: &mut Bytes| {
         if bytes.len() <= COPIED_BYTES_MAX {
@@ -328,7 +332,8 @@ impl SharedWatch {
         }
     }
 
-    /// Returns the next entries. Returns `None` if the program was too slow: the watch then has to be opened again, after the last revision.
+    /// Returns the next entries. Returns `None` if the program was too slow: the watch then has to be opened again,
+    /// after the last revision.
     pub(crate) fn poll_next(&mut self, cx: &Context<'_>) -> Poll<RpcResult<Option<Vec<pb::Changes>>>> {
         let mut watches = self.set.lock();
         let Some(watch) = watches.open.get_mut(&self.number) else { return Poll::Ready(Ok(None)) };

@@ -54,7 +54,8 @@ pub(crate) fn whole_ms(duration: Duration) -> u64 {
 /// Converts a message to its consistency level, which defaults to linearizable.
 ///
 /// # Errors
-/// [`Error::Protocol`] if the level is unknown, or the message sets a revision or maximum age that the level does not use.
+/// [`Error::Protocol`] if the level is unknown, or the message sets a revision or maximum age that the level does not
+/// use.
 pub fn read_at_from_wire(at: Option<pb::ReadAt>) -> Result<ReadAt> {
     let Some(pb::ReadAt { consistency, revision, max_age_ms }) = at else { return Ok(ReadAt::Linearizable) };
     let at = match Consistency::try_from(consistency) {
@@ -167,7 +168,8 @@ pub(crate) fn range_from_wire(range: Option<pb::KeyRange>) -> KeyRange {
     KeyRange { from: bound_from_wire(from), to: bound_from_wire(to) }
 }
 
-/// Rounds a time to live up to milliseconds, so that nothing ends early. A time below 1 ms becomes 0, which is as invalid.
+/// Rounds a time to live up to milliseconds, so that nothing ends early. A time below 1 ms becomes 0, which is as
+/// invalid.
 pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
     let whole = whole_ms(ttl);
     if whole > 0 && ttl > Duration::from_millis(whole) { whole.saturating_add(1) } else { whole }

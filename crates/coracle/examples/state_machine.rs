@@ -8,7 +8,8 @@ use coracle::prelude::*;
 struct Sum(i64);
 
 impl Machine for Sum {
-    /// Applies each committed command, in the same order on every node. The result must depend only on the state and the command.
+    /// Applies each committed command, in the same order on every node. The result must depend only on the state and
+    /// the command.
     fn apply(&mut self, command: &[u8]) -> Bytes {
         match parse(command) {
             Ok(number) => {

@@ -31,15 +31,18 @@ impl Builder {
     process_setters!();
     group_setters!();
 
-    /// Looks for other nodes at `addresses`, which usually come from `coracle_discovery`. A new node joins their cluster. If there is none yet, exactly `bootstrap_expect` nodes bootstrap one.
+    /// Looks for other nodes at `addresses`, which usually come from `coracle_discovery`. A new node joins their
+    /// cluster. If there is none yet, exactly `bootstrap_expect` nodes bootstrap one.
     ///
-    /// Use the same `bootstrap_expect` on all initial nodes. With 0, the node only joins an existing cluster, which is the right value for every later start.
+    /// Use the same `bootstrap_expect` on all initial nodes. With 0, the node only joins an existing cluster, which is
+    /// the right value for every later start.
     pub fn discover(mut self, addresses: watch::Receiver<Vec<Address>>, bootstrap_expect: usize) -> Builder {
         self.group.bootstrap = Ok(BootstrapMode::Discover(DiscoveredNodes { addresses, founders: bootstrap_expect }));
         self
     }
 
-    /// Attaches a handle for operators. While [`Builder::build`] waits for `peers`, `control` lists the missing ones and can bootstrap without them.
+    /// Attaches a handle for operators. While [`Builder::build`] waits for `peers`, `control` lists the missing ones
+    /// and can bootstrap without them.
     pub fn bootstrap_control(mut self, control: BootstrapControl) -> Builder {
         self.group.start.control = control;
         self
@@ -54,15 +57,18 @@ impl Builder {
     /// Starts the node. A new node waits until all `peers` are up, or until a cluster accepts it.
     ///
     /// # Errors
-    /// Fails if an option is invalid, the store cannot be opened, or the node cannot start. All invalid options are reported together, before anything is opened.
+    /// Fails if an option is invalid, the store cannot be opened, or the node cannot start. All invalid options are
+    /// reported together, before anything is opened.
     pub async fn build(self) -> Result<Node, BuildError> {
         self.prepare().await?.listen().await
     }
 
-    /// Validates the options and opens the store, without listening yet. Call [`PreparedNode::listen`] to start the node.
+    /// Validates the options and opens the store, without listening yet. Call [`PreparedNode::listen`] to start the
+    /// node.
     ///
     /// # Errors
-    /// Fails if an option is invalid, the store cannot be opened, or it holds an [incomplete restore](crate::incomplete_restore()).
+    /// Fails if an option is invalid, the store cannot be opened, or it holds an [incomplete
+    /// restore](crate::incomplete_restore()).
     pub async fn prepare(self) -> Result<PreparedNode, BuildError> {
         let Builder { process, group: settings, mut options } = self;
         let mut problems = Problems::default();

@@ -84,9 +84,11 @@ fn log(comparison: &Comparison) {
 }
 
 impl Node {
-    /// Compares the replicas by having each one hash its state at the same revision, and returns the verdict. Writes continue in the meantime.
+    /// Compares the replicas by having each one hash its state at the same revision, and returns the verdict. Writes
+    /// continue in the meantime.
     ///
-    /// A replica that disagrees with a majority of the voters rebuilds its state, unless the [`Verdict`] says otherwise.
+    /// A replica that disagrees with a majority of the voters rebuilds its state, unless the [`Verdict`] says
+    /// otherwise.
     ///
     /// # Errors
     /// See [`Node::start_comparison`]. Also returns [`Error::Unavailable`] if the cluster loses its leader.
@@ -103,10 +105,11 @@ impl Node {
         }
     }
 
-    /// Starts a comparison without waiting for it. It is complete once [`Node::last_comparison`] reaches the returned revision.
+    /// Starts a comparison without waiting for it. It is complete once [`Node::last_comparison`] reaches the returned
+    /// revision.
     ///
-    /// With `trusts_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would otherwise
-    /// be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
+    /// With `trusts_majority`, a replica that disagrees with the majority is rebuilt even if the verdict would
+    /// otherwise be [`Verdict::Unconfirmed`] or [`Verdict::RebuildFailed`].
     ///
     /// # Errors
     /// [`Error::Unsupported`] with a custom state machine or before cluster format 5, [`Error::Unavailable`] if the

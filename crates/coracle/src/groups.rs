@@ -17,7 +17,8 @@ use crate::{
     space::Space,
 };
 
-/// Multiple Raft groups in one process, sharing one store and one transport. Each group has its own leader, log and data.
+/// Multiple Raft groups in one process, sharing one store and one transport. Each group has its own leader, log and
+/// data.
 ///
 /// The groups share connections, threads and disk syncs, so a hundred mostly idle groups cost little more than one.
 /// Cloning is cheap. Dropping the last clone does not stop running groups.
@@ -49,7 +50,8 @@ impl Groups {
         GroupsBuilder { process: ProcessSettings::default(), options: ProcessOptions::new("coracle", Vec::new()) }
     }
 
-    /// Returns a builder for a group in this process. `number` identifies the group on all its nodes, and must be less than 2^63.
+    /// Returns a builder for a group in this process. `number` identifies the group on all its nodes, and must be less
+    /// than 2^63.
     pub fn group(&self, number: u64) -> GroupBuilder {
         GroupBuilder {
             process: self.clone(),
@@ -93,7 +95,8 @@ impl GroupsBuilder {
     /// Opens the store and listens for peers, without starting any group.
     ///
     /// # Errors
-    /// Fails if an option is invalid, the store cannot be opened, or an address cannot be bound. All invalid options are reported together.
+    /// Fails if an option is invalid, the store cannot be opened, or an address cannot be bound. All invalid options
+    /// are reported together.
     pub async fn open(self) -> Result<Groups, BuildError> {
         let GroupsBuilder { process, mut options } = self;
         let mut problems = Problems::default();
@@ -152,7 +155,8 @@ impl GroupBuilder {
     /// Starts the group. A new group waits until all `peers` have started it too, or until a cluster accepts this node.
     ///
     /// # Errors
-    /// Fails if an option is invalid, the group's data cannot be opened, or the group cannot start. All invalid options are reported together.
+    /// Fails if an option is invalid, the group's data cannot be opened, or the group cannot start. All invalid options
+    /// are reported together.
     pub async fn start(self) -> Result<Node, BuildError> {
         let GroupBuilder { process, group: settings, mut options } = self;
         let mut problems = Problems::default();

@@ -14,8 +14,8 @@ use crate::{BuildError, StorageUrl, StoreOptions, open_store_with};
 /// First snapshot that a store writes. A restore has not completed it if the directory has no identity.
 const SNAPSHOT: &str = "snapshots/1/0000000000000000.new";
 
-/// Returns the path to the leftover data if a [`restore`](crate::restore) into `directory` was interrupted or is still running.
-/// The path is either the adjacent `NAME.part` directory or a file inside `directory`.
+/// Returns the path to the leftover data if a [`restore`](crate::restore) into `directory` was interrupted or is still
+/// running. The path is either the adjacent `NAME.part` directory or a file inside `directory`.
 ///
 /// A node refuses to start on such a directory. Wait for a running restore to finish, or rerun an interrupted one.
 /// To start without the backup's data, make sure that no restore is running and delete the leftovers.

@@ -1,6 +1,8 @@
 //! An embeddable, replicated key-value store, and a Raft toolkit for your own state machines.
 //!
-//! Coracle runs inside your tokio application and keeps its data consistent across a cluster. It handles leader election, the write-ahead log, snapshots and membership changes, and stays available as long as a majority of the nodes is up.
+//! Coracle runs inside your tokio application and keeps its data consistent across a cluster. It handles leader
+//! election, the write-ahead log, snapshots and membership changes, and stays available as long as a majority of the
+//! nodes is up.
 //!
 //! # Getting started
 //!
@@ -46,7 +48,9 @@
 //!
 //! # Serving clients
 //!
-//! An embedded node listens only for its peers. To also serve gRPC, the Redis protocol, or HTTP metrics and the dashboard from it, add the `coracle-service` crate. The `coracle` CLI, `redis-cli` and remote clients can then connect to your application.
+//! An embedded node listens only for its peers. To also serve gRPC, the Redis protocol, or HTTP metrics and the
+//! dashboard from it, add the `coracle-service` crate. The `coracle` CLI, `redis-cli` and remote clients can then
+//! connect to your application.
 //!
 //! # Cargo features
 //!
@@ -63,7 +67,8 @@
 //! | `client` | no | The `client` module, a gRPC client for a remote cluster |
 //! | `metrics` | no | `Node::record_metrics`, which exports to the `metrics` crate |
 //!
-//! To leave sled out of your build, set `default-features = false` and enable `file-redb` and `tcp`. Such a build refuses to open a directory that still holds sled data, and leaves it untouched.
+//! To leave sled out of your build, set `default-features = false` and enable `file-redb` and `tcp`. Such a build
+//! refuses to open a directory that still holds sled data, and leaves it untouched.
 
 mod builder;
 mod compare;

@@ -33,9 +33,11 @@ use crate::pinned_revisions::{self, PinnedRevisions};
 /// Suggested pause after `Busy`: about the time to commit the waiting requests.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// Maximum time for which a node of a new cluster waits for a newer cluster format. The cluster switches moments after all members have started.
+/// Maximum time for which a node of a new cluster waits for a newer cluster format. The cluster switches moments after
+/// all members have started.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of log entries of a new cluster. Older clusters can keep their format for long, and calls must not wait for them.
+/// Maximum number of log entries of a new cluster. Older clusters can keep their format for long, and calls must not
+/// wait for them.
 const NEW_LOG_MAX: u64 = 100;
 
 /// First cluster format with [`Call::After`].
@@ -44,7 +46,8 @@ const ORDER_FORMAT: u32 = 4;
 /// Number of answers of the maximum size that may wait in a pipeline.
 const ANSWERS_MAX: usize = 8;
 
-/// The key-value store served by an embedded node. Writes and linearizable reads work on followers as well as on the leader.
+/// The key-value store served by an embedded node. Writes and linearizable reads work on followers as well as on the
+/// leader.
 #[derive(Clone)]
 pub struct LocalKv {
     pub(crate) node: Node,
@@ -66,7 +69,8 @@ pub struct LocalKv {
 type Response = std::result::Result<Reply, RequestError>;
 
 impl LocalKv {
-    /// Creates a store on `node`, whose state machine must be a [`LevelMachine`](coracle_level::machine::LevelMachine). Must be called within a tokio runtime.
+    /// Creates a store on `node`, whose state machine must be a [`LevelMachine`](coracle_level::machine::LevelMachine).
+    /// Must be called within a tokio runtime.
     pub fn new(node: Node, limits: Limits, session_limits: SessionLimits) -> LocalKv {
         let pinned = Arc::new(PinnedRevisions::new(node.clone()));
         let has_updates = Arc::default();
@@ -75,19 +79,22 @@ impl LocalKv {
         LocalKv { node, awaited_since, limits, session_limits, pinned, changes, backups, has_updates, users, user }
     }
 
-    /// Enables watches. Get `changes` from the node's state machine with [`LevelMachine::changes`](coracle_level::machine::LevelMachine::changes).
+    /// Enables watches. Get `changes` from the node's state machine with
+    /// [`LevelMachine::changes`](coracle_level::machine::LevelMachine::changes).
     #[must_use]
     pub fn with_changes(self, changes: ChangeFeed) -> LocalKv {
         LocalKv { changes: Some(changes), ..self }
     }
 
-    /// Enables backups. Get `backups` from the node's state machine with [`LevelMachine::backups`](coracle_level::machine::LevelMachine::backups).
+    /// Enables backups. Get `backups` from the node's state machine with
+    /// [`LevelMachine::backups`](coracle_level::machine::LevelMachine::backups).
     #[must_use]
     pub fn with_backups(self, backups: BackupFeed) -> LocalKv {
         LocalKv { backups: Some(backups), ..self }
     }
 
-    /// Enables user management. Get `users` from the node's state machine with [`LevelMachine::users`](coracle_level::machine::LevelMachine::users).
+    /// Enables user management. Get `users` from the node's state machine with
+    /// [`LevelMachine::users`](coracle_level::machine::LevelMachine::users).
     #[must_use]
     pub fn with_users(self, users: UserFeed) -> LocalKv {
         LocalKv { users: Some(users), ..self }
@@ -155,7 +162,8 @@ impl LocalKv {
         Ok(())
     }
 
-    /// Waits before another attempt if the cluster is new, and may soon have the format that an operation needs. Otherwise, returns the error.
+    /// Waits before another attempt if the cluster is new, and may soon have the format that an operation needs.
+    /// Otherwise, returns the error.
     pub(crate) async fn wait_for_switch(&self, error: Error) -> Result<()> {
         // A restored cluster starts at a high index, but with a single member, which switches right away.
         let is_new = || self.node.log_end().1.0 <= NEW_LOG_MAX || self.node.status().members.len() == 1;
@@ -184,8 +192,8 @@ impl LocalKv {
         }
     }
 
-    /// Executes a call that may take a snapshot.
-    /// It runs in its own task, which releases the snapshot if the caller is cancelled; otherwise the snapshot would leak.
+    /// Executes a call that may take a snapshot. It runs in its own task, which releases the snapshot if the caller is
+    /// cancelled; otherwise the snapshot would leak.
     async fn hold(&self, call: Call, hold: Duration) -> Result<Answer> {
         let ((sender, result), (received, is_received)) = (oneshot::channel(), oneshot::channel());
         let kv = self.clone();
@@ -244,7 +252,8 @@ impl LocalKv {
         })
     }
 
-    /// Returns the encoded answer to a query. A query changes nothing, so the client may repeat one with an unknown outcome.
+    /// Returns the encoded answer to a query. A query changes nothing, so the client may repeat one with an unknown
+    /// outcome.
     fn answered(&self, response: Response) -> Result<Bytes> {
         response.map(|reply| reply.data).map_err(|error| match error {
             RequestError::Rejected(reason) => self.rejected(reason),

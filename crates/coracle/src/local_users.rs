@@ -17,8 +17,8 @@ use crate::LocalKv;
 const FORMAT: u32 = 3;
 
 impl LocalKv {
-    /// Returns the user to name in a command. Before this node has applied the switch to a format with users, commands name none.
-    /// Replicas reject such a command if there are users by then.
+    /// Returns the user to name in a command. Before this node has applied the switch to a format with users, commands
+    /// name none. Replicas reject such a command if there are users by then.
     pub(crate) fn author(&self) -> Option<UserId> {
         let is_supported = match &self.users {
             Some(users) => users.is_supported(),

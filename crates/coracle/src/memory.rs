@@ -16,7 +16,8 @@ pub fn machine_memory() -> Option<u64> {
     [Some(total), container, own].into_iter().flatten().min()
 }
 
-/// Returns the lowest limit of the process's cgroup and its ancestors, such as systemd's `MemoryMax`. sysinfo reads only the root.
+/// Returns the lowest limit of the process's cgroup and its ancestors, such as systemd's `MemoryMax`. sysinfo reads
+/// only the root.
 fn cgroup_limit(root: &Path, cgroups: &str) -> Option<u64> {
     let own = cgroups.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let limit = |cgroup: &Path| fs::read_to_string(root.join(cgroup).join("memory.max")).ok()?.trim().parse().ok();

@@ -12,8 +12,8 @@ use coracle_transport::{Address, Frame, Host, Peer, PeerStats, Sent, Transport, 
 
 use crate::open::{Network, network};
 
-/// Combines one transport for each bound address.
-/// Frames to a peer go through the first transport that supports one of the peer's addresses. Frames from the peer may arrive through any transport.
+/// Combines one transport for each bound address. Frames to a peer go through the first transport that supports one of
+/// the peer's addresses. Frames from the peer may arrive through any transport.
 pub(crate) struct MultiTransport {
     parts: Vec<Part>,
 }

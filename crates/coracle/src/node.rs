@@ -12,7 +12,8 @@ use coracle_node::Configuration;
 
 use crate::{Builder, LocalKv, compare, machine::MachineChanges, no_kv::NoKv, space::Space};
 
-/// A running node with a replicated key-value store. It dereferences to [`coracle_node::Node`] for status, events and cluster administration.
+/// A running node with a replicated key-value store. It dereferences to [`coracle_node::Node`] for status, events and
+/// cluster administration.
 ///
 /// Cloning is cheap. The node shuts down when its last clone and its last [`db`](Node::db) handle are dropped.
 #[derive(Clone)]
@@ -91,9 +92,11 @@ impl Node {
         Node { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle, comparisons }
     }
 
-    /// Returns a handle to the replicated key-value store, configured by [`Builder::handle_options`]. All handles on a node share a small pool of write sessions.
+    /// Returns a handle to the replicated key-value store, configured by [`Builder::handle_options`]. All handles on a
+    /// node share a small pool of write sessions.
     ///
-    /// With a custom state machine, every operation fails with [`Error::Unsupported`](coracle_level::Error::Unsupported).
+    /// With a custom state machine, every operation fails with
+    /// [`Error::Unsupported`](coracle_level::Error::Unsupported).
     pub fn db(&self) -> Level {
         Level::with_sessions(&self.sessions, self.handle.clone())
     }

@@ -16,7 +16,8 @@ use crate::{BuildError, StorageUrl, multi_transport::MultiTransport, storage_url
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct StoreOptions {
-    /// Whether to accept a storage server that can lose acknowledged writes or does not expose its settings. The store reports its actual durability.
+    /// Whether to accept a storage server that can lose acknowledged writes or does not expose its settings. The store
+    /// reports its actual durability.
     pub allow_weaker_durability: bool,
     /// Memory for the `file:` storage page cache and write buffers, in bytes. It is allocated on demand.
     /// Default: 1/32 of the machine's or container's memory, between 32 and 256 MiB.
@@ -61,7 +62,8 @@ pub fn open_store_with(url: &StorageUrl, options: &StoreOptions) -> Result<Arc<d
     }
 }
 
-/// Opens the store of a stopped node. Returns `None` if the directory has none. Does not convert data of an earlier version.
+/// Opens the store of a stopped node. Returns `None` if the directory has none. Does not convert data of an earlier
+/// version.
 pub(crate) fn open_stopped(url: &StorageUrl, options: &StoreOptions) -> Result<Option<Arc<dyn Store>>, BuildError> {
     if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url
         && identity::read(path)?.is_none()
@@ -225,8 +227,8 @@ impl TransportOptions {
     }
 }
 
-/// Creates a transport that can listen on all of `binds` and reach any address on their networks. Memory addresses share one process-wide network.
-/// Must be called within a tokio runtime.
+/// Creates a transport that can listen on all of `binds` and reach any address on their networks. Memory addresses
+/// share one process-wide network. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// Fails if an address is unsupported, if its adapter is not compiled in, or if a TLS address has no certificates.

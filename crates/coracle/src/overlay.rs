@@ -23,7 +23,8 @@ impl Overlay {
     pub(crate) fn new(base: Arc<dyn KvStore>) -> Result<Overlay> {
         let applied = base.applied()?;
         if applied.is_some() {
-            // The recovery may delete log entries that the data has. After a crash, the data may be in the page cache only.
+            // The recovery may delete log entries that the data has. After a crash, the data may be in the page cache
+            // only.
             base.flush()?;
         }
         Ok(Overlay(RwLock::new(State { base: Some(base), changes: BTreeMap::new(), applied })))

@@ -58,7 +58,8 @@ impl PinnedRevisions {
         self.shared.lock().touch_of(user, revision, Instant::now())
     }
 
-    /// Removes a pin on behalf of a user. If there was one, returns its holder, for whom the caller has to release it in the state machine.
+    /// Removes a pin on behalf of a user. If there was one, returns its holder, for whom the caller has to release it
+    /// in the state machine.
     pub(crate) fn remove(
         &self,
         user: UserId,
@@ -97,7 +98,8 @@ async fn release_expired(shared: Arc<Shared>, node: Node) {
     }
 }
 
-/// Releases a revision in the state machine. A busy node gets the request again, because the revision would otherwise stay pinned.
+/// Releases a revision in the state machine. A busy node gets the request again, because the revision would otherwise
+/// stay pinned.
 pub(crate) async fn release(node: &Node, holder: UserId, revision: Revision) -> Result<Reply, RequestError> {
     loop {
         let released = node.query(encode_query_of(holder, &Query::Release(revision)), Consistency::Stale).await;

@@ -9,7 +9,8 @@ use coracle_transport::Transport;
 
 use crate::{BuildError, Node, StorageUrl, machine::Machine, node::KvOptions, space::Space};
 
-/// A node that has opened its store but is not listening yet. Returned by [`Builder::prepare`](crate::Builder::prepare).
+/// A node that has opened its store but is not listening yet. Returned by
+/// [`Builder::prepare`](crate::Builder::prepare).
 ///
 /// Its ID is final, so you can register it elsewhere before starting it. Dropping it releases the store.
 #[must_use = "a prepared node does nothing until it listens"]

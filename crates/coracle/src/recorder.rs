@@ -17,10 +17,11 @@ const INTERVAL_MIN: Duration = Duration::from_millis(10);
 type Recorded = BTreeMap<(&'static str, Labels), LatencyHistogram>;
 
 impl Node {
-    /// Exports [`Node::metrics`] to the `metrics` crate's recorder every `interval` until the node stops, using the same names and labels.
+    /// Exports [`Node::metrics`] to the `metrics` crate's recorder every `interval` until the node stops, using the
+    /// same names and labels.
     ///
-    /// Install a recorder first, then spawn this future, which does nothing until it is polled.
-    /// Durations are only as precise as the [`LATENCY_BOUNDS`] buckets, so configure your recorder's histograms with the same bounds.
+    /// Install a recorder first, then spawn this future, which does nothing until it is polled. Durations are only as
+    /// precise as the [`LATENCY_BOUNDS`] buckets, so configure your recorder's histograms with the same bounds.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -163,7 +163,8 @@ impl StoppedNode {
         &self.start.damaged_snapshots
     }
 
-    /// Describes the corruption, if the key-value data is corrupt. Both the node and its backup then rebuild the data from the snapshot and the log.
+    /// Describes the corruption, if the key-value data is corrupt. Both the node and its backup then rebuild the data
+    /// from the snapshot and the log.
     pub fn damaged_state(&self) -> Option<&str> {
         self.damaged_state.as_deref()
     }
@@ -174,7 +175,8 @@ impl StoppedNode {
         memberships.last().map(|(_, latest)| latest).or(base.membership.as_ref())
     }
 
-    /// Returns the term and index of the last entry that a backup can include. This is the end of the log, or the entry before the first corrupt entry that has not been applied.
+    /// Returns the term and index of the last entry that a backup can include. This is the end of the log, or the entry
+    /// before the first corrupt entry that has not been applied.
     pub fn end(&self) -> (Term, Index) {
         let Recovered { base, terms, damaged, last_index, applied, .. } = self.log();
         let damaged = damaged.iter().find(|damaged| *damaged > applied);
@@ -185,7 +187,8 @@ impl StoppedNode {
 
     /// Returns a backup that includes every entry up to [`end`](StoppedNode::end).
     ///
-    /// The last few entries may be uncommitted, so their clients saw an unknown outcome. They are included because omitting them could lose acknowledged writes.
+    /// The last few entries may be uncommitted, so their clients saw an unknown outcome. They are included because
+    /// omitting them could lose acknowledged writes.
     ///
     /// # Errors
     /// Fails if the store cannot be read.
@@ -207,7 +210,8 @@ impl StoppedNode {
     }
 }
 
-/// Opens the key-value data of a stopped node. If it is damaged, and a start would rebuild it, returns empty data and a description of the damage.
+/// Opens the key-value data of a stopped node. If it is damaged, and a start would rebuild it, returns empty data and a
+/// description of the damage.
 fn open_data(store: &dyn Store, url: &StorageUrl) -> Result<(Overlay, Option<String>), StorageError> {
     let mut kv = store.kv(GROUP);
     let is_rebuilt = matches!(url, StorageUrl::File { .. });
@@ -270,7 +274,8 @@ pub struct RestoredCluster {
     pub revision: Revision,
 }
 
-/// Restores a backup into a new single-node cluster at `url`, which must be empty. Other nodes can join once the node has started.
+/// Restores a backup into a new single-node cluster at `url`, which must be empty. Other nodes can join once the node
+/// has started.
 ///
 /// The cluster and the node get new IDs, so nodes and clients from the original cluster are rejected.
 ///
@@ -278,8 +283,8 @@ pub struct RestoredCluster {
 /// does not reuse revisions or lease IDs that were issued after the backup. Only the clock keeps two restores of the
 /// same backup apart; use [`restore_at`] if it cannot be trusted.
 ///
-/// A new directory is built as `NAME.part` and renamed when it is complete. The next restore into the same directory deletes a leftover `NAME.part`.
-/// A node refuses to start on an [incomplete restore](crate::incomplete_restore()).
+/// A new directory is built as `NAME.part` and renamed when it is complete. The next restore into the same directory
+/// deletes a leftover `NAME.part`. A node refuses to start on an [incomplete restore](crate::incomplete_restore()).
 ///
 /// # Errors
 /// Fails if the location is not empty, the backup is corrupt, or the store cannot be written.
@@ -372,7 +377,8 @@ fn create(
     };
     let membership = Membership::new(cluster, vec![record(&identity)]).with_format(backup.format);
     identity.raise_format(backup.format);
-    // With an identity and without a log, a node refuses to start. An interrupted call therefore leaves no cluster without data.
+    // With an identity and without a log, a node refuses to start. An interrupted call therefore leaves no cluster
+    // without data.
     store.set_identity(&identity)?;
     let meta = SnapshotMeta {
         content: new_id()?,

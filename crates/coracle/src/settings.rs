@@ -1,6 +1,7 @@
 //! Settings that the builders share.
 //!
-//! `GroupsBuilder` configures a process, `GroupBuilder` one Raft group in it, and `Builder` both. The setters are macros rather than trait methods so that callers need no import.
+//! `GroupsBuilder` configures a process, `GroupBuilder` one Raft group in it, and `Builder` both. The setters are
+//! macros rather than trait methods so that callers need no import.
 
 use std::sync::Arc;
 
@@ -46,7 +47,8 @@ impl Default for GroupSettings {
 /// Defines the setters of a builder with the fields `process: ProcessSettings` and `options`.
 macro_rules! process_setters {
     () => {
-        /// Adds an address that peers use to reach this node, such as `/ip4/10.0.0.1/tcp/9490` or `/memory/7`. Call it again to advertise more addresses.
+        /// Adds an address that peers use to reach this node, such as `/ip4/10.0.0.1/tcp/9490` or `/memory/7`. Call it
+        /// again to advertise more addresses.
         pub fn address(mut self, address: impl ToString) -> Self {
             self.process.addresses.push(address.to_string());
             self
@@ -64,13 +66,15 @@ macro_rules! process_setters {
             self
         }
 
-        /// Sets where data is stored, as a [`StorageUrl`]. Default: `./coracle-data`, opened with the engine that created it, or as `file:` storage if it is new.
+        /// Sets where data is stored, as a [`StorageUrl`]. Default: `./coracle-data`, opened with the engine that
+        /// created it, or as `file:` storage if it is new.
         pub fn storage(mut self, url: impl ToString) -> Self {
             self.process.storage = Some(url.to_string().parse());
             self
         }
 
-        /// Like [`storage`](Self::storage), but takes a parsed URL. Use this for a parsed Redis URL, whose text form omits the password.
+        /// Like [`storage`](Self::storage), but takes a parsed URL. Use this for a parsed Redis URL, whose text form
+        /// omits the password.
         pub fn storage_url(mut self, url: $crate::StorageUrl) -> Self {
             self.process.storage = Some(Ok(url));
             self
@@ -88,7 +92,8 @@ macro_rules! process_setters {
             self
         }
 
-        /// Stores data under `namespace` on the Redis server that `client` points to, instead of at a storage URL. The node opens its own connections with the client's settings.
+        /// Stores data under `namespace` on the Redis server that `client` points to, instead of at a storage URL. The
+        /// node opens its own connections with the client's settings.
         #[cfg(feature = "redis")]
         pub fn redis_client(mut self, client: $crate::RedisClient, namespace: impl Into<String>) -> Self {
             self.process.store = Some($crate::open::GivenStore::Redis(Box::new(client), namespace.into()));
@@ -116,7 +121,8 @@ macro_rules! process_setters {
             self
         }
 
-        /// Sets the function that generates the node ID. It runs on the first start only, and the store keeps the result. Default: a random ID.
+        /// Sets the function that generates the node ID. It runs on the first start only, and the store keeps the
+        /// result. Default: a random ID.
         ///
         /// The ID must never have been used in the cluster, not even by a node that has lost its data.
         pub fn id_generator(mut self, new_id: impl FnOnce() -> coracle_core::NodeId + Send + Sync + 'static) -> Self {
@@ -126,8 +132,10 @@ macro_rules! process_setters {
 
         /// Runs the node on this runtime.
         ///
-        /// By default, a node gets a dedicated thread and [multiple groups](crate::Groups) share up to four, so blocking code in your application cannot delay heartbeats and trigger an election. The node still stops when the runtime that built it shuts down.
-        /// Passing the current runtime saves a thread wake-up per call, and is the better choice if nothing blocks it.
+        /// By default, a node gets a dedicated thread and [multiple groups](crate::Groups) share up to four, so
+        /// blocking code in your application cannot delay heartbeats and trigger an election. The node still stops when
+        /// the runtime that built it shuts down. Passing the current runtime saves a thread wake-up per call, and is
+        /// the better choice if nothing blocks it.
         pub fn runtime(mut self, runtime: tokio::runtime::Handle) -> Self {
             self.process.runtime = Some(runtime.into());
             self
@@ -138,13 +146,15 @@ macro_rules! process_setters {
 /// Defines the setters of a builder with the fields `group: GroupSettings` and `options`.
 macro_rules! group_setters {
     () => {
-        /// Sets the peers to bootstrap a new cluster with. The list may include this node, and applies only while the node has no data. By default, the node bootstraps a single-node cluster.
+        /// Sets the peers to bootstrap a new cluster with. The list may include this node, and applies only while the
+        /// node has no data. By default, the node bootstraps a single-node cluster.
         pub fn peers<A: ToString>(mut self, peers: impl IntoIterator<Item = A>) -> Self {
             self.group.bootstrap = $crate::settings::parse(peers).map($crate::BootstrapMode::Peers);
             self
         }
 
-        /// Joins an existing cluster through these members, trying each in turn until one accepts the node. A node that already belongs to a cluster ignores this.
+        /// Joins an existing cluster through these members, trying each in turn until one accepts the node. A node that
+        /// already belongs to a cluster ignores this.
         pub fn join<A: ToString>(mut self, members: impl IntoIterator<Item = A>) -> Self {
             self.group.bootstrap = $crate::settings::parse(members).map($crate::BootstrapMode::Join);
             self
@@ -162,13 +172,16 @@ macro_rules! group_setters {
             self
         }
 
-        /// Sets the address that clients use to reach this node. Other nodes redirect clients there while this node is the leader.
+        /// Sets the address that clients use to reach this node. Other nodes redirect clients there while this node is
+        /// the leader.
         pub fn client_address(mut self, address: impl Into<String>) -> Self {
             self.options.client_address = address.into();
             self
         }
 
-        /// Replicates your own state machine instead of the key-value store. Access it with [`Node::propose`](coracle_node::Node::propose) and [`Node::query`](coracle_node::Node::query); [`Node::db`] is not available.
+        /// Replicates your own state machine instead of the key-value store. Access it with
+        /// [`Node::propose`](coracle_node::Node::propose) and [`Node::query`](coracle_node::Node::query); [`Node::db`]
+        /// is not available.
         pub fn state_machine(mut self, machine: impl coracle_storage::StateMachine + 'static) -> Self {
             self.group.machine = Some($crate::machine::Machine::new(machine));
             self
@@ -176,8 +189,9 @@ macro_rules! group_setters {
 
         /// Names the state machine, using 1 to 128 bytes. Default: unnamed.
         ///
-        /// A node never mixes key-value and custom state machines, whether on disk or in a cluster. A name also keeps two applications apart.
-        /// The name is stored permanently, so do not put a version in it. Existing unnamed data adopts the name.
+        /// A node never mixes key-value and custom state machines, whether on disk or in a cluster. A name also keeps
+        /// two applications apart. The name is stored permanently, so do not put a version in it. Existing unnamed data
+        /// adopts the name.
         pub fn state_machine_name(mut self, name: impl Into<String>) -> Self {
             self.group.start.machine_name = Some(name.into());
             self
@@ -189,49 +203,55 @@ macro_rules! group_setters {
             self
         }
 
-        /// Sets the election timeout. A node that does not hear from a leader for a random time in this range starts an election. Default: 500 ms to 1 s.
+        /// Sets the election timeout. A node that does not hear from a leader for a random time in this range starts an
+        /// election. Default: 500 ms to 1 s.
         pub fn election_timeout(mut self, timeout: std::ops::RangeInclusive<std::time::Duration>) -> Self {
             self.options.replica.raft.election_timeout_min = *timeout.start();
             self.options.replica.raft.election_timeout_max = *timeout.end();
             self
         }
 
-        /// Sets the timeout for [`Node::propose`](coracle_node::Node::propose) and for each [`Node::db`] operation, including its retries. A command that times out may or may not take effect.
-        /// Default: 10 s for `db` operations, and none for `propose`.
+        /// Sets the timeout for [`Node::propose`](coracle_node::Node::propose) and for each [`Node::db`] operation,
+        /// including its retries. A command that times out may or may not take effect. Default: 10 s for `db`
+        /// operations, and none for `propose`.
         pub fn command_timeout(mut self, timeout: std::time::Duration) -> Self {
             self.group.start.command_timeout = Some(timeout);
             self
         }
 
-        /// Sets the options for handles returned by [`Node::db`], such as the retry backoff. [`command_timeout`](Self::command_timeout) overrides their deadline.
+        /// Sets the options for handles returned by [`Node::db`], such as the retry backoff.
+        /// [`command_timeout`](Self::command_timeout) overrides their deadline.
         pub fn handle_options(mut self, options: coracle_level::HandleOptions) -> Self {
             self.group.kv.handle = options;
             self
         }
 
-        /// Sets up to 1 KiB of metadata that all members can read, such as the node's rack. Change it later with [`Node::set_metadata`](coracle_node::Node::set_metadata). By default, the node keeps its current metadata.
+        /// Sets up to 1 KiB of metadata that all members can read, such as the node's rack. Change it later with
+        /// [`Node::set_metadata`](coracle_node::Node::set_metadata). By default, the node keeps its current metadata.
         pub fn metadata(mut self, metadata: impl Into<bytes::Bytes>) -> Self {
             self.group.start.metadata = Some(metadata.into());
             self
         }
 
-        /// Sets the timeout for bootstrapping or joining a cluster. Default: none, because the other nodes may be slow to start.
-        /// The node logs the unresponsive peers while it waits, and lists them in the timeout error.
+        /// Sets the timeout for bootstrapping or joining a cluster. Default: none, because the other nodes may be slow
+        /// to start. The node logs the unresponsive peers while it waits, and lists them in the timeout error.
         pub fn bootstrap_timeout(mut self, timeout: std::time::Duration) -> Self {
             self.group.start.bootstrap_timeout = Some(timeout);
             self
         }
 
-        /// Sets how much disk space an on-disk key-value store keeps free for elections, deletes and compaction. 0 disables the reserve.
-        /// Default: 5% of the volume, between 32 MiB and 1 GiB.
+        /// Sets how much disk space an on-disk key-value store keeps free for elections, deletes and compaction. 0
+        /// disables the reserve. Default: 5% of the volume, between 32 MiB and 1 GiB.
         ///
-        /// Unless a majority of the voters has space beyond the reserve, writes that add data fail with [`Error::LowSpace`](coracle_level::Error::LowSpace).
+        /// Unless a majority of the voters has space beyond the reserve, writes that add data fail with
+        /// [`Error::LowSpace`](coracle_level::Error::LowSpace).
         pub fn disk_reserve(mut self, bytes: u64) -> Self {
             self.group.kv.disk_reserve = Some(bytes);
             self
         }
 
-        /// Sets the interval between periodic [replica comparisons](crate::Node::verify). With `None`, this node never starts one, but still takes part in them. Default: one hour.
+        /// Sets the interval between periodic [replica comparisons](crate::Node::verify). With `None`, this node never
+        /// starts one, but still takes part in them. Default: one hour.
         pub fn verify_interval(mut self, interval: Option<std::time::Duration>) -> Self {
             self.group.kv.comparer.interval = interval;
             self
@@ -247,7 +267,8 @@ macro_rules! group_setters {
             self
         }
 
-        /// Subscribes to the node's events, including those emitted during startup. To subscribe later, use [`Node::observe`](coracle_node::Node::observe).
+        /// Subscribes to the node's events, including those emitted during startup. To subscribe later, use
+        /// [`Node::observe`](coracle_node::Node::observe).
         pub fn observe(&self, detail: $crate::Detail) -> $crate::Observer {
             self.group.start.observers.observe(detail, self.options.events_max)
         }

@@ -56,7 +56,8 @@ fn copy_groups(old: &Path, new: &Path) -> Result<()> {
     let mut progress = Progress { rows: 0, reported: Instant::now() };
     for group in from.groups()? {
         let source = from.kv(group)?;
-        // Data without an applied index are the remains of an interrupted snapshot installation. The state machine starts empty then.
+        // Data without an applied index are the remains of an interrupted snapshot installation. The state machine
+        // starts empty then.
         if let Some(applied) = source.applied()? {
             copy(&*source, &*to.kv(group)?, applied, &mut progress)?;
         }

@@ -36,7 +36,8 @@ pub struct DiskUsage {
     pub free_bytes: u64,
     /// Space that the node keeps free for elections, deletes and compaction; 0 if the reserve is disabled.
     pub reserve_bytes: u64,
-    /// Free space beyond the reserve and any unflushed data. Unless a majority of the voters has some, writes that add data fail with [`Error::LowSpace`].
+    /// Free space beyond the reserve and any unflushed data. Unless a majority of the voters has some, writes that add
+    /// data fail with [`Error::LowSpace`].
     pub room_bytes: u64,
 }
 
@@ -66,7 +67,8 @@ pub(crate) struct Space {
 }
 
 impl Space {
-    /// Creates the access, and adds the disk reserve to `start`. Only the key-value store has one, because only its commands can be told apart.
+    /// Creates the access, and adds the disk reserve to `start`. Only the key-value store has one, because only its
+    /// commands can be told apart.
     pub(crate) fn new(
         store: &Arc<dyn Store>,
         group: GroupId,
@@ -137,10 +139,11 @@ impl Space {
     }
 }
 
-/// Returns how much more a node can write, given the space that it owes to accepted data and the space that it can reuse.
+/// Returns how much more a node can write, given the space that it owes to accepted data and the space that it can
+/// reuse.
 ///
-/// A nearly full disk has no space for the copy that would shrink the data file, so deletes only help if reusable space counts.
-/// It is an estimate, and of no use to the log, so it never replaces more than half of the reserve.
+/// A nearly full disk has no space for the copy that would shrink the data file, so deletes only help if reusable space
+/// counts. It is an estimate, and of no use to the log, so it never replaces more than half of the reserve.
 fn room(free: u64, reserve: u64, owed: u64, reusable: u64) -> u64 {
     let credit = reusable.min(owed.saturating_add(reserve / 2));
     free.saturating_add(credit).saturating_sub(reserve.saturating_add(owed))
@@ -163,22 +166,26 @@ impl Node {
         self.space.directory.as_deref()
     }
 
-    /// Returns this node's data size and the quota. Returns `None` before cluster format 5, or with a custom state machine.
+    /// Returns this node's data size and the quota. Returns `None` before cluster format 5, or with a custom state
+    /// machine.
     pub fn data_size(&self) -> Option<DataSize> {
         self.space.data_size()
     }
 
-    /// Returns the latest disk measurement, taken about once a second. Returns `None` unless the node keeps a key-value store in a directory.
+    /// Returns the latest disk measurement, taken about once a second. Returns `None` unless the node keeps a key-value
+    /// store in a directory.
     pub fn disk_usage(&self) -> Option<DiskUsage> {
         *self.space.latest.lock()
     }
 
     /// Sets or removes the cluster-wide quota on the total size of all keys and values. Works on any node.
     ///
-    /// A write that would grow the data beyond the quota fails with [`Error::QuotaExceeded`]. A quota below the current size deletes nothing.
+    /// A write that would grow the data beyond the quota fails with [`Error::QuotaExceeded`]. A quota below the current
+    /// size deletes nothing.
     ///
     /// # Errors
-    /// Returns [`Error::Unsupported`] before cluster format 5, or with a custom state machine. Otherwise fails like a write.
+    /// Returns [`Error::Unsupported`] before cluster format 5, or with a custom state machine. Otherwise fails like a
+    /// write.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<()> {
         let unsupported = |why: &str| Error::Unsupported(format!("a quota needs {why}"));
         let kv = self.local.as_ref().ok_or_else(|| unsupported("the key-value store"))?;
@@ -190,12 +197,14 @@ impl Node {
         decode_administered(&kv.written(self.propose(encode_quota(bytes)).await)?)
     }
 
-    /// Compacts the log and returns this node's unused space to the file system. The node keeps serving requests, and no leader is needed.
+    /// Compacts the log and returns this node's unused space to the file system. The node keeps serving requests, and
+    /// no leader is needed.
     ///
     /// This can take minutes. Nodes also do it automatically after large deletes.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if another call is still running, or if the store fails, for example because the disk is full.
+    /// Returns [`Error::Unavailable`] if another call is still running, or if the store fails, for example because the
+    /// disk is full.
     pub async fn defragment(&self) -> Result<Defragmented> {
         let running = self.space.defragmenting.clone().try_lock_owned();
         let running = running.map_err(|_| Error::Unavailable("the node is already defragmenting".to_owned()))?;

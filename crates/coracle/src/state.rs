@@ -40,9 +40,11 @@ pub(crate) struct DirectoryState {
 }
 
 impl DirectoryState {
-    /// Returns the data in the directory `path`, with `budget` bytes for the page cache and write buffers. The log's lock keeps other processes out.
+    /// Returns the data in the directory `path`, with `budget` bytes for the page cache and write buffers. The log's
+    /// lock keeps other processes out.
     ///
-    /// Without sled, this rejects a directory that still needs migrating. Call it before opening the log, which writes to the directory.
+    /// Without sled, this rejects a directory that still needs migrating. Call it before opening the log, which writes
+    /// to the directory.
     pub(crate) fn new(path: &Path, budget: Option<u64>) -> std::result::Result<DirectoryState, BuildError> {
         if cfg!(not(feature = "sled")) && has_sled_data(path)? {
             let what = format!("reading the sled data that version 0.1.0 wrote to {}", path.display());
@@ -134,7 +136,8 @@ fn open(path: &Path, options: &RedbOptions) -> Result<Arc<dyn KvEngine>> {
     }
 }
 
-/// Deletes the data of the old format after the switch to the new one. Without the mark, someone has put them there later.
+/// Deletes the data of the old format after the switch to the new one. Without the mark, someone has put them there
+/// later.
 fn delete_migrated(old: &Path, deleted: &Path) -> Result<()> {
     remove(deleted)?;
     if old.join(MIGRATED).is_file() {
@@ -158,7 +161,8 @@ fn has_sled_data(path: &Path) -> Result<bool> {
     Ok(Layout::of(path)? == Some(Layout::Store) && is_sled(&path.join(OLD))?)
 }
 
-/// Returns whether a folder has a sled database, which may lack a file. A folder of the same name may belong to another program.
+/// Returns whether a folder has a sled database, which may lack a file. A folder of the same name may belong to another
+/// program.
 fn is_sled(path: &Path) -> Result<bool> {
     if !files::exists(path)? || path.is_file() {
         return Ok(false);

@@ -11,8 +11,8 @@ use coracle_storage::{StorageError, files::identity};
 /// Directory of nodes without a storage URL.
 const DEFAULT_DIRECTORY: &str = "./coracle-data";
 
-/// Where a node stores its data: `file:./directory`, `sled:./directory`, `memory:` or `redis://host:port/0?namespace=n1`.
-/// A leading `~` expands to the home directory, as in `file:~/data`.
+/// Where a node stores its data: `file:./directory`, `sled:./directory`, `memory:` or
+/// `redis://host:port/0?namespace=n1`. A leading `~` expands to the home directory, as in `file:~/data`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StorageUrl {
@@ -35,7 +35,8 @@ pub enum StorageUrl {
     Redis(coracle_storage_redis::RedisUrl),
 }
 
-/// Where `file:` storage keeps the key-value data: [`Disk`](StateEngine::Disk), the default, or [`Memory`](StateEngine::Memory), as in `file:./directory?state=memory`.
+/// Where `file:` storage keeps the key-value data: [`Disk`](StateEngine::Disk), the default, or
+/// [`Memory`](StateEngine::Memory), as in `file:./directory?state=memory`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateEngine {
     // This name stays the variant, because a constant cannot be imported with `use StateEngine::Sled`.
@@ -47,7 +48,8 @@ pub enum StateEngine {
 }
 
 impl StateEngine {
-    /// In a redb database next to the log, so the data can be larger than memory. Use it like a variant, in patterns too.
+    /// In a redb database next to the log, so the data can be larger than memory. Use it like a variant, in patterns
+    /// too.
     #[expect(non_upper_case_globals, deprecated, reason = "this is the current name of the variant")]
     pub const Disk: StateEngine = StateEngine::Sled;
 }
@@ -89,7 +91,8 @@ impl StorageUrl {
         }
     }
 
-    /// Returns the URL for a directory, using the engine that created it. A new directory gets `file:` storage, or `sled:` if file storage is not compiled in.
+    /// Returns the URL for a directory, using the engine that created it. A new directory gets `file:` storage, or
+    /// `sled:` if file storage is not compiled in.
     ///
     /// # Errors
     /// Fails if the directory's identity is corrupt or unreadable, or names an unknown engine.
@@ -134,7 +137,8 @@ impl fmt::Display for StorageUrl {
 }
 
 // This does not use the `url` crate, because everything after the scheme is a literal path. A URL parser would make
-// `file:./data` absolute, resolve `..`, and give `%`, `#` and spaces another meaning. The only query is one fixed option.
+// `file:./data` absolute, resolve `..`, and give `%`, `#` and spaces another meaning. The only query is one fixed
+// option.
 impl FromStr for StorageUrl {
     type Err = StorageUrlError;
 

@@ -12,10 +12,11 @@ const PIECE_BYTES: usize = 1 << 20;
 /// Number of bytes at the start of a wrapper's snapshot in which the key-value store's header must begin.
 const WRAPPER_HEAD_BYTES: usize = 4096;
 
-/// Returns the recorded owner of a group's data, or else infers it from the data. Returns `None` if nothing shows the owner.
+/// Returns the recorded owner of a group's data, or else infers it from the data. Returns `None` if nothing shows the
+/// owner.
 ///
-/// `custom` is the custom state machine that is about to start, if any. Unrecorded key-value data may be its own, because
-/// it may wrap the key-value store without forwarding `kind`.
+/// `custom` is the custom state machine that is about to start, if any. Unrecorded key-value data may be its own,
+/// because it may wrap the key-value store without forwarding `kind`.
 pub(crate) fn find(
     store: &dyn Store,
     group: GroupId,
@@ -52,7 +53,8 @@ pub(crate) fn find(
     Ok(kind.map(|kind| MachineId::new(kind, None)))
 }
 
-/// Returns whether a snapshot of an empty state machine contains a key-value snapshot, possibly after the wrapper's own header.
+/// Returns whether a snapshot of an empty state machine contains a key-value snapshot, possibly after the wrapper's own
+/// header.
 ///
 /// Unlike a query, taking a snapshot passes no foreign bytes to the application's code.
 fn wraps_key_value_store(machine: &mut (dyn StateMachine + 'static)) -> bool {

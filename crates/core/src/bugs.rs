@@ -1,6 +1,7 @@
 //! Deliberate bugs: the simulator has to find each of them, which shows that its checkers work.
 //!
-//! Only builds with the feature `bugs` can turn one on. In all other builds [`Config::has_bug`] is the constant `false`, and the compiler removes each use. The uses in the protocol are in `raft/rules.rs`.
+//! Only builds with the feature `bugs` can turn one on. In all other builds [`Config::has_bug`] is the constant
+//! `false`, and the compiler removes each use. The uses in the protocol are in `raft/rules.rs`.
 
 #[cfg(feature = "bugs")]
 use alloc::vec::Vec;
@@ -127,7 +128,8 @@ impl Config {
     }
 }
 
-/// Quorum size that a deliberate bug takes for a majority of the new half. Without the feature `bugs` it has no fields, and every count is right.
+/// Quorum size that a deliberate bug takes for a majority of the new half. Without the feature `bugs` it has no fields,
+/// and every count is right.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Miscount {
     #[cfg(feature = "bugs")]

@@ -9,23 +9,31 @@ use crate::NodeId;
 pub struct Config {
     /// ID of this node.
     pub id: NodeId,
-    /// Boot nonce, which must be a fresh random number on every start. It tags the read requests that this process sends to the leader. It also seeds the randomized election timeouts, together with the ID so that nodes with the same seed do not keep splitting the vote.
+    /// Boot nonce, which must be a fresh random number on every start. It tags the read requests that this process
+    /// sends to the leader. It also seeds the randomized election timeouts, together with the ID so that nodes with the
+    /// same seed do not keep splitting the vote.
     pub seed: u64,
     /// Heartbeat interval. Default 100 ms.
     pub heartbeat_interval: Duration,
     /// Minimum election timeout. Default 500 ms.
     pub election_timeout_min: Duration,
-    /// Maximum election timeout, up to [`Duration::MAX`]. Each timeout is chosen at random between the minimum and the maximum. Default 1 s.
+    /// Maximum election timeout, up to [`Duration::MAX`]. Each timeout is chosen at random between the minimum and the
+    /// maximum. Default 1 s.
     pub election_timeout_max: Duration,
-    /// Length of the vote hold that lease reads rely on: each response to the leader is a promise not to help elect another leader for this long. Must not exceed `election_timeout_min`. Zero, the default, disables leases.
+    /// Length of the vote hold that lease reads rely on: each response to the leader is a promise not to help elect
+    /// another leader for this long. Must not exceed `election_timeout_min`. Zero, the default, disables leases.
     ///
-    /// After a restart, a node neither votes nor campaigns for this long, because an earlier vote hold may still be in effect. Lower the value only while no leader is using leases.
+    /// After a restart, a node neither votes nor campaigns for this long, because an earlier vote hold may still be in
+    /// effect. Lower the value only while no leader is using leases.
     pub lease_duration: Duration,
-    /// Maximum clock drift between any two nodes, in percent. Lease reads can return stale data if clocks drift further or a machine is suspended. Default 10.
+    /// Maximum clock drift between any two nodes, in percent. Lease reads can return stale data if clocks drift further
+    /// or a machine is suspended. Default 10.
     pub clock_drift_percent: u32,
-    /// A voter change is aborted if, for this long, a new voter is unreachable or makes no progress, or the new voters lack a quorum. Default 30 s.
+    /// A voter change is aborted if, for this long, a new voter is unreachable or makes no progress, or the new voters
+    /// lack a quorum. Default 30 s.
     pub promotion_timeout: Duration,
-    /// How long a leader may delay a new commit index in order to piggyback it on the next entries. Followers lag by up to this much. Default 10 ms.
+    /// How long a leader may delay a new commit index in order to piggyback it on the next entries. Followers lag by up
+    /// to this much. Default 10 ms.
     pub commit_news_delay: Duration,
     /// Log write timeout. A leader steps down if a write takes longer. Default 2 s.
     pub disk_write_max: Duration,
@@ -35,15 +43,18 @@ pub struct Config {
     pub inflight_messages_max: usize,
     /// Maximum size of the entries in flight to one peer, in bytes. Default 8 MiB.
     pub inflight_bytes_max: usize,
-    /// Maximum size of appended but uncommitted entries, in bytes. Further proposals are rejected with `Busy`. Default 64 MiB.
+    /// Maximum size of appended but uncommitted entries, in bytes. Further proposals are rejected with `Busy`. Default
+    /// 64 MiB.
     pub uncommitted_bytes_max: usize,
-    /// Maximum size of the leader's own committed but unapplied proposals, in bytes. Further proposals are rejected with `Busy`. Default 64 MiB.
+    /// Maximum size of the leader's own committed but unapplied proposals, in bytes. Further proposals are rejected
+    /// with `Busy`. Default 64 MiB.
     pub unapplied_bytes_max: usize,
     /// Maximum size of entries handed to the state machine but not yet applied, in bytes. Default 16 MiB.
     pub apply_bytes_max: usize,
     /// Maximum number of pending reads. Further reads are rejected with `Busy`. Default 65,536.
     pub reads_max: usize,
-    /// Maximum size of the in-memory log tail kept for slow peers, in bytes. Older entries are read from storage. Default 16 MiB.
+    /// Maximum size of the in-memory log tail kept for slow peers, in bytes. Older entries are read from storage.
+    /// Default 16 MiB.
     pub tail_bytes_max: usize,
     /// Bug to inject into this replica, if any.
     #[cfg(feature = "bugs")]

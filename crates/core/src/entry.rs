@@ -50,14 +50,16 @@ impl Entry {
 
 /// An immutable batch of consecutive entries from one term. Clones and slices share the underlying entries.
 ///
-/// A batch is a 16-byte handle, so it is cheap to pass from the proposal to the log, each message, the disk and the state machine.
+/// A batch is a 16-byte handle, so it is cheap to pass from the proposal to the log, each message, the disk and the
+/// state machine.
 #[derive(Clone)]
 pub struct EntryBatch {
     sealed: Arc<Sealed>,
     part: Part,
 }
 
-/// Range within the shared entries: the start in the upper half, the exclusive end in the lower half. One number instead of two keeps a [`EntryBatch`] in two registers.
+/// Range within the shared entries: the start in the upper half, the exclusive end in the lower half. One number
+/// instead of two keeps a [`EntryBatch`] in two registers.
 #[derive(Clone, Copy)]
 struct Part(u64);
 
@@ -318,9 +320,12 @@ pub fn encoded_len(runs: &[EntryBatch]) -> usize {
     BLOCK_HEADER + runs.iter().map(|run| RUN_HEADER + run.size()).sum::<usize>()
 }
 
-/// Appends the encoding of `runs` to `out`. The same encoding is used on the wire and on disk; integers are little-endian.
+/// Appends the encoding of `runs` to `out`. The same encoding is used on the wire and on disk; integers are
+/// little-endian.
 ///
-/// The layout is `version u8, batches u32`, then for each batch `first u64, term u64, entries u32`, then for each entry `checksum u32, kind u8, length u32, data`. The checksum (CRC-32, IEEE) covers the index, term, kind, length and data, so it also detects misplaced entries.
+/// The layout is `version u8, batches u32`, then for each batch `first u64, term u64, entries u32`, then for each entry
+/// `checksum u32, kind u8, length u32, data`. The checksum (CRC-32, IEEE) covers the index, term, kind, length and
+/// data, so it also detects misplaced entries.
 pub fn encode_runs(runs: &[EntryBatch], out: &mut impl BufMut) {
     out.put_u8(VERSION);
     out.put_u32_le(runs.len() as u32);
@@ -348,7 +353,8 @@ pub fn decode_runs(mut bytes: Bytes) -> Result<Vec<EntryBatch>, DecodeError> {
         return Err(DecodeError::Version { found: version });
     }
     let count = bytes.get_u32_le() as usize;
-    // A run has at least its headers. This check keeps a forged count from reserving more memory than the size of `bytes`.
+    // A run has at least its headers. This check keeps a forged count from reserving more memory than the size of
+    // `bytes`.
     if count > bytes.len() / (RUN_HEADER + ENTRY_HEADER) {
         return Err(DecodeError::Truncated);
     }
@@ -366,7 +372,8 @@ pub fn decode_runs(mut bytes: Bytes) -> Result<Vec<EntryBatch>, DecodeError> {
     Ok(runs)
 }
 
-/// Recovers the intact entries from a damaged encoding of one entry batch, grouping consecutive entries into batches. Their indexes and terms can be trusted because each checksum covers them.
+/// Recovers the intact entries from a damaged encoding of one entry batch, grouping consecutive entries into batches.
+/// Their indexes and terms can be trusted because each checksum covers them.
 pub fn salvage_run(mut bytes: Bytes) -> Vec<EntryBatch> {
     if bytes.len() < BLOCK_HEADER + RUN_HEADER || bytes[0] != VERSION {
         return Vec::new();

@@ -10,27 +10,32 @@ use crate::{
     ProposalId, ReadId, SnapshotMeta, Term, WriteSeq,
 };
 
-/// An input to the core. A driver may pass any number of inputs to [`Raft::handle`](crate::Raft::handle) before polling for outputs.
-// `repr(u8)` keeps the variant in a byte of its own instead of in a niche of `Message`. The compiler then knows the variant wherever `handle` is inlined, which saves a branch and a move of the message.
+/// An input to the core. A driver may pass any number of inputs to [`Raft::handle`](crate::Raft::handle) before polling
+/// for outputs.
+// `repr(u8)` keeps the variant in a byte of its own instead of in a niche of `Message`. The compiler then knows the
+// variant wherever `handle` is inlined, which saves a branch and a move of the message.
 #[derive(Clone, Debug)]
 #[repr(u8)]
 pub enum Input {
     /// A message from a peer. The transport must have verified that `from` is the node that completed the handshake.
     Message(Message),
-    /// Proposes commands with consecutive IDs starting at `first`. Each produces exactly one [`Outcome`](crate::Outcome).
+    /// Proposes commands with consecutive IDs starting at `first`. Each produces exactly one
+    /// [`Outcome`](crate::Outcome).
     Propose {
         /// ID of the first command.
         first: ProposalId,
         /// Commands, in order.
         commands: Vec<Bytes>,
     },
-    /// Requests `count` linearizable reads with consecutive IDs starting at `first`. Each produces `ReadReady` or `ReadFailed`.
+    /// Requests `count` linearizable reads with consecutive IDs starting at `first`. Each produces `ReadReady` or
+    /// `ReadFailed`.
     Read {
         /// ID of the first read.
         first: ReadId,
         /// Number of reads.
         count: u32,
-        /// Whether a leader may serve the reads from its lease without contacting its peers. If it has no valid lease, it starts a normal read round.
+        /// Whether a leader may serve the reads from its lease without contacting its peers. If it has no valid lease,
+        /// it starts a normal read round.
         is_lease: bool,
     },
     /// All writes up to this write sequence number are durable.
@@ -38,7 +43,8 @@ pub enum Input {
         /// Sequence number of the latest durable write.
         ticket: WriteSeq,
     },
-    /// The pending write ran out of space and wrote nothing. The driver retries it until it succeeds, and may report this any number of times before reporting `Persisted`.
+    /// The pending write ran out of space and wrote nothing. The driver retries it until it succeeds, and may report
+    /// this any number of times before reporting `Persisted`.
     NoSpace,
     /// A log write or sync failed. The group stops permanently.
     PersistFailed,
@@ -56,28 +62,35 @@ pub enum Input {
         /// Index of the last applied entry that survives a power loss.
         flushed: Index,
     },
-    /// Compacts the log, retaining any entries that the state machine has not flushed or that a snapshot transfer still needs.
+    /// Compacts the log, retaining any entries that the state machine has not flushed or that a snapshot transfer still
+    /// needs.
     Compact {
         /// Last index to delete.
         up_to: Index,
     },
-    /// Changes the membership. An [`Outcome`](crate::Outcome) of `Committed` means that the intent is recorded in the log, and any later leader will carry on with it.
+    /// Changes the membership. An [`Outcome`](crate::Outcome) of `Committed` means that the intent is recorded in the
+    /// log, and any later leader will carry on with it.
     ///
-    /// New voters start as learners. Once they have caught up, all voter changes take effect together through joint consensus (Raft §6). A change that cannot finish is aborted ([`Event::ChangeCalledOff`](crate::Event::ChangeCalledOff)): learners that did not catch up remain learners, and the voters they were meant to replace remain voters. Changes from other requests are unaffected.
+    /// New voters start as learners. Once they have caught up, all voter changes take effect together through joint
+    /// consensus (Raft §6). A change that cannot finish is aborted
+    /// ([`Event::ChangeCalledOff`](crate::Event::ChangeCalledOff)): learners that did not catch up remain learners, and
+    /// the voters they were meant to replace remain voters. Changes from other requests are unaffected.
     ChangeMembership {
         /// Request ID, chosen by the driver.
         id: ProposalId,
         /// Requested change.
         change: MembershipChange,
     },
-    /// Makes this node avoid leadership for a while: it hands leadership over, declines transfers, and lets other nodes campaign first. It still votes, and campaigns if no other node is elected. A zero duration cancels this.
+    /// Makes this node avoid leadership for a while: it hands leadership over, declines transfers, and lets other nodes
+    /// campaign first. It still votes, and campaigns if no other node is elected. A zero duration cancels this.
     Weaken {
         /// How long to avoid leadership.
         duration: Duration,
     },
     /// Transfers leadership to a voter. Proposals are rejected during the transfer.
     Transfer {
-        /// Transfer target. With `None`, the leader tries each voter in turn, starting with the most up to date, until one takes over.
+        /// Transfer target. With `None`, the leader tries each voter in turn, starting with the most up to date, until
+        /// one takes over.
         to: Option<NodeId>,
     },
     /// A snapshot transfer to a peer failed or was aborted. The leader probes the peer again after a delay.
@@ -110,7 +123,8 @@ pub enum Input {
         /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
     },
-    /// The snapshot at `index` has durably replaced the state. Completes [`Output::InstallSnapshot`](crate::Output::InstallSnapshot).
+    /// The snapshot at `index` has durably replaced the state. Completes
+    /// [`Output::InstallSnapshot`](crate::Output::InstallSnapshot).
     SnapshotInstalled {
         /// Last index that the snapshot covers.
         index: Index,
@@ -120,7 +134,8 @@ pub enum Input {
         /// ID of the peer.
         peer: NodeId,
     },
-    /// Time has passed. This is the only input that fires timers. Pass it last in each batch of inputs, so that messages that arrived in time are handled first.
+    /// Time has passed. This is the only input that fires timers. Pass it last in each batch of inputs, so that
+    /// messages that arrived in time are handled first.
     Time,
 }
 
@@ -151,7 +166,8 @@ pub struct Recovered {
     pub memberships: Vec<(Index, Membership)>,
     /// Last log index, or the base index if the log is empty.
     pub last_index: Index,
-    /// The most recent entries, ending at `last_index`. The store decides how many to return, but they must all follow the last damaged entry.
+    /// The most recent entries, ending at `last_index`. The store decides how many to return, but they must all follow
+    /// the last damaged entry.
     pub tail: Vec<EntryBatch>,
     /// Indexes of damaged entries, in order. Their terms are in `terms`; their data must be fetched from peers.
     pub damaged: Vec<Index>,
@@ -162,7 +178,8 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Returns the initial state for a node that is joining `cluster`: an empty log with no members. The node votes when asked, but campaigns only once its log makes it a voter.
+    /// Returns the initial state for a node that is joining `cluster`: an empty log with no members. The node votes
+    /// when asked, but campaigns only once its log makes it a voter.
     pub fn joining(cluster: ClusterId) -> Recovered {
         let nobody = Membership::new(cluster, Vec::new());
         Recovered {

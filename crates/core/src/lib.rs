@@ -1,8 +1,11 @@
 //! Raft as a pure state machine.
 //!
-//! This crate uses no I/O, clocks, threads, async, global randomness or logging. The time and a random seed are passed in, and effects are returned as values. The same configuration and inputs always produce the same outputs, bit for bit.
+//! This crate uses no I/O, clocks, threads, async, global randomness or logging. The time and a random seed are passed
+//! in, and effects are returned as values. The same configuration and inputs always produce the same outputs, bit for
+//! bit.
 //!
-//! Start with [`Raft`], then see [`Input`] and [`Output`]. A driver passes in all pending inputs, then polls for outputs until it receives [`Output::Wake`]:
+//! Start with [`Raft`], then see [`Input`] and [`Output`]. A driver passes in all pending inputs, then polls for
+//! outputs until it receives [`Output::Wake`]:
 //!
 //! ```
 //! use coracle_core::{Config, Input, Membership, NodeId, Output, Raft, Recovered, Time};

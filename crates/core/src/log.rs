@@ -19,7 +19,8 @@ pub(crate) struct Log {
     pub(crate) terms: Vec<(Index, Term)>,
     /// Membership entries after the base, in order.
     pub(crate) memberships: Vec<(Index, Membership)>,
-    /// Last known membership, if the first membership entry is damaged and all later ones were truncated. It determines the peers that are asked for the damaged entry.
+    /// Last known membership, if the first membership entry is damaged and all later ones were truncated. It determines
+    /// the peers that are asked for the damaged entry.
     pub(crate) last_membership: Option<Membership>,
     pub(crate) last_index: Index,
     /// Consecutive runs that end at `last_index`. Earlier entries are only on disk.
@@ -117,7 +118,8 @@ impl Log {
         Some(later.checked_sub(1).map_or(self.base.term, |at| self.terms[at].1))
     }
 
-    /// Returns the last index up to `index` whose term is at most `term`, or the base. A log with `term` at `index` can match this one up to there at most.
+    /// Returns the last index up to `index` whose term is at most `term`, or the base. A log with `term` at `index` can
+    /// match this one up to there at most.
     pub(crate) fn find_conflict_by_term(&self, index: Index, term: Term) -> Index {
         let index = index.min(self.last_index);
         if self.term_at(index).is_none_or(|here| here <= term) {
@@ -209,7 +211,8 @@ impl Log {
         Ok(())
     }
 
-    /// Records the memberships in entries whose data was missing. Records nothing if one is invalid. Returns whether there was a new one.
+    /// Records the memberships in entries whose data was missing. Records nothing if one is invalid. Returns whether
+    /// there was a new one.
     pub(crate) fn restore_memberships(&mut self, run: &EntryBatch) -> Result<bool, DecodeError> {
         let mut has_new = false;
         for (index, membership) in self.memberships_of(run)? {
@@ -283,7 +286,8 @@ impl Log {
         self.tail_bytes > self.tail_bytes_max
     }
 
-    /// Removes entries up to `limit` from memory, as long as they exceed their limit by more than `extra` bytes. They have to be on disk.
+    /// Removes entries up to `limit` from memory, as long as they exceed their limit by more than `extra` bytes. They
+    /// have to be on disk.
     #[inline]
     pub(crate) fn evict(&mut self, limit: Index, extra: usize) {
         let bytes_max = self.tail_bytes_max.saturating_add(extra);
@@ -317,7 +321,8 @@ impl Log {
         self.tail.front().map_or(self.last_index.next(), EntryBatch::first)
     }
 
-    /// Returns the position in memory of the run that holds `from`. Most requests are for the last runs, and checking those first touches less memory than a binary search.
+    /// Returns the position in memory of the run that holds `from`. Most requests are for the last runs, and checking
+    /// those first touches less memory than a binary search.
     fn position(&self, from: Index) -> usize {
         let later = self.tail.iter().rev().take(RECENT).take_while(|run| run.first() > from).count();
         if later < RECENT {
@@ -328,7 +333,8 @@ impl Log {
         self.tail.partition_point(|run| run.last() < from)
     }
 
-    /// Returns the entries from `from` to `to` and their size: at least one entry, and at most `bytes_max` bytes. Returns `None` if the first entry is not in memory.
+    /// Returns the entries from `from` to `to` and their size: at least one entry, and at most `bytes_max` bytes.
+    /// Returns `None` if the first entry is not in memory.
     #[inline(always)]
     pub(crate) fn slice(&self, from: Index, to: Index, bytes_max: usize) -> Option<(EntryBatches, usize)> {
         // Most callers need exactly the last run.
@@ -366,7 +372,8 @@ impl Log {
     }
 }
 
-/// Returns the part of `run` from its beginning that fits into `bytes_max`, and its size. It has at least one entry if `at_least_one`.
+/// Returns the part of `run` from its beginning that fits into `bytes_max`, and its size. It has at least one entry if
+/// `at_least_one`.
 fn fitting(run: &EntryBatch, bytes_max: usize, at_least_one: bool) -> Option<(EntryBatch, usize)> {
     let mut bytes = 0;
     let mut count = 0;

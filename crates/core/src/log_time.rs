@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use crate::{Entry, EntryKind};
 
-/// Upper bound on how stale the log time can be at a command: less than this elapses between the last time entry and the command.
+/// Upper bound on how stale the log time can be at a command: less than this elapses between the last time entry and
+/// the command.
 ///
 /// To compute a deadline that never fires early, add both this and the duration to the command's log time.
 pub const TIME_RESOLUTION: Duration = Duration::from_millis(100);
@@ -14,9 +15,12 @@ pub const TIME_RESOLUTION: Duration = Duration::from_millis(100);
 /// First cluster format with time entries.
 pub(crate) const TIME_FORMAT: u32 = 2;
 
-/// A group's replicated clock: the total time it has had a leader since it started keeping time. It is identical on all replicas.
+/// A group's replicated clock: the total time it has had a leader since it started keeping time. It is identical on all
+/// replicas.
 ///
-/// The leader advances it by appending time entries. It never goes backwards, is independent of the wall clock, and pauses while there is no leader. The time at any index is the value of the latest time entry at or before that index.
+/// The leader advances it by appending time entries. It never goes backwards, is independent of the wall clock, and
+/// pauses while there is no leader. The time at any index is the value of the latest time entry at or before that
+/// index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogTime(u64);
 

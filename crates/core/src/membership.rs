@@ -15,11 +15,14 @@ pub enum Role {
     Voter = 0,
     /// Receives the log, but neither votes nor counts toward the quorum (thesis §4.2.1).
     Learner = 1,
-    /// A learner that is promoted to voter once it has caught up. The role is recorded in the log so that a new leader can continue the promotion.
+    /// A learner that is promoted to voter once it has caught up. The role is recorded in the log so that a new leader
+    /// can continue the promotion.
     Promotable = 2,
-    /// A voter that leaves the group once its replacements are promoted. It keeps voting until then, and in the old half of the joint configuration.
+    /// A voter that leaves the group once its replacements are promoted. It keeps voting until then, and in the old
+    /// half of the joint configuration.
     Retiring = 3,
-    /// A voter that becomes a learner once its replacements are promoted. It keeps voting for as long as a `Retiring` node would.
+    /// A voter that becomes a learner once its replacements are promoted. It keeps voting for as long as a `Retiring`
+    /// node would.
     Demoting = 4,
 }
 
@@ -60,7 +63,8 @@ pub struct MembershipChange {
 
 /// The members of a group. A membership takes effect as soon as its entry is appended (thesis §4.1).
 ///
-/// While `outgoing` is non-empty, the group is in joint consensus (Raft §6): elections and commits require a majority of both the voters and `outgoing`.
+/// While `outgoing` is non-empty, the group is in joint consensus (Raft §6): elections and commits require a majority
+/// of both the voters and `outgoing`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Membership {
@@ -70,7 +74,9 @@ pub struct Membership {
     pub nodes: Vec<NodeRecord>,
     /// The old voters during joint consensus, sorted; empty otherwise.
     pub outgoing: Vec<NodeId>,
-    /// Pending changes that succeed or fail independently, as one sorted list of nodes per request. Empty unless several requests are pending. If the cluster format is above 1, the last list encodes it; use [`Membership::format`] to read it.
+    /// Pending changes that succeed or fail independently, as one sorted list of nodes per request. Empty unless
+    /// several requests are pending. If the cluster format is above 1, the last list encodes it; use
+    /// [`Membership::format`] to read it.
     #[cfg_attr(feature = "serde", serde(default))]
     pub changes: Vec<Vec<NodeId>>,
 }
@@ -80,18 +86,25 @@ const VERSION: u8 = 1;
 
 /// Highest cluster format that this build supports.
 ///
-/// The cluster format versions the contents of the log, snapshots and state. Version 0.1.0 uses format 1. A feature that writes anything new increments this number, and uses the new format only at log positions where [`Membership::format`] allows it.
+/// The cluster format versions the contents of the log, snapshots and state. Version 0.1.0 uses format 1. A feature
+/// that writes anything new increments this number, and uses the new format only at log positions where
+/// [`Membership::format`] allows it.
 ///
-/// Format 2 adds time entries ([`Entry::log_time`](crate::Entry::log_time)), and key-value commands, rows and snapshot contents for conditional updates, TTLs, leases and pins.
+/// Format 2 adds time entries ([`Entry::log_time`](crate::Entry::log_time)), and key-value commands, rows and snapshot
+/// contents for conditional updates, TTLs, leases and pins.
 ///
-/// Format 3 adds key-value commands, rows and snapshot contents for users, and transaction steps for collections, lists and rankings.
+/// Format 3 adds key-value commands, rows and snapshot contents for users, and transaction steps for collections, lists
+/// and rankings.
 ///
-/// Format 4 adds ordered writes within a session to the key-value store, and gives sessions, leases and pins an owner with a quota.
+/// Format 4 adds ordered writes within a session to the key-value store, and gives sessions, leases and pins an owner
+/// with a quota.
 ///
-/// Format 5 adds replica comparison and a size quota to the key-value store, lifts its limit on expiring keys, and lets stores add page checksums.
+/// Format 5 adds replica comparison and a size quota to the key-value store, lifts its limit on expiring keys, and lets
+/// stores add page checksums.
 pub const FORMAT_MAX: u32 = 5;
 
-/// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them continues after this ID.
+/// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them
+/// continues after this ID.
 const FORMAT_MARK: NodeId = NodeId(u64::MAX);
 
 impl Membership {
@@ -145,14 +158,16 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
-    /// Returns the cluster format that applies from this membership onward. It is 1 until the cluster switches to a newer one.
+    /// Returns the cluster format that applies from this membership onward. It is 1 until the cluster switches to a
+    /// newer one.
     pub fn format(&self) -> u32 {
         self.split_changes().1
     }
 
     /// Returns the same membership in cluster format `format`.
     ///
-    /// Leaders switch formats with [`Raft::switch_format`](crate::Raft::switch_format). Use this method only to build a log without a leader.
+    /// Leaders switch formats with [`Raft::switch_format`](crate::Raft::switch_format). Use this method only to build a
+    /// log without a leader.
     #[must_use]
     pub fn with_format(mut self, format: u32) -> Membership {
         self.changes.truncate(self.requests().len());
@@ -181,7 +196,10 @@ impl Membership {
 
     /// Encodes the membership for log entries and snapshots.
     ///
-    /// The layout is `version u8, cluster u64, nodes u32`, then for each node `id u64, incarnation u64, role u8, addresses u32, (length u32, text)…, client address (length u32, text), metadata (length u32, bytes)`, then `outgoing u32` and a `u64` for each. If several changes are pending, `changes u32` follows, each with a `u32` node count and a `u64` per node. Integers are little-endian.
+    /// The layout is `version u8, cluster u64, nodes u32`, then for each node `id u64, incarnation u64, role u8,
+    /// addresses u32, (length u32, text)…, client address (length u32, text), metadata (length u32,
+    /// bytes)`, then `outgoing u32` and a `u64` for each. If several changes are pending, `changes
+    /// u32` follows, each with a `u32` node count and a `u64` per node. Integers are little-endian.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         out.put_u8(VERSION);
@@ -215,7 +233,8 @@ impl Membership {
         if bytes.is_empty() && membership.is_valid() { Ok(membership) } else { Err(DecodeError::Membership) }
     }
 
-    /// Returns whether the lists are sorted, each old voter has a record, and there is a voter. A membership from a peer may be invalid.
+    /// Returns whether the lists are sorted, each old voter has a record, and there is a voter. A membership from a
+    /// peer may be invalid.
     pub(crate) fn is_valid(&self) -> bool {
         self.nodes.windows(2).all(|pair| pair[0].id < pair[1].id)
             && self.outgoing.windows(2).all(|pair| pair[0] < pair[1])
@@ -224,7 +243,8 @@ impl Membership {
             && self.are_changes_valid()
     }
 
-    /// Returns whether `changes` is empty or has at least two sorted lists of nodes with pending changes, without a node in two lists.
+    /// Returns whether `changes` is empty or has at least two sorted lists of nodes with pending changes, without a
+    /// node in two lists.
     fn are_changes_valid(&self) -> bool {
         let is_sorted = |change: &Vec<NodeId>| !change.is_empty() && change.windows(2).all(|pair| pair[0] < pair[1]);
         let requests = self.requests();

@@ -46,7 +46,8 @@ pub enum Body {
         last_log_index: Index,
         /// Term of the candidate's last entry.
         last_log_term: Term,
-        /// Whether the leader requested this election. If so, receivers vote even if they have a current leader (thesis §4.2.3).
+        /// Whether the leader requested this election. If so, receivers vote even if they have a current leader (thesis
+        /// §4.2.3).
         is_transfer: bool,
     },
     /// Response to `RequestVote`.
@@ -73,7 +74,8 @@ pub enum Body {
         /// Whether the sender needs a snapshot because its state machine is behind its log base.
         needs_snapshot: bool,
     },
-    /// Signals that the leader is alive. The Raft paper uses an empty `AppendEntries`; a separate message ensures that read rounds never wait for entries to become durable.
+    /// Signals that the leader is alive. The Raft paper uses an empty `AppendEntries`; a separate message ensures that
+    /// read rounds never wait for entries to become durable.
     Heartbeat {
         /// The leader's latest round number, or 0 if no response is needed.
         round: u64,
@@ -84,7 +86,8 @@ pub enum Body {
     HeartbeatResponse {
         /// Round of the request.
         round: u64,
-        /// Length of the sender's vote hold in nanoseconds, starting at this response, or 0 for none. The sender will not help elect another leader until it expires.
+        /// Length of the sender's vote hold in nanoseconds, starting at this response, or 0 for none. The sender will
+        /// not help elect another leader until it expires.
         promise: u64,
     },
     /// Asks the leader for the index that a follower must apply before serving a linearizable read (thesis §6.4).

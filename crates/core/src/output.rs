@@ -7,12 +7,14 @@ use crate::{
     Time, WriteSeq,
 };
 
-/// An action for the driver to perform. Outputs come in a fixed order: messages that do not depend on a durable write, the write itself, messages that were waiting for a write, results and reads, entries to apply, and events.
+/// An action for the driver to perform. Outputs come in a fixed order: messages that do not depend on a durable write,
+/// the write itself, messages that were waiting for a write, results and reads, entries to apply, and events.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Sends a message. Delivery need not be reliable.
     Send(Message),
-    /// Writes to the log. Once the write is durable, the driver passes in [`Input::Persisted`](crate::Input::Persisted). Writes must be performed in order.
+    /// Writes to the log. Once the write is durable, the driver passes in
+    /// [`Input::Persisted`](crate::Input::Persisted). Writes must be performed in order.
     Persist(Persist),
     /// Reports the outcome of `count` proposals starting at `first`.
     Done {
@@ -41,12 +43,14 @@ pub enum Output {
         /// Reason for the failure.
         reason: RejectReason,
     },
-    /// Applies entries, continuing from the previous `Apply`. The driver then passes in [`Input::Applied`](crate::Input::Applied).
+    /// Applies entries, continuing from the previous `Apply`. The driver then passes in
+    /// [`Input::Applied`](crate::Input::Applied).
     Apply {
         /// Entries in order, including no-ops and memberships.
         entries: EntryBatches,
     },
-    /// Reads log entries `from..=to`: at least one, and at most `bytes_max` bytes. The driver then passes in [`Input::EntriesRead`](crate::Input::EntriesRead).
+    /// Reads log entries `from..=to`: at least one, and at most `bytes_max` bytes. The driver then passes in
+    /// [`Input::EntriesRead`](crate::Input::EntriesRead).
     ReadEntries {
         /// Request number.
         request: u64,
@@ -67,7 +71,8 @@ pub enum Output {
         /// Receiver of the snapshot.
         peer: NodeId,
     },
-    /// Stores a snapshot chunk from the leader. The driver then passes in [`Input::SnapshotStored`](crate::Input::SnapshotStored).
+    /// Stores a snapshot chunk from the leader. The driver then passes in
+    /// [`Input::SnapshotStored`](crate::Input::SnapshotStored).
     StoreSnapshot {
         /// ID of the leader.
         from: NodeId,
@@ -76,7 +81,8 @@ pub enum Output {
         /// The snapshot chunk.
         piece: Box<InstallSnapshot>,
     },
-    /// Replaces the state with a fully stored snapshot. The driver then passes in [`Input::SnapshotInstalled`](crate::Input::SnapshotInstalled).
+    /// Replaces the state with a fully stored snapshot. The driver then passes in
+    /// [`Input::SnapshotInstalled`](crate::Input::SnapshotInstalled).
     InstallSnapshot {
         /// Snapshot metadata.
         meta: Box<SnapshotMeta>,
@@ -99,13 +105,15 @@ pub struct Persist {
     pub ticket: WriteSeq,
     /// Deletes this entry and all later ones.
     pub truncate_from: Option<Index>,
-    /// Replaces damaged entries with intact copies that have the same indexes and terms. They are in order, and this write truncates none of them.
+    /// Replaces damaged entries with intact copies that have the same indexes and terms. They are in order, and this
+    /// write truncates none of them.
     pub repaired: EntryBatches,
     /// Appends these entries to the remaining log.
     pub entries: EntryBatches,
     /// Sets the hard state.
     pub hard_state: Option<HardState>,
-    /// Sets the log base, deleting that entry and all earlier ones. If the log does not contain the base's index and term, `truncate_from` has already deleted everything.
+    /// Sets the log base, deleting that entry and all earlier ones. If the log does not contain the base's index and
+    /// term, `truncate_from` has already deleted everything.
     pub base: Option<Box<Base>>,
 }
 
@@ -266,7 +274,8 @@ pub enum Event {
     },
     /// The cluster switched to a newer format. Versions that do not support it can no longer be used.
     FormatCommitted {
-        /// Index of the membership entry that switched the format, or of a later one if this node received the switch in a snapshot.
+        /// Index of the membership entry that switched the format, or of a later one if this node received the switch
+        /// in a snapshot.
         index: Index,
         /// The format in effect from `index` onward.
         format: u32,
@@ -293,7 +302,9 @@ pub enum Event {
         /// Index of the first damaged entry.
         at: Index,
     },
-    /// No other member has an intact copy of a damaged entry. The repair can finish only if a leader elected without this node overwrites the entry. If the other nodes cannot form a quorum, the entry can only be restored from this node's own disk.
+    /// No other member has an intact copy of a damaged entry. The repair can finish only if a leader elected without
+    /// this node overwrites the entry. If the other nodes cannot form a quorum, the entry can only be restored from
+    /// this node's own disk.
     Irreparable {
         /// Index of the entry.
         at: Index,
@@ -324,7 +335,8 @@ pub enum Event {
     },
 }
 
-/// Why a group stopped permanently. A group only ever stops because of its own disk or log, never because of a peer's state.
+/// Why a group stopped permanently. A group only ever stops because of its own disk or log, never because of a peer's
+/// state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fatal {
@@ -356,7 +368,8 @@ mod tests {
 
     use super::*;
 
-    /// Each output and message is moved several times. With 152 bytes each, the moves were a tenth of the CPU time of an entry.
+    /// Each output and message is moved several times. With 152 bytes each, the moves were a tenth of the CPU time of
+    /// an entry.
     #[test]
     fn outputs_and_messages_stay_small() {
         let sizes = [size_of::<EntryBatches>(), size_of::<Message>(), size_of::<Persist>(), size_of::<Output>()];

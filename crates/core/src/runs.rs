@@ -11,7 +11,8 @@ use core::{
 use crate::EntryBatch;
 
 /// An immutable list of entry batches. Clones share the same list.
-// Every message and write contains a list, so it is kept as small as a single batch. In the common case of one batch, the list is that batch; `EntryBatch::list` wraps several in one.
+// Every message and write contains a list, so it is kept as small as a single batch. In the common case of one batch,
+// the list is that batch; `EntryBatch::list` wraps several in one.
 #[derive(Clone)]
 pub struct EntryBatches(Option<EntryBatch>);
 

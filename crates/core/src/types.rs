@@ -51,13 +51,15 @@ number! {
 decimal!(Index);
 
 number! {
-    /// A random node ID, generated when the node's store is created. It is never derived from an address and never reused.
+    /// A random node ID, generated when the node's store is created. It is never derived from an address and never
+    /// reused.
     NodeId
 }
 hexadecimal!(NodeId);
 
 number! {
-    /// A random number generated along with a node's ID. Members reject a node whose incarnation differs from the recorded one.
+    /// A random number generated along with a node's ID. Members reject a node whose incarnation differs from the
+    /// recorded one.
     Incarnation
 }
 hexadecimal!(Incarnation);

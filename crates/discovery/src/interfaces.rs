@@ -22,7 +22,8 @@ fn loopback() -> Vec<IfKind> {
     vec![IfKind::LoopbackV4, IfKind::LoopbackV6]
 }
 
-/// Returns the interfaces with an address. Returns `None` for a name, and for an address that this machine does not have, as behind a router.
+/// Returns the interfaces with an address. Returns `None` for a name, and for an address that this machine does not
+/// have, as behind a router.
 fn interfaces(address: &Address) -> Option<Vec<IfKind>> {
     if address.is_loopback() {
         return Some(loopback());

@@ -1,7 +1,7 @@
 //! Zero-configuration peer discovery for Coracle clusters on a local network, using mDNS.
 //!
-//! [`Discovery`] announces a node and reports the addresses of other nodes with the same cluster name.
-//! The results are only hints: the node contacts each address, and joins or bootstraps a cluster only with nodes that respond.
+//! [`Discovery`] announces a node and reports the addresses of other nodes with the same cluster name. The results are
+//! only hints: the node contacts each address, and joins or bootstraps a cluster only with nodes that respond.
 //!
 //! ```no_run
 //! # async fn start() -> Result<(), Box<dyn std::error::Error>> {
@@ -63,7 +63,8 @@ impl Discovery {
     /// Announces the node at `addresses` as part of `cluster`, and starts browsing for its peers.
     /// Must be called within a tokio runtime.
     ///
-    /// mDNS traffic is sent only on the networks that these addresses belong to. With a loopback address, it stays on localhost.
+    /// mDNS traffic is sent only on the networks that these addresses belong to. With a loopback address, it stays on
+    /// localhost.
     ///
     /// # Errors
     /// Fails if the name or an address cannot be announced, or the mDNS thread cannot be spawned.
@@ -92,7 +93,8 @@ impl Discovery {
         self.addresses.clone()
     }
 
-    /// Withdraws the announcement and waits for that to complete. If the process exits without calling this, peers cache the address for about two minutes.
+    /// Withdraws the announcement and waits for that to complete. If the process exits without calling this, peers
+    /// cache the address for about two minutes.
     pub async fn stop(self) {
         if let Ok(stopped) = self.service.shutdown() {
             // Without an answer in time, the others notice by themselves that the node is gone.

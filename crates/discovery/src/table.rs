@@ -56,7 +56,8 @@ impl Table {
     }
 }
 
-/// Returns whether a node with the address `own` may connect to `found`. An announcement must not lead a node with TLS to one without, nor a node on loopback to another machine.
+/// Returns whether a node with the address `own` may connect to `found`. An announcement must not lead a node with TLS
+/// to one without, nor a node on loopback to another machine.
 fn fits(found: &Address, own: &Address) -> bool {
     found.is_loopback() == own.is_loopback() && (found.is_tls() || !own.is_tls())
 }

@@ -1,4 +1,5 @@
-//! Interprets bytes as the events of a cluster, and checks the invariants of `docs/internals/hazards.md` after each of them.
+//! Interprets bytes as the events of a cluster, and checks the invariants of `docs/internals/hazards.md` after each of
+//! them.
 
 #[path = "../../core/tests/integration/common/mod.rs"]
 mod common;

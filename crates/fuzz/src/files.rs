@@ -96,7 +96,8 @@ impl Log<'_> {
     fn damage(&mut self) -> bool {
         let files = self.disk.files();
         let (name, _) = &files[self.source.below(files.len())];
-        // The mark is the only sign of a missing end of the log, so the log and the mark are never both damaged that way.
+        // The mark is the only sign of a missing end of the log, so the log and the mark are never both damaged that
+        // way.
         let times = if name == MARK { 1 } else { 1 + self.source.below(3) };
         for _ in 0..times {
             let damage = Damage::next(&mut self.source);
@@ -288,7 +289,8 @@ impl Expected {
         }
     }
 
-    /// Checks that the newest snapshot is returned. If damage is reported, it may be an older one. The reader of a snapshot compares its checksum.
+    /// Checks that the newest snapshot is returned. If damage is reported, it may be an older one. The reader of a
+    /// snapshot compares its checksum.
     fn check_snapshot(&self, store: &FileStore, latest: Option<SnapshotMeta>, damaged: &[PathBuf]) {
         let reported = match snapshots(store).damaged() {
             Ok(reported) => reported,

@@ -23,7 +23,8 @@ use coracle_storage_memory::MemoryStore;
 
 use crate::source::Source;
 
-/// Checks commands, queries and responses. The first byte selects the type. Commands and queries have a single encoding.
+/// Checks commands, queries and responses. The first byte selects the type. Commands and queries have a single
+/// encoding.
 pub(crate) fn messages(data: &[u8]) {
     let mut source = Source::new(data);
     match source.below(9) {
@@ -191,7 +192,8 @@ fn some_updates() -> Vec<WriteRequest> {
     ]
 }
 
-/// Returns the beginning of a log: the switch to format 2, and a state with a lease, expiring keys, a pin, history and a deletion.
+/// Returns the beginning of a log: the switch to format 2, and a state with a lease, expiring keys, a pin, history and
+/// a deletion.
 fn some_entries() -> Vec<Entry> {
     let updates = some_updates().into_iter().take(3);
     let delete = Command::Txn { txn: Txn { ops: vec![Op::Delete { key: Bytes::from_static(b"c") }] }, once: None };

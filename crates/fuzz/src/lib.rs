@@ -1,8 +1,8 @@
 //! Fuzz targets for Coracle's decoders and its recovery from damage.
 //!
-//! A [`Target`] accepts any bytes, and panics if it finds an error.
-//! `cargo test` runs the corpus in `seeds/`, and `cargo xtask fuzz` starts from it (see `docs/internals/testing.md`).
-//! Targets that need private items of a crate are in that crate's module `fuzzing`, behind the feature of the same name.
+//! A [`Target`] accepts any bytes, and panics if it finds an error. `cargo test` runs the corpus in `seeds/`, and
+//! `cargo xtask fuzz` starts from it (see `docs/internals/testing.md`). Targets that need private items of a crate are
+//! in that crate's module `fuzzing`, behind the feature of the same name.
 
 mod addresses;
 mod client;

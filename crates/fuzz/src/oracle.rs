@@ -165,7 +165,8 @@ impl Damage {
         [Damage::Flip, Damage::Flip, Damage::Flip, Damage::Misplace, Damage::Zero, Damage::CutShort][source.below(6)]
     }
 
-    /// Damages the contents of a file at a position from the next bytes. Only [`Damage::Zero`] creates a new sector of zeros.
+    /// Damages the contents of a file at a position from the next bytes. Only [`Damage::Zero`] creates a new sector of
+    /// zeros.
     pub(crate) fn apply(self, bytes: &mut Vec<u8>, source: &mut Source<'_>) {
         let at = u16::from_le_bytes([source.byte(), source.byte()]);
         let other = source.byte();

@@ -20,7 +20,8 @@ use prost::Message;
 
 use crate::{client::of, source::Source};
 
-/// Checks requests and responses. The first byte selects the type. A decoded message has to stay the same after it is encoded again.
+/// Checks requests and responses. The first byte selects the type. A decoded message has to stay the same after it is
+/// encoded again.
 pub(crate) fn messages(data: &[u8]) {
     let mut source = Source::new(data);
     match source.below(9) {

@@ -1,4 +1,5 @@
-//! Names and paths from earlier releases. They are re-exports, because a type alias cannot construct or match every type.
+//! Names and paths from earlier releases. They are re-exports, because a type alias cannot construct or match every
+//! type.
 
 use crate::{api::Transaction, db::WriteBatch};
 

@@ -61,7 +61,8 @@ pub struct Report {
 pub enum Extent {
     /// The whole scope.
     Whole,
-    /// All paths up to the scope's maximum depth, except for some states that were first reached by a longer path, since threads do not wait for each other.
+    /// All paths up to the scope's maximum depth, except for some states that were first reached by a longer path,
+    /// since threads do not wait for each other.
     Depth,
     /// Only part of the scope, because a time or step limit was hit or a violation was found.
     Part,

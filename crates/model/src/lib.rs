@@ -1,6 +1,9 @@
 //! An exhaustive model checker for Coracle's Raft implementation.
 //!
-//! The real core runs against a small model of nodes, disks and a network. Every possible event is explored in every order: messages are delayed or lost, timers fire, and nodes crash between any two steps and restart from disk. [`check()`] visits every reachable state and verifies the invariants. States with the same canonical form are visited only once.
+//! The real core runs against a small model of nodes, disks and a network. Every possible event is explored in every
+//! order: messages are delayed or lost, timers fire, and nodes crash between any two steps and restart from disk.
+//! [`check()`] visits every reachable state and verifies the invariants. States with the same canonical form are
+//! visited only once.
 //!
 //! Start with [`Scope`], then see [`Action`]. `docs/internals/testing.md` lists what the model leaves out.
 
@@ -27,7 +30,8 @@ pub struct Settings {
     pub scope: Scope,
     /// Bug to inject, if any.
     pub bug: Option<Bug>,
-    /// Whether to compare complete states instead of their canonical forms. This shows how many states the canonical form saves.
+    /// Whether to compare complete states instead of their canonical forms. This shows how many states the canonical
+    /// form saves.
     pub is_naive: bool,
 }
 

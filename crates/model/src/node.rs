@@ -268,7 +268,8 @@ impl Node {
         self.report_applied();
     }
 
-    /// Checks that a proposal is reported as committed only if it is. The commit index itself was checked when it changed.
+    /// Checks that a proposal is reported as committed only if it is. The commit index itself was checked when it
+    /// changed.
     fn check_outcome(&self, outcome: Outcome, ghost: &mut Ghost) {
         if let Outcome::Committed { first_index } = outcome {
             ghost.reached.is_acknowledged = true;

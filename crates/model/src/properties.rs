@@ -48,7 +48,8 @@ fn one_leader_per_term(_: &Settings, world: &World) -> bool {
     world.ghost.fault != Some(Fault::SecondLeader)
 }
 
-/// Returns whether two logs that have the same term at an index are equal up to there (Raft §5.3). Logs in memory are compared by terms, and logs on disk by entries.
+/// Returns whether two logs that have the same term at an index are equal up to there (Raft §5.3). Logs in memory are
+/// compared by terms, and logs on disk by entries.
 fn logs_match(_: &Settings, world: &World) -> bool {
     let pairs = || world.nodes.iter().enumerate().flat_map(|(at, a)| world.nodes[at + 1..].iter().map(move |b| (a, b)));
     pairs().all(|(a, b)| terms_match(a, b) && entries_match(a, b))

@@ -41,7 +41,8 @@ pub(crate) struct Budget {
     pub(crate) joins: u8,
     pub(crate) removals: u8,
     pub(crate) compactions: u8,
-    /// ID of the next voter that can campaign for the first time. The first voters are equal at the start, so only one order of their first campaigns is needed.
+    /// ID of the next voter that can campaign for the first time. The first voters are equal at the start, so only one
+    /// order of their first campaigns is needed.
     pub(crate) next_to_wake: u64,
 }
 

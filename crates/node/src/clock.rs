@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use coracle_core::Time;
 
-/// Monotonic time since the process started, in nanoseconds. All groups of a process share one clock, so that their heartbeats are due together.
+/// Monotonic time since the process started, in nanoseconds. All groups of a process share one clock, so that their
+/// heartbeats are due together.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock(Instant);
 

@@ -20,10 +20,11 @@ use crate::{
 
 /// Multiple Raft groups in one process, sharing one store and one transport.
 ///
-/// The groups share the process's identity, its connections and a few threads. Their log writes are batched into a single sync.
-/// Each group has its own members, leader and state machine, and starts and stops independently.
+/// The groups share the process's identity, its connections and a few threads. Their log writes are batched into a
+/// single sync. Each group has its own members, leader and state machine, and starts and stops independently.
 ///
-/// Cloning is cheap. Dropping the last clone does not stop running groups; the transport closes once the last group has stopped.
+/// Cloning is cheap. Dropping the last clone does not stop running groups; the transport closes once the last group has
+/// stopped.
 #[derive(Clone)]
 pub struct Groups {
     process: Arc<Process>,
@@ -60,7 +61,8 @@ impl Groups {
 
     /// Reserves a group that this process does not host yet. Hold the reservation until the group has started.
     ///
-    /// Reserve the group before opening its state machine on the [store](Groups::store), because that could delete a running group's state.
+    /// Reserve the group before opening its state machine on the [store](Groups::store), because that could delete a
+    /// running group's state.
     ///
     /// # Errors
     /// Fails if the group is already hosted or reserved.
@@ -72,7 +74,8 @@ impl Groups {
     /// Groups can start concurrently, and can be restarted after a shutdown.
     ///
     /// # Errors
-    /// Fails if the options conflict with the store or another group, if the peers reject this node, or on a storage or operating system error.
+    /// Fails if the options conflict with the store or another group, if the peers reject this node, or on a storage or
+    /// operating system error.
     pub async fn start(&self, options: GroupOptions, machine: Box<dyn StateMachine>) -> Result<Node, StartError> {
         self.start_with(options, StartOptions::default(), machine).await
     }

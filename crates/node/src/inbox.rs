@@ -195,7 +195,8 @@ impl Inbox {
         Self::wake(state);
     }
 
-    /// Moves all items into `items`, which must be empty. Returns the phase of the node, and the peers that have become unreachable.
+    /// Moves all items into `items`, which must be empty. Returns the phase of the node, and the peers that have become
+    /// unreachable.
     pub(crate) fn take(&self, items: &mut Vec<Item>) -> (Lifecycle, BTreeSet<NodeId>) {
         debug_assert!(items.is_empty());
         let mut state = self.state.lock();
@@ -215,7 +216,8 @@ impl Inbox {
         self.state.lock().messages_dropped
     }
 
-    /// Ends the node's last phase, and rejects the waiting requests: the replica has not seen them, so they surely have no effect.
+    /// Ends the node's last phase, and rejects the waiting requests: the replica has not seen them, so they surely have
+    /// no effect.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.lifecycle = Lifecycle::Closed;
@@ -243,7 +245,8 @@ impl Inbox {
         self.state.lock().lifecycle == Lifecycle::Closed
     }
 
-    /// Returns `Ready` if anything has changed since the last [`take`](Inbox::take). Otherwise wakes the caller, which must be the event loop, at the next change.
+    /// Returns `Ready` if anything has changed since the last [`take`](Inbox::take). Otherwise wakes the caller, which
+    /// must be the event loop, at the next change.
     pub(crate) fn poll_ready(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.state.lock();
         if state.is_ready {

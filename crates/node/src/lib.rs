@@ -1,12 +1,14 @@
 //! The tokio runtime layer for Coracle's Raft replicas: threads, timers, connections and events.
 //!
-//! Most applications should use the `coracle` crate, which adds a builder, storage and transport adapters, and a key-value store.
+//! Most applications should use the `coracle` crate, which adds a builder, storage and transport adapters, and a
+//! key-value store.
 //!
-//! [`Node::start`] bootstraps or joins a cluster if the store is empty, recovers the log, and runs the replica until it shuts down or fails.
-//! [`Groups`] does the same for many Raft groups that share one store and one transport.
+//! [`Node::start`] bootstraps or joins a cluster if the store is empty, recovers the log, and runs the replica until it
+//! shuts down or fails. [`Groups`] does the same for many Raft groups that share one store and one transport.
 //!
-//! Each replica is owned by a single task that never blocks on I/O. A few threads, shared by all groups, handle log, state machine and snapshot work that may block.
-//! All consensus decisions are made in `coracle-replica`, which does no I/O.
+//! Each replica is owned by a single task that never blocks on I/O. A few threads, shared by all groups, handle log,
+//! state machine and snapshot work that may block. All consensus decisions are made in `coracle-replica`, which does no
+//! I/O.
 //!
 //! Start with [`Node`] and [`NodeOptions`].
 

@@ -21,7 +21,8 @@ pub(crate) const SIDE_LOGS: u64 = 1 << 63;
 /// Maximum length of a state machine's name in bytes.
 const MACHINE_NAME_BYTES_MAX: usize = 128;
 
-/// How a node with an empty store becomes part of a cluster. A node that already belongs to a cluster ignores this, and logs a warning if it conflicts with the store.
+/// How a node with an empty store becomes part of a cluster. A node that already belongs to a cluster ignores this, and
+/// logs a warning if it conflicts with the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BootstrapMode {
@@ -33,7 +34,8 @@ pub enum BootstrapMode {
     Join(Vec<Address>),
     /// Wait until a leader adds the node with [`Node::join`](crate::Node::join).
     Standby,
-    /// Join the cluster that the discovered nodes belong to. If there is none, bootstrap one with exactly the expected number of nodes.
+    /// Join the cluster that the discovered nodes belong to. If there is none, bootstrap one with exactly the expected
+    /// number of nodes.
     Discover(DiscoveredNodes),
 }
 
@@ -51,9 +53,11 @@ impl BootstrapMode {
 /// Nodes with the same cluster name, discovered at run time.
 #[derive(Clone, Debug)]
 pub struct DiscoveredNodes {
-    /// The addresses discovered so far. They are only hints: this node contacts each one and ignores nodes from other clusters.
+    /// The addresses discovered so far. They are only hints: this node contacts each one and ignores nodes from other
+    /// clusters.
     pub addresses: watch::Receiver<Vec<Address>>,
-    /// The number of nodes expected to bootstrap a new cluster (`--bootstrap-expect`), which must be the same on all of them. With 0, this node only joins an existing cluster.
+    /// The number of nodes expected to bootstrap a new cluster (`--bootstrap-expect`), which must be the same on all of
+    /// them. With 0, this node only joins an existing cluster.
     pub founders: usize,
 }
 
@@ -83,7 +87,8 @@ impl ProcessOptions {
         ProcessOptions { cluster_name: cluster_name.into(), addresses, bind: Vec::new() }
     }
 
-    /// Validates the options, except for the addresses, and returns every problem. [`Groups::open`](crate::Groups::open) fails with the first.
+    /// Validates the options, except for the addresses, and returns every problem.
+    /// [`Groups::open`](crate::Groups::open) fails with the first.
     pub fn problems(&self) -> Vec<Configuration> {
         let name = self.cluster_name.is_empty().then_some(Configuration::Empty { what: "the cluster name" });
         name.into_iter().collect()
@@ -166,7 +171,8 @@ pub struct NodeOptions {
 }
 
 impl NodeOptions {
-    /// Returns the default options, which listen on `addresses` and bootstrap a single-node cluster named `cluster_name`.
+    /// Returns the default options, which listen on `addresses` and bootstrap a single-node cluster named
+    /// `cluster_name`.
     pub fn new(cluster_name: impl Into<String>, addresses: Vec<Address>) -> NodeOptions {
         NodeOptions {
             cluster_name: cluster_name.into(),
@@ -212,20 +218,25 @@ impl NodeOptions {
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct StartOptions {
-    /// Timeout for bootstrapping or joining a cluster, and for resolving the node's own host name. Only the latter applies to an existing member. Default: none.
+    /// Timeout for bootstrapping or joining a cluster, and for resolving the node's own host name. Only the latter
+    /// applies to an existing member. Default: none.
     pub bootstrap_timeout: Option<Duration>,
     /// Observers that also receive startup events.
     pub observers: Observers,
     /// Lets an operator inspect and steer the bootstrap while it waits for peers.
     pub control: BootstrapControl,
-    /// Timeout for [`Node::propose`](crate::Node::propose). A command that times out may or may not take effect. Default: none.
+    /// Timeout for [`Node::propose`](crate::Node::propose). A command that times out may or may not take effect.
+    /// Default: none.
     pub command_timeout: Option<Duration>,
-    /// The node's metadata; see [`Node::set_metadata`](crate::Node::set_metadata). By default, the node keeps its current metadata.
+    /// The node's metadata; see [`Node::set_metadata`](crate::Node::set_metadata). By default, the node keeps its
+    /// current metadata.
     pub metadata: Option<Bytes>,
-    /// The state machine's name, 1 to 128 bytes long. It is recorded in the store, and nodes with different names reject each other. Default: none.
+    /// The state machine's name, 1 to 128 bytes long. It is recorded in the store, and nodes with different names
+    /// reject each other. Default: none.
     pub machine_name: Option<String>,
-    /// The kind of state machine that wrote the existing data, for a store that has no [record](crate::recorded_machine) of it.
-    /// The node checks and records it. By default, such data is opened unchecked and no record is written.
+    /// The kind of state machine that wrote the existing data, for a store that has no
+    /// [record](crate::recorded_machine) of it. The node checks and records it. By default, such data is opened
+    /// unchecked and no record is written.
     pub inferred_machine: Option<MachineKind>,
     /// The node's disk reserve. Default: none.
     pub disk_reserve: Option<DiskReserve>,

@@ -50,7 +50,8 @@ struct Open {
 }
 
 impl Process {
-    /// Creates or reads the store's identity, and listens for peers. `group` is the group that the process will host, if there is only one.
+    /// Creates or reads the store's identity, and listens for peers. `group` is the group that the process will host,
+    /// if there is only one.
     pub(crate) async fn open(
         options: ProcessOptions,
         store: Arc<dyn Store>,
@@ -152,8 +153,8 @@ impl Drop for Process {
     }
 }
 
-/// Returns the ID of the node that owns a store. A new store is assigned an ID from `new_id`, or a random one, and keeps it from then on.
-/// Pass `group` if the store holds only that group.
+/// Returns the ID of the node that owns a store. A new store is assigned an ID from `new_id`, or a random one, and
+/// keeps it from then on. Pass `group` if the store holds only that group.
 ///
 /// The ID must never have been used in the cluster. Members reject a node that has another member's ID.
 /// The store is closed if this call fails or is cancelled.

@@ -17,7 +17,8 @@ use tokio::sync::oneshot;
 /// Marks the requests that are read barriers. The counter of the other requests never gets this far.
 pub(crate) const BARRIER: u64 = 1 << 62;
 
-/// ID of the request that records new addresses and metadata. There is one at a time, and the counters of the other requests never get here.
+/// ID of the request that records new addresses and metadata. There is one at a time, and the counters of the other
+/// requests never get here.
 pub(crate) const RECORD_REQUEST: RequestId = RequestId(1 << 61);
 
 /// Request that makes the state machine load a newer state. The counter of the other requests never gets this far.
@@ -55,7 +56,8 @@ impl Waiter {
         }
     }
 
-    /// Delivers the outcome. Returns a pipeline that the caller has to wake, once for all outcomes that it delivers together.
+    /// Delivers the outcome. Returns a pipeline that the caller has to wake, once for all outcomes that it delivers
+    /// together.
     #[must_use]
     pub(crate) fn complete_deferred(self, outcome: Outcome) -> Option<Arc<OutcomeQueue>> {
         match self {
@@ -98,7 +100,8 @@ impl OutcomeQueue {
         OutcomeQueue { answers_bytes_max, state: Mutex::default(), is_abandoned: AtomicBool::new(false) }
     }
 
-    /// Moves all outcomes into `taken`, which must be empty. Returns false if there is none: the next one then wakes the task.
+    /// Moves all outcomes into `taken`, which must be empty. Returns false if there is none: the next one then wakes
+    /// the task.
     pub(crate) fn take(&self, cx: &mut Context<'_>, taken: &mut Vec<(usize, Outcome)>) -> bool {
         let mut state = self.state.lock();
         mem::swap(&mut state.outcomes, taken);
@@ -131,7 +134,8 @@ impl PipelineWaiter {
         self.outcomes.as_ref().is_none_or(|outcomes| outcomes.is_abandoned.load(Ordering::Relaxed))
     }
 
-    /// Delivers the outcome. Returns the queue if the caller has to [`wake`](OutcomeQueue::wake) it: only the first outcome since the last poll needs that.
+    /// Delivers the outcome. Returns the queue if the caller has to [`wake`](OutcomeQueue::wake) it: only the first
+    /// outcome since the last poll needs that.
     pub(crate) fn complete(mut self, outcome: Outcome) -> Option<Arc<OutcomeQueue>> {
         let outcomes = self.outcomes.take()?;
         let is_first = {
@@ -144,7 +148,8 @@ impl PipelineWaiter {
         is_first.then_some(outcomes)
     }
 
-    /// Replaces the answer to a query by a rejection if it exceeds the limit. The client can repeat a query, but not a command.
+    /// Replaces the answer to a query by a rejection if it exceeds the limit. The client can repeat a query, but not a
+    /// command.
     fn limit(&self, outcome: Outcome, bytes: usize, bytes_max: usize) -> Outcome {
         match outcome {
             // A single answer may have any size.

@@ -30,7 +30,8 @@ impl Drop for Threads {
 }
 
 impl NodeRuntime {
-    /// Starts a dedicated runtime with `threads` threads. They exit once every clone is dropped and all its nodes have stopped.
+    /// Starts a dedicated runtime with `threads` threads. They exit once every clone is dropped and all its nodes have
+    /// stopped.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.

@@ -49,11 +49,13 @@ pub(crate) enum Owner {
 }
 
 impl Node {
-    /// Starts a node: assigns an identity to a new store, listens for peers, bootstraps or joins a cluster if the store is empty, recovers the log and runs the replica.
-    /// Bootstrapping waits until all peers are up. Must be called within a tokio runtime that has time enabled.
+    /// Starts a node: assigns an identity to a new store, listens for peers, bootstraps or joins a cluster if the store
+    /// is empty, recovers the log and runs the replica. Bootstrapping waits until all peers are up. Must be called
+    /// within a tokio runtime that has time enabled.
     ///
     /// # Errors
-    /// Fails if the options do not match the store, if the peers reject this node, or on a storage, transport or operating system error.
+    /// Fails if the options do not match the store, if the peers reject this node, or on a storage, transport or
+    /// operating system error.
     pub async fn start(
         options: NodeOptions,
         store: Arc<dyn Store>,
@@ -177,7 +179,8 @@ impl Starting {
     ) -> Result<(Replica, Storage), StartError> {
         let Starting { options, process, resources, state, inbox, .. } = self;
         let (clock, boot_nonce) = (process.clock, process.boot_nonce);
-        // With equal seeds, one process would campaign first in all groups. The factor, 2^64 divided by the golden ratio, spreads consecutive group numbers.
+        // With equal seeds, one process would campaign first in all groups. The factor, 2^64 divided by the golden
+        // ratio, spreads consecutive group numbers.
         let seed = boot_nonce.wrapping_add(options.group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         options.replica.boot_nonce = boot_nonce;
         options.replica.raft.id = process.identity.node;
@@ -206,7 +209,8 @@ impl Starting {
         let (replica, storage) = self.create_replica(machine, recovered)?;
         let Starting { options, start, process, resources, owner, state, inbox, registration } = self;
         let transport = process.transport.clone();
-        // The other resources are dropped with this function. Only the process may hold the threads: they end when it closes.
+        // The other resources are dropped with this function. Only the process may hold the threads: they end when it
+        // closes.
         let event_loop = EventLoop::new(replica, storage, resources.store, &process, &state, &inbox, &options);
         let (status, events) = (event_loop.published.subscribe(), event_loop.events.clone());
         let (stop, stopped) = watch::channel(None);
@@ -331,7 +335,8 @@ async fn recover_replica(
     .await
 }
 
-/// Starts a node on `runtime`. If the runtime has threads of its own, the node also ends with the caller's runtime: a remaining handle would otherwise keep its port and its store open.
+/// Starts a node on `runtime`. If the runtime has threads of its own, the node also ends with the caller's runtime: a
+/// remaining handle would otherwise keep its port and its store open.
 pub(crate) async fn run_on(
     runtime: &NodeRuntime,
     starting: impl Future<Output = Result<Node, StartError>>,

@@ -1,4 +1,5 @@
-//! Servers with WebSocket connections: after the death of a server, one of the others deletes the users that were connected to it.
+//! Servers with WebSocket connections: after the death of a server, one of the others deletes the users that were
+//! connected to it.
 
 #![allow(clippy::print_stdout, reason = "the output shows what happens")]
 
@@ -9,7 +10,8 @@ use coracle_presence::{Node, Options, Presence, Store};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// Returns the prefix of the users of a server. It has the incarnation, because the server may restart before the others delete its old users.
+/// Returns the prefix of the users of a server. It has the incarnation, because the server may restart before the
+/// others delete its old users.
 fn users_of(server: &Node) -> String {
     format!("online/{}/{}/", server.id, server.incarnation)
 }

@@ -47,7 +47,8 @@ struct Owner {
 }
 
 impl Owner {
-    /// Returns whether the owner sends heartbeats, given its current deadline. Smaller moves than `tolerance` do not count.
+    /// Returns whether the owner sends heartbeats, given its current deadline. Smaller moves than `tolerance` do not
+    /// count.
     fn is_alive(&mut self, deadline: i64, tolerance: i64) -> bool {
         // The deadline moves back if the clock of the store is set back.
         self.deadline = self.deadline.min(deadline);
@@ -86,7 +87,8 @@ pub(crate) struct Driver {
     /// Whether the response to the last claim is missing.
     is_claim_open: bool,
     confirmations: VecDeque<(Incarnation, oneshot::Sender<()>)>,
-    /// Deaths to return to the store. They wait for the next interval, so that a handler that always fails does not run in a tight loop.
+    /// Deaths to return to the store. They wait for the next interval, so that a handler that always fails does not run
+    /// in a tight loop.
     releases: VecDeque<Incarnation>,
     release_at: Instant,
 }
@@ -156,7 +158,8 @@ impl Driver {
         }
     }
 
-    /// Returns the next request, and the time to send it. Of the requests that are due, the last one in this function comes first.
+    /// Returns the next request, and the time to send it. Of the requests that are due, the last one in this function
+    /// comes first.
     fn next_request(&mut self) -> (Instant, Request) {
         let earliest = Instant::now().max(self.retry_at);
         let mut next = (self.poll_at.max(earliest), Request::Poll);
@@ -245,8 +248,8 @@ impl Driver {
             tracing::info!("the store is available again");
             self.members.apply(Event::Available);
         }
-        // Each reply has the changes, so the next poll can wait.
-        // Stores recognize their own pauses by the lack of requests, so a process is never silent for longer than a quarter of the timeout.
+        // Each reply has the changes, so the next poll can wait. Stores recognize their own pauses by the lack of
+        // requests, so a process is never silent for longer than a quarter of the timeout.
         self.poll_at = sent + self.options.poll_interval.min(timeout / 4);
         let flow = self.complete(sent, request, outcome);
         self.apply(update);
@@ -267,7 +270,8 @@ impl Driver {
             self.members.apply(Event::Unavailable(reason));
         }
         let since = *self.failing_since.get_or_insert(sent);
-        // The heartbeat that has failed must reach the store soon after a short interruption. After a long one, all nodes have the full timeout.
+        // The heartbeat that has failed must reach the store soon after a short interruption. After a long one, all
+        // nodes have the full timeout.
         let pause = (since.elapsed() / 4).clamp(self.options.timeout / 20, self.options.timeout / 4);
         self.retry_at = Instant::now() + pause;
         if let Registration::Joining { owner, .. } = &mut self.registration {
@@ -317,7 +321,8 @@ impl Driver {
         ControlFlow::Continue(())
     }
 
-    /// Ends this process's attempts to join if the owner of its ID is alive. An owner that has died without notice is declared dead after its timeout.
+    /// Ends this process's attempts to join if the owner of its ID is alive. An owner that has died without notice is
+    /// declared dead after its timeout.
     fn check_owner(&mut self, node: Node, found: Incarnation, deadline: i64) -> ControlFlow<()> {
         let Registration::Joining { owner, .. } = &mut self.registration else { return ControlFlow::Continue(()) };
         let owner = owner.get_or_insert(Owner { incarnation: found, deadline, has_moved: false });

@@ -89,7 +89,8 @@ impl Members {
         Events { receiver: self.lock().events.as_ref().map_or_else(closed, broadcast::Sender::subscribe) }
     }
 
-    /// Publishes an event, and changes the nodes accordingly. An event that changes nothing is a repetition, and is dropped.
+    /// Publishes an event, and changes the nodes accordingly. An event that changes nothing is a repetition, and is
+    /// dropped.
     pub(crate) fn apply(&self, event: Event) {
         let mut state = self.lock();
         let is_new = match &event {

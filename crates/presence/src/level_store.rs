@@ -1,4 +1,5 @@
-//! The store in a Coracle database: leases end with their processes, transactions declare deaths, and a watch reports them.
+//! The store in a Coracle database: leases end with their processes, transactions declare deaths, and a watch reports
+//! them.
 
 mod view;
 
@@ -79,7 +80,8 @@ impl Session for LevelSession {
         let news = if self.is_reported { News::Changes(Vec::new()) } else { News::Nodes(self.nodes()) };
         self.is_reported = true;
         let mut update = self.update(news);
-        // If another process was faster, its claim arrives with the next changes. Until then, a further attempt would also fail.
+        // If another process was faster, its claim arrives with the next changes. Until then, a further attempt would
+        // also fail.
         update.has_deaths &= !matches!((request, &outcome), (Request::Claim { .. }, Outcome::Done));
         Ok(Reply { outcome, update, timeout: self.nodes_timeout() })
     }
@@ -113,7 +115,8 @@ impl LevelSession {
             HandleOptions { deadline: timeout / 2, backoff_max: timeout / 10, ..HandleOptions::default() };
         let keys = Keys::new(&options.cluster_id);
         let salt = RandomState::new().hash_one(&options.node_id);
-        // A process whose heartbeat was late has a fifth of the timeout to return. Different delays then let one process declare a death before the others try.
+        // A process whose heartbeat was late has a fifth of the timeout to return. Different delays then let one
+        // process declare a death before the others try.
         let delay = 0.2 + (salt % 1000) as f64 / 10_000.0;
         LevelSession {
             db: Level::with_options(kv, handle_options),
@@ -276,7 +279,8 @@ impl LevelSession {
 
     /// Checks that a node is registered, and that its lease has the key `alive`.
     ///
-    /// That key is missing after the end of an earlier lease. Both are missing if the node was declared dead, or if a program has deleted them.
+    /// That key is missing after the end of an earlier lease. Both are missing if the node was declared dead, or if a
+    /// program has deleted them.
     async fn check_keys(&mut self, node: &Node) -> Result<Outcome> {
         let lease = self.lease().await?;
         if self.view.is_alive(&node.id, &self.value, lease) {
@@ -310,7 +314,8 @@ impl LevelSession {
             then.extend([self.keys.death(*death), self.keys.claim(*death)].map(Step::del));
         }
         transact(&self.db, conditions, then, vec![]).await?;
-        // If another process has declared some of these deaths, the watch reports that, and a later poll declares the rest.
+        // If another process has declared some of these deaths, the watch reports that, and a later poll declares the
+        // rest.
         let later = Instant::now() + self.nodes_timeout() / 10;
         self.view.silent.extend(due.into_iter().map(|id| (id, later)));
         Ok(())

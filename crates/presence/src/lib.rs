@@ -34,10 +34,12 @@
 //!
 //! # Guarantees
 //!
-//! - With the default options and an available store, a killed process is declared dead within 1.6 s. Longer timeouts scale this proportionally.
+//! - With the default options and an available store, a killed process is declared dead within 1.6 s. Longer timeouts
+//!   scale this proportionally.
 //! - Each death is declared once, atomically, and stays in the store until it is confirmed.
 //! - Clock skew between processes has no effect.
-//! - No deaths are declared while the store is unavailable. When it returns, every process gets a full timeout to reconnect.
+//! - No deaths are declared while the store is unavailable. When it returns, every process gets a full timeout to
+//!   reconnect.
 
 #[cfg(not(any(feature = "memory", feature = "redis", feature = "level")))]
 compile_error!("coracle-presence needs a store: enable the feature `memory`, `redis` or `level`");

@@ -15,7 +15,8 @@ pub struct Node {
     pub incarnation: Incarnation,
 }
 
-/// A random number that identifies one run of a node. It changes on restart, and when the node returns after being declared dead.
+/// A random number that identifies one run of a node. It changes on restart, and when the node returns after being
+/// declared dead.
 ///
 /// Include it in any data that other processes clean up after a death, so that they cannot delete the next run's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

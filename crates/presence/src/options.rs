@@ -23,13 +23,15 @@ const INTERVAL_MIN: Duration = Duration::from_millis(10);
 pub struct Options {
     /// This process's ID. Default: the host name, plus the `PORT` environment variable if set, such as `web-1:8080`.
     pub node_id: String,
-    /// The cluster name. Processes in different clusters do not see each other, even on the same store. Default: `default`.
+    /// The cluster name. Processes in different clusters do not see each other, even on the same store. Default:
+    /// `default`.
     pub cluster_id: String,
     /// Heartbeat interval. Default: 500 ms.
     pub heartbeat_interval: Duration,
     /// Maximum interval between polls for changes and deaths, capped at a quarter of the timeout. Default: 500 ms.
     pub poll_interval: Duration,
-    /// How long a process may miss heartbeats before it is declared dead. Must be at least twice the other intervals. Default: 1 s.
+    /// How long a process may miss heartbeats before it is declared dead. Must be at least twice the other intervals.
+    /// Default: 1 s.
     pub timeout: Duration,
 }
 

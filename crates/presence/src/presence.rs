@@ -14,7 +14,8 @@ use crate::{
 ///
 /// A background task sends the heartbeats, so do not block the tokio runtime for longer than the timeout.
 ///
-/// If the last clone is dropped without calling [`leave`](Presence::leave), heartbeats stop and the process is declared dead.
+/// If the last clone is dropped without calling [`leave`](Presence::leave), heartbeats stop and the process is declared
+/// dead.
 #[derive(Clone, Debug)]
 pub struct Presence {
     observer: Observer,
@@ -35,8 +36,10 @@ impl Presence {
     ///
     /// # Errors
     /// - [`Error::InvalidOptions`] if the options are inconsistent.
-    /// - [`Error::Duplicate`], after about two timeouts, if another live process has the node ID. If both start together, one of them gets this error.
-    /// - [`Error::Refused`] if the store rejects the request, and [`Error::Unavailable`] if it does not respond for 10 s.
+    /// - [`Error::Duplicate`], after about two timeouts, if another live process has the node ID. If both start
+    ///   together, one of them gets this error.
+    /// - [`Error::Refused`] if the store rejects the request, and [`Error::Unavailable`] if it does not respond for 10
+    ///   s.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -52,7 +55,8 @@ impl Presence {
 
     /// Returns the live processes, including this one, ordered by ID.
     ///
-    /// The list reflects the store's last response, so it is at most one poll interval old unless the store is [unavailable](crate::Event::Unavailable).
+    /// The list reflects the store's last response, so it is at most one poll interval old unless the store is
+    /// [unavailable](crate::Event::Unavailable).
     pub fn nodes(&self) -> Vec<Node> {
         self.observer.nodes()
     }
@@ -64,8 +68,8 @@ impl Presence {
 
     /// Waits for a process to die. Returns `None` once this process has stopped reporting its presence.
     ///
-    /// Each death is delivered to one waiting process. If that process dies before [confirming](Death::confirm) it, another one receives it.
-    /// A death is therefore handled at least once, and exactly once if its handler finishes.
+    /// Each death is delivered to one waiting process. If that process dies before [confirming](Death::confirm) it,
+    /// another one receives it. A death is therefore handled at least once, and exactly once if its handler finishes.
     pub async fn next_death(&self) -> Option<Death> {
         let (caller, death) = oneshot::channel();
         self.observer.commands.send(Command::NextDeath(caller)).ok()?;
@@ -75,8 +79,8 @@ impl Presence {
     /// Leaves the cluster. Other processes receive [`Event::Left`](crate::Event::Left).
     ///
     /// # Errors
-    /// [`Error::Unavailable`] or [`Error::Refused`] if the store did not execute the request. The process stays registered and can retry.
-    /// [`Error::Closed`] if it has already left.
+    /// [`Error::Unavailable`] or [`Error::Refused`] if the store did not execute the request. The process stays
+    /// registered and can retry. [`Error::Closed`] if it has already left.
     pub async fn leave(&self) -> Result<()> {
         let (caller, left) = oneshot::channel();
         self.observer.commands.send(Command::Leave(caller)).map_err(|_| Error::Closed)?;

@@ -80,7 +80,8 @@ struct Server {
 }
 
 impl Server {
-    /// Sends a request. If an existing connection fails at once, repeats it on a new one, since the server may have restarted.
+    /// Sends a request. If an existing connection fails at once, repeats it on a new one, since the server may have
+    /// restarted.
     fn call(&self, kept: Option<Connection>, arguments: &[String]) -> (Option<Connection>, RedisResult<RawReply>) {
         if let Some(mut connection) = kept {
             match self.send(&mut connection, arguments) {

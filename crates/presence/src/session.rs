@@ -44,7 +44,8 @@ pub(crate) enum Request {
     Beat(Node),
     /// Only returns the changes.
     Poll,
-    /// Assigns an unconfirmed death to a node, unless another process is faster. A repeated request with the same sequence returns the same death.
+    /// Assigns an unconfirmed death to a node, unless another process is faster. A repeated request with the same
+    /// sequence returns the same death.
     Claim { node: Node, sequence: u64 },
     /// Returns the claimed death of an incarnation, so that any process can claim it.
     Release { node: Node, death: Incarnation },
@@ -65,7 +66,8 @@ pub(crate) struct Reply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Done,
-    /// Another process has the ID of a joining node. Its deadline in ms moves with each of its heartbeats, and after a pause of the store.
+    /// Another process has the ID of a joining node. Its deadline in ms moves with each of its heartbeats, and after a
+    /// pause of the store.
     Occupied {
         owner: Incarnation,
         deadline: i64,

@@ -23,7 +23,8 @@ impl Store {
         Store { backend: Arc::new(crate::memory_store::MemoryStore::new()) }
     }
 
-    /// Returns a Redis store for a URL such as `redis://:password@host:6379/0`, `rediss://host` or `redis+unix:///run/redis.sock`. It connects on first use.
+    /// Returns a Redis store for a URL such as `redis://:password@host:6379/0`, `rediss://host` or
+    /// `redis+unix:///run/redis.sock`. It connects on first use.
     ///
     /// # Errors
     /// [`Error::InvalidOptions`](crate::Error::InvalidOptions) if the URL is invalid.

@@ -56,8 +56,9 @@ impl Table {
         let pause = now - self.time;
         self.time = now;
         if !(0..=timeout * 2 / 5).contains(&pause) {
-            // The store was unavailable, or its clock was set, since each process sends a request within a quarter of the timeout.
-            // All nodes therefore get the full timeout. After a shorter pause, each node still has the time for its next heartbeat.
+            // The store was unavailable, or its clock was set, since each process sends a request within a quarter of
+            // the timeout. All nodes therefore get the full timeout. After a shorter pause, each node still has the
+            // time for its next heartbeat.
             self.nodes.values_mut().for_each(|node| node.deadline = now + timeout);
         }
         if let Request::Beat(node) | Request::Join { node, .. } = request

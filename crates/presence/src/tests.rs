@@ -1,4 +1,5 @@
-//! Scenarios with several processes, on each store that needs no server. The time is virtual, so all durations are exact.
+//! Scenarios with several processes, on each store that needs no server. The time is virtual, so all durations are
+//! exact.
 
 mod faults;
 mod link;

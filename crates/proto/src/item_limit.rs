@@ -12,7 +12,8 @@ use crate::{
     fields::{Fields, Malformed},
 };
 
-/// Maximum number of items in a request: `Limits::CEILING` of `coracle-level`, the most that a node can be configured to accept.
+/// Maximum number of items in a request: `Limits::CEILING` of `coracle-level`, the most that a node can be configured
+/// to accept.
 const ITEMS_MAX: usize = 100_000;
 /// Bytes of the smallest item: its key and its length.
 const ITEM_BYTES_MIN: usize = 2;

@@ -13,13 +13,15 @@ use crate::{
 /// Bytes of memory that a message may take for each of its own bytes.
 /// Messages of correct nodes stay below this: the worst case is an empty command, whose two bytes take 32.
 const FACTOR: usize = 16;
-/// Memory up to which [`FACTOR`] applies alone. Beyond it, [`FACTOR_LARGE`] applies: in large messages, items are rarely this small.
+/// Memory up to which [`FACTOR`] applies alone. Beyond it, [`FACTOR_LARGE`] applies: in large messages, items are
+/// rarely this small.
 const FREE_BYTES: usize = 16 << 20;
 const FACTOR_LARGE: usize = 4;
 /// Memory that any message may take: small messages do no harm.
 const BYTES_MIN: usize = 4096;
 
-/// A field that repeats or that contains one that does: its number, the memory of each item without its content, and the fields in it.
+/// A field that repeats or that contains one that does: its number, the memory of each item without its content, and
+/// the fields in it.
 struct Field(u64, usize, &'static [Field]);
 
 const ENVELOPE: &[Field] =
@@ -129,7 +131,8 @@ mod tests {
     #[test]
     fn every_repeated_field_is_in_the_table() {
         let code = include_str!("pb/peer.rs");
-        // Two paths lead to a membership, so its three fields are in the list twice. The two lists of IDs are not in it.
+        // Two paths lead to a membership, so its three fields are in the list twice. The two lists of IDs are not in
+        // it.
         assert_eq!(code.matches(", repeated, ").count(), REPEATED.len() - 3 + 2, "add the field to the tables above");
     }
 

@@ -16,7 +16,8 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// Provides TLS and authentication for client connections.
 pub trait Gate: Send + Sync {
-    /// Wraps an accepted connection, for example in TLS, and returns it with the [`Login`] that authenticates its client.
+    /// Wraps an accepted connection, for example in TLS, and returns it with the [`Login`] that authenticates its
+    /// client.
     ///
     /// This must not block. Perform any handshake on first use of the stream, with a timeout.
     fn accept(&self, stream: TcpStream) -> (Box<dyn Stream>, Box<dyn Login>);

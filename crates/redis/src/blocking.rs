@@ -37,10 +37,12 @@ use crate::{
 /// Approximate size of a wait in memory for each list, besides its name.
 const WAIT_BYTES: usize = 2 << 10;
 
-/// Time in which a command may still take an element after its client has closed the connection. A client such as `nc` closes only its own side, and reads the reply.
+/// Time in which a command may still take an element after its client has closed the connection. A client such as `nc`
+/// closes only its own side, and reads the reply.
 const GRACE: Duration = Duration::from_millis(100);
 
-/// Command that waits until one of its lists has an element. It does not wait when it runs as a procedure, for example after MULTI.
+/// Command that waits until one of its lists has an element. It does not wait when it runs as a procedure, for example
+/// after MULTI.
 #[async_trait]
 pub(crate) trait Blocking: Procedure {
     /// Returns the keys of the lists, in the order of preference.
@@ -77,7 +79,8 @@ impl Wait {
         }
     }
 
-    /// Ends the wait. If the command is taking an element at the moment, its reply follows, unless the client has `disconnected`.
+    /// Ends the wait. If the command is taking an element at the moment, its reply follows, unless the client has
+    /// `disconnected`.
     pub(crate) fn stop(&mut self, disconnected: Option<Instant>) {
         self.stop = None;
         if let Some(disconnected) = disconnected {

@@ -1,8 +1,8 @@
 //! Keeps client requests from monopolizing the runtime, whose only thread may also send the node's heartbeats.
 //!
-//! Code whose cost a client controls announces that cost with [`spend`] before it does the work.
-//! A task that exceeds its budget in one poll is offloaded: it is polled on a blocking thread until it calls [`settle`].
-//! All other tasks share a time slice, after which they wait until the runtime has served its timers and sockets.
+//! Code whose cost a client controls announces that cost with [`spend`] before it does the work. A task that exceeds
+//! its budget in one poll is offloaded: it is polled on a blocking thread until it calls [`settle`]. All other tasks
+//! share a time slice, after which they wait until the runtime has served its timers and sockets.
 //!
 //! Costs are rough estimates, in the time to copy or compare one byte.
 

@@ -26,7 +26,8 @@ use crate::{
 const TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum size of the replies of a transaction that need no store.
 const REPLY_BYTES_MAX: usize = 16 << 20;
-/// First and longest pause between attempts. One of several conflicting commands has succeeded, so the next attempt is promising.
+/// First and longest pause between attempts. One of several conflicting commands has succeeded, so the next attempt is
+/// promising.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
 
 /// Attempts at a command.
@@ -94,7 +95,8 @@ async fn attempt(node: &Arc<Node>, at: ReadAt, procedure: &dyn Procedure, is_fir
 
 /// Runs procedures that only read, at the same time. Returns their replies.
 ///
-/// A command must not show an older state than the one before it. If the revisions are not in order, the procedures run again, one after the other.
+/// A command must not show an older state than the one before it. If the revisions are not in order, the procedures run
+/// again, one after the other.
 pub(crate) async fn run_reads(node: &Arc<Node>, at: ReadAt, procedures: &[Box<dyn Procedure>]) -> Vec<Reply> {
     let running: Vec<BoxFuture<'_, Done>> =
         procedures.iter().map(|procedure| run(node, at, &**procedure).boxed()).collect();
@@ -131,8 +133,8 @@ pub(crate) async fn watch(db: &Level, keys: Vec<Bytes>) -> Result<Vec<Condition>
 
 /// Returns whether a watched key has certainly changed, after the conditions of the watches did not hold.
 ///
-/// The store remembers only the last deletions. After more of them, the condition for an absent key does not hold either, although nobody has written the key.
-/// A client would conclude that its own earlier attempt was successful.
+/// The store remembers only the last deletions. After more of them, the condition for an absent key does not hold
+/// either, although nobody has written the key. A client would conclude that its own earlier attempt was successful.
 async fn is_change_certain(db: &Level, watched: &[Condition]) -> Result<bool, Error> {
     let absent = |condition: &Condition| match condition {
         Condition::Unchanged(KeyRange { from: Bound::Included(key), to: Bound::Included(to) }, revision) => {
@@ -161,7 +163,8 @@ async fn read_in_log(db: &Level, transaction: Transaction) -> Result<Outcome, Er
     work::outcome(db.kv().update(WriteRequest::Transaction(transaction), None).await.map_err(error::without_effect)?)
 }
 
-/// Executes the requests of a transaction. Without `watched` conditions, a transaction that only reads has the consistency `at`.
+/// Executes the requests of a transaction. Without `watched` conditions, a transaction that only reads has the
+/// consistency `at`.
 pub(crate) async fn execute(node: &Arc<Node>, at: ReadAt, requests: &[Request], watched: &[Condition]) -> Reply {
     let is_message = |request: &&Request| request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"publish"));
     if requests.iter().filter(is_message).count() > MESSAGES_MAX {

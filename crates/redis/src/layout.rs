@@ -11,8 +11,8 @@
 //! | Published message | `!redis!m`, number | Length of the channel, `:`, the channel, message |
 //! | Mark of the [sweeper](crate::sweeper) | `!redis!cleaned` | Empty |
 //!
-//! A collection exists as long as its key has the marker. Writing another value to the key, or its expiry, therefore ends the collection at once.
-//! The elements stay behind. Creating a collection removes them, and so does the sweeper.
+//! A collection exists as long as its key has the marker. Writing another value to the key, or its expiry, therefore
+//! ends the collection at once. The elements stay behind. Creating a collection removes them, and so does the sweeper.
 
 use bytes::Bytes;
 use coracle_level::{KeyRange, collections::RankingKeys};

@@ -1,8 +1,8 @@
 //! Serves a Coracle key-value store to Redis clients.
 //!
-//! [`serve`] speaks RESP2 and RESP3 on top of any [`Kv`](coracle_level::store::Kv), such as an embedded node or an in-memory store.
-//! Strings are ordinary keys, so Redis clients and other clients see the same data.
-//! For TLS and users as in `coracle serve`, use `coracle-service`, which builds on this crate.
+//! [`serve`] speaks RESP2 and RESP3 on top of any [`Kv`](coracle_level::store::Kv), such as an embedded node or an
+//! in-memory store. Strings are ordinary keys, so Redis clients and other clients see the same data. For TLS and users
+//! as in `coracle serve`, use `coracle-service`, which builds on this crate.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -63,7 +63,8 @@ pub use server::{reject, serve};
 /// Options for [`serve`].
 #[derive(Clone)]
 pub struct Options {
-    /// Connection limit, 10,000 by default. At the limit, a new client evicts the longest-idle connection if that has been idle for 5 s, and is rejected otherwise.
+    /// Connection limit, 10,000 by default. At the limit, a new client evicts the longest-idle connection if that has
+    /// been idle for 5 s, and is rejected otherwise.
     pub connections_max: usize,
     /// Returns the node's status. The default reports a leader with no `INFO` fields.
     pub status: Arc<dyn Fn() -> Status + Send + Sync>,

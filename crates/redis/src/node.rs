@@ -33,12 +33,14 @@ const MESSAGE_KEYS: u64 = 1024;
 pub(crate) const MESSAGES_MAX: usize = 500;
 /// Maximum number of commands that keep much data in memory at the same time.
 const LARGE_READS_MAX: usize = 4;
-/// Difference from which on a new distance between the Unix time and the log's time replaces the earlier one, in milliseconds.
+/// Difference from which on a new distance between the Unix time and the log's time replaces the earlier one, in
+/// milliseconds.
 const CLOCK_MILLIS: u64 = 500;
 /// Idle time after which a connection can be evicted. Its client reconnects when it needs to.
 const IDLE_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// Maximum number of users whose session pools are remembered: twice as many as a store can have, because removed users stay.
+/// Maximum number of users whose session pools are remembered: twice as many as a store can have, because removed users
+/// stay.
 const POOLS_MAX: usize = 20_000;
 
 /// The store with the rights of a client, and the state of the server.
@@ -47,7 +49,8 @@ pub(crate) struct Node {
     pub(crate) db: Level,
     /// Orders the writes of the client's connection.
     pub(crate) writer: OrderedWriter,
-    /// Number of retryable or unknown errors in the current pipeline: of a write, and of the commands rejected behind it.
+    /// Number of retryable or unknown errors in the current pipeline: of a write, and of the commands rejected behind
+    /// it.
     failures: AtomicUsize,
     /// Rights of the client; `None` if it may do everything.
     rights: Option<Arc<dyn Rights>>,
@@ -187,7 +190,8 @@ impl Node {
         }
     }
 
-    /// Returns the reply for a failed write. Unless the command itself was at fault, the commands pipelined behind it fail too.
+    /// Returns the reply for a failed write. Unless the command itself was at fault, the commands pipelined behind it
+    /// fail too.
     pub(crate) fn fail(&self, error: &Error) -> Reply {
         if error.is_retryable() || error.has_unknown_outcome() || *error == Error::Closed {
             self.failures.fetch_add(1, Ordering::Relaxed);
@@ -207,7 +211,8 @@ impl Node {
 
     /// Returns the Unix time for the current time of the log, in milliseconds.
     ///
-    /// A deadline has the same Unix time as long as the two clocks keep their distance, although the log's time is up to 100 ms behind.
+    /// A deadline has the same Unix time as long as the two clocks keep their distance, although the log's time is up
+    /// to 100 ms behind.
     pub(crate) fn unix_millis(&self, log_time: Duration) -> i64 {
         let log_time = i64::try_from(log_time.as_millis()).unwrap_or(i64::MAX);
         let start = command::unix_millis().saturating_sub(log_time);

@@ -54,7 +54,8 @@ pub(crate) fn rounded_float(text: &[u8]) -> Option<f64> {
     (!number.is_nan()).then_some(number)
 }
 
-/// Returns a number such as `-12.5` or `3e2` in units, with further decimals rounded. Returns `None` if it has more than 21 digits before the point.
+/// Returns a number such as `-12.5` or `3e2` in units, with further decimals rounded. Returns `None` if it has more
+/// than 21 digits before the point.
 fn units(text: &[u8]) -> Option<i128> {
     let text = str::from_utf8(text).ok()?.to_ascii_lowercase();
     let (number, exponent) = text.split_once('e').unwrap_or((&text, "0"));

@@ -29,7 +29,8 @@ pub(crate) fn parse(word: &[u8]) -> Result<Score, Reply> {
     number::float(word).map(Score::new).ok_or_else(|| Reply::error(error::NOT_A_FLOAT))
 }
 
-/// Parses the bounds of a range of scores. An opening parenthesis excludes its score. Unlike a score, a bound can be out of range.
+/// Parses the bounds of a range of scores. An opening parenthesis excludes its score. Unlike a score, a bound can be
+/// out of range.
 pub(crate) fn bounds(min: &[u8], max: &[u8]) -> Result<(Bound<Score>, Bound<Score>), Reply> {
     let score = |word: &[u8]| number::rounded_float(word).map(Score::new);
     let bound = |word: &[u8]| match word.strip_prefix(b"(") {

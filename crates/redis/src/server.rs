@@ -26,8 +26,8 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// That wait has no timeout: drop the future to close all connections at once. It must run within a tokio runtime.
 ///
-/// A connection pipelines its writes only if the store [supports ordering](coracle_level::store::Pipeline::supports_order), as
-/// a node's store does.
+/// A connection pipelines its writes only if the store [supports
+/// ordering](coracle_level::store::Pipeline::supports_order), as a node's store does.
 pub async fn serve(listener: TcpListener, kv: Arc<dyn Kv>, options: Options, stop: impl Future<Output = ()>) {
     let node = Arc::new(Node::new(kv, options));
     let mut background = JoinSet::new();

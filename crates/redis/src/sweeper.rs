@@ -1,6 +1,7 @@
 //! Removes the elements of collections that have ended.
 //!
-//! A collection ends when its key is removed, replaced or expired. This must not take longer for a large one, so the elements stay behind.
+//! A collection ends when its key is removed, replaced or expired. This must not take longer for a large one, so the
+//! elements stay behind.
 
 use std::{collections::BTreeSet, ops::Bound, sync::Weak, time::Duration};
 

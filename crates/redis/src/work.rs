@@ -40,7 +40,8 @@ pub(crate) struct Read {
     pub(crate) reply: Box<dyn FnOnce(Vec<Option<Bytes>>) -> Reply + Send>,
 }
 
-/// Writes with one entry in the log, without a read before it. Writes of a connection can therefore follow each other at once.
+/// Writes with one entry in the log, without a read before it. Writes of a connection can therefore follow each other
+/// at once.
 pub(crate) struct Write {
     pub(crate) change: Change,
     /// Returns the reply, given the result.

@@ -1,7 +1,7 @@
 //! Readings of a leader's clock, which nodes exchange outside the log (C27).
 //!
-//! `Body` cannot gain a variant, so a reading travels as a `ProposeResponse` without outcomes, and a request for a time entry as a
-//! `Propose` without commands. Forwarding never sends either, and older versions ignore both.
+//! `Body` cannot gain a variant, so a reading travels as a `ProposeResponse` without outcomes, and a request for a time
+//! entry as a `Propose` without commands. Forwarding never sends either, and older versions ignore both.
 
 use coracle_core::{Body, LogTime, Term};
 

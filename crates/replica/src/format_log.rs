@@ -7,16 +7,19 @@ use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError};
 
 use crate::store_format::StoreFormat;
 
-/// A log wrapper that raises the store's cluster format before writing data in a newer format, so that older versions refuse to open the store.
+/// A log wrapper that raises the store's cluster format before writing data in a newer format, so that older versions
+/// refuse to open the store.
 ///
-/// A node acknowledges entries and snapshots only after such a write. Raising the format too early is safe, but prevents a downgrade.
+/// A node acknowledges entries and snapshots only after such a write. Raising the format too early is safe, but
+/// prevents a downgrade.
 pub struct FormatLog {
     log: Arc<dyn LogStore>,
     format: StoreFormat,
 }
 
 impl FormatLog {
-    /// Wraps a store's log. `raise` must durably record the format in the store's identity, unless it already has a newer one.
+    /// Wraps a store's log. `raise` must durably record the format in the store's identity, unless it already has a
+    /// newer one.
     pub fn new(
         log: Arc<dyn LogStore>,
         raise: impl Fn(u32) -> Result<(), StorageError> + Send + Sync + 'static,

@@ -8,16 +8,19 @@ use coracle_storage::{SnapshotStore, SnapshotWriter, StorageError};
 
 use crate::store_format::StoreFormat;
 
-/// A snapshot store wrapper that raises the cluster format before committing a snapshot in a newer format, so that older versions refuse to open the store.
+/// A snapshot store wrapper that raises the cluster format before committing a snapshot in a newer format, so that
+/// older versions refuse to open the store.
 ///
-/// [`FormatLog`](crate::FormatLog) alone is not sufficient, because a received snapshot is durable before the log is written.
+/// [`FormatLog`](crate::FormatLog) alone is not sufficient, because a received snapshot is durable before the log is
+/// written.
 pub struct FormatSnapshots {
     snapshots: Arc<dyn SnapshotStore>,
     format: Arc<StoreFormat>,
 }
 
 impl FormatSnapshots {
-    /// Wraps a store's snapshots. `raise` must durably record the format in the store's identity, unless it already has a newer one.
+    /// Wraps a store's snapshots. `raise` must durably record the format in the store's identity, unless it already has
+    /// a newer one.
     pub fn new(
         snapshots: Arc<dyn SnapshotStore>,
         raise: impl Fn(u32) -> Result<(), StorageError> + Send + Sync + 'static,

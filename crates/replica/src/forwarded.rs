@@ -31,7 +31,8 @@ pub(crate) struct ForwardedCommand {
 pub(crate) struct SeenCommands {
     /// Last term in which this replica accepted commands. A command can be repeated only in its own term.
     term: Term,
-    /// Up to this term, the accepted commands are unknown: they came before a restart, or in a leadership before the last one.
+    /// Up to this term, the accepted commands are unknown: they came before a restart, or in a leadership before the
+    /// last one.
     forgotten: Term,
     /// Senders, the most recently used last.
     senders: VecDeque<Sender>,
@@ -51,8 +52,9 @@ impl SeenCommands {
         SeenCommands { term: Term(0), forgotten: term, senders: VecDeque::new() }
     }
 
-    /// Returns the outcome of a command for a term that this replica does not lead. A command is rejected only if it was certainly not appended.
-    /// Returns `None` if the command was accepted while this replica led. Its outcome was sent or will be sent.
+    /// Returns the outcome of a command for a term that this replica does not lead. A command is rejected only if it
+    /// was certainly not appended. Returns `None` if the command was accepted while this replica led. Its outcome was
+    /// sent or will be sent.
     pub(crate) fn outcome_if_not_leading(&mut self, forwarded: &ForwardedCommand) -> Option<Forwarded> {
         if forwarded.term <= self.forgotten {
             return Some(Forwarded::Unknown);
@@ -116,8 +118,8 @@ impl ForwardResponses {
         self.by_peer.entry(forwarded.peer).or_default().push((forwarded, outcome));
     }
 
-    /// Sends all responses. Each message has consecutive outcomes of about `bytes_max` in total.
-    /// A message bears the term of the request. The receiver has that term already, so it need not be durable here (C5).
+    /// Sends all responses. Each message has consecutive outcomes of about `bytes_max` in total. A message bears the
+    /// term of the request. The receiver has that term already, so it need not be durable here (C5).
     pub(crate) fn send(&mut self, effects: &mut Effects, bytes_max: usize) {
         if self.by_peer.is_empty() {
             return;

@@ -1,9 +1,9 @@
 //! Bootstrap of a cluster, without I/O (C2).
 //!
-//! A node with an empty store asks every peer of its list.
-//! The node with the lowest ID writes the first entry only after all peers have answered, are not bootstrapped and agree on the list. All other nodes copy that entry byte for byte.
-//! [`Founding`] returns the peers to ask and the decision. The driver sends the questions and waits.
-//! An operator can leave out peers that are gone, by a command to every remaining node, because the lists must still agree.
+//! A node with an empty store asks every peer of its list. The node with the lowest ID writes the first entry only
+//! after all peers have answered, are not bootstrapped and agree on the list. All other nodes copy that entry byte for
+//! byte. [`Founding`] returns the peers to ask and the decision. The driver sends the questions and waits. An operator
+//! can leave out peers that are gone, by a command to every remaining node, because the lists must still agree.
 //!
 //! `decide.rs` draws the decision from the answers, and `wire.rs` encodes the messages.
 //! `search.rs` is the bootstrap without a list: discovery supplies addresses, and the founders agree on the list first.
@@ -28,7 +28,8 @@ pub use wire::{Answer, AnswerState, Inquiry, Question, Wire, WireError};
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Maximum delay between requests to a peer.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Time for which the lists may disagree. Other nodes may be restarting with a corrected list, or may not know all their own addresses yet.
+/// Time for which the lists may disagree. Other nodes may be restarting with a corrected list, or may not know all
+/// their own addresses yet.
 const DISAGREEMENT_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of further addresses of its own that a node learns from questions.
 const ALIASES_MAX: usize = 16;
@@ -83,7 +84,8 @@ impl Founder {
 /// The next step in a bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Send the request to the peer at this address, and pass the result to [`Founding::answered`] or [`Founding::unanswered`].
+    /// Send the request to the peer at this address, and pass the result to [`Founding::answered`] or
+    /// [`Founding::unanswered`].
     Ask {
         /// Address of the peer.
         address: String,
@@ -230,7 +232,8 @@ pub struct Founding {
 }
 
 impl Founding {
-    /// Starts bootstrapping a cluster of `own` and `peers`. The list may include or omit `own`. `cluster` must be a fresh random ID.
+    /// Starts bootstrapping a cluster of `own` and `peers`. The list may include or omit `own`. `cluster` must be a
+    /// fresh random ID.
     pub fn new(own: Founder, peers: impl IntoIterator<Item = String>, cluster: ClusterId, now: Time) -> Founding {
         let mut peers: BTreeSet<String> = peers.into_iter().collect();
         if !own.addresses.iter().any(|address| peers.contains(address)) {
@@ -250,15 +253,18 @@ impl Founding {
         Founding { own, peers, aliases: BTreeSet::new(), cluster, others, disagreement: None }
     }
 
-    /// Returns this node's peer list, including itself and excluding peers that were left out. Responses carry it until the node is bootstrapped.
+    /// Returns this node's peer list, including itself and excluding peers that were left out. Responses carry it until
+    /// the node is bootstrapped.
     pub fn peers(&self) -> Vec<String> {
         let left_out: Vec<&String> = self.left_out().collect();
         self.peers.iter().filter(|address| !left_out.contains(address)).cloned().collect()
     }
 
-    /// Leaves unreachable peers out of the bootstrap at an operator's request. A peer is included again if it makes contact before the cluster exists.
+    /// Leaves unreachable peers out of the bootstrap at an operator's request. A peer is included again if it makes
+    /// contact before the cluster exists.
     ///
-    /// There is no way to tell whether such a peer has already formed a cluster with this node's previous store. If it has, the result is two divergent histories.
+    /// There is no way to tell whether such a peer has already formed a cluster with this node's previous store. If it
+    /// has, the result is two divergent histories.
     ///
     /// # Errors
     /// Fails, leaving out no peers, if any address is not in the list or its node is reachable.
@@ -308,7 +314,8 @@ impl Founding {
         }
     }
 
-    /// Records that the node at `address` did not respond. Its earlier response is discarded, because a different node may now have that address.
+    /// Records that the node at `address` did not respond. Its earlier response is discarded, because a different node
+    /// may now have that address.
     pub fn unanswered(&mut self, address: &str, reason: String, now: Time) {
         if let Some(peer) = self.finish_question(address, now) {
             peer.answer = None;
@@ -316,7 +323,8 @@ impl Founding {
         }
     }
 
-    /// Handles a request from another node. An earlier response from the same address is discarded if it came from a different node.
+    /// Handles a request from another node. An earlier response from the same address is discarded if it came from a
+    /// different node.
     pub fn asked_by(&mut self, question: &Question) {
         let is_known =
             self.own.addresses.contains(&question.at) || self.others.iter().any(|a| a.address == question.at);
@@ -362,7 +370,8 @@ impl Founding {
         self.left_out().find(|address| peers.contains(address))
     }
 
-    /// Returns a peer in the list of an answer that neither this node's list nor an answer has. All lists can only be compared when no answer is missing.
+    /// Returns a peer in the list of an answer that neither this node's list nor an answer has. All lists can only be
+    /// compared when no answer is missing.
     fn unlisted<'a>(&self, answer: &'a Answer) -> Option<&'a String> {
         let AnswerState::Unfounded { peers } = &answer.state else { return None };
         let answers = self.others.iter().filter_map(|peer| peer.answer.as_ref());

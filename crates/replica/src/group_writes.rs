@@ -22,7 +22,8 @@ pub struct Written {
     pub completions: Vec<(GroupId, Completion)>,
     /// Set if the store has failed and no group may write to it again.
     pub failure: Option<String>,
-    /// Set if the store ran out of space. Nothing was written for groups without a completion, and their writes are still pending.
+    /// Set if the store ran out of space. Nothing was written for groups without a completion, and their writes are
+    /// still pending.
     pub no_space: Option<NoSpace>,
 }
 
@@ -37,7 +38,8 @@ pub struct NoSpace {
 }
 
 impl GroupWrites {
-    /// Creates a set of pending writes. There is at most one per group, because a replica has only one write in flight at a time.
+    /// Creates a set of pending writes. There is at most one per group, because a replica has only one write in flight
+    /// at a time.
     pub fn new(writes: impl IntoIterator<Item = (GroupId, Persist)>) -> GroupWrites {
         let writes = writes.into_iter().map(|(group, write)| (write.ticket, LogBatch::new(group, write)));
         let (tickets, batches) = writes.unzip();
@@ -65,7 +67,8 @@ impl GroupWrites {
         (self.batches, self.tickets) = writes.filter(|(batch, _)| is_kept(batch.group)).unzip();
     }
 
-    /// Writes everything in a single store call, so that all groups share one sync. If the store is out of space, nothing is written; call this again later.
+    /// Writes everything in a single store call, so that all groups share one sync. If the store is out of space,
+    /// nothing is written; call this again later.
     pub fn write(&mut self, log: &dyn LogStore) -> Written {
         match log.write(&self.batches) {
             Err(StorageError::Full { place, needed }) => {
@@ -80,7 +83,8 @@ impl GroupWrites {
         }
     }
 
-    /// Writes group by group after the store rejected one group's batch without writing anything. Only that group fails.
+    /// Writes group by group after the store rejected one group's batch without writing anything. Only that group
+    /// fails.
     fn write_each(&mut self, log: &dyn LogStore) -> Written {
         let mut written = Written::default();
         while !self.batches.is_empty() {

@@ -20,9 +20,11 @@ pub struct RequestId(pub u64);
 pub enum Consistency {
     /// The query sees every write that was acknowledged before the query arrived.
     Linearizable,
-    /// Like `Linearizable`, but a leader with a valid lease answers without contacting its peers. This is safe only while clock drift stays within the configured bound and no machine is suspended.
+    /// Like `Linearizable`, but a leader with a valid lease answers without contacting its peers. This is safe only
+    /// while clock drift stays within the configured bound and no machine is suspended.
     Lease,
-    /// Bounded staleness: the query sees every write acknowledged more than `max_age` ago. A replica that cannot guarantee this asks the leader.
+    /// Bounded staleness: the query sees every write acknowledged more than `max_age` ago. A replica that cannot
+    /// guarantee this asks the leader.
     Bounded {
         /// Maximum staleness.
         max_age: Duration,
@@ -59,7 +61,8 @@ pub enum Input {
         /// Request ID.
         request: RequestId,
     },
-    /// Change the group's membership. A follower rejects the request with a leader hint. The reply is sent once the intent is committed; the leader then carries out the change and reports progress through events.
+    /// Change the group's membership. A follower rejects the request with a leader hint. The reply is sent once the
+    /// intent is committed; the leader then carries out the change and reports progress through events.
     ChangeMembership {
         /// Request ID.
         request: RequestId,
@@ -71,7 +74,8 @@ pub enum Input {
         /// How long to avoid leadership. Zero cancels it.
         duration: Duration,
     },
-    /// Take a snapshot now, and compact the log up to the durable state. The reply carries the last index that the snapshot covers.
+    /// Take a snapshot now, and compact the log up to the durable state. The reply carries the last index that the
+    /// snapshot covers.
     TakeSnapshot {
         /// Request ID.
         request: RequestId,
@@ -88,7 +92,8 @@ pub enum Input {
         /// The unreachable peer.
         peer: NodeId,
     },
-    /// Time has passed. Pass this last in a batch of inputs, so that messages that already arrived are handled before timers fire.
+    /// Time has passed. Pass this last in a batch of inputs, so that messages that already arrived are handled before
+    /// timers fire.
     Time,
 }
 
@@ -100,7 +105,8 @@ pub enum Completion {
         /// Write sequence number.
         ticket: WriteSeq,
     },
-    /// The write in flight ran out of space. It is retried until it succeeds, and then completes with [`Completion::Written`]. This may be reported any number of times.
+    /// The write in flight ran out of space. It is retried until it succeeds, and then completes with
+    /// [`Completion::Written`]. This may be reported any number of times.
     NoSpace(NoSpace),
     /// [`Effect::ReadLog`] has completed.
     LogRead {
@@ -192,7 +198,8 @@ pub enum Completion {
 
 /// Work for the driver.
 ///
-/// Each effect that lists completions must be answered with exactly one of them. Effects for the same worker must be carried out in order.
+/// Each effect that lists completions must be answered with exactly one of them. Effects for the same worker must be
+/// carried out in order.
 #[derive(Debug)]
 pub enum Effect {
     /// Send a message. Delivery need not be reliable.
@@ -223,7 +230,8 @@ pub enum Effect {
         /// Maximum number of bytes to return.
         len: usize,
     },
-    /// Store a snapshot chunk. Chunks are stored in arrival order. Completes with [`Completion::SnapshotStored`] or [`Completion::SnapshotNotStored`].
+    /// Store a snapshot chunk. Chunks are stored in arrival order. Completes with [`Completion::SnapshotStored`] or
+    /// [`Completion::SnapshotNotStored`].
     StoreSnapshot {
         /// Sender of the snapshot.
         from: NodeId,
@@ -272,9 +280,11 @@ pub enum StateEffect {
     },
     /// Make the state durable. Completes with [`Completion::Flushed`].
     Flush,
-    /// Take a snapshot of the current state. Later work may run while the snapshot is being written. Completes with [`Completion::SnapshotTaken`] or [`Completion::SnapshotNotTaken`].
+    /// Take a snapshot of the current state. Later work may run while the snapshot is being written. Completes with
+    /// [`Completion::SnapshotTaken`] or [`Completion::SnapshotNotTaken`].
     TakeSnapshot {
-        /// Index, term and membership of the last entry that was submitted before this effect. The worker fills in the remaining fields.
+        /// Index, term and membership of the last entry that was submitted before this effect. The worker fills in the
+        /// remaining fields.
         meta: Box<SnapshotMeta>,
     },
     /// Replace the state with a stored snapshot. Completes with [`Completion::SnapshotInstalled`].

@@ -1,7 +1,8 @@
 //! Nodes that join an existing cluster, without I/O (C1, C2).
 //!
-//! A member invites a standby node with an [`Invite`], or a node asks any member with a [`JoinRequest`].
-//! In both cases the new node learns the cluster's ID and members. It stores the ID durably before its first acknowledgement. The leader then proposes the membership change.
+//! A member invites a standby node with an [`Invite`], or a node asks any member with a [`JoinRequest`]. In both cases
+//! the new node learns the cluster's ID and members. It stores the ID durably before its first acknowledgement. The
+//! leader then proposes the membership change.
 
 #[cfg(test)]
 mod tests;
@@ -32,7 +33,8 @@ impl JoinRole {
         }
     }
 
-    /// Returns whether a member with role `held` has at least this role, or is being promoted to it. A member that is being removed has no role.
+    /// Returns whether a member with role `held` has at least this role, or is being promoted to it. A member that is
+    /// being removed has no role.
     pub fn is_held_by(self, held: MemberRole) -> bool {
         match held {
             MemberRole::Voter | MemberRole::Promotable => true,
@@ -171,7 +173,8 @@ pub enum JoinRefusal {
         /// Reason why it is invalid.
         why: String,
     },
-    /// Another process is running as the same node. Older versions cannot decode this variant, so it is never sent to another node.
+    /// Another process is running as the same node. Older versions cannot decode this variant, so it is never sent to
+    /// another node.
     #[error(
         "node {node} is already running at {address}: the other process uses a copy of its data directory; a new node needs an empty one"
     )]
@@ -210,7 +213,8 @@ impl Founder {
 /// Maximum total size of a node's addresses in bytes.
 const ADDRESS_BYTES_MAX: usize = 4 << 10;
 
-/// Returns the reason why a record from outside is not acceptable: the node has no address, or its addresses take too much room in the membership.
+/// Returns the reason why a record from outside is not acceptable: the node has no address, or its addresses take too
+/// much room in the membership.
 fn record_error(record: &NodeRecord) -> Option<&'static str> {
     let bytes: usize = record.addresses.iter().map(String::len).sum::<usize>() + record.client_address.len();
     match record.addresses.iter().any(|address| !address.is_empty()) {
@@ -220,7 +224,8 @@ fn record_error(record: &NodeRecord) -> Option<&'static str> {
     }
 }
 
-/// Returns why `record` cannot be added to `membership`, if it cannot: the record is invalid, the cluster has a different incarnation of the node, or another member has its address. Members that are being removed are ignored.
+/// Returns why `record` cannot be added to `membership`, if it cannot: the record is invalid, the cluster has a
+/// different incarnation of the node, or another member has its address. Members that are being removed are ignored.
 pub fn conflict(membership: &Membership, record: &NodeRecord) -> Option<JoinRefusal> {
     if let Some(why) = record_error(record) {
         return Some(JoinRefusal::Membership { why: why.to_owned() });
@@ -335,7 +340,8 @@ pub enum Verdict {
 }
 
 impl JoinRequest {
-    /// Decides how to handle the request. Only the leader makes membership decisions, because other members may have a stale view.
+    /// Decides how to handle the request. Only the leader makes membership decisions, because other members may have a
+    /// stale view.
     pub fn consider(&self, asked: Asked<'_>) -> Verdict {
         let Asked { id, cluster_name, membership, index, leader } = asked;
         if self.cluster_name != cluster_name {
@@ -359,7 +365,8 @@ impl JoinRequest {
     }
 }
 
-/// Returns the record to propose. A voter that joins as a learner stays a voter. The application's metadata is kept, and metadata from the node is ignored.
+/// Returns the record to propose. A voter that joins as a learner stays a voter. The application's metadata is kept,
+/// and metadata from the node is ignored.
 pub fn proposed(membership: &Membership, mut record: NodeRecord, role: JoinRole) -> NodeRecord {
     record.role = role.member_role();
     record.metadata = Bytes::new();

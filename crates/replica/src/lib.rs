@@ -1,6 +1,9 @@
 //! One replica of a Raft group, without I/O.
 //!
-//! [`Replica`] wraps the Raft core. It batches requests, forwards them to the leader, applies committed entries, takes snapshots and compacts the log. It returns all of this work as effects, which a driver carries out with a [`LogWorker`], a [`StateWorker`] and a [`SnapshotWorker`]. `coracle-node` drives it on tokio, and `coracle-sim` in virtual time.
+//! [`Replica`] wraps the Raft core. It batches requests, forwards them to the leader, applies committed entries, takes
+//! snapshots and compacts the log. It returns all of this work as effects, which a driver carries out with a
+//! [`LogWorker`], a [`StateWorker`] and a [`SnapshotWorker`]. `coracle-node` drives it on tokio, and `coracle-sim` in
+//! virtual time.
 //!
 //! Start with [`Input`] and [`Effect`], then see [`Replica`].
 

@@ -1,6 +1,7 @@
 //! States that a member has loaded from another place than the cluster (C8).
 //!
-//! The leader confirms the position of such a state. The member then handles the state like a snapshot that it has received.
+//! The leader confirms the position of such a state. The member then handles the state like a snapshot that it has
+//! received.
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, Index, InstallSnapshot, Membership, SnapshotMeta, Term};
@@ -69,10 +70,12 @@ pub enum StateRefusal {
 }
 
 impl Replica {
-    /// Checks whether a loaded state at this position may replace a member's state. Returns the membership in effect at that position, and the index of its entry.
+    /// Checks whether a loaded state at this position may replace a member's state. Returns the membership in effect at
+    /// that position, and the index of its entry.
     ///
     /// # Errors
-    /// Fails unless this node is the leader of the state's cluster, the position is committed, and the log continues from there.
+    /// Fails unless this node is the leader of the state's cluster, the position is committed, and the log continues
+    /// from there.
     pub fn confirm_state(&self, position: &StatePosition) -> Result<(Index, &Membership), StateRefusal> {
         let (raft, index) = (self.raft(), position.index);
         if !raft.is_leader() || raft.is_standing_in() {
@@ -106,7 +109,8 @@ impl Replica {
 
 /// Converts a confirmed state into a single-chunk snapshot.
 ///
-/// The driver stores it like a chunk from the leader ([`Effect::StoreSnapshot`](crate::Effect::StoreSnapshot)), with the local node as the sender. The replica then installs it if needed.
+/// The driver stores it like a chunk from the leader ([`Effect::StoreSnapshot`](crate::Effect::StoreSnapshot)), with
+/// the local node as the sender. The replica then installs it if needed.
 pub fn snapshot_of(loaded: LoadedState, membership_index: Index, membership: Membership) -> InstallSnapshot {
     let LoadedState { position, state: data } = loaded;
     let mut meta = SnapshotMeta {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use coracle_core::{LogTime, TIME_RESOLUTION, Time};
 
-/// Maximum interval between time entries while a deadline is pending. A crash of all nodes loses the time since the last entry.
+/// Maximum interval between time entries while a deadline is pending. A crash of all nodes loses the time since the
+/// last entry.
 pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Clock that continues the log time. It runs on the leader's monotonic clock, so clock settings do not matter.
@@ -80,7 +81,8 @@ mod tests {
         }
     }
 
-    /// The real time at a command is the exact reading of the clock, which may be almost a millisecond ahead of the time that was written.
+    /// The real time at a command is the exact reading of the clock, which may be almost a millisecond ahead of the
+    /// time that was written.
     #[test]
     fn time_is_outdated_before_it_is_older_than_the_resolution() {
         let mut clock = LogClock::new(log(10), log(10), Time(0));

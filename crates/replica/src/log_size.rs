@@ -26,7 +26,8 @@ struct Segment {
 }
 
 impl LogSize {
-    /// Estimates the size of the recovered log. Entries that were not loaded are assumed to have the average size of the others.
+    /// Estimates the size of the recovered log. Entries that were not loaded are assumed to have the average size of
+    /// the others.
     pub(crate) fn new(recovered: &Recovered) -> LogSize {
         let mut size = LogSize { segments: VecDeque::new(), bytes: 0, appended: 0 };
         let tail_bytes: u64 = recovered.tail.iter().map(|run| run.size() as u64).sum();

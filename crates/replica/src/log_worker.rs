@@ -22,7 +22,8 @@ impl LogWorker {
 
     /// Writes a batch and returns the completion.
     ///
-    /// Use this only for a log that never blocks, since such a log never runs out of space. Otherwise use [`GroupWrites`](crate::GroupWrites).
+    /// Use this only for a log that never blocks, since such a log never runs out of space. Otherwise use
+    /// [`GroupWrites`](crate::GroupWrites).
     pub fn write(&self, write: Persist) -> Completion {
         let ticket = write.ticket;
         complete(ticket, self.log.write(&[LogBatch::new(self.group, write)]).as_ref())
@@ -35,7 +36,8 @@ impl LogWorker {
         }
         match self.log.read(self.group, from, to, bytes_max) {
             Ok(result) => Completion::LogRead { request, result },
-            // The log was truncated after this read was requested. The core checks whether that is possible, and asks again if it still needs the entries (C9).
+            // The log was truncated after this read was requested. The core checks whether that is possible, and asks
+            // again if it still needs the entries (C9).
             Err(StorageError::Invalid(_)) => Completion::LogRead { request, result: LogRead::Compacted },
             Err(error) => failed(&error),
         }

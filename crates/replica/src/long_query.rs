@@ -13,7 +13,8 @@ pub enum QueryWork {
     Long(LongQuery),
 }
 
-/// The remainder of a query that reads a lot of data. Dropping it cancels the query, but the replica still needs a completion.
+/// The remainder of a query that reads a lot of data. Dropping it cancels the query, but the replica still needs a
+/// completion.
 ///
 /// As with a [`SnapshotJob`](crate::SnapshotJob), drop a finished query only after delivering its completion.
 pub struct LongQuery {

@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-/// Queue that numbers its items consecutively. An item that was removed from the middle leaves an empty place until all items before it are gone.
+/// Queue that numbers its items consecutively. An item that was removed from the middle leaves an empty place until all
+/// items before it are gone.
 #[derive(Debug)]
 pub(crate) struct NumberedQueue<T> {
     /// Number of the first place.

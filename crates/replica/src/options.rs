@@ -15,7 +15,8 @@ use crate::CompactionPolicy;
 pub struct ReplicaOptions {
     /// Raft core configuration.
     pub raft: coracle_core::Config,
-    /// A random number that identifies this run of the process in forwarded requests. Generate a new one on every start.
+    /// A random number that identifies this run of the process in forwarded requests. Generate a new one on every
+    /// start.
     pub boot_nonce: u64,
     /// Maximum size of a snapshot chunk in one message. Default: 1 MiB.
     pub snapshot_chunk_bytes: usize,
@@ -25,11 +26,14 @@ pub struct ReplicaOptions {
     pub snapshot_timeout: Duration,
     /// Compact the log when it retains more applied entries than this. Default: 100,000.
     ///
-    /// For an in-memory state, compaction writes a full snapshot. The next snapshot is therefore postponed until the log has grown by the size of the last one, so that snapshots write no more bytes than the log does, or up to twice as many while the state is growing.
+    /// For an in-memory state, compaction writes a full snapshot. The next snapshot is therefore postponed until the
+    /// log has grown by the size of the last one, so that snapshots write no more bytes than the log does, or up to
+    /// twice as many while the state is growing.
     pub log_entries_max: u64,
     /// Compact the log when it is larger than this, with the same exception as `log_entries_max`. Default: 256 MiB.
     pub log_bytes_max: u64,
-    /// Number of applied entries that compaction keeps for slow peers, as long as they fit in half of `log_bytes_max`. Default: 10,000.
+    /// Number of applied entries that compaction keeps for slow peers, as long as they fit in half of `log_bytes_max`.
+    /// Default: 10,000.
     pub log_entries_kept: u64,
     /// A custom compaction policy that replaces these limits. Default: none.
     pub compaction: Option<CompactionPolicy>,
@@ -39,11 +43,13 @@ pub struct ReplicaOptions {
     pub request_bytes_max: usize,
     /// Maximum size of one command. Default: 6 MiB.
     ///
-    /// The command and its envelope must fit in the transport's largest frame. A command that cannot be sent would never commit, and would block all later entries.
+    /// The command and its envelope must fit in the transport's largest frame. A command that cannot be sent would
+    /// never commit, and would block all later entries.
     pub command_bytes_max: usize,
     /// Report an unknown outcome if the leader does not respond to a forwarded command within this time. Default: 5 s.
     pub forward_timeout: Duration,
-    /// Maximum total size of commands or replies in one message between replicas. A larger command or reply is sent alone. Default: 4 MiB.
+    /// Maximum total size of commands or replies in one message between replicas. A larger command or reply is sent
+    /// alone. Default: 4 MiB.
     pub forward_bytes_max: usize,
     /// Reject a request if no leader is known within this time. Default: 2 s.
     pub leader_wait: Duration,

@@ -52,7 +52,8 @@ impl PendingRequests {
 
     /// Admits a forwarded request. [`PendingRequests::finish_forwarded`] ends it.
     pub(crate) fn admit_forwarded(&mut self, bytes: usize) -> Result<(), AdmitError> {
-        // `bytes_max` bounds the total and not the size of one request. A larger request is admitted when there is no other.
+        // `bytes_max` bounds the total and not the size of one request. A larger request is admitted when there is no
+        // other.
         let fits = self.bytes == 0 || self.bytes.saturating_add(bytes) <= self.bytes_max;
         if self.count >= self.count_max || !fits {
             return Err(AdmitError::Full);

@@ -7,12 +7,15 @@ use coracle_storage::{
 
 use crate::{Start, state_worker::VerifyingReader};
 
-/// Recovers a replica's state from its stores. Returns `None` if the log is empty, meaning that the node has not been bootstrapped yet.
+/// Recovers a replica's state from its stores. Returns `None` if the log is empty, meaning that the node has not been
+/// bootstrapped yet.
 ///
-/// Installs the latest stored snapshot if the state is in-memory only or is behind the log base. Damaged snapshots are skipped and discarded. If the state is still behind the log base afterwards, the leader sends a snapshot.
+/// Installs the latest stored snapshot if the state is in-memory only or is behind the log base. Damaged snapshots are
+/// skipped and discarded. If the state is still behind the log base afterwards, the leader sends a snapshot.
 ///
 /// # Errors
-/// Returns an error if a store cannot be read or written, if the stores are inconsistent, or if data is damaged and there is no other member to fetch it from.
+/// Returns an error if a store cannot be read or written, if the stores are inconsistent, or if data is damaged and
+/// there is no other member to fetch it from.
 pub fn recover(
     log: &dyn LogStore,
     snapshots: &dyn SnapshotStore,
@@ -104,7 +107,8 @@ fn has_peers(found: &RecoveredLog) -> bool {
     latest_membership(found).is_some_and(|membership| membership.nodes.len() > 1)
 }
 
-/// Returns whether the snapshot has to replace the state: the state is older, and it is in memory, behind the log's start, or before damaged entries.
+/// Returns whether the snapshot has to replace the state: the state is older, and it is in memory, behind the log's
+/// start, or before damaged entries.
 fn is_needed(meta: &SnapshotMeta, found: &RecoveredLog, machine: &dyn StateMachine) -> bool {
     let applied = machine.applied().applied;
     let is_damaged = found.damaged.first().is_some_and(|damaged| *damaged <= meta.last_included_index);
@@ -112,7 +116,8 @@ fn is_needed(meta: &SnapshotMeta, found: &RecoveredLog, machine: &dyn StateMachi
     is_behind && meta.last_included_index > applied && meta.last_included_index >= found.base.index
 }
 
-/// Returns whether the snapshot covers damaged entries that the state no longer needs. The log can then begin after the snapshot (C19).
+/// Returns whether the snapshot covers damaged entries that the state no longer needs. The log can then begin after the
+/// snapshot (C19).
 fn can_replace_damage(meta: &SnapshotMeta, found: &RecoveredLog, flushed: Index) -> bool {
     let index = meta.last_included_index;
     let covers_damage = found.damaged.first().is_some_and(|damaged| *damaged <= index);
@@ -138,7 +143,8 @@ fn contains_entry(found: &RecoveredLog, index: Index, term: Term) -> bool {
     index <= found.last_index && held == Some(term)
 }
 
-/// Restarts the log after the snapshot. This finishes an installation that was interrupted after the snapshot was durable and before the log was written (C8).
+/// Restarts the log after the snapshot. This finishes an installation that was interrupted after the snapshot was
+/// durable and before the log was written (C8).
 fn restart_log_after(
     log: &dyn LogStore,
     group: GroupId,
@@ -159,7 +165,8 @@ fn restart_log_after(
     }])
 }
 
-/// Flushes a durable state and returns its progress. After a crash of the process only, the state may be in the page cache and not on disk.
+/// Flushes a durable state and returns its progress. After a crash of the process only, the state may be in the page
+/// cache and not on disk.
 fn flushed(machine: &mut dyn StateMachine) -> Result<Applied, StorageError> {
     if machine.is_durable() {
         machine.flush()?;

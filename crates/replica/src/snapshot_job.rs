@@ -8,7 +8,8 @@ use crate::{
     state_worker::{SnapshotWrite, failed},
 };
 
-/// Writes a snapshot or flushes the state. Call [`run`](SnapshotJob::run) on a dedicated thread, or call [`step`](SnapshotJob::step) repeatedly.
+/// Writes a snapshot or flushes the state. Call [`run`](SnapshotJob::run) on a dedicated thread, or call
+/// [`step`](SnapshotJob::step) repeatedly.
 #[derive(Debug)]
 pub struct SnapshotJob(Task, Option<JobGuard>);
 

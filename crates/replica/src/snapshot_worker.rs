@@ -35,7 +35,8 @@ impl ReadProgress {
 
     /// Adds a chunk to the checksum. Returns true if it was the last one and the checksum is wrong.
     fn add_piece(&mut self, offset: u64, data: &Bytes) -> bool {
-        // Bytes that are read again were already counted. After a gap nothing can be verified, and a receiver that gets wrong bytes starts again.
+        // Bytes that are read again were already counted. After a gap nothing can be verified, and a receiver that gets
+        // wrong bytes starts again.
         let known = self.offset.checked_sub(offset).and_then(|known| usize::try_from(known).ok());
         let Some(new) = known.and_then(|known| data.get(known..)) else { return false };
         self.hasher.update(new);
@@ -50,7 +51,8 @@ impl SnapshotWorker {
         SnapshotWorker { store, open: None, reads: BTreeMap::new() }
     }
 
-    /// Reads up to `len` bytes at `offset` from the snapshot `content`. The snapshot is verified before the last chunk is returned, so a peer never receives a complete damaged snapshot.
+    /// Reads up to `len` bytes at `offset` from the snapshot `content`. The snapshot is verified before the last chunk
+    /// is returned, so a peer never receives a complete damaged snapshot.
     pub fn read(&mut self, peer: NodeId, content: u64, offset: u64, len: usize) -> Completion {
         if peer == SCRUB_PEER && offset == 0 {
             self.store.evict(content);
@@ -243,7 +245,8 @@ mod tests {
     #[test]
     fn p07_last_chunk_of_a_damaged_snapshot_is_not_sent() {
         for at in [0, 7, 14] {
-            // Chunks in order, with repetitions, and continued after a gap. In the last case the damage is found in the next round.
+            // Chunks in order, with repetitions, and continued after a gap. In the last case the damage is found in the
+            // next round.
             for offsets in [&[0, 5, 10][..], &[0, 5, 0, 5, 5, 10], &[5, 10, 0, 5, 10], &[0, 10, 5, 10]] {
                 let snapshots = Arc::new(MemorySnapshots::default());
                 let mut worker = SnapshotWorker::new(snapshots.clone());

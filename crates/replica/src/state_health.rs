@@ -1,6 +1,8 @@
-//! The worker's half of a rebuild (C31): it notices damage, fences off all work on the damaged state, and replaces that state.
+//! The worker's half of a rebuild (C31): it notices damage, fences off all work on the damaged state, and replaces that
+//! state.
 //!
-//! [`StateEffect`] and [`Completion`] cannot get new variants, so checks and resets travel as queries with reserved IDs. That also orders them with the other work. Their arguments and results are in [`StateHealth`].
+//! [`StateEffect`] and [`Completion`] cannot get new variants, so checks and resets travel as queries with reserved
+//! IDs. That also orders them with the other work. Their arguments and results are in [`StateHealth`].
 
 use std::{
     ops::RangeInclusive,
@@ -27,7 +29,8 @@ pub(crate) const RESET: RequestId = RequestId(1 << 59 | 0xc1);
 
 /// A state machine's health, shared between its worker and the replica.
 ///
-/// Get it from [`StateWorker::health`](crate::StateWorker::health) and pass it to [`Replica::set_state_health`](crate::Replica::set_state_health).
+/// Get it from [`StateWorker::health`](crate::StateWorker::health) and pass it to
+/// [`Replica::set_state_health`](crate::Replica::set_state_health).
 #[derive(Clone, Debug, Default)]
 pub struct StateHealth(Arc<Shared>);
 
@@ -66,7 +69,8 @@ pub(crate) enum ResetOutcome {
 }
 
 impl StateHealth {
-    /// Returns whether this effect replaces a damaged state. Such an effect may block on the disk, even if the state machine reports queries as quick.
+    /// Returns whether this effect replaces a damaged state. Such an effect may block on the disk, even if the state
+    /// machine reports queries as quick.
     pub fn is_reset(effect: &StateEffect) -> bool {
         matches!(effect, StateEffect::Query { request: RESET, .. })
     }
@@ -136,7 +140,8 @@ impl StateGuard {
         self.is_supported.then_some(&*self.health)
     }
 
-    /// Completes checks and resets, and refuses all other work on a damaged state. Returns `None` if the worker should carry out the effect.
+    /// Completes checks and resets, and refuses all other work on a damaged state. Returns `None` if the worker should
+    /// carry out the effect.
     pub(crate) fn intercept(
         &mut self,
         effect: &StateEffect,

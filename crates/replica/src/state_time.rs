@@ -13,7 +13,8 @@ const NONE: u64 = u64::MAX;
 
 /// A state machine's log time and next deadline, along with the group's current time. Clones share the same values.
 ///
-/// Get it from [`StateWorker::time`](crate::StateWorker::time) and pass it to [`Replica::set_state_time`](crate::Replica::set_state_time). The worker updates it before returning each completion.
+/// Get it from [`StateWorker::time`](crate::StateWorker::time) and pass it to
+/// [`Replica::set_state_time`](crate::Replica::set_state_time). The worker updates it before returning each completion.
 #[derive(Clone, Debug)]
 pub struct StateTime(Arc<Shared>);
 
@@ -42,7 +43,8 @@ impl StateTime {
         time
     }
 
-    /// Takes the values from the state machine. The completion that follows makes them visible to the replica, so their order does not matter.
+    /// Takes the values from the state machine. The completion that follows makes them visible to the replica, so their
+    /// order does not matter.
     pub(crate) fn update(&self, machine: &dyn StateMachine) {
         self.0.size.store(machine.size_hint().unwrap_or(NONE), Ordering::Relaxed);
         let Some(time) = machine.log_time() else { return };

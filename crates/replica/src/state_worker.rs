@@ -55,7 +55,8 @@ impl StateWorker {
         self.time.clone()
     }
 
-    /// Returns the state machine's health, for [`Replica::set_state_health`](crate::Replica::set_state_health), or `None` if it does not support rebuilds.
+    /// Returns the state machine's health, for [`Replica::set_state_health`](crate::Replica::set_state_health), or
+    /// `None` if it does not support rebuilds.
     pub fn health(&self) -> Option<&StateHealth> {
         self.guard.health()
     }
@@ -96,7 +97,8 @@ impl StateWorker {
         Work::Done(done.unwrap_or_else(|error| failed("the state machine", &error)))
     }
 
-    /// Carries out a [`StateEffect::Query`], but leaves most of a long query to the caller. Later effects need not wait for it.
+    /// Carries out a [`StateEffect::Query`], but leaves most of a long query to the caller. Later effects need not wait
+    /// for it.
     pub fn begin_query(&mut self, request: RequestId, query: Bytes) -> QueryWork {
         if let Some(completion) = self.intercept(&StateEffect::Query { request, query: query.clone() }) {
             return QueryWork::Done(completion);
@@ -167,8 +169,9 @@ impl StateWorker {
 }
 
 impl StateWorker {
-    /// Deletes all complete snapshots except the newest. Called before a snapshot is taken and after one was installed, so that only two are kept for long.
-    /// Deletes nothing if the newest snapshot is ahead of the state, because it is yet to be installed.
+    /// Deletes all complete snapshots except the newest. Called before a snapshot is taken and after one was installed,
+    /// so that only two are kept for long. Deletes nothing if the newest snapshot is ahead of the state, because it is
+    /// yet to be installed.
     fn delete_older_snapshots(&self) -> Result<(), StorageError> {
         match self.snapshots.latest()? {
             Some(latest) if latest.last_included_index <= self.machine.applied().applied => {
@@ -222,7 +225,8 @@ impl SnapshotWrite {
         Ok(false)
     }
 
-    /// Uses the newest stored snapshot after the state was replaced and can no longer be read. The installed snapshot that replaced it is newer.
+    /// Uses the newest stored snapshot after the state was replaced and can no longer be read. The installed snapshot
+    /// that replaced it is newer.
     fn use_newer_snapshot(&mut self, error: StorageError) -> Result<bool, StorageError> {
         let latest = self.store.latest()?.filter(|it| it.last_included_index > self.meta.last_included_index);
         self.meta = latest.ok_or(error)?;
@@ -235,7 +239,8 @@ impl SnapshotWrite {
             Some(latest) if latest.last_included_index >= self.meta.last_included_index => self.meta = latest,
             latest => {
                 writer.commit(&self.meta)?;
-                // The previous snapshot normally stays for transfers in progress, but they would now be faster with the new one.
+                // The previous snapshot normally stays for transfers in progress, but they would now be faster with the
+                // new one.
                 if latest.is_some_and(|latest| latest.size > OVERSIZED_BYTES && latest.size / 2 > self.meta.size) {
                     self.store.keep_only(self.meta.content)?;
                 }
@@ -263,7 +268,8 @@ pub(crate) struct VerifyingReader<'a> {
 }
 
 impl<'a> VerifyingReader<'a> {
-    /// Replaces the state by the snapshot. The state machine need not verify its input, so it does not get the last bytes before the checksum was verified.
+    /// Replaces the state by the snapshot. The state machine need not verify its input, so it does not get the last
+    /// bytes before the checksum was verified.
     pub(crate) fn install(
         store: &'a dyn SnapshotStore,
         meta: &'a SnapshotMeta,
@@ -339,8 +345,8 @@ pub(crate) fn content(meta: &SnapshotMeta) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
-/// Returns whether a snapshot failed only for lack of space.
-/// An I/O error from the device counts as well. Nothing depends on an incomplete snapshot, and a store never continues a file after a failed write or sync.
+/// Returns whether a snapshot failed only for lack of space. An I/O error from the device counts as well. Nothing
+/// depends on an incomplete snapshot, and a store never continues a file after a failed write or sync.
 pub(crate) fn is_no_space(error: &StorageError) -> bool {
     match error {
         StorageError::Full { .. } => true,

@@ -1,7 +1,7 @@
 //! Serves gRPC, Redis, and HTTP metrics with a dashboard from an embedded [`coracle::Node`].
 //!
-//! `coracle serve` is built on this crate, so the `coracle` CLI, `coracle-client`, Redis clients and Prometheus work the
-//! same against your application.
+//! `coracle serve` is built on this crate, so the `coracle` CLI, `coracle-client`, Redis clients and Prometheus work
+//! the same against your application.
 //!
 //! ```
 //! use coracle::Node;

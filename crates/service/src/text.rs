@@ -1,7 +1,8 @@
 //! Notation of bytes as text.
 //!
-//! Keys and values are bytes. All commands print them in one notation: text is unchanged, and `\xNN` is the byte with that hexadecimal number.
-//! A backslash that would begin such an escape by chance is printed as `\x5c`, so that different bytes never have the same notation.
+//! Keys and values are bytes. All commands print them in one notation: text is unchanged, and `\xNN` is the byte with
+//! that hexadecimal number. A backslash that would begin such an escape by chance is printed as `\x5c`, so that
+//! different bytes never have the same notation.
 
 use std::fmt::{Display, Write};
 
@@ -13,13 +14,15 @@ use icu_properties::{
 
 const ESCAPE_LEN: usize = r"\xNN".len();
 
-/// Returns the notation of these bytes in a single line. It escapes line ends, tabs, other [hidden](is_hidden) characters, and all bytes that are not UTF-8.
+/// Returns the notation of these bytes in a single line. It escapes line ends, tabs, other [hidden](is_hidden)
+/// characters, and all bytes that are not UTF-8.
 pub fn line(bytes: &[u8]) -> String {
     escaped(bytes, is_hidden)
 }
 
-/// Returns whether a character controls a terminal, reorders text, or is invisible. Variation selectors belong to the preceding glyph, as in many emoji.
-/// Joiners and soft hyphens are part of ordinary words and emoji, and can neither control a terminal nor reorder text.
+/// Returns whether a character controls a terminal, reorders text, or is invisible. Variation selectors belong to the
+/// preceding glyph, as in many emoji. Joiners and soft hyphens are part of ordinary words and emoji, and can neither
+/// control a terminal nor reorder text.
 fn is_hidden(character: char) -> bool {
     use GeneralCategory::{Control, Format, LineSeparator, ParagraphSeparator};
     if character.is_ascii() {
@@ -64,7 +67,8 @@ fn unicode_escaped(text: String, must_escape: impl Fn(char) -> bool) -> String {
     escaped
 }
 
-/// Returns the notation of these bytes for JSON. It escapes only bytes that are not UTF-8, since JSON has its own escapes for control characters.
+/// Returns the notation of these bytes for JSON. It escapes only bytes that are not UTF-8, since JSON has its own
+/// escapes for control characters.
 pub fn json(bytes: &[u8]) -> String {
     escaped(bytes, |_| false)
 }
@@ -93,7 +97,8 @@ pub fn put_escapes(text: &mut String, bytes: &[u8]) {
     }
 }
 
-/// Returns the bytes that this text stands for. Every text is valid: a backslash that begins no escape stands for itself.
+/// Returns the bytes that this text stands for. Every text is valid: a backslash that begins no escape stands for
+/// itself.
 pub fn bytes(text: &str) -> Bytes {
     let mut rest = text.as_bytes();
     let mut bytes = Vec::with_capacity(rest.len());

@@ -18,7 +18,8 @@ use crate::{
 
 pub(crate) type Checked = Result<(), Violation>;
 
-/// Ghost state: everything that an observer of all nodes and disks knows. Nodes are named by keys that are never reused.
+/// Ghost state: everything that an observer of all nodes and disks knows. Nodes are named by keys that are never
+/// reused.
 #[derive(Debug)]
 pub(crate) struct Ghost {
     /// Leader of each term.
@@ -135,7 +136,8 @@ impl Ghost {
         self.offered.insert((term, to));
     }
 
-    /// Checks a new term (thesis §9.6). A node may enter it only after it was offered a vote or leadership there, if it needs no other vote, or if another node has already entered it.
+    /// Checks a new term (thesis §9.6). A node may enter it only after it was offered a vote or leadership there, if it
+    /// needs no other vote, or if another node has already entered it.
     pub(crate) fn check_new_term(
         &mut self,
         node: usize,
@@ -161,7 +163,8 @@ impl Ghost {
         if leader != node {
             return fail(ElectionSafety, format!("n{leader} and n{node} are both leaders in term {term}"));
         }
-        // A leader needs only the entries that were committed before its term. An earlier leader may learn of its election late.
+        // A leader needs only the entries that were committed before its term. An earlier leader may learn of its
+        // election late.
         let bound = self.committed_in.partition_point(|committed_in| *committed_in < term);
         if log.last().0 < bound as u64 {
             let what = format!("n{node} leads in term {term} with a log up to {}", log.last());
@@ -217,7 +220,8 @@ impl Ghost {
         Ok(())
     }
 
-    /// Checks I5 for the entries from `from` to `to` that `node` now reports as committed. Returns whether any of them is newly committed.
+    /// Checks I5 for the entries from `from` to `to` that `node` now reports as committed. Returns whether any of them
+    /// is newly committed.
     pub(crate) fn check_commit(
         &mut self,
         (node, term_now): (usize, Term),
@@ -284,8 +288,9 @@ impl Ghost {
         fail(Invariant::LogTime, format!("n{node}'s state has time {time} at {applied}, but the log has {expected}"))
     }
 
-    /// Checks I6 for the newly committed entry: a majority of each half of one of `memberships` has it on disk.
-    /// The memberships are those at the entry, of the node that reports the commit, and of the leader, which counts by its own.
+    /// Checks I6 for the newly committed entry: a majority of each half of one of `memberships` has it on disk. The
+    /// memberships are those at the entry, of the node that reports the commit, and of the leader, which counts by its
+    /// own.
     pub(crate) fn check_quorum(
         &self,
         memberships: [Option<&Membership>; 3],

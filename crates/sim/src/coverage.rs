@@ -1,4 +1,5 @@
-//! Milestones: situations that the simulator has to reach, because a simulator that never reaches a situation does not test it.
+//! Milestones: situations that the simulator has to reach, because a simulator that never reaches a situation does not
+//! test it.
 
 use std::{collections::BTreeMap, fmt};
 

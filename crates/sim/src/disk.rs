@@ -1,4 +1,5 @@
-//! Simulated disk. Writes become durable later, and a crash loses some of the writes that are not durable, as a real disk may.
+//! Simulated disk. Writes become durable later, and a crash loses some of the writes that are not durable, as a real
+//! disk may.
 
 mod injector;
 mod kv;
@@ -46,7 +47,8 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Creates the disk of a bootstrapped node. If `is_state_rebuilt` is set, the key-value data is only in memory and is rebuilt after each crash.
+    /// Creates the disk of a bootstrapped node. If `is_state_rebuilt` is set, the key-value data is only in memory and
+    /// is rebuilt after each crash.
     pub(crate) fn founded(node: NodeId, founded: &coracle_core::Recovered, is_state_rebuilt: bool) -> Disk {
         let mut identity = Identity {
             node,
@@ -94,7 +96,8 @@ impl Disk {
         self.with_group(group, |group| group.snapshots.format())
     }
 
-    /// Loses some of the writes that are not durable: those of the log and of the map after a random one, and the end of an incomplete snapshot.
+    /// Loses some of the writes that are not durable: those of the log and of the map after a random one, and the end
+    /// of an incomplete snapshot.
     pub(crate) fn crash(&self, rng: &mut Rng, torn: f64) {
         self.injector.crash();
         self.log.crash(rng, torn);

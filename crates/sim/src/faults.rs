@@ -12,7 +12,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Length of a link's queue that normal traffic does not fill.
 pub(crate) const QUEUE_LONG: usize = 4096;
 
-/// Faults of one seed. Each kind is on with probability one half, with a random rate. Several mixes find more than one mix of everything.
+/// Faults of one seed. Each kind is on with probability one half, with a random rate. Several mixes find more than one
+/// mix of everything.
 #[derive(Clone, Debug)]
 pub(crate) struct Faults {
     pub(crate) network: NetworkFaults,

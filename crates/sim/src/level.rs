@@ -1,7 +1,8 @@
 //! Clients of the level state machine.
 //!
-//! They use counters, which show how often an increment took effect, and registers with unique values. Writes without a session go to separate keys, the cells.
-//! Conditional transactions, expiring keys, leases and pins use further keys. A model that replays the log checks them, and all replicas.
+//! They use counters, which show how often an increment took effect, and registers with unique values. Writes without a
+//! session go to separate keys, the cells. Conditional transactions, expiring keys, leases and pins use further keys. A
+//! model that replays the log checks them, and all replicas.
 
 mod audit;
 mod cells;
@@ -138,7 +139,8 @@ impl What {
 }
 
 impl LevelWorkload {
-    /// Creates a workload with clients generated from `rng`. The options determine the injected bug, the number of clients, and which responses are checked.
+    /// Creates a workload with clients generated from `rng`. The options determine the injected bug, the number of
+    /// clients, and which responses are checked.
     pub fn new(rng: &mut Rng, options: &Options) -> LevelWorkload {
         let drawn = 1 + rng.below(5) as usize;
         let count = options.clients_max.map_or(drawn, |max| drawn.min(max.max(1)));

@@ -1,8 +1,12 @@
 //! A deterministic simulator for Coracle clusters, with invariant checkers.
 //!
-//! Each run simulates a whole group of replicas in virtual time, with a simulated network and disks. A single `u64` seed determines every fault, so the same seed reproduces the same run, event for event. After each step, checkers compare the nodes' messages and actions against their disks, each other, and the responses that clients received. The replica, the core and the state machine are production code; only the layers beneath them are simulated.
+//! Each run simulates a whole group of replicas in virtual time, with a simulated network and disks. A single `u64`
+//! seed determines every fault, so the same seed reproduces the same run, event for event. After each step, checkers
+//! compare the nodes' messages and actions against their disks, each other, and the responses that clients received.
+//! The replica, the core and the state machine are production code; only the layers beneath them are simulated.
 //!
-//! [`run_seed`] runs one seed against the key-value state machine. [`run_with`] runs your own [`Workload`]; start with [`SimpleWorkload`] and the `own_state_machine` example.
+//! [`run_seed`] runs one seed against the key-value state machine. [`run_with`] runs your own [`Workload`]; start with
+//! [`SimpleWorkload`] and the `own_state_machine` example.
 //!
 //! ```
 //! use coracle_sim::{Options, run_seed};

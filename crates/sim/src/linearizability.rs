@@ -1,8 +1,14 @@
 //! A general-purpose linearizability checker.
 //!
-//! A [`History`] records all clients' operations with their times and responses. A [`Model`] specifies how an object responds when it executes one operation at a time. [`check`] searches for an ordering of the operations in which the model gives the same responses. The ordering must respect real time: an operation cannot precede one that completed before it was invoked. An operation without a response may have taken effect at any time after its invocation, or never.
+//! A [`History`] records all clients' operations with their times and responses. A [`Model`] specifies how an object
+//! responds when it executes one operation at a time. [`check`] searches for an ordering of the operations in which the
+//! model gives the same responses. The ordering must respect real time: an operation cannot precede one that completed
+//! before it was invoked. An operation without a response may have taken effect at any time after its invocation, or
+//! never.
 //!
-//! The search uses Wing and Gong's algorithm ("Testing and verifying concurrent objects", 1993), with Lowe's cache of dead-end configurations ("Testing for linearizability", 2016). Each key is checked separately, because a history is linearizable if and only if each object's subhistory is.
+//! The search uses Wing and Gong's algorithm ("Testing and verifying concurrent objects", 1993), with Lowe's cache of
+//! dead-end configurations ("Testing for linearizability", 2016). Each key is checked separately, because a history is
+//! linearizable if and only if each object's subhistory is.
 //!
 //! ```
 //! use coracle_sim::linearizability::{History, Register, RegisterInput, RegisterOutput, STEPS_MAX, check};
@@ -61,7 +67,8 @@ pub trait Model {
     /// Returns the initial state of a part.
     fn initial(&self, key: &Self::Key) -> Self::State;
 
-    /// Returns the state after `input` produced `output`, or `None` if the object cannot give that response in this state. Without an output, any response is allowed, but the resulting state must be unique.
+    /// Returns the state after `input` produced `output`, or `None` if the object cannot give that response in this
+    /// state. Without an output, any response is allowed, but the resulting state must be unique.
     fn step(&self, state: &Self::State, input: &Self::Input, output: Option<&Self::Output>) -> Option<Self::State>;
 
     /// Returns whether this operation is read-only. If so, the search tries it in only one position.
@@ -130,7 +137,8 @@ impl<K: Debug, S: Debug> fmt::Display for Verdict<K, S> {
 
 /// Searches for a legal order of `history`, with at most `steps_max` steps for each key.
 ///
-/// The limit counts steps rather than time, so the result is the same on every machine. Memory use grows with the number of steps. A single key without a legal order decides the result, even if another key's result is unknown.
+/// The limit counts steps rather than time, so the result is the same on every machine. Memory use grows with the
+/// number of steps. A single key without a legal order decides the result, even if another key's result is unknown.
 pub fn check<M: Model>(model: &M, history: &History<M::Input, M::Output>, steps_max: u64) -> Verdict<M::Key, M::State> {
     let mut keys: BTreeMap<M::Key, search::Calls<'_, M>> = BTreeMap::new();
     for (id, call) in history.calls() {

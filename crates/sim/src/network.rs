@@ -55,7 +55,8 @@ pub(crate) enum Partition {
 }
 
 impl Partition {
-    /// Draws a partition of `nodes` nodes, at least two. Half of those about a single node affect `leader`, if there is one.
+    /// Draws a partition of `nodes` nodes, at least two. Half of those about a single node affect `leader`, if there is
+    /// one.
     pub(crate) fn draw(rng: &mut Rng, nodes: usize, leader: Option<usize>) -> Partition {
         let any = rng.below(nodes as u64) as usize;
         let one = if rng.chance(0.5) { leader.unwrap_or(any) } else { any };
@@ -157,7 +158,8 @@ impl Network {
         link.held_until = link.held_until.max(until);
     }
 
-    /// Returns the time at which a link releases a message that arrives at `now`, or `None` if the link holds nothing back.
+    /// Returns the time at which a link releases a message that arrives at `now`, or `None` if the link holds nothing
+    /// back.
     pub(crate) fn release_time(&mut self, now: Time, from: usize, to: usize) -> Option<Time> {
         let until = self.links[from * self.nodes + to].held_until;
         if until <= now {

@@ -1,4 +1,5 @@
-//! Plan of a run: everything that determines it, as numbers that can be written to a file, read back and changed one by one.
+//! Plan of a run: everything that determines it, as numbers that can be written to a file, read back and changed one by
+//! one.
 
 mod minimise;
 mod setting;
@@ -21,7 +22,9 @@ const HEADER: &str = "coracle-sim schedule 1";
 
 /// Everything that determines a run. A plan is generated from a seed or read from a file.
 ///
-/// The file lists every fault with its time, so it still reproduces the run even if a later simulator generates different faults from the same seed. Each fault derives its details, such as the affected node, from its own seed, so removing one fault does not change the others.
+/// The file lists every fault with its time, so it still reproduces the run even if a later simulator generates
+/// different faults from the same seed. Each fault derives its details, such as the affected node, from its own seed,
+/// so removing one fault does not change the others.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Seed of the nodes, disks, network and clients.
@@ -96,7 +99,8 @@ impl Plan {
         self.members + self.spares
     }
 
-    /// Returns the random numbers for one part of the simulator. Each part has its own, so that a change to one part does not affect the others.
+    /// Returns the random numbers for one part of the simulator. Each part has its own, so that a change to one part
+    /// does not affect the others.
     pub(crate) fn stream(&self, name: &str) -> Rng {
         stream(self.seed, name)
     }
@@ -217,7 +221,8 @@ impl fmt::Display for Plan {
 impl FromStr for Plan {
     type Err = PlanError;
 
-    /// Parses the output of [`Display`](fmt::Display). Missing settings are drawn from the seed. Lines that begin with `#` are comments.
+    /// Parses the output of [`Display`](fmt::Display). Missing settings are drawn from the seed. Lines that begin with
+    /// `#` are comments.
     fn from_str(text: &str) -> Result<Plan, PlanError> {
         let lines = text.lines().enumerate().map(|(at, line)| (at + 1, line.trim()));
         let mut lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));

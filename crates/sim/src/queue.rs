@@ -4,7 +4,8 @@ use std::{cmp::Reverse, collections::BinaryHeap};
 
 use coracle_core::Time;
 
-/// Events, ordered by time. Events at the same time are returned in the order in which they were added, on every platform.
+/// Events, ordered by time. Events at the same time are returned in the order in which they were added, on every
+/// platform.
 ///
 /// The heap only moves small keys. The events stay in a slab.
 #[derive(Debug)]

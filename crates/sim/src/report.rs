@@ -88,7 +88,8 @@ impl Report {
         }
     }
 
-    /// Returns the milestones that groups of this size should have reached but did not. Situations that are never reached are not being tested.
+    /// Returns the milestones that groups of this size should have reached but did not. Situations that are never
+    /// reached are not being tested.
     pub fn never_happened(&self, nodes: Nodes) -> Vec<&'static str> {
         let has_peers = nodes != Nodes::Exactly(1);
         let mut missing: Vec<&'static str> = [
@@ -180,7 +181,8 @@ pub enum Invariant {
     NoPanic,
     /// I16: indexes are in order.
     Ordering,
-    /// I17: log time never goes backwards and keeps pace with real time, and a state machine's time is that of its last applied entry.
+    /// I17: log time never goes backwards and keeps pace with real time, and a state machine's time is that of its last
+    /// applied entry.
     LogTime,
     /// A new term starts only after a successful pre-vote or a leadership transfer (thesis §9.6).
     PreVote,

@@ -18,7 +18,9 @@ type Check = Box<dyn Fn(&[Answer]) -> Result<(), String>>;
 
 /// A workload for your own state machine. Each client waits for a response before sending its next request.
 ///
-/// Commands with an unknown outcome are not retried, because without sessions a retry might execute twice. Queries are retried until they succeed. The simulator always checks that reads see all earlier acknowledged writes. Add your own checks with [`SimpleWorkload::check`].
+/// Commands with an unknown outcome are not retried, because without sessions a retry might execute twice. Queries are
+/// retried until they succeed. The simulator always checks that reads see all earlier acknowledged writes. Add your own
+/// checks with [`SimpleWorkload::check`].
 pub struct SimpleWorkload {
     open: Open,
     commands: Make,
@@ -63,7 +65,8 @@ pub struct Answer {
 }
 
 impl SimpleWorkload {
-    /// Creates a workload for the state machine that `open` returns. By default it has one client, sends empty requests, and accepts every response.
+    /// Creates a workload for the state machine that `open` returns. By default it has one client, sends empty
+    /// requests, and accepts every response.
     pub fn new<M: StateMachine + 'static>(open: impl Fn(Arc<dyn KvStore>) -> M + 'static) -> SimpleWorkload {
         SimpleWorkload::try_new(move |kv| Ok(open(kv)))
     }
@@ -113,7 +116,8 @@ impl SimpleWorkload {
         self
     }
 
-    /// Sets a function that checks all responses from a run and describes any error. The last two responses are for a command and a subsequent query, both sent after faults have stopped.
+    /// Sets a function that checks all responses from a run and describes any error. The last two responses are for a
+    /// command and a subsequent query, both sent after faults have stopped.
     pub fn check(mut self, check: impl Fn(&[Answer]) -> Result<(), String> + 'static) -> SimpleWorkload {
         self.check = Box::new(check);
         self

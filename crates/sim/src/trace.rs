@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 /// Maximum number of lines in a failure report.
 const LINES_MAX: usize = 60;
 
-/// Destination of the lines: nothing, or a ring of the last ones and perhaps a listener. It survives a panic of the run.
+/// Destination of the lines: nothing, or a ring of the last ones and perhaps a listener. It survives a panic of the
+/// run.
 #[derive(Clone, Default)]
 pub(crate) struct Trace(Option<Arc<Mutex<Inner>>>);
 

@@ -29,7 +29,8 @@ pub trait Workload {
     /// Sets the virtual time for subsequent calls.
     fn time(&mut self, _now: Time) {}
 
-    /// Returns the next operation for `client`, or `None` if it has nothing to do yet, in which case this is called again later.
+    /// Returns the next operation for `client`, or `None` if it has nothing to do yet, in which case this is called
+    /// again later.
     fn begin(&mut self, client: usize, phase: Phase, rng: &mut Rng) -> Option<Operation>;
 
     /// Returns the request for an operation. Called for the first attempt and for each retry.
@@ -54,7 +55,8 @@ pub trait Workload {
         Ok(())
     }
 
-    /// Returns the situations that the workload has reached, for [`Report::milestones`](crate::Report::milestones). Called at the end of the run.
+    /// Returns the situations that the workload has reached, for [`Report::milestones`](crate::Report::milestones).
+    /// Called at the end of the run.
     fn milestones(&self) -> Counts {
         Counts::default()
     }

@@ -45,7 +45,8 @@ pub(crate) struct World {
     rounds: lease::Rounds,
     pace: pace::Pace,
     faults: Faults,
-    /// Random numbers for nodes and disks. The network and the clients have their own, so that a change to one part does not affect the others.
+    /// Random numbers for nodes and disks. The network and the clients have their own, so that a change to one part
+    /// does not affect the others.
     rng: Rng,
     phase: Phase,
     /// Whether the next node that installs a snapshot crashes during the installation.
@@ -90,13 +91,15 @@ pub(crate) struct Shape {
     pub(crate) is_state_rebuilt: bool,
     /// Whether nodes begin with an earlier build and are later restarted with one that supports a later cluster format.
     pub(crate) is_upgraded: bool,
-    /// Whether members also move, so that some changes of the membership only record a new address. No seed draws it, because the recorded seeds would then run differently.
+    /// Whether members also move, so that some changes of the membership only record a new address. No seed draws it,
+    /// because the recorded seeds would then run differently.
     pub(crate) has_moves: bool,
     /// Whether nodes that need a snapshot also load states from other places. No seed draws it, for the same reason.
     pub(crate) has_refreshes: bool,
     /// Whether leaders delay commands during a write, as real nodes do. No seed draws it, for the same reason.
     pub(crate) has_delays: bool,
-    /// Whether key-value data gets damaged at run time, and nodes scrub their logs. No seed draws it, for the same reason.
+    /// Whether key-value data gets damaged at run time, and nodes scrub their logs. No seed draws it, for the same
+    /// reason.
     pub(crate) has_damage: bool,
     /// Whether clients regularly go quiet, so that deadlines pass in an idle group.
     pub(crate) has_lulls: bool,

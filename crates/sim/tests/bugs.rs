@@ -1,10 +1,12 @@
-//! Deliberate bugs in the core are found. These tests cover bugs that need few seeds, and `cargo xtask sim --bugs` covers all.
+//! Deliberate bugs in the core are found. These tests cover bugs that need few seeds, and `cargo xtask sim --bugs`
+//! covers all.
 
 use bytes::Bytes;
 use coracle_sim::{Bug, Failure, FaultMix, Invariant, Options, SimpleWorkload, run_seed, run_with};
 use coracle_storage::{InMemory, Machine};
 
-/// Returns the first failure with the named bug that violates `invariant`, or any failure. Panics if there is none within `seeds`.
+/// Returns the first failure with the named bug that violates `invariant`, or any failure. Panics if there is none
+/// within `seeds`.
 fn caught(name: &str, seeds: u64, invariant: Option<Invariant>) -> Box<Failure> {
     let Some(known) = Bug::all().find(|known| known.name == name) else { panic!("there is no bug {name}") };
     let options = Options { bug: Some(known.bug), nodes: known.nodes, faults: FaultMix::Swarm, ..Options::default() };

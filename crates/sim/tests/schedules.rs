@@ -6,7 +6,8 @@ use std::{fs, path::PathBuf};
 
 use coracle_sim::Plan;
 
-/// Number of seeds with which a schedule may show its bug. A change to the product changes the delays and other random details.
+/// Number of seeds with which a schedule may show its bug. A change to the product changes the delays and other random
+/// details.
 const ATTEMPTS: u64 = 16;
 
 fn recorded() -> Vec<(String, String)> {

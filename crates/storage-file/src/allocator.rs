@@ -71,13 +71,15 @@ impl SegmentAllocator {
         }
     }
 
-    /// Locks the spare file. Until the caller has renamed the file that it took, the thread must not create another one under the same name.
+    /// Locks the spare file. Until the caller has renamed the file that it took, the thread must not create another one
+    /// under the same name.
     pub(crate) fn lock_spare(&self) -> MutexGuard<'_, Spare> {
         self.spare.lock()
     }
 
-    /// Returns a file of at least `bytes` zeros, and its size: the spare file, or a new one. Its name is [`SegmentAllocator::name`] until the caller renames it.
-    /// Returns the error if the spare file could not be created. A second attempt is not made, because the disk can no longer be trusted (C18).
+    /// Returns a file of at least `bytes` zeros, and its size: the spare file, or a new one. Its name is
+    /// [`SegmentAllocator::name`] until the caller renames it. Returns the error if the spare file could not be
+    /// created. A second attempt is not made, because the disk can no longer be trusted (C18).
     pub(crate) fn take(&self, held: &mut Spare, bytes: u64, zeros: ZeroFill) -> io::Result<(Arc<dyn DiskFile>, u64)> {
         match held.take().transpose()?.filter(|(_, size)| *size >= bytes) {
             Some(spare) => Ok(spare),

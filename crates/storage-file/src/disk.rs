@@ -15,15 +15,18 @@ use rustix::{
     io::retry_on_intr,
 };
 
-/// Size of a page of the system's cache, which is read completely or not at all. After a failed read, each page is read separately.
+/// Size of a page of the system's cache, which is read completely or not at all. After a failed read, each page is read
+/// separately.
 pub(crate) const PAGE_BYTES: usize = 4096;
-/// Maximum number of unreadable pages in a file. A device with more is broken, and each further read may take it seconds.
+/// Maximum number of unreadable pages in a file. A device with more is broken, and each further read may take it
+/// seconds.
 const UNREADABLE_PAGES_MAX: usize = 256;
-/// Fills the parts of a buffer that cannot be read. It is not zero, so that unreadable sectors do not pass for unwritten ones, and no valid sector consists of it.
+/// Fills the parts of a buffer that cannot be read. It is not zero, so that unreadable sectors do not pass for
+/// unwritten ones, and no valid sector consists of it.
 const UNREADABLE_FILL: u8 = 0xbd;
 
-/// Size of the writes that fill a new file with zeros.
-/// Linux may cache the pages of one write as one large folio, and each later small write or sync walks all of it. With 1 MiB, a durable put took 10 % longer.
+/// Size of the writes that fill a new file with zeros. Linux may cache the pages of one write as one large folio, and
+/// each later small write or sync walks all of it. With 1 MiB, a durable put took 10 % longer.
 const ZERO_WRITE_BYTES: usize = 16 * 1024;
 /// Size of the zeros between two syncs of [`ZeroFill::Paced`]. A multiple of [`ZERO_WRITE_BYTES`].
 const ZERO_SYNC_BYTES: u64 = 1 << 20;
@@ -31,11 +34,14 @@ const ZERO_SYNC_BYTES: u64 = 1 << 20;
 /// Way in which a new file gets its zeros.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ZeroFill {
-    /// Write the zeros. Later writes then overwrite allocated blocks and change no file system metadata, for which an `fdatasync` would have to wait.
+    /// Write the zeros. Later writes then overwrite allocated blocks and change no file system metadata, for which an
+    /// `fdatasync` would have to wait.
     Written,
-    /// Write the zeros, and sync them in parts. A sync of the log on the same disk then waits for one part, and not for the whole file.
+    /// Write the zeros, and sync them in parts. A sync of the log on the same disk then waits for one part, and not for
+    /// the whole file.
     Paced,
-    /// Only reserve the space, which the file system returns as zeros. This suits large writes: the change of metadata costs little beside them, and writing all bytes twice costs much.
+    /// Only reserve the space, which the file system returns as zeros. This suits large writes: the change of metadata
+    /// costs little beside them, and writing all bytes twice costs much.
     Reserved,
 }
 
@@ -44,8 +50,8 @@ pub(crate) trait Disk: Send + Sync {
     /// Returns the names of all files, in any order.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Creates a file of `bytes` zeros with all its space allocated. The content is durable when this returns; the name may not be.
-    /// If it fails, for example without space, no file is left.
+    /// Creates a file of `bytes` zeros with all its space allocated. The content is durable when this returns; the name
+    /// may not be. If it fails, for example without space, no file is left.
     fn allocate(&self, name: &str, bytes: u64, zeros: ZeroFill) -> io::Result<Arc<dyn DiskFile>>;
 
     /// Opens an existing file.
@@ -131,7 +137,8 @@ impl Disk for OsDisk {
     }
 }
 
-/// Creates a file of `bytes` zeros. It reserves the space first, so that a full disk is noticed at once. On a file system that cannot reserve space, the zeros are always written.
+/// Creates a file of `bytes` zeros. It reserves the space first, so that a full disk is noticed at once. On a file
+/// system that cannot reserve space, the zeros are always written.
 fn create_zeroed(path: &Path, bytes: u64, zeros: ZeroFill) -> io::Result<File> {
     let file = private_file().truncate(true).open(path)?;
     match retry_on_intr(|| fallocate(&file, FallocateFlags::empty(), 0, bytes)) {
@@ -184,7 +191,8 @@ impl DiskFile for File {
     }
 }
 
-/// Fills the buffer, except for pages that the device cannot read. Returns the ranges of the buffer that are unreadable.
+/// Fills the buffer, except for pages that the device cannot read. Returns the ranges of the buffer that are
+/// unreadable.
 pub(crate) fn read_with_gaps(file: &dyn DiskFile, buffer: &mut [u8], offset: u64) -> io::Result<Vec<Range<usize>>> {
     let mut unreadable = Vec::new();
     match file.read_at(buffer, offset) {

@@ -26,7 +26,8 @@ const DATA_BYTES_MAX: usize = 64 * 1024;
 const READS_MAX: u64 = 32;
 const SALT: u64 = 7;
 
-/// Decodes segment headers, marks, identities, records, or whole segments; the first byte selects one. Everything that decodes must be the same after encoding and decoding it again.
+/// Decodes segment headers, marks, identities, records, or whole segments; the first byte selects one. Everything that
+/// decodes must be the same after encoding and decoding it again.
 ///
 /// # Panics
 /// If it differs.
@@ -105,7 +106,8 @@ fn recovered(log: &FileLog, group: GroupId) -> Option<RecoveredLog> {
     }
 }
 
-/// Reads, appends to and compacts the log of a group. Returns its state afterwards, or `None` if it cannot be recovered.
+/// Reads, appends to and compacts the log of a group. Returns its state afterwards, or `None` if it cannot be
+/// recovered.
 fn exercise(log: &FileLog, group: GroupId) -> Option<RecoveredLog> {
     let found = recovered(log, group)?;
     let first = found.base.index.next().0;
@@ -206,7 +208,8 @@ impl LogDisk {
         self.0.begin_history();
     }
 
-    /// Returns the disk after a power cut at one of the recorded calls. Of the sectors that were not synced, only those survive for which `survives` returns true.
+    /// Returns the disk after a power cut at one of the recorded calls. Of the sectors that were not synced, only those
+    /// survive for which `survives` returns true.
     ///
     /// # Panics
     /// If nothing was recorded.

@@ -14,7 +14,8 @@ use crate::{
     segment::{LiveBytes, Segment},
 };
 
-/// Limits for an extent: its maximum number of entries, and the size after which a new one begins. They keep each read and each relocation small.
+/// Limits for an extent: its maximum number of entries, and the size after which a new one begins. They keep each read
+/// and each relocation small.
 const EXTENT_ENTRIES_MAX: usize = 64;
 const EXTENT_BYTES: u64 = 64 * 1024;
 
@@ -42,7 +43,8 @@ struct Extent {
     sizes: Sizes,
 }
 
-/// Sizes of an extent's entries. If entries are written one by one, each extent has a single entry, and its size needs no allocation.
+/// Sizes of an extent's entries. If entries are written one by one, each extent has a single entry, and its size needs
+/// no allocation.
 #[derive(Debug)]
 enum Sizes {
     One(u32),
@@ -100,7 +102,8 @@ impl Extent {
 }
 
 impl GroupLog {
-    /// Creates the log from the outline in the first block of a segment. The locations of the entries are still unknown.
+    /// Creates the log from the outline in the first block of a segment. The locations of the entries are still
+    /// unknown.
     pub(crate) fn begin(record: Record) -> GroupLog {
         let base = record.base.unwrap_or_default();
         let outline = record.outline.unwrap_or_default();
@@ -122,7 +125,8 @@ impl GroupLog {
         }
     }
 
-    /// Applies a change whose data was written to `segment` at `offset`, and returns the offset after them. The caller updates `shape`.
+    /// Applies a change whose data was written to `segment` at `offset`, and returns the offset after them. The caller
+    /// updates `shape`.
     pub(crate) fn apply(&mut self, change: &RecordRef<'_>, segment: &Arc<Segment>, offset: u64) -> u64 {
         let RecordRef { truncate_from, base, hard_state, .. } = change;
         self.apply_parts(*truncate_from, change.run_metas(), *base, *hard_state, segment, offset)
@@ -180,7 +184,8 @@ impl GroupLog {
     fn clear(&mut self, first: Index, last: Index) {
         self.cut(first);
         self.cut(last.next());
-        // Remove them one by one: splitting the map and joining it again takes time in proportion to the whole map, for each relocated run.
+        // Remove them one by one: splitting the map and joining it again takes time in proportion to the whole map, for
+        // each relocated run.
         let gone: Vec<Index> = self.extents.range(first..=last).map(|(index, _)| *index).collect();
         for index in &gone {
             self.extents.remove(index);
@@ -193,7 +198,8 @@ impl GroupLog {
         }
     }
 
-    /// Splits the extent that contains the entries before and at `index`, if there is one, so that an extent begins at `index`.
+    /// Splits the extent that contains the entries before and at `index`, if there is one, so that an extent begins at
+    /// `index`.
     fn cut(&mut self, index: Index) {
         let Some((first, extent)) = self.extents.range_mut(..index).next_back() else { return };
         let count = (index.0 - first.0) as usize;
@@ -221,7 +227,8 @@ impl GroupLog {
         offset
     }
 
-    /// Returns the sizes of the next extent's entries, one by one and in total. Adds the indexes of membership entries to the log.
+    /// Returns the sizes of the next extent's entries, one by one and in total. Adds the indexes of membership entries
+    /// to the log.
     fn next_sizes(&mut self, first: Index, entries: &mut impl ExactSizeIterator<Item = EntryMeta>) -> (Sizes, u64) {
         let mut sizes = [0; EXTENT_ENTRIES_MAX];
         let (mut count, mut bytes) = (0, 0);
@@ -267,7 +274,8 @@ impl GroupLog {
         Ok(Ok(to.min(last)))
     }
 
-    /// Returns the locations of the entries from `from` to `to`. It stops before the first damaged entry, and when `bytes_max` is reached, but returns at least one entry if `from` is not damaged.
+    /// Returns the locations of the entries from `from` to `to`. It stops before the first damaged entry, and when
+    /// `bytes_max` is reached, but returns at least one entry if `from` is not damaged.
     pub(crate) fn locations(&self, from: Index, to: Index, bytes_max: usize) -> Vec<EntryLocation> {
         let mut locations: Vec<EntryLocation> = Vec::new();
         if from > to {
@@ -290,7 +298,8 @@ impl GroupLog {
         locations
     }
 
-    /// Returns the first index of the log's tail: the last entries that take at most `bytes_max` bytes and include no damaged one.
+    /// Returns the first index of the log's tail: the last entries that take at most `bytes_max` bytes and include no
+    /// damaged one.
     pub(crate) fn tail_start(&self, bytes_max: usize) -> Index {
         let mut begin = self.shape.last_index().next();
         let mut left = bytes_max as u64;

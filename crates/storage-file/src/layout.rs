@@ -10,7 +10,8 @@ use coracle_storage::{
 
 /// Name of the engine. It is the same for all versions of the directory.
 pub(crate) const ENGINE: &str = "file";
-/// Name in the identity for [`Layout::Database`]. Older programs refuse such a directory: they would look for the key-value data elsewhere.
+/// Name in the identity for [`Layout::Database`]. Older programs refuse such a directory: they would look for the
+/// key-value data elsewhere.
 const ENGINE_2: &str = "file-2";
 
 /// Layout version of a store directory.

@@ -10,13 +10,19 @@
 //! | `log/mark` | Sequence number of the last block known to be durable |
 //! | `snapshots/<group>/` | Snapshots, as ordinary files |
 //!
-//! Each [`LogStore::write`] call writes a single block, regardless of how many batches and groups it covers: one write and one `fdatasync`, into a preallocated, zeroed file.
+//! Each [`LogStore::write`] call writes a single block, regardless of how many batches and groups it covers: one write
+//! and one `fdatasync`, into a preallocated, zeroed file.
 //!
-//! Each block stores two copies of its header, which holds the term, the vote and a description of the entries. Every sector and every entry has a checksum, so a torn write after a power cut can be told apart from corruption. A damaged entry's index and term remain known, so it can be repaired from peers. Entries that the device cannot read are treated as damaged.
+//! Each block stores two copies of its header, which holds the term, the vote and a description of the entries. Every
+//! sector and every entry has a checksum, so a torn write after a power cut can be told apart from corruption. A
+//! damaged entry's index and term remain known, so it can be repaired from peers. Entries that the device cannot read
+//! are treated as damaged.
 //!
-//! Key-value data lives in a separate store. If that store is less durable than the log, the data is rebuilt from the snapshot and the log on every start.
+//! Key-value data lives in a separate store. If that store is less durable than the log, the data is rebuilt from the
+//! snapshot and the log on every start.
 //!
-//! A write that runs out of space is rejected without changing anything, and can be retried once space is available. After any other write or sync failure, the store rejects all writes until it is reopened.
+//! A write that runs out of space is rejected without changing anything, and can be retried once space is available.
+//! After any other write or sync failure, the store rejects all writes until it is reopened.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -82,7 +88,8 @@ const SEGMENT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// Options for [`FileStore::open`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileOptions {
-    /// Log segment size in bytes. Segments are preallocated, and one spare is kept ready. A single larger write gets a segment sized to fit.
+    /// Log segment size in bytes. Segments are preallocated, and one spare is kept ready. A single larger write gets a
+    /// segment sized to fit.
     pub segment_bytes: u64,
 }
 
@@ -92,7 +99,8 @@ impl Default for FileOptions {
     }
 }
 
-/// A directory-backed store. Clones share the same store, which is closed once all clones and all log and snapshot handles are dropped.
+/// A directory-backed store. Clones share the same store, which is closed once all clones and all log and snapshot
+/// handles are dropped.
 #[derive(Clone)]
 pub struct FileStore {
     shared: Arc<Shared>,
@@ -128,7 +136,8 @@ impl FileStore {
         FileStore::open_with(path, options, Arc::new(StoreKvEngine(kv)))
     }
 
-    /// Like [`FileStore::open`], but keeps key-value data in any engine. While that engine is out of space, the log rejects writes with [`StorageError::Full`].
+    /// Like [`FileStore::open`], but keeps key-value data in any engine. While that engine is out of space, the log
+    /// rejects writes with [`StorageError::Full`].
     ///
     /// # Errors
     /// Same as [`FileStore::open`].

@@ -60,7 +60,8 @@ struct PlannedWrite {
 }
 
 impl FileLog {
-    /// Opens the log of a directory, and creates it if it does not exist. If `must_exist` is set, a missing log is damage.
+    /// Opens the log of a directory, and creates it if it does not exist. If `must_exist` is set, a missing log is
+    /// damage.
     pub(crate) fn open(disk: Arc<dyn Disk>, options: LogOptions, must_exist: bool) -> Result<FileLog> {
         let place = disk.path_of("");
         let names = disk.list().map_err(|error| StorageError::io(format!("list {place}"), error))?;

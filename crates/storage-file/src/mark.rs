@@ -1,7 +1,7 @@
 //! The durable mark: the sequence number of the last block that is known to be on disk, stored outside of the log.
 //!
-//! Without the mark, a log that lost its last blocks would look like a shorter log (C18).
-//! It is written after each sync of the log, but never synced itself. So it may lag behind by as much as the system caches, and is never ahead.
+//! Without the mark, a log that lost its last blocks would look like a shorter log (C18). It is written after each sync
+//! of the log, but never synced itself. So it may lag behind by as much as the system caches, and is never ahead.
 
 use std::sync::Arc;
 
@@ -33,7 +33,8 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// Reads the mark, and creates it if it does not exist. A damaged or unreadable mark is ignored: it is never synced, so a power cut can damage it.
+    /// Reads the mark, and creates it if it does not exist. A damaged or unreadable mark is ignored: it is never
+    /// synced, so a power cut can damage it.
     pub(crate) fn open(disk: &dyn Disk, names: &[String]) -> Result<Mark> {
         let place = disk.path_of(NAME);
         let io = |error| StorageError::io(format!("open {place}"), error);

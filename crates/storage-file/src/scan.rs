@@ -36,8 +36,8 @@ pub(crate) struct ScannedLog {
     pub(crate) sequence: u64,
 }
 
-/// Reads all segments, makes their content durable, and removes the remains of a last block that was written only in part. The block `durable` and all before it are known to be durable.
-/// Returns `None` if there are no segments.
+/// Reads all segments, makes their content durable, and removes the remains of a last block that was written only in
+/// part. The block `durable` and all before it are known to be durable. Returns `None` if there are no segments.
 pub(crate) fn scan(disk: &dyn Disk, names: &[String], durable: u64) -> Result<Option<ScannedLog>> {
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| Segment::number(name)).collect();
     numbers.sort_unstable();
@@ -124,7 +124,8 @@ impl Scanner<'_> {
             );
         }
         if let Some(last) = scanned.segments.back() {
-            // Write the blocks again. After a failed sync, the system may return data that is not on the disk, and a new sync would not write them (H35).
+            // Write the blocks again. After a failed sync, the system may return data that is not on the disk, and a
+            // new sync would not write them (H35).
             for part in readable(unconfirmed..scanned.position as usize, &unreadable) {
                 let written = last.file.write_at(&buffer[part.clone()], part.start as u64);
                 written.map_err(|error| write_error(disk, &place, part.len(), error))?;
@@ -174,7 +175,8 @@ impl SegmentReader<'_, '_> {
             return vote_lost(self.place, format!("block {sequence} at {position} is damaged or missing"));
         }
         if self.is_last {
-            // A durable block has a valid first sector. So no block begins at `position` if it reads as zeros, but one may if it cannot be read.
+            // A durable block has a valid first sector. So no block begins at `position` if it reads as zeros, but one
+            // may if it cannot be read.
             if self.scan.unreadable.iter().any(|part| part.contains(&position)) {
                 return vote_lost(
                     self.place,
@@ -186,7 +188,8 @@ impl SegmentReader<'_, '_> {
         Ok(position)
     }
 
-    /// Decides whether to keep a block with invalid sectors. If it may have been durable, it is kept and its entries are damaged. Otherwise the power was cut while it was written.
+    /// Decides whether to keep a block with invalid sectors. If it may have been durable, it is kept and its entries
+    /// are damaged. Otherwise the power was cut while it was written.
     fn may_be_durable(&self, found: &FoundBlock, position: usize) -> Result<bool> {
         let sequence = self.scan.scanned.sequence;
         let is_last = self.is_last && !block::has_later(self.bytes, position, self.segment.header.salt, sequence);
@@ -241,7 +244,8 @@ impl SegmentReader<'_, '_> {
         Ok(())
     }
 
-    /// Durably zeros the remains of a block that was written only in part, so that they cannot pass for parts of a later block. This also makes unreadable sectors there readable again.
+    /// Durably zeros the remains of a block that was written only in part, so that they cannot pass for parts of a
+    /// later block. This also makes unreadable sectors there readable again.
     fn zero_remains(&self, position: usize) -> Result<()> {
         let is_left = |at: &usize| !block::is_zero(&self.bytes[*at..*at + SECTOR]);
         let mut sectors = (position..self.bytes.len()).step_by(SECTOR).filter(is_left);

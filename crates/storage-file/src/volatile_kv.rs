@@ -11,7 +11,8 @@ use coracle_storage::{KvBatch, KvStore, MakeValue, Page, Result, ScanRange, Visi
 
 /// Key-value data of a store that is less durable than the log.
 ///
-/// It reports this through [`KvStore::is_durable`]. The replica then takes a snapshot before it compacts the log, never compacts the log beyond a snapshot, and starts from the latest one (C7).
+/// It reports this through [`KvStore::is_durable`]. The replica then takes a snapshot before it compacts the log, never
+/// compacts the log beyond a snapshot, and starts from the latest one (C7).
 pub(crate) struct VolatileKv {
     kv: Arc<dyn KvStore>,
     /// Index of the last installed snapshot.

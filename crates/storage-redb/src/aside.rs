@@ -35,7 +35,8 @@ pub(crate) fn keep_damaged_database(path: &Path, reason: &str) -> Result<()> {
     Ok(())
 }
 
-/// Renames damaged data of the database at `path`: the first to `aside`, and later data to `aside.newest`, whose previous content gets a number.
+/// Renames damaged data of the database at `path`: the first to `aside`, and later data to `aside.newest`, whose
+/// previous content gets a number.
 pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<()> {
     let mut kept = path.with_extension("aside");
     if files::exists(&kept)? {
@@ -54,7 +55,8 @@ pub(crate) fn keep_diverged(path: &Path, reason: &str) -> Result<()> {
     rename_diverged(path, &unused(path, "diverged")?, reason)
 }
 
-/// Copies the data of one group from the intact database at `path` to a database of its own. Only an operator deletes it.
+/// Copies the data of one group from the intact database at `path` to a database of its own. Only an operator deletes
+/// it.
 pub(crate) fn keep_diverged_group(path: &Path, group: GroupId, kv: &RedbKv, reason: &str) -> Result<()> {
     let (kept, partial) = (unused(path, "diverged")?, path.with_extension("diverged.part"));
     files::remove(&partial)?;

@@ -4,10 +4,12 @@
 //! header page | checksum page | 1,024 data pages | checksum page | 1,024 data pages | ...
 //! ```
 //!
-//! The checksums are in the same file as the data, so they cannot be lost, copied or renamed separately, and need no sync of their own.
+//! The checksums are in the same file as the data, so they cannot be lost, copied or renamed separately, and need no
+//! sync of their own.
 //!
 //! A power cut cannot cause a mismatch that anyone sees:
-//! - redb never overwrites a page that a durable commit refers to, so rewriting a checksum page preserves the entries of all such pages, however it is torn.
+//! - redb never overwrites a page that a durable commit refers to, so rewriting a checksum page preserves the entries
+//!   of all such pages, however it is torn.
 //! - Commits have two phases. New pages and their checksums are synced before the header refers to them.
 //! - The header is overwritten in place, but it shares one sector with its checksum.
 //!
@@ -194,7 +196,8 @@ fn runs(offset: u64, len: usize) -> io::Result<impl Iterator<Item = Run>> {
     }))
 }
 
-/// Returns the checksums of consecutive pages. Each starts from the page's number, so that a page is valid in one place only.
+/// Returns the checksums of consecutive pages. Each starts from the page's number, so that a page is valid in one place
+/// only.
 fn checksums(first: u64, pages: &[u8]) -> Vec<[u8; 4]> {
     let checksum = |(number, page): (u64, &[u8])| {
         let mut hasher = crc32fast::Hasher::new_with_initial(number as u32);
@@ -206,7 +209,8 @@ fn checksums(first: u64, pages: &[u8]) -> Vec<[u8; 4]> {
 
 /// Returns the first sector of the file.
 ///
-/// It begins like a file of redb's obsolete format 2. Older versions refuse that, whereas they would discard an unknown file as damaged.
+/// It begins like a file of redb's obsolete format 2. Older versions refuse that, whereas they would discard an unknown
+/// file as damaged.
 fn header_sector(header: &[u8]) -> [u8; SECTOR] {
     let mut sector = [0; SECTOR];
     // Magic number, "recovery required", page size, header pages and data pages per region.

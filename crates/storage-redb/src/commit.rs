@@ -21,13 +21,15 @@ use crate::{
 
 /// Interval of the commit thread's timer.
 pub(crate) const TICK: Duration = Duration::from_secs(5);
-/// Number of ticks after which changes are merged if they are few, or largely deletes. Only a merge frees the space of deleted rows.
+/// Number of ticks after which changes are merged if they are few, or largely deletes. Only a merge frees the space of
+/// deleted rows.
 const TICKS_EARLY: u32 = 4;
 /// Number of ticks after which any changes are merged. The longer random puts wait, the more of them share a page.
 const TICKS_MAX: u32 = 18;
 /// Number of buffers in the journal that starts a merge, because each one slows down reads.
 const JOURNALED_MAX: usize = 8;
-/// A merge starts when the buffers reach the file size divided by this number. It then changes several rows in most pages.
+/// A merge starts when the buffers reach the file size divided by this number. It then changes several rows in most
+/// pages.
 const FILE_DIVISOR: u64 = 8;
 const PAGE_BYTES: u64 = 4096;
 
@@ -38,7 +40,8 @@ pub(crate) struct Pacing {
     pub(crate) freeze_bytes: usize,
     /// Maximum size of a buffer in a database without a journal, where each merge is a single transaction.
     pub(crate) unjournaled_bytes: usize,
-    /// Maximum number of rows in one transaction of a merge. This bounds the pages that it copies, and so the time for which it delays writes and log syncs.
+    /// Maximum number of rows in one transaction of a merge. This bounds the pages that it copies, and so the time for
+    /// which it delays writes and log syncs.
     pub(crate) merge_rows: usize,
     /// Size of the rows after which a transaction of a merge ends.
     pub(crate) merge_bytes: usize,
@@ -59,7 +62,8 @@ impl Default for Pacing {
 }
 
 impl Pacing {
-    /// Returns the number of rows or pages up to which buffers skip the journal. That saves writing them twice, which is worth a longer transaction.
+    /// Returns the number of rows or pages up to which buffers skip the journal. That saves writing them twice, which
+    /// is worth a longer transaction.
     fn small_rows(&self) -> usize {
         4 * self.merge_rows
     }
@@ -158,7 +162,8 @@ impl Shared {
         layers.journaled > 0 && (layers.is_merge_due || layers.journaled >= JOURNALED_MAX || is_large)
     }
 
-    /// Returns the newest changes for one transaction, and whether they are the last. Adds the rows that it has read to `read`.
+    /// Returns the newest changes for one transaction, and whether they are the last. Adds the rows that it has read to
+    /// `read`.
     fn next_rows<'a>(
         &self,
         buffers: &'a [Arc<Changes>],
@@ -210,7 +215,8 @@ impl Shared {
         self.queue_commit(group);
     }
 
-    /// Estimates the disk space that the changes in memory will need: their own size, and the pages that one transaction copies.
+    /// Estimates the disk space that the changes in memory will need: their own size, and the pages that one
+    /// transaction copies.
     pub(crate) fn unflushed_bytes(&self, layers: &Layers) -> u64 {
         let rows = layers.buffers().map(Changes::rows).sum::<usize>();
         let rows = if self.has_journal() { rows.min(self.pacing.small_rows()) } else { rows };

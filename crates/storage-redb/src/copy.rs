@@ -1,7 +1,8 @@
 //! A new database file that is filled while the old one stays in use.
 //!
-//! Rows are copied in slices, in key order, between commits. Each commit repeats its changes to the rows that were already copied.
-//! The copy is therefore complete as soon as the last slice is, without pinning old pages or queueing changes.
+//! Rows are copied in slices, in key order, between commits. Each commit repeats its changes to the rows that were
+//! already copied. The copy is therefore complete as soon as the last slice is, without pinning old pages or queueing
+//! changes.
 
 use std::sync::Arc;
 

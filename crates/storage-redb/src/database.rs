@@ -270,7 +270,8 @@ impl Database {
         self.load_usage(writer)
     }
 
-    /// Closes the replaced files that nobody reads any more. Freeing their space takes too long to leave it to the last reader.
+    /// Closes the replaced files that nobody reads any more. Freeing their space takes too long to leave it to the last
+    /// reader.
     pub(crate) fn close_replaced(&self) {
         self.replaced.lock().retain(|file| Arc::strong_count(file) > 1);
     }
@@ -415,7 +416,8 @@ fn encode_row(key: &[u8], value: &[u8], row: &mut Vec<u8>) {
     row.extend_from_slice(&checksum(key, value).to_le_bytes());
 }
 
-/// Checks the bounds of a key or row within its page. In a damaged page this panics, so call it inside [`Database::read`].
+/// Checks the bounds of a key or row within its page. In a damaged page this panics, so call it inside
+/// [`Database::read`].
 pub(crate) fn check_bounds(row: &Row<'_>) {
     let _ = row.value();
 }
@@ -449,7 +451,8 @@ pub(crate) fn catch_panic<T>(
     }
 }
 
-/// Converts an error of redb. Unreadable sectors and files that are no database are damage; a failed write is an I/O error.
+/// Converts an error of redb. Unreadable sectors and files that are no database are damage; a failed write is an I/O
+/// error.
 fn convert_error(place: &str, operation: &str, error: redb::Error) -> StorageError {
     let what = || format!("{operation} in {place}");
     match error {

@@ -41,7 +41,8 @@ pub(crate) struct Shared {
     pub(crate) path: PathBuf,
     options: RedbOptions,
     pub(crate) pacing: Pacing,
-    /// Whether buffers may go to the journal. Only for a file that older versions refuse, because they would ignore the journal.
+    /// Whether buffers may go to the journal. Only for a file that older versions refuse, because they would ignore the
+    /// journal.
     pub(crate) has_journal: AtomicBool,
     pub(crate) space: Arc<Space>,
     pub(crate) maintenance: Maintenance,
@@ -198,7 +199,8 @@ impl Shared {
         }
     }
 
-    /// Waits for groups to commit, until `deadline` at the latest. Also returns whether the engine is being dropped, or `None` if there is then no more work.
+    /// Waits for groups to commit, until `deadline` at the latest. Also returns whether the engine is being dropped, or
+    /// `None` if there is then no more work.
     fn next(&self, deadline: Instant) -> Option<(Vec<Arc<Group>>, bool)> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let is_idle = |queue: &mut Queue| queue.groups.is_empty() && !queue.is_closing;
@@ -231,7 +233,8 @@ impl Shared {
         self.database.transact(operation, change).map_err(|error| self.fail(error))
     }
 
-    /// Makes the last commit visible to all groups, so that redb can reuse older pages. `committed` returns the number of a group's frozen buffers in it.
+    /// Makes the last commit visible to all groups, so that redb can reuse older pages. `committed` returns the number
+    /// of a group's frozen buffers in it.
     pub(crate) fn refresh(&self, committed: impl Fn(&Group) -> usize) -> Result<()> {
         let _one = self.refreshing.lock();
         let view: View = self.database.view().map_err(|error| self.fail(error))?;
@@ -252,7 +255,8 @@ impl Shared {
         self.database.read(operation, call).map_err(|error| self.fail(error))
     }
 
-    /// Stops the engine, and returns the error to report. Damage that another thread found takes precedence, because it makes calls in progress fail with I/O errors.
+    /// Stops the engine, and returns the error to report. Damage that another thread found takes precedence, because it
+    /// makes calls in progress fail with I/O errors.
     pub(crate) fn fail(&self, error: StorageError) -> StorageError {
         self.stop(&error);
         self.check().err().filter(StorageError::is_damage).unwrap_or(error)
@@ -270,7 +274,8 @@ impl Shared {
         self.stopped.get().map_or(Ok(()), |error| Err(later_error(error)))
     }
 
-    /// Stops the engine after an error. A damaged database also gets another name, so that the next start does not use it.
+    /// Stops the engine after an error. A damaged database also gets another name, so that the next start does not use
+    /// it.
     pub(crate) fn stop(&self, error: &StorageError) {
         let renaming = self.renaming.lock();
         if self.stopped.set(later_error(error)).is_ok() {

@@ -1,4 +1,5 @@
-//! A Bloom filter over the keys of a frozen buffer. Most reads are for other keys, and searching each buffer for them costs several cache misses.
+//! A Bloom filter over the keys of a frozen buffer. Most reads are for other keys, and searching each buffer for them
+//! costs several cache misses.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -14,7 +15,8 @@ impl KeyHash {
         KeyHash(xxh3_64(key))
     }
 
-    /// Returns the key's word in a filter with this many, and its bits. They share a word, so that a test is one memory access.
+    /// Returns the key's word in a filter with this many, and its bits. They share a word, so that a test is one memory
+    /// access.
     fn position(self, words: usize) -> (usize, u64) {
         let bits = (0..4).fold(0, |bits, bit| bits | 1 << (self.0 >> (6 * bit) & 63));
         ((((self.0 >> 32) * words as u64) >> 32) as usize, bits)

@@ -1,6 +1,7 @@
 //! Key ranges that are known to be empty, so that scans skip their tombstones.
 //!
-//! A queue is read from its front. Without these ranges, each read would walk over every item that was consumed since the last merge.
+//! A queue is read from its front. Without these ranges, each read would walk over every item that was consumed since
+//! the last merge.
 
 use std::{collections::BTreeMap, ops::Bound};
 

@@ -93,12 +93,14 @@ impl Group {
         Group { id, layers: Mutex::new(layers), progress: Condvar::new() }
     }
 
-    /// Locks the layers and ignores the poison: only the caller's code can panic under this lock, before anything has changed.
+    /// Locks the layers and ignores the poison: only the caller's code can panic under this lock, before anything has
+    /// changed.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Layers> {
         self.layers.lock()
     }
 
-    /// Waits until a commit ends, but only for a short time, because a commit that waits for space sends no notification.
+    /// Waits until a commit ends, but only for a short time, because a commit that waits for space sends no
+    /// notification.
     pub(crate) fn wait<'a>(&self, mut layers: MutexGuard<'a, Layers>) -> MutexGuard<'a, Layers> {
         self.progress.wait_for(&mut layers, WAIT);
         layers
@@ -151,7 +153,8 @@ impl Layers {
         self.free_slots() > 0
     }
 
-    /// Returns how many bytes of changes can be written before a write has to wait, if buffers are frozen at `freeze_bytes`.
+    /// Returns how many bytes of changes can be written before a write has to wait, if buffers are frozen at
+    /// `freeze_bytes`.
     pub(crate) fn room(&self, freeze_bytes: usize, buffer_bytes: usize) -> usize {
         let room = ((self.free_slots() + 1) * freeze_bytes).saturating_sub(self.changed.bytes());
         self.merge_allowance(buffer_bytes).map_or(room, |allowance| allowance.min(room))
@@ -159,8 +162,9 @@ impl Layers {
 
     /// Returns how many more bytes of changes the merge in progress admits.
     ///
-    /// The allowance grows with the merge's progress, from a quarter of `buffer_bytes` to one and a half times that size.
-    /// Writes that outpace the merge therefore wait for one of its transactions at a time, rather than for all of them.
+    /// The allowance grows with the merge's progress, from a quarter of `buffer_bytes` to one and a half times that
+    /// size. Writes that outpace the merge therefore wait for one of its transactions at a time, rather than for all of
+    /// them.
     pub(crate) fn merge_allowance(&self, buffer_bytes: usize) -> Option<usize> {
         let merge = self.merge.as_ref()?;
         let quarter = buffer_bytes as u64 / 4;

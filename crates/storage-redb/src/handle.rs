@@ -1,7 +1,7 @@
 //! Handles that outlive a database.
 //!
-//! An engine never recovers from a stop. Setting its database aside starts a new engine, and each group moves over when it asks to.
-//! An intact database with several groups stays in use: only the data of the group that asks is set aside.
+//! An engine never recovers from a stop. Setting its database aside starts a new engine, and each group moves over when
+//! it asks to. An intact database with several groups stays in use: only the data of the group that asks is set aside.
 
 use std::{
     collections::HashMap,
@@ -87,7 +87,8 @@ impl Engines {
         Ok(new)
     }
 
-    /// Deletes the damaged databases between the first and the newest, if every open group has durable data in an intact one.
+    /// Deletes the damaged databases between the first and the newest, if every open group has durable data in an
+    /// intact one.
     fn delete_superseded(&self) {
         if !self.has_superseded.load(Ordering::Relaxed) {
             return;

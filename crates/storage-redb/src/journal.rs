@@ -1,7 +1,8 @@
 //! The journal: full buffers that are durable, but not merged into their group's rows yet.
 //!
 //! Writing a buffer to the journal is sequential and cheap, whereas merging it rewrites a page for almost every row.
-//! The journal lets a merge wait for more changes to the same pages, and proceed in small transactions: after a crash, it simply starts over.
+//! The journal lets a merge wait for more changes to the same pages, and proceed in small transactions: after a crash,
+//! it simply starts over.
 //!
 //! The key of a chunk is its number (u64, big-endian). The value is a bincode list of keys with optional values.
 

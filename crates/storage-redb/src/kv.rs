@@ -29,7 +29,8 @@ const INCOMING_BYTES: usize = 8 << 20;
 /// Maximum number of bytes in a buffer for each byte of log entries. Small rows take more memory than their entries.
 const BYTES_FACTOR: usize = 3;
 
-/// Time after which a background flush no longer waits for the end of a batch. A state machine that has failed never completes its batch.
+/// Time after which a background flush no longer waits for the end of a batch. A state machine that has failed never
+/// completes its batch.
 const STAGING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of tombstones at the start of a scan above which their range is remembered as a gap.
@@ -51,14 +52,16 @@ impl RedbKv {
 
     /// Locks the layers for a read.
     fn layers(&self) -> Result<MutexGuard<'_, Layers>> {
-        // Lock before the check. If the engine stops after the check, it notifies only after this lock is released, and so wakes a caller that waits.
+        // Lock before the check. If the engine stops after the check, it notifies only after this lock is released, and
+        // so wakes a caller that waits.
         let layers = self.group.lock();
         self.engine.shared.check()?;
         Ok(layers)
     }
 
     /// Locks the layers for a write. Freezes a full buffer, and waits while the commit thread is too far behind.
-    /// Without space on the disk, it does not wait. The log then refuses to grow, which limits the growth of the buffer, too.
+    /// Without space on the disk, it does not wait. The log then refuses to grow, which limits the growth of the
+    /// buffer, too.
     fn writable(&self) -> Result<MutexGuard<'_, Layers>> {
         let shared = &self.engine.shared;
         let mut layers = self.layers()?;
@@ -84,7 +87,8 @@ impl RedbKv {
         self.engine.shared.queue_commit(&self.group);
     }
 
-    /// Commits everything written so far, and waits until it is durable. A flush in the background also waits for space, and a replacement of all data ends it without an error.
+    /// Commits everything written so far, and waits until it is durable. A flush in the background also waits for
+    /// space, and a replacement of all data ends it without an error.
     fn commit(&self, is_background: bool) -> Result<Index> {
         let shared = &self.engine.shared;
         let mut layers = self.layers()?;
@@ -360,7 +364,8 @@ impl KvStore for RedbKv {
 }
 
 impl Layers {
-    /// Returns the uncommitted value of a key, `Some(None)` if the key was deleted, and `None` if it has not changed since the last commit.
+    /// Returns the uncommitted value of a key, `Some(None)` if the key was deleted, and `None` if it has not changed
+    /// since the last commit.
     fn find(&self, key: &[u8]) -> Option<Option<&[u8]>> {
         self.changed.get(key).or_else(|| find(&self.frozen, key))
     }

@@ -1,8 +1,11 @@
 //! A key-value engine for Coracle, backed by [redb](https://docs.rs/redb).
 //!
-//! [`RedbEngine::open`] opens a single file shared by all groups on a node. Writes go to an in-memory buffer. A background thread makes full buffers durable and merges them into the database, while a fresh buffer accepts new writes. Reads see the latest data across the buffers and the database.
+//! [`RedbEngine::open`] opens a single file shared by all groups on a node. Writes go to an in-memory buffer. A
+//! background thread makes full buffers durable and merges them into the database, while a fresh buffer accepts new
+//! writes. Reads see the latest data across the buffers and the database.
 //!
-//! A crash loses the most recent buffers, but their changes are still in the Raft log. The data always recovers to a prefix of its batches, with the matching applied index.
+//! A crash loses the most recent buffers, but their changes are still in the Raft log. The data always recovers to a
+//! prefix of its batches, with the matching applied index.
 //!
 //! | File | Contents |
 //! |---|---|
@@ -12,7 +15,9 @@
 //! | `NAME.damaged` | A database in which damage was found while it was open |
 //! | `STEM.aside*`, `STEM.diverged.*` | Databases that were [set aside](KvStore::set_aside) |
 //!
-//! Every row has a checksum, and after [`KvStore::enable_checksums`] so does every page. A background thread scrubs the file and shrinks it after deletes. If the disk is full, commits wait for space and [`KvEngine::check_space`] returns an error in the meantime. After any other write or sync failure, the engine rejects all calls.
+//! Every row has a checksum, and after [`KvStore::enable_checksums`] so does every page. A background thread scrubs the
+//! file and shrinks it after deletes. If the disk is full, commits wait for space and [`KvEngine::check_space`] returns
+//! an error in the meantime. After any other write or sync failure, the engine rejects all calls.
 //!
 //! ```
 //! use coracle_core::{GroupId, Index};
@@ -72,7 +77,8 @@ use crate::{
 pub struct RedbOptions {
     /// Page cache size in bytes. Data that fits in the cache is read without touching the disk.
     pub cache_bytes: usize,
-    /// Write buffer size in bytes, across all groups. A merge into the database starts no later than when this much is buffered. Writes continue during a merge, so buffered changes can use up to about three times this much memory.
+    /// Write buffer size in bytes, across all groups. A merge into the database starts no later than when this much is
+    /// buffered. Writes continue during a merge, so buffered changes can use up to about three times this much memory.
     pub buffer_bytes: usize,
 }
 
@@ -91,17 +97,20 @@ impl Default for RedbOptions {
     }
 }
 
-/// Key-value data for all groups on a node, in one file. Clones share the same data. The file is closed once all clones and all group handles are dropped.
+/// Key-value data for all groups on a node, in one file. Clones share the same data. The file is closed once all clones
+/// and all group handles are dropped.
 #[derive(Clone)]
 pub struct RedbEngine {
     engines: Arc<Engines>,
 }
 
 impl RedbEngine {
-    /// Opens the database at `path`, creating it if neither it nor [a damaged one](RedbEngine::damaged_path) exists. The caller must ensure that no other process uses it.
+    /// Opens the database at `path`, creating it if neither it nor [a damaged one](RedbEngine::damaged_path) exists.
+    /// The caller must ensure that no other process uses it.
     ///
     /// # Errors
-    /// - [`StorageError::Damaged`](coracle_storage::StorageError::Damaged): the database is damaged, or was found damaged earlier.
+    /// - [`StorageError::Damaged`](coracle_storage::StorageError::Damaged): the database is damaged, or was found
+    ///   damaged earlier.
     /// - [`StorageError::Engine`](coracle_storage::StorageError::Engine): a newer version wrote the database.
     /// - [`StorageError::Locked`](coracle_storage::StorageError::Locked): another engine still has the database open.
     /// - [`StorageError::Io`](coracle_storage::StorageError::Io): any other failure.
@@ -109,7 +118,8 @@ impl RedbEngine {
         Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Plain)?) })
     }
 
-    /// Opens a stopped node's database and verifies every page in use. No background scrubbing, shrinking or migration takes place.
+    /// Opens a stopped node's database and verifies every page in use. No background scrubbing, shrinking or migration
+    /// takes place.
     ///
     /// # Errors
     /// Same as [`RedbEngine::open`].
@@ -117,12 +127,14 @@ impl RedbEngine {
         Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Inspect)?) })
     }
 
-    /// Returns the path that the database at `path` is renamed to if damage is found while it is open. Move that file away to start over with an empty database.
+    /// Returns the path that the database at `path` is renamed to if damage is found while it is open. Move that file
+    /// away to start over with an empty database.
     pub fn damaged_path(path: &Path) -> PathBuf {
         engine::damaged_path(path)
     }
 
-    /// Sets aside `damaged`, a file or directory holding damaged data from the closed database at `path`, and logs `reason`.
+    /// Sets aside `damaged`, a file or directory holding damaged data from the closed database at `path`, and logs
+    /// `reason`.
     ///
     /// # Errors
     /// Fails if the data cannot be renamed, or if too much has already been set aside.

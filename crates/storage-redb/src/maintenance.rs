@@ -144,7 +144,8 @@ impl Shared {
         self.database.writer().usage.is_wasteful(self.file_bytes(), SHRINK_BYTES_MIN)
     }
 
-    /// Verifies the next rows in the file, and the pages that lead to them. Returns whether that has completed a pass. An error stops the engine.
+    /// Verifies the next rows in the file, and the pages that lead to them. Returns whether that has completed a pass.
+    /// An error stops the engine.
     pub(crate) fn scrub(&self, position: &mut Position, bytes_max: u64) -> Result<bool> {
         let commit = self.last_commit(&self.database.writer())?;
         self.read_file(|| {

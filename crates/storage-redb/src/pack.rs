@@ -1,7 +1,7 @@
 //! Writes rows so that runs of new keys fill their pages.
 //!
-//! An ordinary insert splits a full page in half, so ascending keys leave every page half empty, except at the end of the table.
-//! redb's cursor packs them instead, which halves the file and the page cache that a bulk load needs.
+//! An ordinary insert splits a full page in half, so ascending keys leave every page half empty, except at the end of
+//! the table. redb's cursor packs them instead, which halves the file and the page cache that a bulk load needs.
 
 use std::{iter::Peekable, ops::Bound};
 

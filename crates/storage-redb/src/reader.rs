@@ -1,6 +1,7 @@
 //! Reads one commit from the file itself, past the page cache of the open database.
 //!
-//! This is a second, read-only instance of redb. It follows the trees from a copy of the header, so it never touches a free page or one that is being written.
+//! This is a second, read-only instance of redb. It follows the trees from a copy of the header, so it never touches a
+//! free page or one that is being written.
 
 use std::{
     collections::BTreeSet,
@@ -74,7 +75,8 @@ impl Commit {
         Ok(Commit { file, header, read_bytes: AtomicU64::new(0), is_closing, _pin: pin })
     }
 
-    /// Opens the commit. With `is_verified`, first checks all its tables against redb's own checksums, which redb does not do on reads.
+    /// Opens the commit. With `is_verified`, first checks all its tables against redb's own checksums, which redb does
+    /// not do on reads.
     pub(crate) fn open(self, is_verified: bool) -> Result<Reader, redb::Error> {
         let mut builder = redb::Builder::new();
         // Beside a writer, redb reads none of its own bookkeeping, whose pages a view does not protect.
@@ -97,7 +99,8 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Reads and verifies the next rows of one table, until they reach `bytes_max`. Returns `None` after the last table.
+    /// Reads and verifies the next rows of one table, until they reach `bytes_max`. Returns `None` after the last
+    /// table.
     pub(crate) fn next(&self, position: &mut Position, bytes_max: u64) -> Result<Option<Slice>, redb::Error> {
         let Some(name) = self.tables.range(position.table.clone()..).next().cloned() else { return Ok(None) };
         let table = self.transaction.open_table(TableDefinition::<&[u8], &[u8]>::new(&name))?;

@@ -31,7 +31,8 @@ pub(crate) struct Rewrite<'a> {
 impl Shared {
     /// Rewrites the database while reads and commits continue.
     ///
-    /// Fails with [`StorageError::Full`] if there is no space for the copy. The engine stops only after damage, or a failed write or sync.
+    /// Fails with [`StorageError::Full`] if there is no space for the copy. The engine stops only after damage, or a
+    /// failed write or sync.
     pub(crate) fn rewrite(&self) -> Result<()> {
         self.rewrite_leaving(0)
     }
@@ -50,7 +51,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns the size of the live data. A file without page checksums is verified in full, so that its damage does not get valid checksums.
+    /// Returns the size of the live data. A file without page checksums is verified in full, so that its damage does
+    /// not get valid checksums.
     fn measure(&self) -> Result<u64> {
         let writer = self.database.writer();
         if let Some(live) = writer.usage.live_bytes().filter(|_| self.database.has_checksums()) {

@@ -10,7 +10,8 @@ const PEAK: &str = "peak";
 /// Space that redb needs for the lengths of a row's key and value.
 const ROW_OVERHEAD: usize = 8;
 
-/// Sizes of the tables. They only decide when to shrink the file, so it does no harm that older versions do not update them.
+/// Sizes of the tables. They only decide when to shrink the file, so it does no harm that older versions do not update
+/// them.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     /// Whether the sizes were counted since the file was created.
@@ -70,10 +71,12 @@ impl Usage {
         self.peak.saturating_sub(self.bytes_of(""))
     }
 
-    /// Returns whether it pays to copy the data out of a file of this size, if that frees at least about `gain_min` bytes.
+    /// Returns whether it pays to copy the data out of a file of this size, if that frees at least about `gain_min`
+    /// bytes.
     ///
-    /// A file can be several times as large as its data without any deletes: pages are partly filled and copied on write, and redb grows the file by doubling.
-    /// A copy would soon be just as large, so the size alone only counts far beyond that.
+    /// A file can be several times as large as its data without any deletes: pages are partly filled and copied on
+    /// write, and redb grows the file by doubling. A copy would soon be just as large, so the size alone only counts
+    /// far beyond that.
     pub(crate) fn is_wasteful(&self, file_bytes: u64, gain_min: u64) -> bool {
         let Some(live) = self.live_bytes() else { return false };
         let spare = file_bytes.saturating_sub(gain_min);

@@ -1,4 +1,5 @@
-//! Encoding of small records: a version, a checksum over the record's name and its body, and bincode's fixed-width encoding.
+//! Encoding of small records: a version, a checksum over the record's name and its body, and bincode's fixed-width
+//! encoding.
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use coracle_storage::{Result, StorageError};

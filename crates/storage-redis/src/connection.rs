@@ -136,7 +136,8 @@ impl Connection {
 }
 
 impl Server {
-    /// Connects and checks the settings. If the store is open, also checks that the server still has all acknowledged writes.
+    /// Connects and checks the settings. If the store is open, also checks that the server still has all acknowledged
+    /// writes.
     pub(crate) fn connect(&self) -> RequestResult<Connection> {
         let mut connection = Connection::new(self)?;
         self.check_guarantees(&mut connection)?;
@@ -144,7 +145,8 @@ impl Server {
         Ok(connection)
     }
 
-    /// Records on the server that it lost acknowledged writes, if it can be reached. The next process that opens the store is then refused.
+    /// Records on the server that it lost acknowledged writes, if it can be reached. The next process that opens the
+    /// store is then refused.
     pub(crate) fn record_loss(&self, error: &StorageError) {
         let (StorageError::Lost { what, .. }, Some(epoch)) = (error, self.epoch()) else { return };
         let (keys, args) = (vec![self.owner_key()], vec![epoch.into(), what.as_bytes().to_vec()]);

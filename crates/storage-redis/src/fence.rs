@@ -1,12 +1,12 @@
 //! The fence: the right of one store to use a namespace.
 //!
-//! The hash `owner` on the server has an epoch and the token of the store that holds the fence. Every script checks the epoch.
-//! The holder writes a new renewal ten times per takeover time.
-//! A holder that ends releases the fence by deleting its token.
-//! Another store takes the fence and raises the epoch. It may do so at once if there is no token, or if the holder's process has ended on the same machine.
-//! Otherwise, it must have seen the same renewal for the whole takeover time.
-//! A holder that has not renewed for half of that time completes no storage request, and its node sends nothing to its peers, until it has renewed.
-//! Missing connections of the holder alone do not show that it has ended: a restarted proxy closes them, too.
+//! The hash `owner` on the server has an epoch and the token of the store that holds the fence. Every script checks the
+//! epoch. The holder writes a new renewal ten times per takeover time. A holder that ends releases the fence by
+//! deleting its token. Another store takes the fence and raises the epoch. It may do so at once if there is no token,
+//! or if the holder's process has ended on the same machine. Otherwise, it must have seen the same renewal for the
+//! whole takeover time. A holder that has not renewed for half of that time completes no storage request, and its node
+//! sends nothing to its peers, until it has renewed. Missing connections of the holder alone do not show that it has
+//! ended: a restarted proxy closes them, too.
 
 use std::{
     sync::{
@@ -31,7 +31,8 @@ use crate::{
 
 /// Version of keys and scripts. A store refuses a namespace of another version.
 const FORMAT: &str = "1";
-/// Time after which another store stops waiting for a holder that still renews. A shorter wait would refuse the namespace of a holder that is about to end.
+/// Time after which another store stops waiting for a holder that still renews. A shorter wait would refuse the
+/// namespace of a holder that is about to end.
 const HOLDER_END_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that a store waits for the server when it releases the fence.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,7 +53,8 @@ struct Owner {
 }
 
 impl Owner {
-    /// Returns the takeover time in the holder's last renewal, or `None` if the holder runs an earlier version, which does not renew.
+    /// Returns the takeover time in the holder's last renewal, or `None` if the holder runs an earlier version, which
+    /// does not renew.
     fn takeover(&self) -> Option<Duration> {
         let mut words = self.renewal.split(' ');
         // If an earlier version took the fence after that renewal, the token differs.
@@ -165,7 +167,8 @@ impl Server {
     /// Returns whether the holder was on this machine, and its process has ended.
     fn has_ended_here(&self, connection: &mut Connection, owner: &Owner) -> RequestResult<bool> {
         let is_here = self.open_mark.as_ref().is_some_and(|mark| owner.machine() == Some(&*mark.machine));
-        // Copies of a virtual machine can seem to be the same one. An open connection shows that the holder runs in another copy.
+        // Copies of a virtual machine can seem to be the same one. An open connection shows that the holder runs in
+        // another copy.
         Ok(is_here && open_mark::has_ended(&owner.token) && connection.has_client(&owner.token)? == Some(false))
     }
 

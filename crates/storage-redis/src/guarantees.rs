@@ -44,7 +44,8 @@ impl Guarantees {
         (self.durability > Durability::Volatile && self.restart == Restart::Unknown).then_some("restart unknown")
     }
 
-    /// Returns the guarantees of a server with these settings. If they are lower than the settings say, also returns the reason.
+    /// Returns the guarantees of a server with these settings. If they are lower than the settings say, also returns
+    /// the reason.
     fn next(&self, settings: &Settings, info: &Info) -> (Guarantees, Option<String>) {
         let by_settings = settings.durability();
         // A later change of an unrelated setting does not matter for a restart.

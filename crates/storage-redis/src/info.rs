@@ -18,7 +18,8 @@ pub(crate) enum Restart {
     Loads,
     /// The server loses its data: the first append-only file since `CONFIG SET appendonly yes` is incomplete.
     Incomplete,
-    /// The server may lose its data: settings were changed since the start and not saved. `appendonly` may be one of them.
+    /// The server may lose its data: settings were changed since the start and not saved. `appendonly` may be one of
+    /// them.
     Unsaved,
     /// Unknown: the server does not show whether its settings are saved.
     Unknown,
@@ -59,7 +60,8 @@ impl Info {
         if self.text("aof_last_rewrite_time_sec") == "-1" && !is_rewriting {
             return Restart::Loads;
         }
-        // Redis 7 and later count subcommands, so at least the store's own `CONFIG GET` is listed. Earlier versions count `CONFIG` as a whole.
+        // Redis 7 and later count subcommands, so at least the store's own `CONFIG GET` is listed. Earlier versions
+        // count `CONFIG` as a whole.
         let counts_subcommands = self.0.keys().any(|name| name.starts_with("cmdstat_config|"));
         let is_complete = counts_subcommands && self.succeeded("config|resetstat") == 0;
         let (set, saved) = (self.succeeded("config|set"), self.succeeded("config|rewrite"));
@@ -77,7 +79,8 @@ impl Info {
         }
     }
 
-    /// Lowers the durability that the settings promise to what this server provides. Also returns the reason and the remedy.
+    /// Lowers the durability that the settings promise to what this server provides. Also returns the reason and the
+    /// remedy.
     pub(crate) fn limit(&self, promised: Durability, restart: Restart) -> (Durability, Option<String>) {
         let volatile = |reason: &str| (Durability::Volatile, Some(reason.to_owned()));
         if promised == Durability::Volatile {

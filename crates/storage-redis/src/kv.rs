@@ -27,7 +27,8 @@ const PAGE_ROWS: usize = 4_096;
 /// Maximum number of copies of a group's data that are set aside at a time.
 const ASIDE_MAX: usize = 4;
 
-/// Key-value data of one group. A batch is one script. When `write` returns, it is as durable as the server's settings say.
+/// Key-value data of one group. A batch is one script. When `write` returns, it is as durable as the server's settings
+/// say.
 pub(crate) struct RedisKv {
     server: Arc<Server>,
     lane: Lane,
@@ -86,7 +87,8 @@ impl RedisKv {
         commands.push_all("ZADD", &self.order_key, KeyType::SortedSet, order);
     }
 
-    /// Returns the error for a key that exists in only one of the two structures: something else deleted it from the other.
+    /// Returns the error for a key that exists in only one of the two structures: something else deleted it from the
+    /// other.
     fn inconsistent(&self, key: &[u8], problem: &str) -> StorageError {
         StorageError::damaged(&self.server.place, format!("key \"{}\" {problem}", key.escape_ascii()))
     }

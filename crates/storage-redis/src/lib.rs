@@ -1,6 +1,7 @@
 //! Redis-backed storage for Coracle.
 //!
-//! [`RedisStore::open`] opens a namespace on a Redis server. Each node needs its own namespace, and should have its own server. Every key is prefixed with `coracle:{namespace}:`.
+//! [`RedisStore::open`] opens a namespace on a Redis server. Each node needs its own namespace, and should have its own
+//! server. Every key is prefixed with `coracle:{namespace}:`.
 //!
 //! | Key | Contents |
 //! |---|---|
@@ -14,31 +15,49 @@
 //!
 //! # Durability
 //!
-//! [`durability`](coracle_storage::Store::durability) reports which failures an acknowledged write survives. This depends on the server's settings, which the store checks on every new connection:
+//! [`durability`](coracle_storage::Store::durability) reports which failures an acknowledged write survives. This
+//! depends on the server's settings, which the store checks on every new connection:
 //!
 //! - With `appendonly yes`, `appendfsync always` and `no-appendfsync-on-rewrite no`, writes survive a power loss.
 //! - Redis before 6.2 replies `OK` even after a failed sync, so writes survive only a crash of this process.
-//! - Settings changed with `CONFIG SET` but not saved guarantee nothing, since they are lost when the server restarts. The safe order is to run `CONFIG SET`, wait until `INFO persistence` shows `aof_rewrite_in_progress:0`, then run `CONFIG REWRITE`.
+//! - Settings changed with `CONFIG SET` but not saved guarantee nothing, since they are lost when the server restarts.
+//!   The safe order is to run `CONFIG SET`, wait until `INFO persistence` shows `aof_rewrite_in_progress:0`, then run
+//!   `CONFIG REWRITE`.
 //!
-//! Opening fails if writes would not survive a power loss, unless [`allow_weaker_durability`](RedisOptions::allow_weaker_durability) is set. For an existing namespace, only the settings themselves are enforced, as in earlier versions, and other shortfalls are logged as a warning. A server whose eviction policy can evict keys without a TTL is always rejected. [`durability_doubt`](coracle_storage::Store::durability_doubt) reports properties that the server does not expose.
+//! Opening fails if writes would not survive a power loss, unless
+//! [`allow_weaker_durability`](RedisOptions::allow_weaker_durability) is set. For an existing namespace, only the
+//! settings themselves are enforced, as in earlier versions, and other shortfalls are logged as a warning. A server
+//! whose eviction policy can evict keys without a TTL is always rejected.
+//! [`durability_doubt`](coracle_storage::Store::durability_doubt) reports properties that the server does not expose.
 //!
 //! # Lost connections and lost data
 //!
-//! Each write is a single script, which the server applies atomically after checking its number against its lane. If a reply is lost, the store retries the write with the same number, and the server does not apply it twice. While the server is unreachable, loading its data, out of memory or rejecting writes, requests wait with no timeout until it recovers or the store is [closed](RedisStore::close).
+//! Each write is a single script, which the server applies atomically after checking its number against its lane. If a
+//! reply is lost, the store retries the write with the same number, and the server does not apply it twice. While the
+//! server is unreachable, loading its data, out of memory or rejecting writes, requests wait with no timeout until it
+//! recovers or the store is [closed](RedisStore::close).
 //!
-//! After every reconnect, the store verifies that the server still has all acknowledged writes. If not, the store stops with [`StorageError::Lost`]. The loss is also recorded on the server, and later attempts to open the namespace fail unless weaker durability is allowed, because a node restarted there would have forgotten its votes.
+//! After every reconnect, the store verifies that the server still has all acknowledged writes. If not, the store stops
+//! with [`StorageError::Lost`]. The loss is also recorded on the server, and later attempts to open the namespace fail
+//! unless weaker durability is allowed, because a node restarted there would have forgotten its votes.
 //!
 //! # One store at a time
 //!
-//! A store holds a lock on its namespace and renews it every second. Meanwhile, opening another store fails with [`StorageError::Locked`]. Another store can take the lock immediately if the holder was closed or dropped, or if the holder's process has exited on the same Linux machine. Otherwise it must wait until there has been no renewal for 10 s.
+//! A store holds a lock on its namespace and renews it every second. Meanwhile, opening another store fails with
+//! [`StorageError::Locked`]. Another store can take the lock immediately if the holder was closed or dropped, or if the
+//! holder's process has exited on the same Linux machine. Otherwise it must wait until there has been no renewal for 10
+//! s.
 //!
-//! After a takeover, the server fences off the previous holder, which stops with [`StorageError::Stopped`]. A holder that has gone 5 s without renewing completes no requests until it renews, and its node sends nothing to its peers.
+//! After a takeover, the server fences off the previous holder, which stops with [`StorageError::Stopped`]. A holder
+//! that has gone 5 s without renewing completes no requests until it renews, and its node sends nothing to its peers.
 //!
 //! # Limits
 //!
-//! - Only this process knows which writes were acknowledged. If both the process and the server go down, and the server comes back with fewer writes, the loss is not detected.
+//! - Only this process knows which writes were acknowledged. If both the process and the server go down, and the server
+//!   comes back with fewer writes, the loss is not detected.
 //! - Settings changes are noticed only on the next connection.
-//! - The server does not expose its command-line arguments or which settings were changed. Redis before 7 does not even show whether any were changed.
+//! - The server does not expose its command-line arguments or which settings were changed. Redis before 7 does not even
+//!   show whether any were changed.
 //! - Redis replication is asynchronous, so a replica promoted to master may lack acknowledged writes.
 //! - Both copies of the term and vote are on the same server.
 //!
@@ -94,13 +113,16 @@ const TAKEOVER: Duration = Duration::from_secs(10);
 /// Options for opening a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisOptions {
-    /// Whether to accept a server that can lose acknowledged writes, does not reveal whether it can, or is known to have lost some. `durability` still reports the actual value.
+    /// Whether to accept a server that can lose acknowledged writes, does not reveal whether it can, or is known to
+    /// have lost some. `durability` still reports the actual value.
     pub allow_weaker_durability: bool,
     /// Timeout for each connection attempt.
     pub connect_timeout: Duration,
-    /// Response timeout, after which the request is retried on another connection. A request may also keep running for this long after the store is closed.
+    /// Response timeout, after which the request is retried on another connection. A request may also keep running for
+    /// this long after the store is closed.
     pub response_timeout: Duration,
-    /// How long opening waits for a server that is unreachable or not ready: loading its data, out of connections, or still writing its initial append-only file.
+    /// How long opening waits for a server that is unreachable or not ready: loading its data, out of connections, or
+    /// still writing its initial append-only file.
     pub open_timeout: Duration,
     /// Certificates for `rediss`.
     pub tls: RedisTls,
@@ -134,7 +156,8 @@ impl fmt::Debug for RedisTls {
     }
 }
 
-/// A Redis-backed store. Clones share the same store, which is closed once all clones and all handles obtained from it are dropped.
+/// A Redis-backed store. Clones share the same store, which is closed once all clones and all handles obtained from it
+/// are dropped.
 #[derive(Clone)]
 pub struct RedisStore {
     shared: Arc<Shared>,
@@ -149,19 +172,23 @@ struct Shared {
 }
 
 impl RedisStore {
-    /// Connects to the server and locks the namespace. This waits 10 s if the previous holder ran on another machine and did not shut down cleanly.
+    /// Connects to the server and locks the namespace. This waits 10 s if the previous holder ran on another machine
+    /// and did not shut down cleanly.
     ///
     /// # Errors
     /// - [`StorageError::Locked`]: another process is using the namespace.
     /// - [`StorageError::Lost`]: an earlier process found that the server had lost acknowledged writes.
-    /// - [`StorageError::Invalid`]: the durability is too low, or the server configuration or the URL must be fixed, for example because of a wrong password, a missing permission or a read-only replica.
+    /// - [`StorageError::Invalid`]: the durability is too low, or the server configuration or the URL must be fixed,
+    ///   for example because of a wrong password, a missing permission or a read-only replica.
     /// - [`StorageError::Engine`]: the namespace was written by an incompatible version.
     /// - [`StorageError::Io`]: the server did not become available in time.
     pub fn open(url: &RedisUrl, options: RedisOptions) -> Result<RedisStore> {
         RedisStore::open_with_takeover(url, options, TAKEOVER)
     }
 
-    /// Opens a store that another process may take over after `takeover` passes without a renewal, instead of the 10 s used by [`open`](RedisStore::open). The timeout is stored with the namespace, so the other process needs no matching option. For tests only.
+    /// Opens a store that another process may take over after `takeover` passes without a renewal, instead of the 10 s
+    /// used by [`open`](RedisStore::open). The timeout is stored with the namespace, so the other process needs no
+    /// matching option. For tests only.
     ///
     /// # Errors
     /// Fails like [`open`](RedisStore::open).
@@ -172,7 +199,8 @@ impl RedisStore {
         RedisStore::open_on(url, client, options, takeover)
     }
 
-    /// Like [`open`](RedisStore::open), but takes the address, username, password, database and certificates from an existing client. The store opens its own connections.
+    /// Like [`open`](RedisStore::open), but takes the address, username, password, database and certificates from an
+    /// existing client. The store opens its own connections.
     ///
     /// # Errors
     /// Fails like [`open`](RedisStore::open). An invalid namespace is [`StorageError::Invalid`].
@@ -197,7 +225,8 @@ impl RedisStore {
         Ok(RedisStore { shared: Arc::new(shared) })
     }
 
-    /// Closes the store. Requests that are waiting for the server return [`StorageError::Stopped`] within the response timeout, as do all later requests. This lets a process exit while the server is unreachable.
+    /// Closes the store. Requests that are waiting for the server return [`StorageError::Stopped`] within the response
+    /// timeout, as do all later requests. This lets a process exit while the server is unreachable.
     pub fn close(&self) {
         self.shared.server.close();
     }

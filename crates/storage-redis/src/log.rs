@@ -117,7 +117,8 @@ impl LogStore for RedisLog {
         let mut left = bytes_max;
         loop {
             let page = recover::page(&self.server, group, at, to, left.min(PAGE_BYTES))?;
-            // The log may have been truncated or compacted since the last page. The entries that were read before are still valid.
+            // The log may have been truncated or compacted since the last page. The entries that were read before are
+            // still valid.
             let is_first = bounded.is_empty();
             if at <= page.base {
                 return Ok(if is_first { LogRead::Compacted } else { LogRead::Entries(bounded.into_runs()) });

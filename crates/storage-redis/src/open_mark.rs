@@ -1,6 +1,7 @@
 //! Marks open stores on this machine, so that the next store after a crash need not wait for the takeover time.
 //!
-//! A store binds a socket whose name has its token. The system closes the socket when the process ends, even if SIGKILL ends it.
+//! A store binds a socket whose name has its token. The system closes the socket when the process ends, even if SIGKILL
+//! ends it.
 
 use std::{fs, os::unix::net::UnixDatagram};
 

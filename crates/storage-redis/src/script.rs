@@ -14,10 +14,11 @@ pub(crate) const SEQUENCE: &str = "sequence";
 /// Maximum number of arguments of one command in a script. Lua's stack holds about 8,000.
 pub(crate) const ARGS_MAX: usize = 4_000;
 
-/// Takes the fence, unless its holder has changed since the caller read it. Returns the epoch, and the number of the last write in each lane.
-/// A recorded loss of writes is deleted: a caller that claims the fence accepts it.
+/// Takes the fence, unless its holder has changed since the caller read it. Returns the epoch, and the number of the
+/// last write in each lane. A recorded loss of writes is deleted: a caller that claims the fence accepts it.
 ///
-/// KEYS: owner, lanes, two keys for trial writes. ARGV: token, format, first renewal; then epoch, loss and renewal as the caller read them.
+/// KEYS: owner, lanes, two keys for trial writes. ARGV: token, format, first renewal; then epoch, loss and renewal as
+/// the caller read them.
 const CLAIM: &str = r"
 local owner = redis.call('HMGET', KEYS[1], 'epoch', 'token', 'lost', 'renewal')
 local epoch = owner[1] or '0'
@@ -38,12 +39,12 @@ table.insert(answer, 1, 'done')
 return answer
 ";
 
-/// Renews the hold on the fence.
-/// The server does not write renewals to its append-only file, and so does not sync for them. They have no meaning after a restart.
-/// A server that is out of memory accepts `HSET` only after another change.
+/// Renews the hold on the fence. The server does not write renewals to its append-only file, and so does not sync for
+/// them. They have no meaning after a restart. A server that is out of memory accepts `HSET` only after another change.
 ///
-/// A server that refuses writes at present (`MISCONF`, `NOREPLICAS`) still shows that the epoch matches. That is enough while no other store watches the holder.
-/// A watching store could not see such a renewal, and would take the fence too early.
+/// A server that refuses writes at present (`MISCONF`, `NOREPLICAS`) still shows that the epoch matches. That is enough
+/// while no other store watches the holder. A watching store could not see such a renewal, and would take the fence too
+/// early.
 ///
 /// KEYS: owner. ARGV: epoch, renewal.
 const RENEW: &str = r"
@@ -96,7 +97,8 @@ return {'done'}
 
 /// Runs commands that only read.
 ///
-/// KEYS: owner, lanes, data. ARGV: epoch; then for each command: name, number of its key, number of arguments, arguments.
+/// KEYS: owner, lanes, data. ARGV: epoch; then for each command: name, number of its key, number of arguments,
+/// arguments.
 const READ: &str = r"
 local epoch = redis.call('HGET', KEYS[1], 'epoch')
 if epoch ~= ARGV[1] then return {'fenced', epoch or ''} end
@@ -111,7 +113,9 @@ return answer
 
 /// Runs checks, then commands that write. A write that was already applied returns `done` without any change.
 ///
-/// KEYS: owner, lanes, data. ARGV: epoch, lane, number of the previous write, number of this write, type of each data key, number of checks; for each check: key, field, value; for each command: name, number of its key, number of arguments, arguments.
+/// KEYS: owner, lanes, data. ARGV: epoch, lane, number of the previous write, number of this write, type of each data
+/// key, number of checks; for each check: key, field, value; for each command: name, number of its key, number of
+/// arguments, arguments.
 const WRITE: &str = r"
 local epoch = redis.call('HGET', KEYS[1], 'epoch')
 if epoch ~= ARGV[1] then return {'fenced', epoch or ''} end
@@ -143,8 +147,8 @@ return {'done'}
 
 /// Reads the rows of a log that fit the limits, but at least one. A missing row is returned as an empty one.
 ///
-/// KEYS: owner, state, rows. ARGV: epoch, first index, last index, maximum bytes, maximum rows, number of bytes in each row that do not count.
-/// Returns the last compacted index, the last index, and the rows.
+/// KEYS: owner, state, rows. ARGV: epoch, first index, last index, maximum bytes, maximum rows, number of bytes in each
+/// row that do not count. Returns the last compacted index, the last index, and the rows.
 const ROWS: &str = r"
 local epoch = redis.call('HGET', KEYS[1], 'epoch')
 if epoch ~= ARGV[1] then return {'fenced', epoch or ''} end

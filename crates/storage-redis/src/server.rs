@@ -30,7 +30,8 @@ use crate::{
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 /// Maximum number of idle connections that are kept.
 const IDLE_MAX: usize = 16;
-/// Start of the name of each connection; the store's token follows. Other processes use it to see whether the holder is connected.
+/// Start of the name of each connection; the store's token follows. Other processes use it to see whether the holder is
+/// connected.
 pub(crate) const CLIENT_NAME_PREFIX: &str = "coracle:";
 
 /// One namespace on a server.
@@ -77,7 +78,8 @@ enum StopReason {
     Stopped(String),
 }
 
-/// A sequence of numbered writes. Each has the number after the previous one, so that the server detects repeated and missing writes.
+/// A sequence of numbered writes. Each has the number after the previous one, so that the server detects repeated and
+/// missing writes.
 #[derive(Debug)]
 pub(crate) struct Lane {
     name: String,
@@ -149,7 +151,8 @@ impl Server {
         self.acknowledged.lock().clone()
     }
 
-    /// Allows requests after the fence was taken. `lanes` has the number of the last write in each lane, and `claimed` is the time when the claim was sent.
+    /// Allows requests after the fence was taken. `lanes` has the number of the last write in each lane, and `claimed`
+    /// is the time when the claim was sent.
     pub(crate) fn activate(&self, epoch: String, lanes: HashMap<String, u64>, claimed: Instant) {
         *self.acknowledged.lock() = lanes;
         self.extend_hold(claimed);
@@ -354,7 +357,8 @@ impl Server {
         }))
     }
 
-    /// Returns the error for a fence with another epoch. A higher epoch means that another store took the fence, a lower one that the server lost data.
+    /// Returns the error for a fence with another epoch. A higher epoch means that another store took the fence, a
+    /// lower one that the server lost data.
     fn fenced(&self, found: &str) -> StorageError {
         if found.is_empty() {
             return self.lost("the namespace is empty".into());

@@ -46,7 +46,8 @@ impl Settings {
     }
 }
 
-/// Returns whether a policy never evicts the store's keys. Policies named `volatile-…` only evict keys that expire, and the store's keys never do.
+/// Returns whether a policy never evicts the store's keys. Policies named `volatile-…` only evict keys that expire, and
+/// the store's keys never do.
 fn keeps_store_keys(policy: &str) -> bool {
     policy == "noeviction" || policy.starts_with("volatile-")
 }

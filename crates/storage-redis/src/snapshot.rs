@@ -108,7 +108,8 @@ impl Shared {
         format!("{}:{pieces_id}", self.key)
     }
 
-    /// Changes the catalog and runs `commands` in the same write. Also deletes the pieces in `delete`, and those that the new catalog does not have.
+    /// Changes the catalog and runs `commands` in the same write. Also deletes the pieces in `delete`, and those that
+    /// the new catalog does not have.
     fn change<T>(
         &self,
         mut delete: Vec<u64>,
@@ -389,8 +390,8 @@ impl SnapshotWriter for Writer {
 }
 
 impl Drop for Writer {
-    /// A received snapshot stays and can be resumed.
-    /// One of this node's own state is deleted with the next change, or at the next opening: a drop must not wait for a server.
+    /// A received snapshot stays and can be resumed. One of this node's own state is deleted with the next change, or
+    /// at the next opening: a drop must not wait for a server.
     fn drop(&mut self) {
         if self.content.is_none() && !self.is_done {
             self.store.abandoned.lock().push(self.pieces_id);

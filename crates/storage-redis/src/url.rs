@@ -26,10 +26,13 @@ const PASSWORD_BYTES_MAX: u64 = 4096;
 /// The URL of a Redis server and this node's namespace on it.
 ///
 /// - `redis://[user[:password]@]host[:port][/db]?namespace=n1`
-/// - `rediss://…`: the same over TLS. Add `&ca=FILE` if the system does not trust the server's CA, and `&cert=FILE&key=FILE` for a client certificate. All files are in PEM format.
+/// - `rediss://…`: the same over TLS. Add `&ca=FILE` if the system does not trust the server's CA, and
+///   `&cert=FILE&key=FILE` for a client certificate. All files are in PEM format.
 /// - `redis+unix:///path/to/socket?namespace=n1[&db=0][&user=…][&password=…]`
 ///
-/// In all three forms, `&password-file=FILE` reads the password from a file when the store is opened. Percent-encode reserved characters, for example `%40` for `@`. When displayed, the URL never includes the password, and includes the user only if a password file is set.
+/// In all three forms, `&password-file=FILE` reads the password from a file when the store is opened. Percent-encode
+/// reserved characters, for example `%40` for `@`. When displayed, the URL never includes the password, and includes
+/// the user only if a password file is set.
 ///
 /// ```
 /// use coracle_storage_redis::RedisUrl;

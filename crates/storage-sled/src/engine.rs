@@ -19,9 +19,11 @@ pub(crate) mod fuzzing;
 
 /// Name of sled's database file.
 const DATABASE: &str = "db";
-/// Size of sled's segments. sled stores values of more than a quarter of it in separate files, which it never syncs. This size is far above that of the largest page.
+/// Size of sled's segments. sled stores values of more than a quarter of it in separate files, which it never syncs.
+/// This size is far above that of the largest page.
 const SEGMENT_BYTES: usize = 8 * 1024 * 1024;
-/// Interval of sled's periodic flushes. All writes are flushed explicitly, but sled collects garbage only if it flushes periodically.
+/// Interval of sled's periodic flushes. All writes are flushed explicitly, but sled collects garbage only if it flushes
+/// periodically.
 const FLUSH_EVERY_MS: u64 = 1000;
 /// Maximum time to wait for a database that this process is still closing.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
@@ -34,7 +36,8 @@ pub(crate) struct Engine {
     place: String,
     db: sled::Db,
     sync_file: SyncFile,
-    /// Lets only one sync run at a time. Linux reports a failed write-back only once for each descriptor, so the first sync that fails must stop the others before they return.
+    /// Lets only one sync run at a time. Linux reports a failed write-back only once for each descriptor, so the first
+    /// sync that fails must stop the others before they return.
     syncing: Mutex<()>,
     /// Message of the first error. Once it is set, the engine accepts no calls.
     stopped: OnceLock<String>,
@@ -94,7 +97,8 @@ impl Engine {
         catch_panic(&self.place, Access::Write, operation, call).inspect_err(|error| self.stop(error))
     }
 
-    /// Makes everything written so far durable. sled's flush alone does not survive a power loss, because it syncs neither the size of the file nor the drive's cache.
+    /// Makes everything written so far durable. sled's flush alone does not survive a power loss, because it syncs
+    /// neither the size of the file nor the drive's cache.
     pub(crate) fn sync(&self) -> Result<()> {
         let _one = self.syncing.lock();
         self.run("flush", || self.db.flush())?;
@@ -120,7 +124,8 @@ impl Engine {
     }
 }
 
-/// Deletes sled snapshots that were not finished when the process was killed or the disk was full. The database file contains their data, but sled treats the newest one as a damaged snapshot and does not open.
+/// Deletes sled snapshots that were not finished when the process was killed or the disk was full. The database file
+/// contains their data, but sled treats the newest one as a damaged snapshot and does not open.
 fn remove_unfinished_snapshots(path: &Path) -> Result<()> {
     let listed = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     for file in listed.map_err(files::io("list", path))? {
@@ -138,14 +143,15 @@ fn is_unfinished_snapshot(name: &str) -> bool {
     number.is_some_and(|number| number.len() == 16 && number.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-/// Opens another descriptor of the database file before anything is written. It also reports write-back errors that sled's own flusher only logs.
+/// Opens another descriptor of the database file before anything is written. It also reports write-back errors that
+/// sled's own flusher only logs.
 fn open_database_file(path: &Path) -> Result<File> {
     let name = path.join(DATABASE);
     files::private_file().open(&name).map_err(files::io("open", &name))
 }
 
-/// Makes the files private that sled has created by itself. sled has no option for permissions, so the large values that
-/// it writes to `blobs` later are protected by that directory only.
+/// Makes the files private that sled has created by itself. sled has no option for permissions, so the large values
+/// that it writes to `blobs` later are protected by that directory only.
 fn make_sled_files_private(path: &Path) {
     for file in fs::read_dir(path).into_iter().flatten().flatten() {
         let name = file.file_name();

@@ -10,7 +10,8 @@ use coracle_storage::{files::codec, files::identity};
 
 use crate::{kv, mark::Mark};
 
-/// Decodes records, identities or rows; the first byte selects one. Everything that decodes must be the same after encoding and decoding it again.
+/// Decodes records, identities or rows; the first byte selects one. Everything that decodes must be the same after
+/// encoding and decoding it again.
 ///
 /// # Panics
 /// If it differs.

@@ -75,7 +75,8 @@ impl SledKv {
         self.memory.read()
     }
 
-    /// Locks the state for a change. Fails if the data is being replaced and `is_replacing` is not set, or the other way round.
+    /// Locks the state for a change. Fails if the data is being replaced and `is_replacing` is not set, or the other
+    /// way round.
     fn memory_mut(&self, is_replacing: bool) -> Result<RwLockWriteGuard<'_, Memory>> {
         self.engine.check()?;
         let memory = self.memory.write();
@@ -192,7 +193,8 @@ impl SledKv {
         self.engine.sync()
     }
 
-    /// Durably copies all rows into a new tree, and returns its name. The rows are not checked, because they may be damaged.
+    /// Durably copies all rows into a new tree, and returns its name. The rows are not checked, because they may be
+    /// damaged.
     fn copy_aside(&self) -> Result<String> {
         let own = self.tree.name();
         let mut names = (1..=ASIDE_MAX).map(|number| format!("{ASIDE}{}/{number}", own.escape_ascii()));

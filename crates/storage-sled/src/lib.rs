@@ -10,11 +10,16 @@
 //! | `marks` | The last write known to be durable in each log |
 //! | `snapshots/<group>/` | Snapshots, as ordinary files |
 //!
-//! A log write consists of one atomic batch per group, one sled flush, and one `fdatasync`, which sled itself omits. Key-value changes are buffered in memory and written to sled together, after a few hundred accumulate or on a flush; any that a crash loses are replayed from the log. Compacted entries are deleted incrementally, a few rows with each later write. After a failed write or sync, the store rejects all calls until it is reopened.
+//! A log write consists of one atomic batch per group, one sled flush, and one `fdatasync`, which sled itself omits.
+//! Key-value changes are buffered in memory and written to sled together, after a few hundred accumulate or on a flush;
+//! any that a crash loses are replayed from the log. Compacted entries are deleted incrementally, a few rows with each
+//! later write. After a failed write or sync, the store rejects all calls until it is reopened.
 //!
 //! Limitations:
 //!
-//! - sled detects most corruption and fails, but it may also silently open the database at an earlier state. For logs, `marks` detects this, except for writes made in the last second. Key-value data needs no such check, because it is stored with its applied index and the rest is replayed from the log.
+//! - sled detects most corruption and fails, but it may also silently open the database at an earlier state. For logs,
+//!   `marks` detects this, except for writes made in the last second. Key-value data needs no such check, because it is
+//!   stored with its applied index and the rest is replayed from the log.
 //! - Both copies of the term and vote are in the same file.
 //! - A full disk is an I/O error and stops the store, because sled cannot reserve space.
 //!
@@ -55,7 +60,8 @@ use crate::{engine::Engine, kv::SledKv, log::SledLog};
 
 const ENGINE: &str = "sled";
 
-/// Maximum size of a row, key and value together. A leaf with 16 such rows and some changes stays far below the size from which sled uses files that it does not sync.
+/// Maximum size of a row, key and value together. A leaf with 16 such rows and some changes stays far below the size
+/// from which sled uses files that it does not sync.
 const ROW_BYTES_MAX: usize = 7 * 1024;
 
 /// Options for [`SledStore::open`].
@@ -63,7 +69,8 @@ const ROW_BYTES_MAX: usize = 7 * 1024;
 pub struct SledOptions {
     /// Size of sled's cache, in bytes.
     pub cache_bytes: u64,
-    /// Minimum interval between updates to the durability marks. If sled silently loses writes newer than the marks, the loss goes undetected.
+    /// Minimum interval between updates to the durability marks. If sled silently loses writes newer than the marks,
+    /// the loss goes undetected.
     pub mark_interval: Duration,
 }
 
@@ -73,7 +80,8 @@ impl Default for SledOptions {
     }
 }
 
-/// A directory-backed store. Clones share the same store, which is closed once all clones and all handles obtained from it are dropped.
+/// A directory-backed store. Clones share the same store, which is closed once all clones and all handles obtained from
+/// it are dropped.
 #[derive(Clone)]
 pub struct SledStore {
     shared: Arc<Shared>,
@@ -102,7 +110,8 @@ impl SledStore {
         let found = identity::read(path)?;
         if let Some(found) = &found {
             identity::check_engine(path, found, ENGINE)?;
-            // The database is created before the identity is written, so a directory with an identity must have a database.
+            // The database is created before the identity is written, so a directory with an identity must have a
+            // database.
             if !path.join("db").metadata().is_ok_and(|db| db.len() > 0) {
                 let what = "the directory has an identity file but no database";
                 return Err(StorageError::damaged(path.display().to_string(), what));

@@ -1,7 +1,8 @@
 //! The logs, with one tree for each group.
 //!
-//! A tree holds blocks of consecutive entries of one term (`rows`), and three records (`record`): the log start, the outline, and the state with term, vote, commit hint, last index and number of writes.
-//! Each batch is one atomic change of the tree, and a write of any number of batches is one flush and one sync.
+//! A tree holds blocks of consecutive entries of one term (`rows`), and three records (`record`): the log start, the
+//! outline, and the state with term, vote, commit hint, last index and number of writes. Each batch is one atomic
+//! change of the tree, and a write of any number of batches is one flush and one sync.
 
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
@@ -27,7 +28,8 @@ use crate::{
     mark::{Mark, Marks},
 };
 
-/// Minimum number of compacted rows that a write deletes. Deleting all at once would block the log for longer than a leader may be silent.
+/// Minimum number of compacted rows that a write deletes. Deleting all at once would block the log for longer than a
+/// leader may be silent.
 const COMPACTED_ROWS_MIN: usize = 8;
 
 /// The logs of all groups.
@@ -52,7 +54,8 @@ struct GroupLog {
 struct Metadata {
     hard_state: HardState,
     shape: LogShape,
-    /// Indexes of the membership entries, in order. `None` if damage hides some of them. Indexes before the log start are ignored.
+    /// Indexes of the membership entries, in order. `None` if damage hides some of them. Indexes before the log start
+    /// are ignored.
     memberships: Option<Vec<Index>>,
     /// Number of batches that were written.
     generation: u64,
@@ -221,7 +224,8 @@ impl GroupLog {
         }
         record::put_state(&mut changes, &next.state())?;
         if !next.is_purged {
-            // Delete more rows than were added, so that the remaining ones become fewer. The next write finds the rows that this batch compacts.
+            // Delete more rows than were added, so that the remaining ones become fewer. The next write finds the rows
+            // that this batch compacts.
             let is_all = self.delete_compacted(engine, &next.shape, COMPACTED_ROWS_MIN.max(2 * added), &mut changes)?;
             next.is_purged = is_all && batch.base.is_none();
         }
@@ -238,7 +242,8 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Rewrites the blocks in which the log is truncated or entries are repaired. Valid entries are kept, and damaged ones are removed.
+    /// Rewrites the blocks in which the log is truncated or entries are repaired. Valid entries are kept, and damaged
+    /// ones are removed.
     fn rewrite_blocks(
         &self,
         engine: &Engine,
@@ -251,7 +256,8 @@ impl GroupLog {
             blocks.extend(self.valid_blocks(engine, run.first(), run.last())?);
         }
         if let Some(from) = truncate_from {
-            // Rewrite the last remaining block, too. If it is damaged, its end is unknown, and a later read could bring truncated entries back.
+            // Rewrite the last remaining block, too. If it is damaged, its end is unknown, and a later read could bring
+            // truncated entries back.
             blocks.extend(self.valid_blocks(engine, from.prev(), from.prev())?);
         }
         for first in blocks.keys() {

@@ -1,6 +1,8 @@
-//! A complete storage adapter. Run the conformance suite against it with `cargo test -p coracle-storage --example own_store`.
+//! A complete storage adapter. Run the conformance suite against it with
+//! `cargo test -p coracle-storage --example own_store`.
 //!
-//! It uses in-memory ordered maps where yours would use a database. To run a node on it, call `Node::builder().store(Arc::new(Maps::default()))`.
+//! It uses in-memory ordered maps where yours would use a database. To run a node on it, call
+//! `Node::builder().store(Arc::new(Maps::default()))`.
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 

@@ -1,6 +1,9 @@
 //! Conformance suite for storage adapters. Every store must pass it: call [`all`] from a test.
 //!
-//! Implement [`Subject`] for the store under test, so that the suite can close and reopen it. Each check gets a fresh subject from the factory. A failing check panics with the call, the actual result and the expected result. Checks that need help from the test, such as corrupting a file, run only if the matching hook is implemented; [`all`] returns the names of any missing hooks.
+//! Implement [`Subject`] for the store under test, so that the suite can close and reopen it. Each check gets a fresh
+//! subject from the factory. A failing check panics with the call, the actual result and the expected result. Checks
+//! that need help from the test, such as corrupting a file, run only if the matching hook is implemented; [`all`]
+//! returns the names of any missing hooks.
 //!
 //! | Part | Checks |
 //! |---|---|
@@ -70,7 +73,8 @@ use crate::{Durability, LogBatch, Result, StorageError, Store};
 
 /// A store under test.
 ///
-/// Methods with a default implementation are hooks for optional checks. [`all`] returns the names of those left unimplemented.
+/// Methods with a default implementation are hooks for optional checks. [`all`] returns the names of those left
+/// unimplemented.
 pub trait Subject: Sized {
     /// Returns the store.
     fn store(&self) -> Arc<dyn Store>;
@@ -78,18 +82,23 @@ pub trait Subject: Sized {
     /// Closes and reopens the store. Never called if the store is [`Durability::Volatile`].
     fn reopen(self) -> Self;
 
-    /// Tries to open the same storage a second time while it is still open. Returns `None` if that is impossible, as with an in-memory store.
+    /// Tries to open the same storage a second time while it is still open. Returns `None` if that is impossible, as
+    /// with an in-memory store.
     fn open_again(&self) -> Option<Result<Arc<dyn Store>>> {
         None
     }
 
-    /// Corrupts one entry's stored data, as a failing device would. The entry's index and term must remain readable. Returns whether anything was changed. The suite calls `reopen` before using the store again, so this method may close it.
+    /// Corrupts one entry's stored data, as a failing device would. The entry's index and term must remain readable.
+    /// Returns whether anything was changed. The suite calls `reopen` before using the store again, so this method may
+    /// close it.
     fn damage_entry(&mut self, group: GroupId, index: Index) -> bool {
         let _ = (group, index);
         false
     }
 
-    /// Turns the last log write into a torn write, as if power had been cut midway: only some of its blocks reached the disk, and it was never acknowledged. Returns whether anything was changed. The suite calls `reopen` before using the store again, so this method may close it.
+    /// Turns the last log write into a torn write, as if power had been cut midway: only some of its blocks reached the
+    /// disk, and it was never acknowledged. Returns whether anything was changed. The suite calls `reopen` before using
+    /// the store again, so this method may close it.
     fn tear_last_write(&mut self) -> bool {
         false
     }
@@ -99,7 +108,9 @@ pub trait Subject: Sized {
         false
     }
 
-    /// Makes log writes run out of space until [`Subject::make_room`] is called. Returns whether this is supported. Implement it if the store can return [`StorageError::Full`]; stores that cannot reserve space never do, nor do remote stores, which wait instead.
+    /// Makes log writes run out of space until [`Subject::make_room`] is called. Returns whether this is supported.
+    /// Implement it if the store can return [`StorageError::Full`]; stores that cannot reserve space never do, nor do
+    /// remote stores, which wait instead.
     fn fill_up(&mut self) -> bool {
         false
     }
@@ -120,7 +131,8 @@ pub fn all<S: Subject>(factory: impl Fn() -> S) -> Vec<&'static str> {
     recovery(&factory)
 }
 
-/// Checks how the store handles corruption, a torn write, a failed sync, a full disk, and being opened twice. Returns the names of the unimplemented [`Subject`] hooks, whose checks were skipped.
+/// Checks how the store handles corruption, a torn write, a failed sync, a full disk, and being opened twice. Returns
+/// the names of the unimplemented [`Subject`] hooks, whose checks were skipped.
 ///
 /// # Panics
 /// Panics if a check fails.
@@ -160,13 +172,15 @@ pub fn snapshot_store<S: Subject>(factory: impl Fn() -> S) {
     snapshot::check(&factory);
 }
 
-/// Returns a parent directory for the stores under test. It is memory-backed if there is enough room, because the suite never cuts the power and would otherwise spend most of its time in disk syncs.
+/// Returns a parent directory for the stores under test. It is memory-backed if there is enough room, because the suite
+/// never cuts the power and would otherwise spend most of its time in disk syncs.
 pub fn temp_dir() -> PathBuf {
     let memory = Path::new("/dev/shm");
     if has_space(memory) { memory.to_owned() } else { std::env::temp_dir() }
 }
 
-/// Returns whether a folder has space for the tests of several stores. In a container, the file system in memory is often small.
+/// Returns whether a folder has space for the tests of several stores. In a container, the file system in memory is
+/// often small.
 #[cfg(target_os = "linux")]
 fn has_space(folder: &Path) -> bool {
     const BYTES_MIN: u64 = 2 << 30;
@@ -189,7 +203,8 @@ fn check_eq<T: Debug + PartialEq>(what: impl Display, found: T, expected: T) {
     assert!(found == expected, "{what} is {found:?}, expected {expected:?}");
 }
 
-/// Fails if a list from the store differs from the expected one. The message has only the first difference, since lists can be long.
+/// Fails if a list from the store differs from the expected one. The message has only the first difference, since lists
+/// can be long.
 #[track_caller]
 fn check_list<T: PartialEq>(call: impl Display, found: &[T], expected: &[T], describe: impl Fn(&T) -> String) {
     let same = found.iter().zip(expected).take_while(|(found, expected)| found == expected).count();

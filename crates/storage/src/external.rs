@@ -28,7 +28,8 @@ pub struct LoadedState {
     pub state: Bytes,
 }
 
-/// Additional methods for a state machine that keeps its state outside the node's store. Implemented by `External` in `coracle-node`.
+/// Additional methods for a state machine that keeps its state outside the node's store. Implemented by `External` in
+/// `coracle-node`.
 #[doc(hidden)]
 pub trait ExternalMachine {
     /// Returns the position that is stored with the state.

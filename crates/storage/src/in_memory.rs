@@ -13,7 +13,8 @@ pub struct EntryContext {
     pub index: Index,
     /// Term of the command's entry.
     pub term: Term,
-    /// The log time at this command. Up to [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION) more may actually have elapsed.
+    /// The log time at this command. Up to [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION) more may actually have
+    /// elapsed.
     pub time: LogTime,
 }
 
@@ -29,7 +30,8 @@ pub trait Machine: Send + 'static {
     /// Executes a command and returns the reply. The result must depend only on the state and the command.
     fn apply(&mut self, command: &[u8]) -> Bytes;
 
-    /// Executes a command that may depend on its log position or log time. [`InMemory`] always applies commands through this method.
+    /// Executes a command that may depend on its log position or log time. [`InMemory`] always applies commands through
+    /// this method.
     ///
     /// By default, it calls [`apply`](Machine::apply).
     fn apply_at(&mut self, context: &EntryContext, command: &[u8]) -> Bytes {

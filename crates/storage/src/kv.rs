@@ -49,13 +49,15 @@ impl ScanRange {
 /// Keys and values in scan order.
 pub type Page = Vec<(Bytes, Bytes)>;
 
-/// Computes a key's new value from its current one. Appends the new value to the empty buffer and returns `true`, or returns `false` to leave the key unchanged.
+/// Computes a key's new value from its current one. Appends the new value to the empty buffer and returns `true`, or
+/// returns `false` to leave the key unchanged.
 pub type MakeValue<'a> = dyn FnMut(Option<&[u8]>, &mut Vec<u8>) -> bool + 'a;
 
 /// Receives a row's key and value.
 pub type VisitRow<'a> = dyn FnMut(&[u8], &[u8]) + 'a;
 
-/// The remainder of a flush in progress. Blocks until the data is durable, then returns the applied index of the last flushed batch.
+/// The remainder of a flush in progress. Blocks until the data is durable, then returns the applied index of the last
+/// flushed batch.
 pub type FlushJob = Box<dyn FnOnce() -> Result<Index> + Send>;
 
 /// A node's key-value data, stored separately from its log. Each group has its own [`KvStore`].
@@ -66,7 +68,8 @@ pub trait KvEngine: Send + Sync {
     /// Fails if the data cannot be opened.
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
 
-    /// Returns the durability of flushed data. An engine that is not open yet returns the durability it will have once open.
+    /// Returns the durability of flushed data. An engine that is not open yet returns the durability it will have once
+    /// open.
     fn durability(&self) -> Durability;
 
     /// Checks that the engine is not waiting for space. While it is, the log must not grow.
@@ -82,7 +85,8 @@ pub trait KvEngine: Send + Sync {
         0
     }
 
-    /// Estimates how much space from deleted data the engine will reuse before it takes more from the disk. Must not block on a device.
+    /// Estimates how much space from deleted data the engine will reuse before it takes more from the disk. Must not
+    /// block on a device.
     fn reusable_bytes(&self) -> u64 {
         0
     }
@@ -91,21 +95,26 @@ pub trait KvEngine: Send + Sync {
     fn close(&self) {}
 }
 
-/// An ordered map of byte strings. A read sees every batch written before it started. A scan may also see parts of later batches.
+/// An ordered map of byte strings. A read sees every batch written before it started. A scan may also see parts of
+/// later batches.
 pub trait KvStore: Send + Sync {
-    /// Returns the applied index of the last batch: 0 in a new store, and `None` between `replace_begin` and `replace_end`. After a crash between those two calls, either this returns `None` or all of the old data is intact.
+    /// Returns the applied index of the last batch: 0 in a new store, and `None` between `replace_begin` and
+    /// `replace_end`. After a crash between those two calls, either this returns `None` or all of the old data is
+    /// intact.
     ///
     /// # Errors
     /// Fails if the data cannot be read.
     fn applied(&self) -> Result<Option<Index>>;
 
-    /// Atomically writes a batch together with its applied index. The batch may become durable later, but never before earlier batches.
+    /// Atomically writes a batch together with its applied index. The batch may become durable later, but never before
+    /// earlier batches.
     ///
     /// # Errors
     /// Fails if the data cannot be written.
     fn write(&self, batch: KvBatch, applied: Index) -> Result<()>;
 
-    /// Writes a single put whose value is computed by `make`, which must not call the store. Returns `false` and changes nothing if `make` returns `false`, or if the store has no faster path than `get` followed by `write`.
+    /// Writes a single put whose value is computed by `make`, which must not call the store. Returns `false` and
+    /// changes nothing if `make` returns `false`, or if the store has no faster path than `get` followed by `write`.
     ///
     /// # Errors
     /// Fails if the data cannot be written.
@@ -113,7 +122,9 @@ pub trait KvStore: Send + Sync {
         Ok(false)
     }
 
-    /// Like [`KvStore::update`], but adds the put to the next [`KvStore::write`] batch. Reads see it immediately, but it becomes durable only with that batch. The caller must not update or flush in between, although a flush may already be running in the background.
+    /// Like [`KvStore::update`], but adds the put to the next [`KvStore::write`] batch. Reads see it immediately, but
+    /// it becomes durable only with that batch. The caller must not update or flush in between, although a flush may
+    /// already be running in the background.
     ///
     /// # Errors
     /// Fails if the data cannot be written.
@@ -127,7 +138,8 @@ pub trait KvStore: Send + Sync {
     /// Fails if the data cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// Calls `visit` once with the value that [`KvStore::get`] would return, without copying it if it is in memory. `visit` must not call the store.
+    /// Calls `visit` once with the value that [`KvStore::get`] would return, without copying it if it is in memory.
+    /// `visit` must not call the store.
     ///
     /// # Errors
     /// Fails if the data cannot be read.
@@ -136,7 +148,9 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
-    /// Returns the first keys in the range along with their values. Stops after `count_max` keys or once `bytes_max` is reached, but always returns at least one key if the range has any. The keys and values may share one buffer, which stays allocated as long as any of them is alive.
+    /// Returns the first keys in the range along with their values. Stops after `count_max` keys or once `bytes_max` is
+    /// reached, but always returns at least one key if the range has any. The keys and values may share one buffer,
+    /// which stays allocated as long as any of them is alive.
     ///
     /// # Errors
     /// Fails if the data cannot be read.
@@ -155,10 +169,12 @@ pub trait KvStore: Send + Sync {
     /// Makes all batches durable and returns the applied index of the last one.
     ///
     /// # Errors
-    /// Fails if the data cannot be synced. The caller must not retry: the operating system may have dropped the data that it could not write.
+    /// Fails if the data cannot be synced. The caller must not retry: the operating system may have dropped the data
+    /// that it could not write.
     fn flush(&self) -> Result<Index>;
 
-    /// Starts a flush that runs concurrently with later calls. The job may run on any thread. Returns `None` if the store only supports [`KvStore::flush`].
+    /// Starts a flush that runs concurrently with later calls. The job may run on any thread. Returns `None` if the
+    /// store only supports [`KvStore::flush`].
     ///
     /// # Errors
     /// Fails if the store has stopped.
@@ -184,7 +200,8 @@ pub trait KvStore: Send + Sync {
     /// Fails if the data cannot be written.
     fn replace_end(&self, applied: Index) -> Result<()>;
 
-    /// Returns the space used by deleted data to the file system, blocking until done. Other threads may keep reading and writing. Does nothing if the store has no unused space.
+    /// Returns the space used by deleted data to the file system, blocking until done. Other threads may keep reading
+    /// and writing. Does nothing if the store has no unused space.
     ///
     /// # Errors
     /// Fails if the data cannot be read or written.
@@ -192,15 +209,22 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
-    /// Allows the store to add page checksums to its files in the background, after which versions older than cluster format 5 cannot open them. A state machine calls this whenever it finds that it has applied format 5 or later.
+    /// Allows the store to add page checksums to its files in the background, after which versions older than cluster
+    /// format 5 cannot open them. A state machine calls this whenever it finds that it has applied format 5 or later.
     fn enable_checksums(&self) {}
 
-    /// Moves the current data aside under another name, and continues with empty data at applied index 0; existing handles stay valid. This works both after damage has stopped the store and on a healthy store whose replica has diverged. `reason` is logged. Returns `false` and changes nothing if the store cannot move its data aside. An in-memory store may drop the data instead.
+    /// Moves the current data aside under another name, and continues with empty data at applied index 0; existing
+    /// handles stay valid. This works both after damage has stopped the store and on a healthy store whose replica has
+    /// diverged. `reason` is logged. Returns `false` and changes nothing if the store cannot move its data aside. An
+    /// in-memory store may drop the data instead.
     ///
-    /// Groups that share a damaged file all lose their data: each of the others fails with [`StorageError::Damaged`](crate::StorageError::Damaged) until it also calls this method. A flush job that spans this call returns index 0.
+    /// Groups that share a damaged file all lose their data: each of the others fails with
+    /// [`StorageError::Damaged`](crate::StorageError::Damaged) until it also calls this method. A flush job that spans
+    /// this call returns index 0.
     ///
     /// # Errors
-    /// Fails if the store stopped for a reason other than damage, if too much data has already been set aside, or if the empty data cannot be created.
+    /// Fails if the store stopped for a reason other than damage, if too much data has already been set aside, or if
+    /// the empty data cannot be created.
     fn set_aside(&self, _reason: &str) -> Result<bool> {
         Ok(false)
     }
@@ -213,18 +237,21 @@ pub trait KvStore: Send + Sync {
         Ok(())
     }
 
-    /// Returns whether reads and writes never block on a device. If so, the caller may use the store directly on its own thread.
+    /// Returns whether reads and writes never block on a device. If so, the caller may use the store directly on its
+    /// own thread.
     fn never_blocks(&self) -> bool {
         false
     }
 
-    /// Returns whether the next read, and writes for entries totaling `bytes`, will complete without blocking on a device, even if other calls might block.
+    /// Returns whether the next read, and writes for entries totaling `bytes`, will complete without blocking on a
+    /// device, even if other calls might block.
     fn is_quick(&self, bytes: usize) -> bool {
         let _ = bytes;
         self.never_blocks()
     }
 
-    /// Returns whether flushed data is as durable as this store's log. If not, a state machine built on this data is not durable either, and the log must not be compacted beyond a snapshot.
+    /// Returns whether flushed data is as durable as this store's log. If not, a state machine built on this data is
+    /// not durable either, and the log must not be compacted beyond a snapshot.
     fn is_durable(&self) -> bool {
         true
     }

@@ -1,8 +1,10 @@
 //! Storage and state machine traits for Coracle replicas.
 //!
-//! Storage adapters implement [`Store`], which provides a [`LogStore`], a [`SnapshotStore`] and a [`KvStore`], and holds the node's [`Identity`].
+//! Storage adapters implement [`Store`], which provides a [`LogStore`], a [`SnapshotStore`] and a [`KvStore`], and
+//! holds the node's [`Identity`].
 //!
-//! Applications implement [`StateMachine`]. For an in-memory state machine, implement the simpler [`Machine`] trait and wrap it in [`InMemory`]. For state kept in your own file or database, implement `ExternalState` from `coracle-node`.
+//! Applications implement [`StateMachine`]. For an in-memory state machine, implement the simpler [`Machine`] trait and
+//! wrap it in [`InMemory`]. For state kept in your own file or database, implement `ExternalState` from `coracle-node`.
 //!
 //! All traits are synchronous and object-safe, so the caller chooses which thread they run on.
 

@@ -1,4 +1,5 @@
-//! Lock file of a directory. The operating system's lock excludes other processes; the file's text names the process that holds it.
+//! Lock file of a directory. The operating system's lock excludes other processes; the file's text names the process
+//! that holds it.
 
 use std::{
     env, fmt, fs,
@@ -17,7 +18,8 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
     pid: u32,
-    /// Start time in nanoseconds. It distinguishes processes with the same pid: in two containers both may be process 1.
+    /// Start time in nanoseconds. It distinguishes processes with the same pid: in two containers both may be
+    /// process 1.
     start: u128,
     name: String,
 }
@@ -32,7 +34,8 @@ impl Holder {
         Holder { pid: process::id(), start: *START.get_or_init(now), name }
     }
 
-    /// Reads the process that locked a directory last. Returns `None` if the file has no such line: older versions left it empty.
+    /// Reads the process that locked a directory last. Returns `None` if the file has no such line: older versions left
+    /// it empty.
     pub(crate) fn read(dir: &Path) -> Option<Holder> {
         let text = fs::read_to_string(path(dir)).ok()?;
         let mut fields = text.trim_end().splitn(3, ' ');

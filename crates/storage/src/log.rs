@@ -11,7 +11,8 @@ pub struct LogBatch {
     pub group: GroupId,
     /// Deletes the entry at this index and all later ones.
     pub truncate_from: Option<Index>,
-    /// Replacements for existing entries, damaged or not, in ascending order. The log must already contain each index with the same term, and this batch must not truncate it.
+    /// Replacements for existing entries, damaged or not, in ascending order. The log must already contain each index
+    /// with the same term, and this batch must not truncate it.
     pub repaired: EntryBatches,
     /// Entries to append after any truncation.
     pub entries: EntryBatches,
@@ -66,31 +67,38 @@ impl RecoveredLog {
 
 /// The write-ahead logs for all groups on a node.
 pub trait LogStore: Send + Sync {
-    /// Reads and syncs the log for `group`, so that any data that was only cached is on disk when this method returns. The result includes up to roughly `tail_bytes_max` bytes of recent entries.
+    /// Reads and syncs the log for `group`, so that any data that was only cached is on disk when this method returns.
+    /// The result includes up to roughly `tail_bytes_max` bytes of recent entries.
     ///
     /// # Errors
-    /// Fails if the log cannot be read, or if anything other than entry data is damaged, for example if an entry's term is unknown.
+    /// Fails if the log cannot be read, or if anything other than entry data is damaged, for example if an entry's term
+    /// is unknown.
     fn recover(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog>;
 
-    /// Writes batches for one or more groups. Each batch is atomic, and batches for the same group are written in order. When this method returns, all of them are as durable as the store promises.
+    /// Writes batches for one or more groups. Each batch is atomic, and batches for the same group are written in
+    /// order. When this method returns, all of them are as durable as the store promises.
     ///
     /// # Errors
     /// Fails if a write or sync fails, or if a batch does not fit its log.
     /// - [`StorageError::Invalid`](crate::StorageError::Invalid): nothing was written.
-    /// - [`StorageError::Full`](crate::StorageError::Full): nothing was written, and the caller retries the same write later.
+    /// - [`StorageError::Full`](crate::StorageError::Full): nothing was written, and the caller retries the same write
+    ///   later.
     /// - Any other error: the store rejects all further writes, and the caller stops permanently.
     fn write(&self, batches: &[LogBatch]) -> Result<()>;
 
-    /// Reads the entries in `from..=to`. Returns as many as fit in `bytes_max`, but at least one. Reads can run concurrently with a write.
+    /// Reads the entries in `from..=to`. Returns as many as fit in `bytes_max`, but at least one. Reads can run
+    /// concurrently with a write.
     ///
     /// # Errors
     /// Fails if the store cannot be read, or if the log ends before `from`.
     fn read(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) -> Result<LogRead>;
 
-    /// Drops cached copies of the entries that [`LogStore::read`] would return, so that a scrub reads them from the device. This is only a hint.
+    /// Drops cached copies of the entries that [`LogStore::read`] would return, so that a scrub reads them from the
+    /// device. This is only a hint.
     fn evict(&self, _group: GroupId, _from: Index, _to: Index, _bytes_max: usize) {}
 
-    /// Returns whether `write` never blocks on a device. If so, the caller may write directly on its own thread, and the store is never [full](crate::StorageError::Full).
+    /// Returns whether `write` never blocks on a device. If so, the caller may write directly on its own thread, and
+    /// the store is never [full](crate::StorageError::Full).
     fn never_blocks(&self) -> bool {
         false
     }

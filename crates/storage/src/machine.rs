@@ -24,13 +24,17 @@ pub enum Rebuild {
     Unsupported,
     /// The damage was detected before it could reach a snapshot, so the replica can trust its stored snapshots.
     WithOwnSnapshots,
-    /// The state may have been wrong for a while. The replica discards its stored snapshots, unless they are its only source.
+    /// The state may have been wrong for a while. The replica discards its stored snapshots, unless they are its only
+    /// source.
     WithoutOwnSnapshots,
 }
 
 /// A replicated state machine.
 ///
-/// Every replica applies the same entries in the same order, so `apply` must be deterministic: it may depend only on the state and the entries, never on clocks, randomness or the environment. Report an invalid command in its reply, identically on every replica. An `Err` means that this replica's storage failed, and stops the replica, unless it reports [damage](StorageError::is_damage) and the state machine supports a [rebuild](StateMachine::rebuild).
+/// Every replica applies the same entries in the same order, so `apply` must be deterministic: it may depend only on
+/// the state and the entries, never on clocks, randomness or the environment. Report an invalid command in its reply,
+/// identically on every replica. An `Err` means that this replica's storage failed, and stops the replica, unless it
+/// reports [damage](StorageError::is_damage) and the state machine supports a [rebuild](StateMachine::rebuild).
 pub trait StateMachine: Send {
     /// Returns the state machine's progress. At startup, this reflects the recovered state.
     fn applied(&self) -> Applied;
@@ -42,26 +46,34 @@ pub trait StateMachine: Send {
     /// Fails if the state cannot be written. The replica then stops.
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()>;
 
-    /// Returns the time from the last applied time entry ([`Entry::log_time`](coracle_core::Entry::log_time)), or [`LogTime::ZERO`] before the first one. The time is part of the state, so it survives restarts and snapshots, and a new leader continues from it.
+    /// Returns the time from the last applied time entry ([`Entry::log_time`](coracle_core::Entry::log_time)), or
+    /// [`LogTime::ZERO`] before the first one. The time is part of the state, so it survives restarts and snapshots,
+    /// and a new leader continues from it.
     ///
     /// Returns `None` if the state machine does not use log time, in which case the leader writes no time entries.
     fn log_time(&self) -> Option<LogTime> {
         None
     }
 
-    /// Returns the next time at which the state changes on its own, such as when a key expires, given the entries applied so far. Shortly after that time, the leader writes a time entry, which every replica applies like any other entry. Requires [`log_time`](StateMachine::log_time).
+    /// Returns the next time at which the state changes on its own, such as when a key expires, given the entries
+    /// applied so far. Shortly after that time, the leader writes a time entry, which every replica applies like any
+    /// other entry. Requires [`log_time`](StateMachine::log_time).
     fn next_deadline(&self) -> Option<LogTime> {
         None
     }
 
-    /// Returns whether the last time entry left work unfinished because the state machine limits the work per entry. If so, the leader writes the next time entry as soon as it has applied the last one, instead of waiting for [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION).
+    /// Returns whether the last time entry left work unfinished because the state machine limits the work per entry. If
+    /// so, the leader writes the next time entry as soon as it has applied the last one, instead of waiting for
+    /// [`TIME_RESOLUTION`](coracle_core::TIME_RESOLUTION).
     fn is_overdue(&self) -> bool {
         false
     }
 
     /// Supplies the group's current time before a query, or `None` if it is unknown on this replica.
     ///
-    /// [`log_time`](StateMachine::log_time) lags in an idle group, so a query that reports the time left until a deadline should use the later of the two. This value differs between replicas and must not affect [`apply`](StateMachine::apply).
+    /// [`log_time`](StateMachine::log_time) lags in an idle group, so a query that reports the time left until a
+    /// deadline should use the later of the two. This value differs between replicas and must not affect
+    /// [`apply`](StateMachine::apply).
     fn set_current_time(&mut self, time: Option<LogTime>) {
         let _ = time;
     }
@@ -72,7 +84,8 @@ pub trait StateMachine: Send {
     /// Fails if the state cannot be read. The replica then stops.
     fn query(&mut self, query: &[u8]) -> Result<Bytes>;
 
-    /// Answers a query like [`query`](StateMachine::query), or returns a job if the query reads a lot of data. The job runs on another thread, concurrently with later calls, and must answer from the state as of this call.
+    /// Answers a query like [`query`](StateMachine::query), or returns a job if the query reads a lot of data. The job
+    /// runs on another thread, concurrently with later calls, and must answer from the state as of this call.
     ///
     /// # Errors
     /// Fails if the state cannot be read. The replica then stops.
@@ -80,13 +93,15 @@ pub trait StateMachine: Send {
         self.query(query).map(Queried::Answer)
     }
 
-    /// Makes the state durable if possible, and returns the last durable index. An in-memory state machine returns the index of its last snapshot.
+    /// Makes the state durable if possible, and returns the last durable index. An in-memory state machine returns the
+    /// index of its last snapshot.
     ///
     /// # Errors
     /// Fails if the state cannot be synced. The replica then stops.
     fn flush(&mut self) -> Result<Index>;
 
-    /// Starts a flush that runs concurrently with later calls. Returns `None` if the state machine only supports [`StateMachine::flush`].
+    /// Starts a flush that runs concurrently with later calls. Returns `None` if the state machine only supports
+    /// [`StateMachine::flush`].
     ///
     /// # Errors
     /// Fails if the state cannot be written. The replica then stops.
@@ -94,7 +109,8 @@ pub trait StateMachine: Send {
         Ok(None)
     }
 
-    /// Returns whether `flush` advances the flushed index. If not, the replica takes a snapshot before compacting the log, and installs that snapshot at startup.
+    /// Returns whether `flush` advances the flushed index. If not, the replica takes a snapshot before compacting the
+    /// log, and installs that snapshot at startup.
     fn is_durable(&self) -> bool;
 
     /// Starts a point-in-time snapshot of the current state. Later entries must not change its contents.
@@ -103,58 +119,72 @@ pub trait StateMachine: Send {
     /// Fails if the state cannot be read. The replica then stops.
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>>;
 
-    /// Replaces the state with a snapshot covering all entries up to `index`. In a durable state machine, the new state is durable when this method returns.
+    /// Replaces the state with a snapshot covering all entries up to `index`. In a durable state machine, the new state
+    /// is durable when this method returns.
     ///
     /// # Errors
     /// Fails if the snapshot is invalid or the state cannot be written. The replica then stops.
     fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<()>;
 
-    /// Returns the approximate size of a snapshot of the current state, if that is cheap to compute. Called after each `apply`. The replica uses it to reclaim space when the log or a snapshot is much larger than the state.
+    /// Returns the approximate size of a snapshot of the current state, if that is cheap to compute. Called after each
+    /// `apply`. The replica uses it to reclaim space when the log or a snapshot is much larger than the state.
     fn size_hint(&self) -> Option<u64> {
         None
     }
 
-    /// Returns a hash of the state that is equal on all replicas at the same applied index, or `None` if that is too expensive.
+    /// Returns a hash of the state that is equal on all replicas at the same applied index, or `None` if that is too
+    /// expensive.
     fn state_hash(&mut self) -> Option<u64> {
         None
     }
 
-    /// Returns whether `apply` and `query` are always fast and never block on a device. If so, the replica may call them directly on its own thread.
+    /// Returns whether `apply` and `query` are always fast and never block on a device. If so, the replica may call
+    /// them directly on its own thread.
     fn never_blocks(&self) -> bool {
         false
     }
 
-    /// Returns whether the next `query`, or an `apply` of entries totaling `bytes`, will be fast and not block on a device, even if other calls might. If so, the replica may make that call directly on its own thread.
+    /// Returns whether the next `query`, or an `apply` of entries totaling `bytes`, will be fast and not block on a
+    /// device, even if other calls might. If so, the replica may make that call directly on its own thread.
     fn is_quick(&self, bytes: usize) -> bool {
         let _ = bytes;
         self.never_blocks()
     }
 
-    /// Returns the state machine's kind, which the node stores with the data and compares with its peers. Only a wrapper around the key-value store needs to override this, by forwarding the call. The kind must not change once data exists, because a node refuses to open data recorded with a different kind.
+    /// Returns the state machine's kind, which the node stores with the data and compares with its peers. Only a
+    /// wrapper around the key-value store needs to override this, by forwarding the call. The kind must not change once
+    /// data exists, because a node refuses to open data recorded with a different kind.
     fn kind(&self) -> MachineKind {
         MachineKind::Custom
     }
 
-    /// Returns whether this query is fast enough to run on the thread that sends heartbeats. Only called if [`is_quick`](StateMachine::is_quick) returns `true`. Override it if some queries are much more expensive than others, so that they run on another thread.
+    /// Returns whether this query is fast enough to run on the thread that sends heartbeats. Only called if
+    /// [`is_quick`](StateMachine::is_quick) returns `true`. Override it if some queries are much more expensive than
+    /// others, so that they run on another thread.
     fn is_quick_query(&self, query: &[u8]) -> bool {
         let _ = query;
         true
     }
 
-    /// Returns whether applying these entries is fast enough for that thread, like [`is_quick_query`](StateMachine::is_quick_query).
+    /// Returns whether applying these entries is fast enough for that thread, like
+    /// [`is_quick_query`](StateMachine::is_quick_query).
     fn is_quick_apply(&self, entries: &[EntryBatch]) -> bool {
         let _ = entries;
         true
     }
 
-    /// Returns whether the replica rebuilds the state after a call has reported [damage](StorageError::is_damage), instead of stopping.
+    /// Returns whether the replica rebuilds the state after a call has reported [damage](StorageError::is_damage),
+    /// instead of stopping.
     ///
-    /// The replica calls this at startup to learn whether rebuilds are supported, and after damage to learn which snapshots it can trust. To opt in, also implement [`set_aside`](StateMachine::set_aside). A wrapper around the key-value store should forward both, along with [`check_health`](StateMachine::check_health).
+    /// The replica calls this at startup to learn whether rebuilds are supported, and after damage to learn which
+    /// snapshots it can trust. To opt in, also implement [`set_aside`](StateMachine::set_aside). A wrapper around the
+    /// key-value store should forward both, along with [`check_health`](StateMachine::check_health).
     fn rebuild(&self) -> Rebuild {
         Rebuild::Unsupported
     }
 
-    /// Reports damage that was found in the background. Called about once a second if rebuilds are supported, and must not block.
+    /// Reports damage that was found in the background. Called about once a second if rebuilds are supported, and must
+    /// not block.
     ///
     /// # Errors
     /// Returns the damage as an error.
@@ -162,7 +192,9 @@ pub trait StateMachine: Send {
         Ok(())
     }
 
-    /// Performs a short step of housekeeping that no query or later entry can observe, such as deleting unused rows. The replica calls it after each [`check_health`](StateMachine::check_health), so housekeeping continues while the group is idle.
+    /// Performs a short step of housekeeping that no query or later entry can observe, such as deleting unused rows.
+    /// The replica calls it after each [`check_health`](StateMachine::check_health), so housekeeping continues while
+    /// the group is idle.
     ///
     /// # Errors
     /// Same as [`apply`](StateMachine::apply).
@@ -172,7 +204,8 @@ pub trait StateMachine: Send {
 
     /// Moves the damaged state out of the way without deleting it, and continues with the empty state at index 0.
     ///
-    /// The replica then installs a snapshot or replays the log, and sends no queries until `required` has been applied. A state machine that exposes its state in other ways must hide it until then.
+    /// The replica then installs a snapshot or replays the log, and sends no queries until `required` has been applied.
+    /// A state machine that exposes its state in other ways must hide it until then.
     ///
     /// # Errors
     /// Fails if the state cannot be set aside. The replica then stops.

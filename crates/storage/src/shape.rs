@@ -4,7 +4,8 @@ use coracle_core::{Base, EntryBatch, Index, Term};
 
 use crate::{LogBatch, Result, StorageError};
 
-/// A log's base, last index and terms. An adapter keeps this in memory to reject writes that do not fit, such as those that would leave a gap.
+/// A log's base, last index and terms. An adapter keeps this in memory to reject writes that do not fit, such as those
+/// that would leave a gap.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct LogShape {
     base: Index,
@@ -80,7 +81,8 @@ impl LogShape {
         &self.terms
     }
 
-    /// Returns the log's shape after applying `batch`: truncate, repair, append, then compact. A base beyond the last index restarts the log, which is allowed only if the batch first truncates all entries.
+    /// Returns the log's shape after applying `batch`: truncate, repair, append, then compact. A base beyond the last
+    /// index restarts the log, which is allowed only if the batch first truncates all entries.
     ///
     /// # Errors
     /// Fails with [`StorageError::Invalid`] if the batch does not fit this log. The adapter must then write none of it.
@@ -92,7 +94,8 @@ impl LogShape {
         Ok(next)
     }
 
-    /// Updates the shape for an append-only batch, the common case. This is faster than [`after`](LogShape::after) because it looks only at the end of the log. Returns `false` and changes nothing for any other batch.
+    /// Updates the shape for an append-only batch, the common case. This is faster than [`after`](LogShape::after)
+    /// because it looks only at the end of the log. Returns `false` and changes nothing for any other batch.
     ///
     /// # Errors
     /// Fails with [`StorageError::Invalid`] if the batch does not fit this log. The adapter must then write none of it.
@@ -110,10 +113,12 @@ impl LogShape {
         Ok(true)
     }
 
-    /// Replays a previously written batch: truncate, append, then compact. Only the first index, last index and term of each entry batch are needed.
+    /// Replays a previously written batch: truncate, append, then compact. Only the first index, last index and term of
+    /// each entry batch are needed.
     ///
     /// # Errors
-    /// Fails with [`StorageError::Invalid`] if the batch could not have been applied to this log. The shape must not be used afterwards.
+    /// Fails with [`StorageError::Invalid`] if the batch could not have been applied to this log. The shape must not be
+    /// used afterwards.
     pub fn replay(
         &mut self,
         truncate_from: Option<Index>,

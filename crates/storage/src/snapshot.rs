@@ -5,9 +5,11 @@ use coracle_core::SnapshotMeta;
 
 use crate::{Result, StorageError};
 
-/// One group's snapshots. Completing a snapshot deletes all older ones except the most recent, which may still be in transfer to a peer.
+/// One group's snapshots. Completing a snapshot deletes all older ones except the most recent, which may still be in
+/// transfer to a peer.
 pub trait SnapshotStore: Send + Sync {
-    /// Returns the latest complete snapshot, skipping any that are visibly damaged. Data checksums are verified only when the data is read.
+    /// Returns the latest complete snapshot, skipping any that are visibly damaged. Data checksums are verified only
+    /// when the data is read.
     ///
     /// # Errors
     /// Fails if the snapshots cannot be read.
@@ -19,13 +21,15 @@ pub trait SnapshotStore: Send + Sync {
     /// Fails if the snapshot cannot be written.
     fn begin(&self) -> Result<Box<dyn SnapshotWriter>>;
 
-    /// Starts or resumes receiving the snapshot `meta`, and deletes any other partially received snapshot. The writer's [`offset`](SnapshotWriter::offset) is the number of bytes already stored.
+    /// Starts or resumes receiving the snapshot `meta`, and deletes any other partially received snapshot. The writer's
+    /// [`offset`](SnapshotWriter::offset) is the number of bytes already stored.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be written.
     fn resume(&self, meta: &SnapshotMeta) -> Result<Box<dyn SnapshotWriter>>;
 
-    /// Reads up to `len` bytes at `offset` from the complete snapshot `content`. Returns `None` if that snapshot no longer exists.
+    /// Reads up to `len` bytes at `offset` from the complete snapshot `content`. Returns `None` if that snapshot no
+    /// longer exists.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be read.
@@ -40,7 +44,8 @@ pub trait SnapshotStore: Send + Sync {
     /// Fails if a snapshot cannot be deleted.
     fn keep_only(&self, content: u64) -> Result<()>;
 
-    /// Sets aside a snapshot that turned out to be damaged, so that it is no longer readable or returned as the latest. The store may keep its data for inspection until the next snapshot is complete.
+    /// Sets aside a snapshot that turned out to be damaged, so that it is no longer readable or returned as the latest.
+    /// The store may keep its data for inspection until the next snapshot is complete.
     ///
     /// # Errors
     /// Fails if the snapshot cannot be set aside.
@@ -62,9 +67,12 @@ pub trait SnapshotStore: Send + Sync {
 
 /// Writes one snapshot.
 ///
-/// If space runs out ([`StorageError::Full`](crate::StorageError::Full), or an equivalent I/O error), the caller drops the writer and takes or receives the snapshot again later. After a failed write or sync, the file is never appended to or synced again, but data received earlier may be kept.
+/// If space runs out ([`StorageError::Full`](crate::StorageError::Full), or an equivalent I/O error), the caller drops
+/// the writer and takes or receives the snapshot again later. After a failed write or sync, the file is never appended
+/// to or synced again, but data received earlier may be kept.
 ///
-/// If a writer is dropped before `commit`, data written through [`SnapshotStore::resume`] is kept so that the transfer can resume, while data written through [`SnapshotStore::begin`] is deleted.
+/// If a writer is dropped before `commit`, data written through [`SnapshotStore::resume`] is kept so that the transfer
+/// can resume, while data written through [`SnapshotStore::begin`] is deleted.
 pub trait SnapshotWriter: Send {
     /// Returns the number of bytes written so far.
     fn offset(&self) -> u64;
@@ -78,6 +86,7 @@ pub trait SnapshotWriter: Send {
     /// Verifies the size and checksum, then durably commits the snapshot under `meta`.
     ///
     /// # Errors
-    /// Fails with [`StorageError::Damaged`](crate::StorageError::Damaged), and deletes the data, if the size or checksum does not match. Also fails if the snapshot cannot be synced.
+    /// Fails with [`StorageError::Damaged`](crate::StorageError::Damaged), and deletes the data, if the size or
+    /// checksum does not match. Also fails if the snapshot cannot be synced.
     fn commit(self: Box<Self>, meta: &SnapshotMeta) -> Result<()>;
 }

@@ -41,7 +41,8 @@ pub struct Identity {
     pub engine: String,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Cluster ID of each bootstrapped group; groups are bootstrapped independently. The last entry may encode the cluster format; use [`Identity::format`] to read it.
+    /// Cluster ID of each bootstrapped group; groups are bootstrapped independently. The last entry may encode the
+    /// cluster format; use [`Identity::format`] to read it.
     pub clusters: BTreeMap<GroupId, ClusterId>,
 }
 
@@ -56,7 +57,8 @@ impl Identity {
         self.clusters.get(&FORMAT_KEY).and_then(|format| u32::try_from(format.0).ok()).unwrap_or(1)
     }
 
-    /// Raises the cluster format that the store may contain. A lower value has no effect. Once the identity is [stored](Store::set_identity), versions that do not support the format refuse to open the store.
+    /// Raises the cluster format that the store may contain. A lower value has no effect. Once the identity is
+    /// [stored](Store::set_identity), versions that do not support the format refuse to open the store.
     pub fn raise_format(&mut self, format: u32) {
         if format > self.format() {
             self.clusters.insert(FORMAT_KEY, ClusterId(u64::from(format)));
@@ -104,10 +106,12 @@ pub trait Store: Send + Sync {
     /// Returns the engine name as it appears in the storage URL, for example `memory` or `sled`.
     fn engine(&self) -> &'static str;
 
-    /// Returns the durability of acknowledged writes. This may change while the store is open, for example when a server is reconfigured. Must not block.
+    /// Returns the durability of acknowledged writes. This may change while the store is open, for example when a
+    /// server is reconfigured. Must not block.
     fn durability(&self) -> Durability;
 
-    /// Returns a short reason why the actual durability may be lower than [`durability`](Store::durability) reports, if there is one. Must not block.
+    /// Returns a short reason why the actual durability may be lower than [`durability`](Store::durability) reports, if
+    /// there is one. Must not block.
     fn durability_doubt(&self) -> Option<&'static str> {
         None
     }
@@ -133,7 +137,9 @@ pub trait Store: Send + Sync {
     /// Fails if the snapshots cannot be opened.
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>>;
 
-    /// Returns whether the store contains any trace of a snapshot for a group. In a store without an identity, this indicates an incomplete restore from backup, and the node refuses to start. The default returns `false`, which skips that check.
+    /// Returns whether the store contains any trace of a snapshot for a group. In a store without an identity, this
+    /// indicates an incomplete restore from backup, and the node refuses to start. The default returns `false`, which
+    /// skips that check.
     ///
     /// # Errors
     /// Fails if the snapshots cannot be read.
@@ -162,11 +168,14 @@ pub trait Store: Send + Sync {
         0
     }
 
-    /// Returns whether this process still owns the store. If not, the node sends nothing to its peers. Called often; must not block.
+    /// Returns whether this process still owns the store. If not, the node sends nothing to its peers. Called often;
+    /// must not block.
     fn may_answer(&self) -> bool {
         true
     }
 
-    /// Closes the store. Calls that are waiting for a server or device return [`StorageError::Stopped`](crate::StorageError::Stopped), as do all later calls. A node calls this once, after shutting down. Stores whose calls never block for long need not implement it.
+    /// Closes the store. Calls that are waiting for a server or device return
+    /// [`StorageError::Stopped`](crate::StorageError::Stopped), as do all later calls. A node calls this once, after
+    /// shutting down. Stores whose calls never block for long need not implement it.
     fn close(&self) {}
 }

@@ -114,7 +114,8 @@ pub(crate) async fn ask(grpc: &Grpc, address: &Address, question: Bytes) -> Resu
     Ok(answer)
 }
 
-/// A connector that returns an existing connection once. It never makes another one, because the process at the other end is checked only once.
+/// A connector that returns an existing connection once. It never makes another one, because the process at the other
+/// end is checked only once.
 struct Once(Option<CheckedIo>);
 
 impl Service<Uri> for Once {

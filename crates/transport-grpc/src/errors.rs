@@ -5,7 +5,8 @@ use std::{error::Error, io};
 use coracle_transport::{Fault, session::SessionError};
 use tonic::{Code, Status};
 
-/// Upper limit of the bytes around a frame, a greeting or a question in a message: field numbers, lengths and the header of gRPC.
+/// Upper limit of the bytes around a frame, a greeting or a question in a message: field numbers, lengths and the
+/// header of gRPC.
 pub(crate) const ENVELOPE_BYTES_MAX: usize = 32;
 
 /// Returns the status with which a stream of another process ends after this error.

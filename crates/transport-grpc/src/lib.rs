@@ -1,9 +1,8 @@
 //! Coracle's gRPC peer transport.
 //!
-//! [`GrpcTransport`] is the transport, and [`GrpcOptions`] holds its limits and timeouts.
-//! `proto/coracle/v1/raft.proto` defines the messages.
-//! Each process opens one stream per remote process, on a dedicated connection, and sends frames only on its outbound streams.
-//! With TLS, the ALPN protocol is `h2`.
+//! [`GrpcTransport`] is the transport, and [`GrpcOptions`] holds its limits and timeouts. `proto/coracle/v1/raft.proto`
+//! defines the messages. Each process opens one stream per remote process, on a dedicated connection, and sends frames
+//! only on its outbound streams. With TLS, the ALPN protocol is `h2`.
 //!
 //! # Copies
 //!

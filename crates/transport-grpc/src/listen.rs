@@ -100,7 +100,8 @@ async fn begin(
     }
 }
 
-/// Reads the HTTP/2 preface and no further byte. Stops as soon as it is another protocol, which it returns if it is known.
+/// Reads the HTTP/2 preface and no further byte. Stops as soon as it is another protocol, which it returns if it is
+/// known.
 async fn read_preface(stream: &mut (impl AsyncRead + Unpin)) -> Result<Option<Spoken>, SessionError> {
     let mut first = [0; HTTP2_PREFACE.len()];
     let mut len = 0;

@@ -5,7 +5,8 @@ use std::time::Duration;
 /// Limits and timeouts for a [`GrpcTransport`](crate::GrpcTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcOptions {
-    /// Maximum message size in bytes, sent or received, including the envelope. A message that would take far more memory than this is rejected before decoding.
+    /// Maximum message size in bytes, sent or received, including the envelope. A message that would take far more
+    /// memory than this is rejected before decoding.
     pub message_bytes_max: usize,
     /// Maximum bytes queued per remote process.
     pub queue_bytes_max: usize,
@@ -13,7 +14,8 @@ pub struct GrpcOptions {
     pub queue_frames_max: usize,
     /// Maximum bytes batched into one message. A larger frame is sent on its own.
     pub batch_bytes_max: usize,
-    /// Maximum hello size in bytes, at about 50 bytes per group. This bounds the memory that an unadmitted process can use.
+    /// Maximum hello size in bytes, at about 50 bytes per group. This bounds the memory that an unadmitted process can
+    /// use.
     pub hello_bytes_max: usize,
     /// Maximum question or answer size in bytes.
     pub question_bytes_max: usize,

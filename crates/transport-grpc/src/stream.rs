@@ -25,7 +25,8 @@ use crate::{
 /// A stream that carries frames in one direction and greetings in both.
 pub(crate) struct EnvelopeStream {
     side: Side,
-    /// Envelopes to the other side. The channel is short, so that [`write`](Connection::write) waits while HTTP/2 cannot send more.
+    /// Envelopes to the other side. The channel is short, so that [`write`](Connection::write) waits while HTTP/2
+    /// cannot send more.
     sender: mpsc::Sender<Result<pb::Envelope, Status>>,
     receiver: Pin<Box<dyn Stream<Item = Result<pb::Envelope, Status>> + Send>>,
     message_bytes_max: usize,

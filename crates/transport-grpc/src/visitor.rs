@@ -67,7 +67,8 @@ impl PeerConnection {
         *self.is_admitted.borrow()
     }
 
-    /// Waits until the process has not been admitted for `limit`, since the connection was made or the last stream ended.
+    /// Waits until the process has not been admitted for `limit`, since the connection was made or the last stream
+    /// ended.
     async fn unused(&self, limit: Duration) {
         let mut admitted = self.is_admitted.subscribe();
         while tokio::time::timeout(limit, admitted.wait_for(|admitted| *admitted)).await.is_ok() {

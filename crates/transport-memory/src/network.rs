@@ -17,7 +17,8 @@ use crate::transport::{MemoryTransport, Shared};
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     state: Arc<Mutex<State>>,
-    /// Incremented after every change of the listeners and the cuts. A connection that was found at this number is still valid.
+    /// Incremented after every change of the listeners and the cuts. A connection that was found at this number is
+    /// still valid.
     changes: Arc<AtomicU64>,
 }
 
@@ -104,7 +105,8 @@ impl MemoryNetwork {
         }
     }
 
-    /// Returns the number of changes so far. A later result of [`reach`](MemoryNetwork::reach) is valid as long as this number stays the same.
+    /// Returns the number of changes so far. A later result of [`reach`](MemoryNetwork::reach) is valid as long as this
+    /// number stays the same.
     pub(crate) fn changes(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
     }
@@ -115,7 +117,8 @@ impl MemoryNetwork {
         changed
     }
 
-    /// Returns the listener at `to`, unless the connection from `from` is cut. A transport that does not listen has no address, and is affected only by the isolation of `to`.
+    /// Returns the listener at `to`, unless the connection from `from` is cut. A transport that does not listen has no
+    /// address, and is affected only by the isolation of `to`.
     pub(crate) fn reach(&self, from: Option<u64>, to: u64) -> Option<Listener> {
         let state = self.state();
         let is_cut = |from: u64| state.isolated.contains(&from) || state.cut.contains(&(from.min(to), from.max(to)));

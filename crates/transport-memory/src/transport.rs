@@ -45,7 +45,8 @@ struct Entry {
     stats: PeerStats,
     /// Address of the process that received the last frame.
     connected: Option<u64>,
-    /// Connection for the next frame, and the network's number of changes when it was found. It is valid as long as that number stays the same.
+    /// Connection for the next frame, and the network's number of changes when it was found. It is valid as long as
+    /// that number stays the same.
     route: Option<(u64, Arc<Connection>)>,
     /// Whether the loss was reported to the host since the last frame reached the peer.
     is_reported: bool,

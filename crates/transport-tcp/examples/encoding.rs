@@ -1,5 +1,5 @@
-//! Measures MessagePack with fields by position against fields by name: `cargo run --release -p coracle-transport-tcp --example encoding`.
-//! A number after `--` sets the number of rounds.
+//! Measures MessagePack with fields by position against fields by name:
+//! `cargo run --release -p coracle-transport-tcp --example encoding`. A number after `--` sets the number of rounds.
 #![allow(clippy::print_stdout, reason = "its output is what it is for")]
 
 use std::{env, error::Error, hint::black_box, time::Instant};

@@ -14,7 +14,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const PREAMBLE_LEN: usize = MAGIC.len() + 4 + 1;
 const LENGTH_LEN: usize = 4;
-/// Limits of the memory that is reserved at once for a packet. It grows as bytes arrive, and not when a header announces them.
+/// Limits of the memory that is reserved at once for a packet. It grows as bytes arrive, and not when a header
+/// announces them.
 const READ_BYTES_MIN: usize = 16 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
 /// Capacity above which an empty buffer is freed, after a large frame.
@@ -77,7 +78,8 @@ impl Preamble {
         }
     }
 
-    /// Returns whether the other side may learn its mistake from the preamble of this side: another version of this transport, or a gRPC or TLS client.
+    /// Returns whether the other side may learn its mistake from the preamble of this side: another version of this
+    /// transport, or a gRPC or TLS client.
     pub(crate) fn may_understand_ours(&self) -> bool {
         match self {
             Preamble::Purpose(_) => false,
@@ -123,7 +125,8 @@ fn needs_more(start: &[u8]) -> bool {
     start[0] == 0 || others.iter().any(|other| start.len() < other.len() && other.starts_with(start))
 }
 
-/// Returns whether the bytes begin an HTTP/2 server's settings frame, which is on stream 0 and has six bytes for each setting.
+/// Returns whether the bytes begin an HTTP/2 server's settings frame, which is on stream 0 and has six bytes for each
+/// setting.
 fn is_http2_server(start: &[u8; MAGIC.len()]) -> bool {
     let len = u32::from_be_bytes([0, start[0], start[1], start[2]]);
     len.is_multiple_of(6) && len < 1000 && start[3..] == [4, 0, 0, 0, 0]
@@ -202,7 +205,8 @@ pub(crate) struct PacketBuffer {
 }
 
 impl PacketBuffer {
-    /// Takes the next packet; `None` if it is incomplete. Rejects a length above `bytes_max` as soon as the header has arrived.
+    /// Takes the next packet; `None` if it is incomplete. Rejects a length above `bytes_max` as soon as the header has
+    /// arrived.
     pub(crate) fn next(&mut self, bytes_max: usize) -> Result<Option<(Kind, Bytes)>, SessionError> {
         let Some(header) = self.bytes.first_chunk::<LENGTH_LEN>() else {
             self.missing = LENGTH_LEN - self.bytes.len();

@@ -1,7 +1,9 @@
-//! A complete transport over TCP. `cargo test -p coracle-transport --example own_transport` runs the conformance suite against it.
+//! A complete transport over TCP. `cargo test -p coracle-transport --example own_transport` runs the conformance suite
+//! against it.
 //!
-//! `Plain` connects and listens, and `Packets` sends and receives. An `Endpoint` makes a `Transport` of them: it has the queues, the handshake, the reconnects and the checks of received frames.
-//! A transport without connections needs less: `crates/coracle/examples/udp.rs`.
+//! `Plain` connects and listens, and `Packets` sends and receives. An `Endpoint` makes a `Transport` of them: it has
+//! the queues, the handshake, the reconnects and the checks of received frames. A transport without connections needs
+//! less: `crates/coracle/examples/udp.rs`.
 #![allow(clippy::unwrap_used, reason = "an example stops at the first error")]
 
 use std::{sync::Arc, time::Duration};

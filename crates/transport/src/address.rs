@@ -10,7 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
 use crate::address_parse::{checked_name, checked_path, checked_text, encode_path, parse};
 
-/// A node address: a multiaddr, an equivalent URL, or `custom:` followed by arbitrary text. Unknown components are rejected.
+/// A node address: a multiaddr, an equivalent URL, or `custom:` followed by arbitrary text. Unknown components are
+/// rejected.
 ///
 /// Addresses are canonicalized: a URL becomes the equivalent multiaddr, so equal addresses compare equal.
 ///
@@ -174,7 +175,8 @@ impl Address {
         &self.route
     }
 
-    /// Returns whether the address is always local: a loopback IP address, `localhost`, a Unix socket or an in-process address.
+    /// Returns whether the address is always local: a loopback IP address, `localhost`, a Unix socket or an in-process
+    /// address.
     ///
     /// Returns `false` for other host names, even if they resolve to loopback, and for custom addresses.
     pub fn is_loopback(&self) -> bool {

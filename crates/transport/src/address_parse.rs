@@ -186,7 +186,8 @@ pub(crate) fn checked_text(text: &str) -> Result<(), String> {
     }
 }
 
-/// Encodes a path as one segment of a multiaddr. All characters but the unreserved ones of RFC 3986 are percent-encoded.
+/// Encodes a path as one segment of a multiaddr. All characters but the unreserved ones of RFC 3986 are
+/// percent-encoded.
 pub(crate) fn encode_path(path: &str) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(path, RESERVED).to_string()

@@ -46,7 +46,8 @@ impl Hosted {
     }
 }
 
-/// Checks a remote process's hello: the protocol version must match, and `host` must admit at least one of its groups. The remaining groups are checked again when they send a frame.
+/// Checks a remote process's hello: the protocol version must match, and `host` must admit at least one of its groups.
+/// The remaining groups are checked again when they send a frame.
 ///
 /// # Errors
 /// Returns a version mismatch, or the first group's refusal.
@@ -101,7 +102,8 @@ fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> Result<(), 
     host.admit_format(theirs, process.format_max)
 }
 
-/// Why a frame from an admitted process was not delivered. [`FrameError::is_fatal`] tells whether to close the connection.
+/// Why a frame from an admitted process was not delivered. [`FrameError::is_fatal`] tells whether to close the
+/// connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
@@ -137,8 +139,9 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// Returns whether the connection should be closed, because a correct process never sends such a frame.
-    /// Otherwise only the frame is dropped and the process's other groups are unaffected: the group may have been closed locally, or the sender may have been removed.
+    /// Returns whether the connection should be closed, because a correct process never sends such a frame. Otherwise
+    /// only the frame is dropped and the process's other groups are unaffected: the group may have been closed locally,
+    /// or the sender may have been removed.
     pub fn is_fatal(&self) -> bool {
         match self {
             FrameError::Sender { .. } | FrameError::Impossible(_) => true,
@@ -171,7 +174,8 @@ pub struct Inbound {
 /// A node of an admitted process.
 struct Sender {
     hello: GroupHello,
-    /// Whether the host has admitted the node. A refused one is checked again with each frame: it may have become a member.
+    /// Whether the host has admitted the node. A refused one is checked again with each frame: it may have become a
+    /// member.
     is_admitted: bool,
     /// Term of the last frame. It never decreases, because a connection keeps frames in order.
     term: Term,
@@ -204,7 +208,8 @@ impl Inbound {
         self.connection
     }
 
-    /// Performs the whole handshake between two in-process hosts: `far` admits `near`, and must host the `peer` that `near` wants to reach. A refusal by `far` is reported to `near`.
+    /// Performs the whole handshake between two in-process hosts: `far` admits `near`, and must host the `peer` that
+    /// `near` wants to reach. A refusal by `far` is reported to `near`.
     ///
     /// # Errors
     /// Returns either side's refusal.
@@ -238,7 +243,8 @@ impl Inbound {
     /// Checks a frame before it is passed to the host.
     ///
     /// # Errors
-    /// Returns why the frame must not be delivered. Count the fault, then drop the frame or close the connection, depending on [`FrameError::is_fatal`].
+    /// Returns why the frame must not be delivered. Count the fault, then drop the frame or close the connection,
+    /// depending on [`FrameError::is_fatal`].
     pub fn check(&mut self, frame: &Frame) -> Result<(), FrameError> {
         let (group, message) = (frame.group, &frame.message);
         let Some(sender) = self.senders.get_mut(&(group, message.from)) else {

@@ -4,7 +4,8 @@
 //! A [`PacketDecoder`] consumes the chunks in order and yields the packets.
 //! Adapters with their own framing can encode individual greetings and frames instead.
 //!
-//! The encoding is MessagePack. Frames are positional arrays; greetings use field names, so that other versions can read them.
+//! The encoding is MessagePack. Frames are positional arrays; greetings use field names, so that other versions can
+//! read them.
 
 mod elements;
 
@@ -86,7 +87,8 @@ impl PacketDecoder {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Returns the next packet and its size in bytes, or `None` if it is incomplete. A packet larger than `bytes_max` is rejected as soon as its length prefix arrives.
+    /// Returns the next packet and its size in bytes, or `None` if it is incomplete. A packet larger than `bytes_max`
+    /// is rejected as soon as its length prefix arrives.
     ///
     /// # Errors
     /// Fails if the packet is too large or malformed. The connection must then be closed.

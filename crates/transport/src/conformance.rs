@@ -5,8 +5,8 @@
 //! It needs a tokio runtime of either flavor, with time and I/O enabled.
 //! Deadlines are generous, so that a busy machine does not look like a broken transport.
 //!
-//! Raft tolerates message loss, so a transport may drop any frame.
-//! One that never drops frames on a live connection can return `true` from [`Factory::is_reliable`], and the suite then verifies that.
+//! Raft tolerates message loss, so a transport may drop any frame. One that never drops frames on a live connection can
+//! return `true` from [`Factory::is_reliable`], and the suite then verifies that.
 //!
 //! Some checks cut or delay connections.
 //! For TCP addresses, the suite does that with a proxy; other transports can implement [`Factory::cut`].
@@ -58,20 +58,21 @@ pub trait Factory: Send + Sync {
     /// Returns an unused address to listen on. Port 0 picks a free port.
     fn bind(&self) -> Address;
 
-    /// Returns the approximate maximum frame size: a frame of half this size must arrive, and one of twice this size must not.
-    /// Returns `None` if there is no limit, because the transport does not copy frames.
+    /// Returns the approximate maximum frame size: a frame of half this size must arrive, and one of twice this size
+    /// must not. Returns `None` if there is no limit, because the transport does not copy frames.
     fn frame_bytes_max(&self) -> Option<usize> {
         Some(8 << 20)
     }
 
-    /// Returns whether the transport can queue 1,000 small frames, and delivers every queued frame and question while the connection is up. If so, the suite verifies it.
-    /// Defaults to `false`, in which case the suite resends whatever is lost.
+    /// Returns whether the transport can queue 1,000 small frames, and delivers every queued frame and question while
+    /// the connection is up. If so, the suite verifies it. Defaults to `false`, in which case the suite resends
+    /// whatever is lost.
     fn is_reliable(&self) -> bool {
         false
     }
 
-    /// Cuts the connections between two addresses and blocks new ones until [`Factory::mend`].
-    /// Returns whether this is supported. The default returns `false`, and the suite then uses a proxy for TCP addresses.
+    /// Cuts the connections between two addresses and blocks new ones until [`Factory::mend`]. Returns whether this is
+    /// supported. The default returns `false`, and the suite then uses a proxy for TCP addresses.
     fn cut(&self, a: &Address, b: &Address) -> bool {
         let _ = (a, b);
         false

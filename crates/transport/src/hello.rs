@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Address, Host};
 
-/// The peer protocol version, which covers frames and the snapshots in them. A process refuses any other version, so that a node never installs a snapshot that it cannot read.
+/// The peer protocol version, which covers frames and the snapshots in them. A process refuses any other version, so
+/// that a node never installs a snapshot that it cannot read.
 pub const PROTOCOL_VERSION: u32 = 3;
 
 /// The first message that a process sends.
@@ -13,7 +14,8 @@ pub const PROTOCOL_VERSION: u32 = 3;
 pub struct Hello {
     /// The sender's [`PROTOCOL_VERSION`].
     pub version: u32,
-    /// The highest cluster format that the process supports, in the lower 32 bits: read it with [`Hello::format_max`]. The other bits are 0.
+    /// The highest cluster format that the process supports, in the lower 32 bits: read it with [`Hello::format_max`].
+    /// The other bits are 0.
     pub features: u64,
     /// A random number generated at each process start.
     pub boot_nonce: u64,
@@ -28,7 +30,8 @@ impl Hello {
     }
 }
 
-/// Most addresses that are read from an introduction. A node has a few, and a process that is not admitted yet must not make this one hold more.
+/// Most addresses that are read from an introduction. A node has a few, and a process that is not admitted yet must not
+/// make this one hold more.
 const ADDRESSES_MAX: usize = 64;
 
 /// The first message on a connection: the process's hello and its advertised addresses.
@@ -105,9 +108,11 @@ pub struct GroupHello {
 }
 
 impl Refusal {
-    /// Returns the refusal for a process that supports cluster formats up to `supported` when the cluster uses `format`.
+    /// Returns the refusal for a process that supports cluster formats up to `supported` when the cluster uses
+    /// `format`.
     ///
-    /// Each format after the first is reported as a higher protocol version, because that is the only refusal that makes version 0.1.0 tell its operator to upgrade.
+    /// Each format after the first is reported as a higher protocol version, because that is the only refusal that
+    /// makes version 0.1.0 tell its operator to upgrade.
     pub fn unsupported_format(format: u32, supported: u32) -> Refusal {
         let version = |format: u32| PROTOCOL_VERSION.saturating_add(format - 1);
         Refusal::Version { ours: version(format), theirs: version(supported.max(1)) }
@@ -156,7 +161,8 @@ pub enum Refusal {
         /// The refused node.
         node: NodeId,
     },
-    /// The node announced new addresses, and the refusing process is still checking that nothing answers at the old ones. Only sent to processes that announce addresses.
+    /// The node announced new addresses, and the refusing process is still checking that nothing answers at the old
+    /// ones. Only sent to processes that announce addresses.
     #[error("node {node} has moved: the refusing node is checking its old addresses first")]
     Moved {
         /// The refused node.

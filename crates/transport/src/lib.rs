@@ -1,7 +1,7 @@
 //! The peer transport interface: the [`Transport`] trait, addresses, frames and the handshake.
 //!
-//! An adapter implements [`Transport`], and each [`Address`] selects an adapter.
-//! One transport multiplexes many Raft groups: a [`Frame`] names its group, and its message names the sender and receiver.
+//! An adapter implements [`Transport`], and each [`Address`] selects an adapter. One transport multiplexes many Raft
+//! groups: a [`Frame`] names its group, and its message names the sender and receiver.
 //!
 //! To write your own transport:
 //! - [`datagram`] builds one from two functions, send and receive.

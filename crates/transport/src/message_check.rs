@@ -33,7 +33,8 @@ pub enum Impossible {
     Membership,
 }
 
-/// Checks that a correct replica could have sent `message`: its terms and indexes are in range, its terms never decrease, and its memberships decode.
+/// Checks that a correct replica could have sent `message`: its terms and indexes are in range, its terms never
+/// decrease, and its memberships decode.
 ///
 /// # Errors
 /// Returns the first violation.

@@ -21,7 +21,8 @@ struct Entry {
 }
 
 impl PeerTable {
-    /// Implements [`set_peer`](crate::Transport::set_peer). Counters are kept, and so is the connection state if nothing changed.
+    /// Implements [`set_peer`](crate::Transport::set_peer). Counters are kept, and so is the connection state if
+    /// nothing changed.
     pub fn set(&self, peer: Peer) {
         let mut peers = self.lock();
         let entry = peers.remove(&(peer.group, peer.id));

@@ -22,14 +22,16 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the local node for the group, if any. Called for every received frame.
     fn hosts(&self, group: GroupId) -> Option<NodeId>;
 
-    /// Decides whether a remote group may exchange messages with the same local group. Groups are checked separately, so a process can be admitted for one and refused for another.
+    /// Decides whether a remote group may exchange messages with the same local group. Groups are checked separately,
+    /// so a process can be admitted for one and refused for another.
     ///
     /// # Errors
     /// Returns the refusal. It is logged, and sent to the remote process if none of its groups is admitted.
     fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal>;
 
-    /// Checks whether the remote process is a copy of a member, or a member that has moved. `boot_nonce` is generated at each process start, and `addresses` are the ones it announces (version 0.1.0 announces none).
-    /// Called after [`admit`](Host::admit) has accepted the group.
+    /// Checks whether the remote process is a copy of a member, or a member that has moved. `boot_nonce` is generated
+    /// at each process start, and `addresses` are the ones it announces (version 0.1.0 announces none). Called after
+    /// [`admit`](Host::admit) has accepted the group.
     ///
     /// # Errors
     /// Returns a refusal if another process has the node's identity, or if that has not been ruled out yet.
@@ -38,7 +40,9 @@ pub trait Host: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Decides whether a process that supports cluster formats up to `format_max` may take part in a group. Called with the latest hello, after [`admit`](Host::admit) and [`admit_process`](Host::admit_process) have accepted the group.
+    /// Decides whether a process that supports cluster formats up to `format_max` may take part in a group. Called with
+    /// the latest hello, after [`admit`](Host::admit) and [`admit_process`](Host::admit_process) have accepted the
+    /// group.
     ///
     /// # Errors
     /// Returns a refusal if the cluster uses a later format.
@@ -47,14 +51,15 @@ pub trait Host: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns a member's addresses, or none if the node is not a member or they are unknown. With TLS, the member's certificate must match a host in these addresses.
+    /// Returns a member's addresses, or none if the node is not a member or they are unknown. With TLS, the member's
+    /// certificate must match a host in these addresses.
     fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {
         let _ = (group, node);
         Vec::new()
     }
 
-    /// Receives frames from one process, in order. The transport has verified that the process hosts each sender and that its group is admitted.
-    /// The host may drop frames when it is full; Raft retransmits them.
+    /// Receives frames from one process, in order. The transport has verified that the process hosts each sender and
+    /// that its group is admitted. The host may drop frames when it is full; Raft retransmits them.
     fn receive(&self, frames: Vec<Frame>);
 
     /// Receives a single frame, like [`receive`](Host::receive).
@@ -70,7 +75,8 @@ pub trait Host: Send + Sync + 'static {
         let _ = (group, peer, refusal);
     }
 
-    /// Answers a request outside any group, as used to bootstrap or join a cluster. The host defines the encoding. Requests and responses are limited to 1 MiB.
+    /// Answers a request outside any group, as used to bootstrap or join a cluster. The host defines the encoding.
+    /// Requests and responses are limited to 1 MiB.
     fn answer(&self, question: Bytes) -> Bytes;
 }
 
@@ -146,8 +152,8 @@ pub enum TransportError {
 /// Carries frames between processes.
 #[async_trait]
 pub trait Transport: Send + Sync {
-    /// Listens on `bind` and delivers received frames to `host`. Returns the bound address, including the assigned port.
-    /// Called before the other methods.
+    /// Listens on `bind` and delivers received frames to `host`. Returns the bound address, including the assigned
+    /// port. Called before the other methods.
     ///
     /// # Errors
     /// Fails if the address is unsupported or cannot be bound, or if the transport is already listening or shut down.
@@ -159,7 +165,8 @@ pub trait Transport: Send + Sync {
     /// Removes a node.
     fn remove_peer(&self, group: GroupId, id: NodeId);
 
-    /// Connects to a node even though no frame is queued, so that it receives this process's introduction. The default does nothing, leaving that to the next frame.
+    /// Connects to a node even though no frame is queued, so that it receives this process's introduction. The default
+    /// does nothing, leaving that to the next frame.
     fn greet(&self, group: GroupId, id: NodeId) {
         let _ = (group, id);
     }
@@ -167,7 +174,8 @@ pub trait Transport: Send + Sync {
     /// Sends a frame without blocking. Frames to one node arrive in order or not at all; Raft retransmits lost ones.
     fn send(&self, frame: Frame) -> Sent;
 
-    /// Sends a request outside any group to the process at `address`, waiting a few seconds at most. Requests and responses are limited to 1 MiB.
+    /// Sends a request outside any group to the process at `address`, waiting a few seconds at most. Requests and
+    /// responses are limited to 1 MiB.
     ///
     /// # Errors
     /// Fails if there is no response, the address is unsupported, or the transport is shut down.
@@ -176,6 +184,7 @@ pub trait Transport: Send + Sync {
     /// Returns a node's counters, which are all zero for an unknown node.
     fn stats(&self, group: GroupId, peer: NodeId) -> PeerStats;
 
-    /// Stops listening, briefly flushes queued frames and closes all connections. Afterwards every node is unreachable and the address can be reused.
+    /// Stops listening, briefly flushes queued frames and closes all connections. Afterwards every node is unreachable
+    /// and the address can be reused.
     async fn shutdown(&self);
 }

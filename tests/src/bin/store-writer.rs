@@ -1,4 +1,5 @@
-//! Writes a history to the store at a storage URL, and prints a line for each acknowledged write: `store-writer URL BYTES_MIN COUNT`.
+//! Writes a history to the store at a storage URL, and prints a line for each acknowledged write:
+//! `store-writer URL BYTES_MIN COUNT`.
 #![allow(clippy::print_stdout, reason = "the output is the purpose of this program")]
 
 use std::{env, error::Error};

@@ -141,7 +141,8 @@ fn c02_operator_bootstraps_a_cluster_without_an_absent_node() {
     coracle(nodes[2].arguments()).expect(77).stderr_has(&["bootstrapped without this node", "--join"]);
 }
 
-/// Returns a command line that runs a program with its own network and these files in `/etc`, so that it asks no name server.
+/// Returns a command line that runs a program with its own network and these files in `/etc`, so that it asks no name
+/// server.
 fn command_with_names(hosts: &str, switch: &str) -> Result<String, String> {
     let mounts = format!("mount --bind {hosts} /etc/hosts && mount --bind {switch} /etc/nsswitch.conf");
     let command =

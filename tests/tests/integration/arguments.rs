@@ -1,4 +1,5 @@
-//! Invalid arguments, and problems of the machine, end `serve` with the right exit code and a message that names the cause.
+//! Invalid arguments, and problems of the machine, end `serve` with the right exit code and a message that names the
+//! cause.
 
 use std::{fs, net::TcpListener};
 
@@ -15,7 +16,8 @@ fn serve(args: &[&str]) -> CommandOutput {
     let mut node = Node::new("n", folder.path());
     node.extra = args.iter().map(|&arg| arg.to_owned()).collect();
     let output = coracle(node.arguments());
-    // Another process may have taken the port in the meantime. If it is still in use the second time, the test wants it to be.
+    // Another process may have taken the port in the meantime. If it is still in use the second time, the test wants it
+    // to be.
     if output.stderr.contains("in use (os error") { coracle(node.arguments()) } else { output }
 }
 

@@ -36,7 +36,8 @@ fn clock_command() -> Result<String, String> {
 
 /// Creates a script that runs the binary under test by `command`.
 ///
-/// Another process writes the file. The system runs no file that is open for writing, and a process that another test starts meanwhile would inherit the open file.
+/// Another process writes the file. The system runs no file that is open for writing, and a process that another test
+/// starts meanwhile would inherit the open file.
 pub(crate) fn create_script(script: &Path, command: &str) {
     let text = format!("#!/bin/sh\nexec {command} '{}' \"$@\"\n", binary().display());
     let write = ["-c", "printf %s \"$1\" >\"$0\" && chmod +x \"$0\""];

@@ -1,6 +1,8 @@
-//! Versions that do not support a cluster's format reject its directories. Before the switch to the format, they work together with newer versions (C26).
+//! Versions that do not support a cluster's format reject its directories. Before the switch to the format, they work
+//! together with newer versions (C26).
 //!
-//! Tests of the released binary need `CORACLE_BIN_0_1_0`, the path of version 0.1.0. Without it they print that they are skipped, and check only known bytes.
+//! Tests of the released binary need `CORACLE_BIN_0_1_0`, the path of version 0.1.0. Without it they print that they
+//! are skipped, and check only known bytes.
 
 use std::{
     env, fs,
@@ -76,7 +78,8 @@ async fn c26_versions_without_the_format_reject_a_switched_directory() {
     assert_eq!(fs::read_to_string(data.join("identity")).unwrap(), identity, "the directory is unchanged");
 }
 
-/// A node of the released version takes part in the bootstrap of a cluster with newer nodes, is upgraded, and is downgraded again.
+/// A node of the released version takes part in the bootstrap of a cluster with newer nodes, is upgraded, and is
+/// downgraded again.
 #[test]
 fn c26_released_version_works_in_a_cluster_before_the_switch() {
     let Some(released) = released() else { return };

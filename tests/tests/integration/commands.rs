@@ -136,7 +136,8 @@ async fn write_with_an_unknown_outcome_exits_with_75() {
     proxy.release();
     let output = put.await.unwrap().expect(75).stderr_has(&["outcome is unknown", "read the key before retrying"]);
     assert!(output.duration < Duration::from_secs(8), "{output:#?}");
-    // The old leader has appended the write, and may still commit it. Both outcomes are allowed, but not a part of the write.
+    // The old leader has appended the write, and may still commit it. Both outcomes are allowed, but not a part of the
+    // write.
     for node in cluster.others(leader) {
         cluster.nodes[node].start();
         cluster.nodes[node].expect_ready();

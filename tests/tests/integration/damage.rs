@@ -1,4 +1,5 @@
-//! A store that cannot be read ends the node with an error that names the store and the next steps. It never becomes an empty log with the old ID.
+//! A store that cannot be read ends the node with an error that names the store and the next steps. It never becomes an
+//! empty log with the old ID.
 
 use std::{fs, path::Path};
 

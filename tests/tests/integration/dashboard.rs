@@ -123,7 +123,8 @@ fn press_buttons(browser: &Browser) {
     }
 }
 
-/// Presses the button that makes a node the leader, and waits for the result. The election can fail on a busy machine, and is repeated then.
+/// Presses the button that makes a node the leader, and waits for the result. The election can fail on a busy machine,
+/// and is repeated then.
 fn make_leader(browser: &Browser, button: &str) {
     browser.click(&format!("{button}:enabled"));
     let is_leader = format!(

@@ -36,7 +36,8 @@ impl Bridge {
         }
     }
 
-    /// Creates a node with a network of its own, which is connected to the bridge. `number` is the last part of its IP address.
+    /// Creates a node with a network of its own, which is connected to the bridge. `number` is the last part of its IP
+    /// address.
     fn node(&self, number: u8, folder: &Path, cluster: &str, options: &[&str]) -> Node {
         let (bridge, ip) = (self.0.id(), format!("10.77.0.{number}"));
         // The shell has the ID of the later node, since all programs replace each other.

@@ -1,6 +1,9 @@
-//! Damage to the files of a node with `file:` storage. The node repairs it from its peers, or stops with exit code 65 and names the file. It never serves a wrong value, and loses no acknowledged entry while a node has an undamaged copy.
+//! Damage to the files of a node with `file:` storage. The node repairs it from its peers, or stops with exit code 65
+//! and names the file. It never serves a wrong value, and loses no acknowledged entry while a node has an undamaged
+//! copy.
 //!
-//! `CORACLE_DAMAGE=50` truncates the newest segment at 50 places instead of 8, and repeats the other tests proportionally.
+//! `CORACLE_DAMAGE=50` truncates the newest segment at 50 places instead of 8, and repeats the other tests
+//! proportionally.
 #![allow(clippy::print_stderr, reason = "the outcomes are useful in addition to the result")]
 
 use std::{
@@ -65,7 +68,8 @@ fn check_exit(code: Option<i32>, log: &str, file: &Path) -> Outcome {
     if log.contains("node stopped: ") { Outcome::Stopped } else { Outcome::Refused }
 }
 
-/// Starts a node with a damaged file, and waits until it has all data or has stopped. Everything that it serves in the meantime has to be correct.
+/// Starts a node with a damaged file, and waits until it has all data or has stopped. Everything that it serves in the
+/// meantime has to be correct.
 async fn start_damaged(cluster: &mut Cluster, node: usize, file: &Path, goal: &Acknowledged) -> Outcome {
     let client = cluster.client_at(node);
     // Damage that was repaired earlier is reported again at each start.
@@ -142,7 +146,8 @@ fn kinds(data: &Path) -> BTreeMap<String, Vec<PathBuf>> {
     kinds
 }
 
-/// Stops a node, flips a bit in one of its files of this kind, and starts it again. Returns `None` if there is no such file any more.
+/// Stops a node, flips a bit in one of its files of this kind, and starts it again. Returns `None` if there is no such
+/// file any more.
 async fn flip(cluster: &mut Cluster, node: usize, kind: &str, ledger: &Ledger, rng: &mut SeededRng) -> Option<Outcome> {
     ledger.wait_for_progress();
     let (old, data) = (cluster.id(node), cluster.nodes[node].data.clone());
@@ -293,7 +298,8 @@ async fn c18_lost_writes_at_the_end_of_the_log_are_repaired_or_reported() {
     let mut outcomes: BTreeMap<Outcome, usize> = BTreeMap::new();
     for _ in 0..cuts().div_ceil(CUTS_PER_KILL) {
         ledger.wait_for_progress();
-        // The node shuts down properly: after a kill, a write in flight without an acknowledgement may be missing, which is not damage.
+        // The node shuts down properly: after a kill, a write in flight without an acknowledgement may be missing,
+        // which is not damage.
         stop(&mut cluster, node, false);
         let data = cluster.nodes[node].data.clone();
         let intact = cluster.folder().join("intact");

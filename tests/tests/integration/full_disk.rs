@@ -1,4 +1,5 @@
-//! Nodes with `file:` storage on a full disk reject writes and serve reads. They accept writes again as soon as there is space.
+//! Nodes with `file:` storage on a full disk reject writes and serve reads. They accept writes again as soon as there
+//! is space.
 #![cfg(target_os = "linux")]
 
 use std::{
@@ -142,7 +143,8 @@ fn c18_node_on_btrfs_waits_for_space_with_the_state_in_memory() {
     node_on_btrfs_waits_for_space(IN_MEMORY);
 }
 
-/// btrfs copies on write. It needs free space even to overwrite a block, and can run out of it in the middle of a write.
+/// btrfs copies on write. It needs free space even to overwrite a block, and can run out of it in the middle of a
+/// write.
 fn node_on_btrfs_waits_for_space(query: &str) {
     let disk = match SmallDisk::btrfs() {
         Ok(disk) => disk,

@@ -1,4 +1,5 @@
-//! Invalid bytes on any port: the node closes the connection and logs the reason. Its memory does not grow, and the cluster is not affected.
+//! Invalid bytes on any port: the node closes the connection and logs the reason. Its memory does not grow, and the
+//! cluster is not affected.
 #![allow(clippy::print_stdout, reason = "the measurements are shown with --nocapture")]
 
 use std::{
@@ -31,11 +32,13 @@ use coracle_tests::{
 };
 use serde_json::Value;
 
-/// Maximum growth of a node's memory. The connections together announce far more than this, and allocators keep far less.
+/// Maximum growth of a node's memory. The connections together announce far more than this, and allocators keep far
+/// less.
 const GROWTH_MAX: u64 = 48 << 20;
 const ROUNDS: usize = 50;
 
-/// Writes a value, waits until the status of `node` includes it, and returns the state that must not change from then on.
+/// Writes a value, waits until the status of `node` includes it, and returns the state that must not change from then
+/// on.
 async fn write_and_settle(cluster: &Cluster, node: usize) -> [Value; 3] {
     let op = Op::Put { key: Bytes::from("key"), value: Bytes::from("value") };
     let revision = cluster.client(TIMEOUT).commit(Txn { ops: vec![op] }, None).await.unwrap().revision.0;
@@ -105,7 +108,8 @@ async fn invalid_peer_connections_are_closed_with_a_logged_reason() {
             send_until_closed(port, bytes);
             cluster.nodes[node].wait_for_log(reason);
         }
-        // This connection sends nothing, and is closed after some time. Its reason would take one of the few log lines above.
+        // This connection sends nothing, and is closed after some time. Its reason would take one of the few log lines
+        // above.
         let mut silent = TcpStream::connect(("127.0.0.1", port)).unwrap();
         let resident = cluster.nodes[node].resident_bytes();
         for (bytes, _) in messages.iter().cycle().take(ROUNDS * messages.len()) {
@@ -232,7 +236,8 @@ async fn invalid_bytes_on_the_redis_and_http_ports_do_no_harm() {
 async fn p9_requests_with_too_many_items_are_rejected_before_they_take_memory() {
     const COUNT: usize = 1 << 20;
     let cluster = Cluster::with_nodes(1, &[]);
-    // This client sends no pings. In a debug build on a busy machine, so many items would delay a ping until the connection ends.
+    // This client sends no pings. In a debug build on a busy machine, so many items would delay a ping until the
+    // connection ends.
     let mut client = KvClient::connect(format!("http://{}", cluster.endpoints())).await.unwrap();
     let commit = |op, count| wire::commit_to_wire(Txn { ops: vec![op; count] }, None);
     // A large valid request first, so that the measured growth does not include the buffers of any large request.

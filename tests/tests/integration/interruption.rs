@@ -67,7 +67,8 @@ async fn writes_continue_within_two_election_timeouts_after_the_leader_is_killed
     assert!(middle < limit, "{table}");
 }
 
-/// Maximum duration of a transfer of leadership, as a multiple of a write's. It takes about twelve writes: a chain of messages, syncs and connections, each of which waits for a processor on a busy machine.
+/// Maximum duration of a transfer of leadership, as a multiple of a write's. It takes about twelve writes: a chain of
+/// messages, syncs and connections, each of which waits for a processor on a busy machine.
 const TRANSFER_WRITES: u32 = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

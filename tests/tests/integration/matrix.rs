@@ -1,7 +1,9 @@
-//! Tests each transport with each storage: after a crash, and after a partition of the leader, each acknowledged write has taken effect once.
+//! Tests each transport with each storage: after a crash, and after a partition of the leader, each acknowledged write
+//! has taken effect once.
 //!
-//! Each transport has a cluster, in which each node has another storage. Each node crashes once, and is isolated once, while it is the leader.
-//! The transport in memory is tested within this process. All others use real processes on real sockets.
+//! Each transport has a cluster, in which each node has another storage. Each node crashes once, and is isolated once,
+//! while it is the leader. The transport in memory is tested within this process. All others use real processes on real
+//! sockets.
 
 mod clusters;
 

@@ -96,7 +96,8 @@ impl Language {
         if output.status.success() { Ok(()) } else { Err(errors.next().unwrap_or("a library is missing").to_owned()) }
     }
 
-    /// Returns whether the libraries are installed. Installs them if necessary, and otherwise reports a test as skipped.
+    /// Returns whether the libraries are installed. Installs them if necessary, and otherwise reports a test as
+    /// skipped.
     pub(super) fn is_installed(&self) -> bool {
         let checked = self.check_libraries().or_else(|missing| {
             if self.is_optional {

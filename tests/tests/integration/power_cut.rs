@@ -1,4 +1,5 @@
-//! The power is cut repeatedly while a process writes to a durable store. Each acknowledged write survives, and the store can be used again.
+//! The power is cut repeatedly while a process writes to a durable store. Each acknowledged write survives, and the
+//! store can be used again.
 
 use std::{
     env,
@@ -16,11 +17,14 @@ use coracle_tests::{
     wait::TIMEOUT,
 };
 
-/// Number of power cuts, unless `CORACLE_POWER_CUTS` sets another one. With that variable, the test fails on machines that do not support it.
+/// Number of power cuts, unless `CORACLE_POWER_CUTS` sets another one. With that variable, the test fails on machines
+/// that do not support it.
 const CUTS: u64 = 12;
-/// Maximum number of acknowledgements before a cut. The next writer continues the history, so more of them would only take longer.
+/// Maximum number of acknowledgements before a cut. The next writer continues the history, so more of them would only
+/// take longer.
 const WRITES_MAX: u64 = 50;
-/// Minimum size of an entry that counts as large: the log then reserves space for its next segment, and does not write it beforehand.
+/// Minimum size of an entry that counts as large: the log then reserves space for its next segment, and does not write
+/// it beforehand.
 const LARGE: usize = 200_000;
 
 /// Process that writes to a store.

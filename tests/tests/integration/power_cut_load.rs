@@ -1,4 +1,5 @@
-//! The power of a whole cluster is cut under a load of large values. All nodes start again, and each acknowledged write survives.
+//! The power of a whole cluster is cut under a load of large values. All nodes start again, and each acknowledged write
+//! survives.
 
 use std::{
     env,
@@ -12,7 +13,8 @@ use coracle::level::Level;
 use coracle_tests::{cluster::Cluster, files, node::Node, power::Rig, rng::SeededRng};
 use tokio::{task::JoinHandle, time};
 
-/// Number of power cuts, unless `CORACLE_POWER_CUTS` sets another one. With that variable, the test fails on machines that do not support it.
+/// Number of power cuts, unless `CORACLE_POWER_CUTS` sets another one. With that variable, the test fails on machines
+/// that do not support it.
 const CUTS: usize = 4;
 const DISK_BYTES: u64 = 4 << 30;
 /// Maximum time from the growth of a file to the cut.
@@ -46,7 +48,8 @@ const CLUSTER: Load = Load {
     log_bytes_max: 2_000_000,
     pause_ms: 2500,
 };
-/// Large writes to the log lead to few commits of the file system, which would also make unsynced changes of other files durable.
+/// Large writes to the log lead to few commits of the file system, which would also make unsynced changes of other
+/// files durable.
 const SINGLE: Load = Load { nodes: 1, writers: 512, keys: 117, log_bytes_max: 16 << 20, pause_ms: 900, ..CLUSTER };
 /// Flushes with this many rows go through the journal, and are merged in several transactions.
 const SMALL_VALUES: Load = Load { keys: 1000, value_bytes: 200, log_entries_max: "20000", ..SINGLE };
@@ -119,7 +122,8 @@ async fn check(level: &Level, ledgers: &[Ledger], value_bytes: usize, cut: usize
     }
 }
 
-/// Stores the nodes' data on the disk whose power is cut. `CORACLE_POWER_STORAGE=sled` uses sled instead of files, for comparison.
+/// Stores the nodes' data on the disk whose power is cut. `CORACLE_POWER_STORAGE=sled` uses sled instead of files, for
+/// comparison.
 fn store_on(rig: &Rig, nodes: &mut [Node]) {
     for node in nodes {
         node.store_in_files(rig.folder().join(&node.name), "");
@@ -131,7 +135,8 @@ fn store_on(rig: &Rig, nodes: &mut [Node]) {
 
 /// Waits for up to a second until the file with the key-value data grows. Returns whether it has.
 ///
-/// This is the worst moment for a cut. A store that overwrites the old copies of moved data, although it has not synced the new length of the file, loses both.
+/// This is the worst moment for a cut. A store that overwrites the old copies of moved data, although it has not synced
+/// the new length of the file, loses both.
 async fn wait_for_growth(node: &Node) -> bool {
     let len = || DATA.iter().map(|name| files::total_len(&node.data.join(name))).sum::<u64>();
     let (before, end) = (len(), Instant::now() + Duration::from_secs(1));
@@ -163,7 +168,8 @@ async fn wait_for_moment(cluster: &mut Cluster, pause: Duration, rng: &mut Seede
     files::list(&snapshots) != before
 }
 
-/// Cuts the power again and again, in part at the moments of [`wait_for_moment`], and checks the data after each cut. Skips this on machines that do not support it.
+/// Cuts the power again and again, in part at the moments of [`wait_for_moment`], and checks the data after each cut.
+/// Skips this on machines that do not support it.
 async fn cut_power(load: Load) {
     let Load { nodes, writers, keys, value_bytes, log_entries_max, log_bytes_max, pause_ms } = load;
     let mut rig = match Rig::with_disk(DISK_BYTES) {

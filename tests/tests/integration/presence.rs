@@ -17,7 +17,8 @@ use tokio::{
 };
 
 const PROCESSES: usize = 50;
-/// Time without a heartbeat at which the server may still declare a death: the timeout, and the longest pause between two requests.
+/// Time without a heartbeat at which the server may still declare a death: the timeout, and the longest pause between
+/// two requests.
 const SILENCE_MAX_MS: u64 = 1400;
 
 fn options(id: &str) -> Options {
@@ -123,7 +124,8 @@ async fn expect_each_death_once<S>(
     processes.kill(30..PROCESSES);
     wait_until("all deaths are declared", || up(0) == 0).await;
     drop(observer);
-    // On a busy machine, a process may be silent for too long, and return with another incarnation. Each incarnation has one death.
+    // On a busy machine, a process may be silent for too long, and return with another incarnation. Each incarnation
+    // has one death.
     let (mut joined, mut is_reporter_dead) = (Vec::new(), false);
     while let Some(event) = events.next().await {
         match event {
@@ -142,7 +144,8 @@ async fn expect_each_death_once<S>(
     reported.sort();
     let mut once = reported.clone();
     once.dedup();
-    // After the death of a reporter, another one repeats its work. The observer may have missed an incarnation that was silent at once.
+    // After the death of a reporter, another one repeats its work. The observer may have missed an incarnation that was
+    // silent at once.
     assert!(reported == once || is_reporter_dead, "a death was reported twice: {reported:?}");
 }
 

@@ -133,7 +133,8 @@ fn clients_count_exactly_while_leaders_are_killed() {
     }
 }
 
-/// Replaces the leader while a program uses all patterns of a client library. Each of its visits has to be counted once.
+/// Replaces the leader while a program uses all patterns of a client library. Each of its visits has to be counted
+/// once.
 fn use_patterns(language: &Language, program: &str) {
     if !language.is_installed() {
         return;

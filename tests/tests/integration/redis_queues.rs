@@ -1,6 +1,7 @@
 //! Job queues and pipelines on the Redis ports of healthy nodes, while the leader or the network fails.
 //!
-//! `CORACLE_TEST_FACTOR` multiplies the jobs and the faults. With 50, there are 100,000 jobs, 50 kills, 50 restarts and 20 partitions.
+//! `CORACLE_TEST_FACTOR` multiplies the jobs and the faults. With 50, there are 100,000 jobs, 50 kills, 50 restarts and
+//! 20 partitions.
 
 use std::{
     env,

@@ -1,7 +1,9 @@
-//! Random nodes are killed (SIGKILL) and return, while clients read and write. Histories stay linearizable, no acknowledged write is lost, and no pause is long.
+//! Random nodes are killed (SIGKILL) and return, while clients read and write. Histories stay linearizable, no
+//! acknowledged write is lost, and no pause is long.
 //!
-//! Nodes on disk return with their data, so any number of them is killed. Nodes in memory return as new ones, so a majority always keeps running.
-//! `CORACLE_RESILIENCE_SECONDS` sets the duration for each cluster, and lowers the limit of a pause. `cargo xtask soak` sets it.
+//! Nodes on disk return with their data, so any number of them is killed. Nodes in memory return as new ones, so a
+//! majority always keeps running. `CORACLE_RESILIENCE_SECONDS` sets the duration for each cluster, and lowers the limit
+//! of a pause. `cargo xtask soak` sets it.
 
 use std::{
     env,
@@ -11,11 +13,13 @@ use std::{
 
 use coracle_tests::{cluster::Cluster, load::Load, recorder::Recorder, rng::SeededRng, state};
 
-/// Duration in seconds, unless `CORACLE_RESILIENCE_SECONDS` sets another one. The four clusters together get a minute of kills.
+/// Duration in seconds, unless `CORACLE_RESILIENCE_SECONDS` sets another one. The four clusters together get a minute
+/// of kills.
 const SECONDS: u64 = 15;
 /// Maximum time without an acknowledged write while a majority runs.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-/// Maximum time beside other tests. They can keep the processors from the nodes and the client for seconds, so only a cluster that does not recover by itself exceeds this.
+/// Maximum time beside other tests. They can keep the processors from the nodes and the client for seconds, so only a
+/// cluster that does not recover by itself exceeds this.
 const PAUSE_MAX_BESIDE_OTHERS: Duration = Duration::from_secs(30);
 /// Key of the counter whose increments show pauses and losses.
 const SUM: &str = "sum";
@@ -78,7 +82,8 @@ impl Killer {
         }
     }
 
-    /// Kills a minority of the nodes, which lose their data with that. They leave the cluster, and new nodes at the same addresses join it.
+    /// Kills a minority of the nodes, which lose their data with that. They leave the cluster, and new nodes at the
+    /// same addresses join it.
     fn kill_and_replace(&mut self) {
         let size = self.cluster.nodes.len();
         let killed = self.draw((size - 1) / 2);

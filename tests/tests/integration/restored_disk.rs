@@ -28,7 +28,8 @@ fn restored_node_stops_and_returns_after_the_printed_steps() {
     for round in 0..20 {
         cluster.cli(&["put", &format!("after-{round}"), "2"]).expect(0);
     }
-    // Only a leader to which the node has acknowledged entries notices the loss. On a busy machine, another node may be the leader by now. It notices the loss after the node has caught up once.
+    // Only a leader to which the node has acknowledged entries notices the loss. On a busy machine, another node may be
+    // the leader by now. It notices the loss after the node has caught up once.
     let attempts = (0..20).position(|_| {
         wait_until_caught_up(&cluster, restored);
         let commit = cluster.status(restored)["commit"].as_u64().unwrap();
@@ -96,7 +97,8 @@ fn wait_until_caught_up(cluster: &Cluster, node: usize) {
     });
 }
 
-/// Waits until the node has stopped because of its data, or has caught up to `commit` without noticing the loss. Returns whether it has stopped.
+/// Waits until the node has stopped because of its data, or has caught up to `commit` without noticing the loss.
+/// Returns whether it has stopped.
 fn stops_because_of_data(cluster: &mut Cluster, node: usize, commit: u64) -> bool {
     eventually_correct("the node stops or catches up", || {
         if let Some(status) = cluster.nodes[node].exit_status() {

@@ -32,7 +32,8 @@ fn restart_with(cluster: &mut Cluster, node: usize, program: Option<&Path>) {
     node.expect_ready();
 }
 
-/// Replaces a node by one of the released version, which cannot read the data of a later one. It has an empty directory and joins through the others.
+/// Replaces a node by one of the released version, which cannot read the data of a later one. It has an empty directory
+/// and joins through the others.
 #[track_caller]
 fn downgrade(cluster: &mut Cluster, node: usize, released: &Path) {
     let (id, others) = (cluster.id(node), cluster.others(node));

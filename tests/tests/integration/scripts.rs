@@ -1,4 +1,5 @@
-//! Commands for scripts: changes of the cluster through a single node, and data sets that are larger than memory should be.
+//! Commands for scripts: changes of the cluster through a single node, and data sets that are larger than memory should
+//! be.
 
 use std::{
     fs,

@@ -103,7 +103,8 @@ fn unit_for_systemd_is_valid() {
     assert!(output.status.success() && !problems.contains("coracle.service"), "{problems}");
 }
 
-/// The script of the pods runs with a program in place of `coracle` that adds an invalid option, so that no node starts.
+/// The script of the pods runs with a program in place of `coracle` that adds an invalid option, so that no node
+/// starts.
 #[test]
 fn options_in_the_manifest_for_kubernetes_are_valid() {
     let manifest = fs::read_to_string(root().join("packaging/kubernetes/coracle.yaml")).unwrap();

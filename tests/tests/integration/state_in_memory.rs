@@ -1,4 +1,5 @@
-//! With `file:DIR?state=memory`, the state is rebuilt at each start from the newest snapshot and the log, which is only compacted up to that snapshot (C7).
+//! With `file:DIR?state=memory`, the state is rebuilt at each start from the newest snapshot and the log, which is only
+//! compacted up to that snapshot (C7).
 
 use std::{fs, path::Path};
 

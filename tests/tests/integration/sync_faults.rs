@@ -1,4 +1,5 @@
-//! Syncs fail under a running node with `file:` storage. The node stops with exit code 74, names the file, and does not sync it again. No acknowledged write is lost.
+//! Syncs fail under a running node with `file:` storage. The node stops with exit code 74, names the file, and does not
+//! sync it again. No acknowledged write is lost.
 //!
 //! With `CORACLE_SYNC_FAULTS=30`, each of the first 30 syncs fails in a run of its own, instead of only a few of them.
 #![cfg(target_os = "linux")]

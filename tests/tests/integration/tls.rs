@@ -86,7 +86,8 @@ fn member_with_a_certificate_for_another_host_is_rejected_with_the_reason() {
     cluster.leader();
 }
 
-/// Restarts the nodes one after the other with a change, and repeats `coracle join` for each, so that the members learn its new addresses.
+/// Restarts the nodes one after the other with a change, and repeats `coracle join` for each, so that the members learn
+/// its new addresses.
 fn change_one_by_one(cluster: &mut Cluster, change: impl Fn(&mut Node)) {
     for node in 0..cluster.nodes.len() {
         cluster.leader();

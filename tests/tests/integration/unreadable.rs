@@ -1,4 +1,5 @@
-//! Sectors that the device cannot read (EIO) under a node with `file:` storage. btrfs returns this error for flipped bits.
+//! Sectors that the device cannot read (EIO) under a node with `file:` storage. btrfs returns this error for flipped
+//! bits.
 #![cfg(target_os = "linux")]
 
 use std::io::{self, Write};

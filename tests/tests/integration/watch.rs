@@ -1,4 +1,5 @@
-//! A watch returns each write once and in order, while leaders change, connections break, and the node that serves it installs a snapshot.
+//! A watch returns each write once and in order, while leaders change, connections break, and the node that serves it
+//! installs a snapshot.
 
 use std::{
     env, mem,
@@ -103,7 +104,8 @@ struct Progress {
     watched: AtomicU64,
 }
 
-/// Writes until there are enough writes and the test is over. Returns the acknowledged writes, each of which is a log entry.
+/// Writes until there are enough writes and the test is over. Returns the acknowledged writes, each of which is a log
+/// entry.
 async fn write(level: Level, writer: usize, writes: usize, progress: Arc<Progress>) -> Vec<Write> {
     let key = format!("key/{writer}");
     let mut written = Vec::new();

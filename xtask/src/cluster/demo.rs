@@ -17,7 +17,8 @@ use serde_json::Value;
 use super::state::{State, states_in};
 use crate::process::tail;
 
-/// Maximum time between two lines. It is longer than any write may be retried, so that a longer pause means that the demo hangs.
+/// Maximum time between two lines. It is longer than any write may be retried, so that a longer pause means that the
+/// demo hangs.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Process that counts words.
@@ -74,7 +75,8 @@ impl Demo {
         for text in texts {
             command.arg("--input").arg(text);
         }
-        // The child's handle keeps standard input open. The demo stops when it closes, and so also when this process is killed.
+        // The child's handle keeps standard input open. The demo stops when it closes, and so also when this process is
+        // killed.
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         command.stderr(File::create(&log).with_context(|| format!("could not write {}", log.display()))?);
         let mut child = command.spawn().context("could not start `coracle demo`")?;

@@ -56,7 +56,8 @@ pub(crate) struct Options {
     /// Discover peers with mDNS on loopback instead of using a peer list
     #[arg(long)]
     discover: bool,
-    /// Storage backend: file or sled (in target/cluster), file:DIRECTORY or sled:DIRECTORY (one subdirectory per node), memory (a killed node rejoins as a new node), or redis (starts one server per node)
+    /// Storage backend: file or sled (in target/cluster), file:DIRECTORY or sled:DIRECTORY (one subdirectory per node),
+    /// memory (a killed node rejoins as a new node), or redis (starts one server per node)
     #[arg(long, value_name = "ENGINE", default_value = "file")]
     storage: Storage,
     /// Reuse the data from the last run instead of deleting it
@@ -68,7 +69,8 @@ pub(crate) struct Options {
     /// Use free ports instead of counting up from 9490 (peers), 9590 (clients) and 9790 (dashboard)
     #[arg(long)]
     free_ports: bool,
-    /// Skip the initial word count and go straight to the dashboard tour. Without a terminal, runs until stdin is closed
+    /// Skip the initial word count and go straight to the dashboard tour. Without a terminal, runs until stdin is
+    /// closed
     #[arg(long, conflicts_with = "smoke")]
     tour: bool,
     /// Text files to count words in [default: the project's documentation]

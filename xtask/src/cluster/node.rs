@@ -85,7 +85,8 @@ struct Process {
 }
 
 impl Ports {
-    /// Returns the default ports: 9490, 9491, … for peers, 9590, 9591, … for clients and 9790, 9791, … for the dashboard.
+    /// Returns the default ports: 9490, 9491, … for peers, 9590, 9591, … for clients and 9790, 9791, … for the
+    /// dashboard.
     pub(super) fn default(nodes: u16) -> Result<Vec<Ports>> {
         let mut all = Ports::free(nodes)?;
         for (node, ports) in (0..).zip(&mut all) {
@@ -134,7 +135,8 @@ impl Ports {
 }
 
 impl Node {
-    /// Creates a node of a cluster. `bootstrap` has the arguments with which an empty node bootstraps or joins it, and `storage` is the URL of its data.
+    /// Creates a node of a cluster. `bootstrap` has the arguments with which an empty node bootstraps or joins it, and
+    /// `storage` is the URL of its data.
     pub(super) fn new(
         number: usize,
         ports: Ports,
@@ -177,7 +179,8 @@ impl Node {
         opened.map_err(|error| StartError::PortTaken(anyhow!("could not listen on port {peers}: {error}")))
     }
 
-    /// Starts the process on an empty directory, so that it joins the cluster of these members. [`Node::wait_until_ready`] then waits for it.
+    /// Starts the process on an empty directory, so that it joins the cluster of these members.
+    /// [`Node::wait_until_ready`] then waits for it.
     pub(super) fn start_to_join(&mut self, members: &str) -> Result<()> {
         // With discovery, the node finds the members by itself.
         if self.bootstrap.iter().all(|argument| argument != "--discover") {

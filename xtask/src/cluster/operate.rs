@@ -72,7 +72,8 @@ pub(super) fn read_input(events: Sender<Event>) {
 }
 
 impl Operator<'_> {
-    /// Runs the cluster until Ctrl-C, which ends this process and the nodes, or until standard input closes if `ends_with_input` is true.
+    /// Runs the cluster until Ctrl-C, which ends this process and the nodes, or until standard input closes if
+    /// `ends_with_input` is true.
     pub(super) fn run(&mut self, events: &Receiver<Event>, ends_with_input: bool) {
         if self.view.is_live() {
             self.watch_states();
@@ -143,7 +144,8 @@ impl Operator<'_> {
         }
     }
 
-    /// Returns the subcommand of `coracle` that has to succeed before a command of the dashboard, and the ID of its node. Returns `None` if the cluster takes no part in the command.
+    /// Returns the subcommand of `coracle` that has to succeed before a command of the dashboard, and the ID of its
+    /// node. Returns `None` if the cluster takes no part in the command.
     fn cluster_command(&mut self, command: &Command) -> Result<Option<(&'static str, String)>> {
         let (name, number) = match (command.name.as_str(), command.nodes.as_slice()) {
             ("transfer", &[number]) => ("transfer", number),
@@ -157,7 +159,8 @@ impl Operator<'_> {
         Ok(id.map(|id| (name, id)))
     }
 
-    /// Runs a subcommand of `coracle` in a thread of its own: without a majority it waits, and the other buttons can restore one.
+    /// Runs a subcommand of `coracle` in a thread of its own: without a majority it waits, and the other buttons can
+    /// restore one.
     fn execute(&self, name: &'static str, id: String, command: Command) {
         let (binary, endpoints) = (self.settings.binary.to_owned(), state::endpoints(self.nodes));
         let events = self.events.clone();

@@ -16,7 +16,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_LINES_SHOWN: usize = 10;
 
-/// Shell script that runs a server, and ends it when standard input closes. That also happens when this process is killed.
+/// Shell script that runs a server, and ends it when standard input closes. That also happens when this process is
+/// killed.
 const UNTIL_STDIN_CLOSES: &str = r#""$0" "$@" </dev/null & server=$!; cat >/dev/null; kill "$server"; wait "$server""#;
 
 /// Redis servers. They end when this is dropped.

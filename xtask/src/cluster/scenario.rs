@@ -105,7 +105,8 @@ impl Scenario<'_> {
         Ok(())
     }
 
-    /// Waits until the restarted node is a voter, and has applied all entries that were committed at the end of the count.
+    /// Waits until the restarted node is a voter, and has applied all entries that were committed at the end of the
+    /// count.
     fn wait_until_caught_up(&self, nodes: &mut [Node], index: usize, view: &View) -> Result<u64> {
         if let Err(StartError::PortTaken(error) | StartError::Other(error)) = nodes[index].wait_until_ready() {
             return Err(error);

@@ -32,7 +32,8 @@ impl State {
     }
 }
 
-/// Returns the endpoints of all nodes in the format of `--endpoints`, except for paused ones, which would delay each command.
+/// Returns the endpoints of all nodes in the format of `--endpoints`, except for paused ones, which would delay each
+/// command.
 pub(super) fn endpoints(nodes: &[Node]) -> String {
     let all: Vec<String> = nodes.iter().filter(|node| !node.is_paused()).map(|node| node.ports.endpoint()).collect();
     all.join(",")
@@ -70,7 +71,8 @@ pub(super) fn wait_for_leader<'a>(binary: &Path, nodes: &'a [Node], time_max: Du
     bail!("no leader was elected within {} s; the logs end with:\n{}", time_max.as_secs(), logs.join("\n"))
 }
 
-/// Returns the leader of the highest term. An isolated leader of an earlier term may not have noticed that there is a new one.
+/// Returns the leader of the highest term. An isolated leader of an earlier term may not have noticed that there is a
+/// new one.
 pub(super) fn leader_in(states: &[State]) -> Option<&State> {
     states.iter().filter(|state| state.is_leader && state.is_up).max_by_key(|state| state.term)
 }

@@ -33,7 +33,8 @@ impl FromStr for Storage {
 }
 
 impl Storage {
-    /// Returns whether the directory has data of an earlier run. Directories in `target/cluster` do not count, since they are deleted.
+    /// Returns whether the directory has data of an earlier run. Directories in `target/cluster` do not count, since
+    /// they are deleted.
     pub(super) fn has_old_data(&self) -> bool {
         matches!(self, Storage::Directory { place: Some(place), .. } if Path::new(place).join("n1").exists())
     }

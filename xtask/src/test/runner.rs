@@ -29,8 +29,8 @@ struct Outcome {
 
 /// Runs all suites, up to `jobs` at the same time, and prints the output of those that fail.
 ///
-/// Tests that only missed a deadline run once more at the end, one suite at a time, because the machine may have been too busy.
-/// If they pass then, they are reported as unstable. Any other failure fails the run.
+/// Tests that only missed a deadline run once more at the end, one suite at a time, because the machine may have been
+/// too busy. If they pass then, they are reported as unstable. Any other failure fails the run.
 pub(crate) fn run_all(suites: Vec<Suite>, variables: &Variables, jobs: usize) -> Result<()> {
     run_with(suites, jobs, |suite, only| run(suite, only, variables))
 }

@@ -14,7 +14,8 @@ const COLUMNS_MAX: usize = 120;
 /// Begins each generated file. Rules of style do not apply to those.
 const GENERATED: &str = "// This file is @generated";
 
-/// Text that Rust files must not contain, and the reason. Each is in two parts here, so that this file does not contain it.
+/// Text that Rust files must not contain, and the reason. Each is in two parts here, so that this file does not contain
+/// it.
 const FORBIDDEN_IN_RUST: &[(&str, &str)] = &[
     (concat!("to", "do!("), "finish it or remove it"),
     (concat!("unimple", "mented!("), "finish it or remove it"),

@@ -1,4 +1,5 @@
-//! Checks the links between Markdown pages: each leads to a file and its heading, and each page below `docs` can be found.
+//! Checks the links between Markdown pages: each leads to a file and its heading, and each page below `docs` can be
+//! found.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -56,7 +56,8 @@ fn read(name: &str) -> Result<String> {
     fs::read_to_string(root().join(name)).with_context(|| format!("cannot read {name}"))
 }
 
-/// Returns the paths of all tracked files that match one of the patterns, without those that are deleted and not committed yet.
+/// Returns the paths of all tracked files that match one of the patterns, without those that are deleted and not
+/// committed yet.
 fn tracked(patterns: &[&str]) -> Result<Vec<String>> {
     let listed = stdout_of(Command::new("git").current_dir(root()).args(["ls-files", "-z", "--"]).args(patterns))?;
     let names = listed.split('\0').filter(|name| root().join(name).is_file());

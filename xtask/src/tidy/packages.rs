@@ -1,4 +1,5 @@
-//! Checks that each published package has a README and both licences. Cargo packages only files below the crate's folder.
+//! Checks that each published package has a README and both licences. Cargo packages only files below the crate's
+//! folder.
 
 use std::path::Path;
 

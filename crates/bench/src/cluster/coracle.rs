@@ -1,4 +1,5 @@
-//! Coracle's processes, with a generated gRPC client. Coracle's own client does more, which would distort the comparison.
+//! Coracle's processes, with a generated gRPC client. Coracle's own client does more, which would distort the
+//! comparison.
 
 use std::{collections::HashSet, iter, path::Path, sync::Arc, time::Duration};
 
@@ -171,7 +172,8 @@ pub(crate) fn arguments(dir: &Path, storage: &str, peer_ports: &[u16], client_po
     (1..).zip(peer_ports.iter().zip(client_ports)).map(of_node).collect()
 }
 
-/// Returns the arguments of an additional node that joins the cluster, derived from those of the first node. `node` is its index.
+/// Returns the arguments of an additional node that joins the cluster, derived from those of the first node. `node` is
+/// its index.
 pub(crate) fn join_arguments(
     first: &[String],
     node: usize,

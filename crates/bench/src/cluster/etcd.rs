@@ -274,7 +274,8 @@ impl Client {
         Ok(status.leader != 0 && status.header.is_some_and(|header| header.member_id == status.leader))
     }
 
-    /// Opens a stream with room for `in_flight` requests, and sends the first ones. etcd responds to no stream without requests.
+    /// Opens a stream with room for `in_flight` requests, and sends the first ones. etcd responds to no stream without
+    /// requests.
     async fn stream<Q, A>(
         &mut self,
         path: &'static str,

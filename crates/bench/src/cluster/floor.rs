@@ -1,4 +1,5 @@
-//! Measures the floor of a durable put, the minimum latency on this machine: one disk sync while three processes sync, and two round trips on loopback.
+//! Measures the floor of a durable put, the minimum latency on this machine: one disk sync while three processes sync,
+//! and two round trips on loopback.
 
 use std::{
     fs::OpenOptions,

@@ -66,7 +66,8 @@ async fn grant(system: &System, leader: usize) -> Result<Vec<u64>, Failure> {
     while let Some(granted) = tasks.join_next().await {
         leases.extend(granted??);
     }
-    // etcd copies a buffer for each renewal. The buffer grows with the writes between two commits of the database, and shrinks only with later commits, which are 100 ms apart.
+    // etcd copies a buffer for each renewal. The buffer grows with the writes between two commits of the database, and
+    // shrinks only with later commits, which are 100 ms apart.
     for mut client in system.clients(leader, COMMITS, 1).await? {
         client.put(Bytes::from_static(b"granted"), Bytes::new()).await?;
         time::sleep(COMMIT_INTERVAL).await;

@@ -108,7 +108,8 @@ pub(crate) async fn measure<T>(
     Ok((metered.sample(&recorder.latencies.borrow(), system.memory(leader)?)?, done?))
 }
 
-/// Waits until the servers are idle after a load, and returns the CPU time that they used meanwhile, for example to finish a flush.
+/// Waits until the servers are idle after a load, and returns the CPU time that they used meanwhile, for example to
+/// finish a flush.
 pub(crate) async fn deferred_cpu(system: &System) -> Result<Duration, Failure> {
     const STEP: Duration = Duration::from_millis(200);
     const STEPS_MAX: usize = 150;

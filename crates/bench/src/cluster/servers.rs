@@ -9,7 +9,8 @@ use std::{
     process::{Child, ChildStdin, Command, Stdio},
 };
 
-/// Script that starts a server, prints its process ID, and kills it when standard input closes. This works however this process ends.
+/// Script that starts a server, prints its process ID, and kills it when standard input closes. This works however this
+/// process ends.
 const GUARD: &str = r#"log=$1; shift
 "$@" </dev/null >>"$log" 2>&1 &
 echo $!

@@ -89,7 +89,8 @@ pub(crate) struct System {
     arguments: Vec<Vec<String>>,
     /// Leases that clients keep alive, once they are granted.
     pub(super) leases: OnceCell<Vec<u64>>,
-    /// Number of the next operation. It continues across runs, so that they do not repeat keys that are still in a cache or a write buffer.
+    /// Number of the next operation. It continues across runs, so that they do not repeat keys that are still in a
+    /// cache or a write buffer.
     pub(super) next_operation: Rc<Cell<u64>>,
     /// Directory with all data. Dropped last, which deletes it.
     dir: TempDir,

@@ -81,7 +81,8 @@ impl Measured {
         ))
     }
 
-    /// Returns a line for each storage with a baseline. Each figure is the median of the per-round ratios, except for CPU time, which is the ratio of the means.
+    /// Returns a line for each storage with a baseline. Each figure is the median of the per-round ratios, except for
+    /// CPU time, which is the ratio of the means.
     pub(crate) fn render_baseline(&self) -> String {
         let line = |(kind, baseline): &(Kind, Vec<Sample>)| {
             let Kind::Baseline { storage, .. } = kind else { return None };

@@ -43,9 +43,11 @@ impl Ranges {
 const IN_FLIGHT: usize = 10_000;
 /// Maximum number of watches on a connection. Coracle permits 16 streams of them.
 const WATCHES_PER_CONNECTION: usize = 1000;
-/// Maximum number of watches on a stream. With more, etcd's buffer for a stream is too small for an event of all watches.
+/// Maximum number of watches on a stream. With more, etcd's buffer for a stream is too small for an event of all
+/// watches.
 const WATCHES_PER_STREAM: usize = 100;
-/// Maximum time until a watch begins. Until a node notices that the watches of the last round have ended, they count against its limit.
+/// Maximum time until a watch begins. Until a node notices that the watches of the last round have ended, they count
+/// against its limit.
 const BEGIN_WAIT: Duration = Duration::from_secs(30);
 /// Pause between two attempts to begin a watch.
 const PAUSE: Duration = Duration::from_millis(50);

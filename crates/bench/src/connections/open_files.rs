@@ -4,7 +4,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::cluster::Failure;
 
-/// Number of open files besides the connections of the other clients: for the measured client, the data, and the node's connections with members.
+/// Number of open files besides the connections of the other clients: for the measured client, the data, and the node's
+/// connections with members.
 const OTHER_FILES: u64 = 500;
 
 /// Raises the limit for this process and the nodes that it starts, if it is too low for this number of connections.

@@ -73,7 +73,8 @@ pub(super) struct Others {
     misbehaviours: Arc<AtomicUsize>,
 }
 
-/// Gives the current thread the lowest priority. In practice, the other clients run on other machines and take no processor time from the nodes and the measured client.
+/// Gives the current thread the lowest priority. In practice, the other clients run on other machines and take no
+/// processor time from the nodes and the measured client.
 pub(super) fn lower_priority() {
     // Elsewhere, the priority belongs to the whole process.
     if cfg!(target_os = "linux") {

@@ -50,7 +50,8 @@ impl Port {
         }
     }
 
-    /// Returns the next bytes of a client that misbehaves. `number` decides on the kind, and the first kind is silence. `earlier` is the number of misbehaviours on the connection so far.
+    /// Returns the next bytes of a client that misbehaves. `number` decides on the kind, and the first kind is silence.
+    /// `earlier` is the number of misbehaviours on the connection so far.
     pub(super) fn misbehaviour(self, key: &'static [u8], number: usize, earlier: u32) -> Vec<u8> {
         // Clients use odd numbers for their streams, and each number once.
         let first = 2 * CANCELLED * earlier + 1;
@@ -123,7 +124,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&[a, b, c, kind, flags][..], &stream.to_be_bytes(), payload].concat()
 }
 
-/// Returns the beginning of a connection. The node may send as much as it wants, so that only the client's socket limits it.
+/// Returns the beginning of a connection. The node may send as much as it wants, so that only the client's socket
+/// limits it.
 fn beginning() -> Vec<u8> {
     const WINDOW_MAX: u32 = (1 << 31) - 1;
     const WINDOW_AT_FIRST: u32 = (1 << 16) - 1;

@@ -23,7 +23,8 @@ pub(super) struct Row {
     /// CPU time for each write, in microseconds.
     pub(super) cpu: f64,
     pub(super) allocations: f64,
-    /// Time per write as a multiple of the plain file's, over pairs of neighbouring rounds: lower quartile, median, upper quartile.
+    /// Time per write as a multiple of the plain file's, over pairs of neighbouring rounds: lower quartile, median,
+    /// upper quartile.
     pub(super) ratio: Option<[f64; 3]>,
 }
 

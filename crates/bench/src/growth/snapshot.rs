@@ -1,4 +1,5 @@
-//! Measures how long it takes to take a snapshot of many keys, and to send it to a new node that installs it. It also measures puts in the meantime.
+//! Measures how long it takes to take a snapshot of many keys, and to send it to a new node that installs it. It also
+//! measures puts in the meantime.
 
 use std::{
     fs::{self, File},

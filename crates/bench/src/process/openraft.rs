@@ -1,6 +1,7 @@
 //! Three nodes of openraft. The network calls the other node directly, and store and state machine are in memory.
 //!
-//! openraft is used in its fastest way. Each client calls `client_write` once for each operation, and openraft combines them to batches. The log is a queue whose appends are complete when they return.
+//! openraft is used in its fastest way. Each client calls `client_write` once for each operation, and openraft combines
+//! them to batches. The log is a queue whose appends are complete when they return.
 
 use std::{
     collections::{BTreeMap, VecDeque},

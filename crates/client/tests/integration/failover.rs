@@ -252,7 +252,8 @@ async fn c18_node_without_space_is_retried_until_the_deadline() {
     .await;
 }
 
-/// If all disks are full, there is no leader. One node reports the lack of space, the other one nothing or only the missing leader.
+/// If all disks are full, there is no leader. One node reports the lack of space, the other one nothing or only the
+/// missing leader.
 #[tokio::test]
 async fn c18_lack_of_space_is_reported_even_if_another_node_failed_last() {
     let no_space = "no space in /data: 4096 bytes are needed";

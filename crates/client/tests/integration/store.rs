@@ -1,4 +1,5 @@
-//! Tests of conditional updates, lookups and watches against nodes without the service `Store`, or with an older version of it.
+//! Tests of conditional updates, lookups and watches against nodes without the service `Store`, or with an older
+//! version of it.
 
 use std::{future::poll_fn, sync::atomic::Ordering};
 

@@ -1,4 +1,5 @@
-//! Conformance of the key-value store with abstract-level: ranges, seeks, `clear`, snapshots and sublevels, on each kind of store.
+//! Conformance of the key-value store with abstract-level: ranges, seeks, `clear`, snapshots and sublevels, on each
+//! kind of store.
 #![cfg(feature = "memory")]
 
 mod case;

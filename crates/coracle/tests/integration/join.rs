@@ -22,7 +22,8 @@ use coracle::{
 use coracle_storage_memory::MemoryStore;
 use tokio::task::JoinHandle;
 
-/// Runs `act` on the leader until it returns a result. It returns `None` while the leadership moves or a change is in progress.
+/// Runs `act` on the leader until it returns a result. It returns `None` while the leadership moves or a change is in
+/// progress.
 async fn on_leader<T, F: Future<Output = Option<T>>>(nodes: &[Node], what: &str, act: impl Fn(Node) -> F) -> T {
     let start = Instant::now();
     loop {
@@ -133,7 +134,8 @@ impl Load {
     }
 }
 
-/// Grows a cluster from one node to five, by pairs of an invited and an asking node, and then removes the leader and a follower. Clients write all the time.
+/// Grows a cluster from one node to five, by pairs of an invited and an asking node, and then removes the leader and a
+/// follower. Clients write all the time.
 async fn grow_and_shrink(builder: impl Fn(usize) -> Builder, addresses: &[String]) -> Result<(), BuildError> {
     let mut nodes = vec![builder(0).build().await?];
     let mut load = Load::default();

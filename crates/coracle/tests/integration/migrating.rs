@@ -1,4 +1,5 @@
-//! The examples of `docs/migrating.md`. Each block of Rust code there is a part of this file, so that it compiles and runs.
+//! The examples of `docs/migrating.md`. Each block of Rust code there is a part of this file, so that it compiles and
+//! runs.
 //!
 //! rustfmt skips the examples: on the page, they stand beside the code that they replace, and need short lines.
 

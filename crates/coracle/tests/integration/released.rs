@@ -86,7 +86,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A crash before the switch to the new format leaves a part of the copy. A crash after it leaves the old data, or a part of them.
+/// A crash before the switch to the new format leaves a part of the copy. A crash after it leaves the old data, or a
+/// part of them.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_migration_is_completed_at_the_next_start() {
     let (_folder, before) = unpack("file");
@@ -147,7 +148,8 @@ async fn a_folder_of_another_program_is_not_changed() {
     assert_eq!(fs::read_to_string(folder.path().join("state/notes")).unwrap(), "mine");
 }
 
-/// Damaged data of the old format does not affect the log, from which a node can rebuild its state if the log is complete.
+/// Damaged data of the old format does not affect the log, from which a node can rebuild its state if the log is
+/// complete.
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_data_of_the_old_format_is_set_aside() {
     let (_folder, data) = unpack("file-killed");

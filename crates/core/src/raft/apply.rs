@@ -19,7 +19,8 @@ pub(super) struct Applying {
     pub(super) outstanding_bytes: usize,
     /// Number of the pending request for the next entries from the log.
     pub(super) log_request: Option<u64>,
-    /// Index that a rebuilt state must reach before it serves again. [`Index::MAX`] while there is no state to apply to (C31).
+    /// Index that a rebuilt state must reach before it serves again. [`Index::MAX`] while there is no state to apply to
+    /// (C31).
     pub(super) required: Index,
 }
 
@@ -129,8 +130,9 @@ impl Raft {
         self.evict();
     }
 
-    /// Removes entries from memory that are on disk, down to the limit.
-    /// Unapplied entries stay longer, up to the limit for uncommitted bytes. Beyond that they are read from disk again, because a slow state machine can lag by any amount.
+    /// Removes entries from memory that are on disk, down to the limit. Unapplied entries stay longer, up to the limit
+    /// for uncommitted bytes. Beyond that they are read from disk again, because a slow state machine can lag by any
+    /// amount.
     #[inline]
     pub(super) fn evict(&mut self) {
         if self.log.is_tail_large() {

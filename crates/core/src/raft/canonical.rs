@@ -1,7 +1,8 @@
 //! Canonical form of a replica's state, by which the model checker recognizes equal states (C25).
 //!
-//! It leaves out times, except for the timeouts that have passed, and also the seed, counters, events, and everything that follows from the rest.
-//! Each type is destructured without `..`, so that a new field does not compile until it is either part of the form or left out on purpose.
+//! It leaves out times, except for the timeouts that have passed, and also the seed, counters, events, and everything
+//! that follows from the rest. Each type is destructured without `..`, so that a new field does not compile until it is
+//! either part of the form or left out on purpose.
 
 use alloc::vec::Vec;
 use core::{fmt::Debug, hash::Hash, time::Duration};
@@ -70,9 +71,13 @@ fn entries_of<'a>(runs: impl IntoIterator<Item = &'a EntryBatch>) -> Vec<(Index,
 }
 
 impl Raft {
-    /// Returns the state in canonical form. Two replicas with the same canonical form and configuration produce the same outputs for the same inputs, apart from write sequence numbers, request numbers and timer deadlines.
+    /// Returns the state in canonical form. Two replicas with the same canonical form and configuration produce the
+    /// same outputs for the same inputs, apart from write sequence numbers, request numbers and timer deadlines.
     ///
-    /// The form records only which timeouts have elapsed, not actual times. Forms are therefore comparable as long as every step of the driver's clock is either shorter or longer than all timeouts. Call this after draining the outputs, because only the number of pending outputs is recorded. Externally chosen proposal, read and request IDs are part of the form.
+    /// The form records only which timeouts have elapsed, not actual times. Forms are therefore comparable as long as
+    /// every step of the driver's clock is either shorter or longer than all timeouts. Call this after draining the
+    /// outputs, because only the number of pending outputs is recorded. Externally chosen proposal, read and request
+    /// IDs are part of the form.
     pub fn canonical(&self) -> impl Eq + Hash + Debug {
         let Raft {
             config,
@@ -129,7 +134,8 @@ impl Raft {
         (vote, log.canonical(), role, timers, parts, state, outputs.canonical())
     }
 
-    /// Returns whether this leader has pending reads that need a response to `round` in `term`. Other responses have no effect.
+    /// Returns whether this leader has pending reads that need a response to `round` in `term`. Other responses have no
+    /// effect.
     pub fn is_round_awaited(&self, term: Term, round: u64) -> bool {
         match &self.role {
             RoleState::Leader(leader) => {

@@ -1,13 +1,17 @@
 //! Caretaker leader: a node without the state for its log leads only to transfer leadership (C7, C19).
 //!
-//! A node whose state is behind the start of its log cannot serve requests, and so does not campaign. But its log may be the only one that can win an election. Then no other node is elected either, and the snapshot that the node waits for never comes. So after a while it campaigns nevertheless. As the leader, it brings the log of a node with a state up to date, and transfers leadership to it. Meanwhile it rejects proposals and reads, and sends no snapshots.
+//! A node whose state is behind the start of its log cannot serve requests, and so does not campaign. But its log may
+//! be the only one that can win an election. Then no other node is elected either, and the snapshot that the node waits
+//! for never comes. So after a while it campaigns nevertheless. As the leader, it brings the log of a node with a state
+//! up to date, and transfers leadership to it. Meanwhile it rejects proposals and reads, and sends no snapshots.
 
 use alloc::vec::Vec;
 
 use super::{Raft, RoleState};
 use crate::{Index, MemberRole, NodeId, Output, RejectReason, Time};
 
-/// Number of maximum election timeouts without a leader before a node becomes a caretaker. This lets all nodes that can serve go first. It is also the maximum duration of a caretaker's term.
+/// Number of maximum election timeouts without a leader before a node becomes a caretaker. This lets all nodes that can
+/// serve go first. It is also the maximum duration of a caretaker's term.
 pub(super) const ELECTION_TIMEOUTS: u32 = 4;
 
 /// State of a caretaker leader.

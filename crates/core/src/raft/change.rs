@@ -1,6 +1,9 @@
 //! Membership changes (C16; Raft §6; thesis §4).
 //!
-//! A change needs up to three entries. The first contains the intent: it marks learners that will become voters, and voters that will leave. The second begins the joint configuration, as soon as the learners have caught up. The third ends the joint configuration, as soon as that is committed. Each leader derives the next step from the log alone, and no limit can reject it.
+//! A change needs up to three entries. The first contains the intent: it marks learners that will become voters, and
+//! voters that will leave. The second begins the joint configuration, as soon as the learners have caught up. The third
+//! ends the joint configuration, as soon as that is committed. Each leader derives the next step from the log alone,
+//! and no limit can reject it.
 
 use alloc::vec::Vec;
 
@@ -73,7 +76,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// Returns the pending requests together with a new one for the nodes `named`. Earlier requests for one of these nodes are merged with it.
+    /// Returns the pending requests together with a new one for the nodes `named`. Earlier requests for one of these
+    /// nodes are merged with it.
     fn requests_with(&self, named: Vec<NodeId>) -> Vec<Vec<NodeId>> {
         let before = if self.requests().is_empty() { [self.pending_nodes()].into() } else { self.requests().to_vec() };
         let is_independent = |request: &Vec<NodeId>| request.iter().all(|id| named.binary_search(id).is_err());
@@ -85,7 +89,8 @@ impl Membership {
         requests
     }
 
-    /// Removes the nodes without a pending change from `changes`. If only one request is left, `changes` has to be empty.
+    /// Removes the nodes without a pending change from `changes`. If only one request is left, `changes` has to be
+    /// empty.
     fn drop_finished_requests(&mut self) {
         let mut changes = self.requests().to_vec();
         self.changes.clear();
@@ -175,9 +180,11 @@ impl Raft {
         !is_committed || membership.is_joint() || is_transferring
     }
 
-    /// Switches the group to a newer cluster format by appending the current membership with that format. Returns `false` if this is not possible yet, in which case the caller must retry later.
+    /// Switches the group to a newer cluster format by appending the current membership with that format. Returns
+    /// `false` if this is not possible yet, in which case the caller must retry later.
     ///
-    /// The caller must first check that every member supports the format. A member that does not could never accept this entry or any later one.
+    /// The caller must first check that every member supports the format. A member that does not could never accept
+    /// this entry or any later one.
     pub fn switch_format(&mut self, now: Time, format: u32) -> bool {
         self.now = self.now.max(now);
         let RoleState::Leader(leader) = &self.role else { return false };
@@ -210,7 +217,8 @@ impl Raft {
         self.on_membership_changed();
     }
 
-    /// Takes the next step of a membership change, if the last membership and an entry of this term are committed (thesis §4.1, and Ongaro's correction to it).
+    /// Takes the next step of a membership change, if the last membership and an entry of this term are committed
+    /// (thesis §4.1, and Ongaro's correction to it).
     pub(super) fn advance_membership(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         let (index, membership) = self.log.membership();
@@ -232,7 +240,8 @@ impl Raft {
         }
     }
 
-    /// Reverts changes that cannot finish, and all others of the same request: no voter leaves if its replacement does not join. Other requests continue.
+    /// Reverts changes that cannot finish, and all others of the same request: no voter leaves if its replacement does
+    /// not join. Other requests continue.
     fn abort_change(&mut self, reason: CallOff) {
         let membership = self.log.membership().1;
         let nodes = reason.node().map_or_else(|| membership.pending_nodes(), |id| membership.request_of(id));

@@ -51,10 +51,12 @@ impl Raft {
         }
     }
 
-    /// Returns whether a full recomputation would produce no further outputs, which shows that no input was accidentally ignored. This is slow, because it works on a copy of the state.
+    /// Returns whether a full recomputation would produce no further outputs, which shows that no input was
+    /// accidentally ignored. This is slow, because it works on a copy of the state.
     #[doc(hidden)]
     pub fn is_settled(&self) -> bool {
-        // Time may have passed since the last computation. It makes a commit notice due, and can abort a membership change.
+        // Time may have passed since the last computation. It makes a commit notice due, and can abort a membership
+        // change.
         if matches!(&self.role, RoleState::Leader(leader) if leader.promotion.is_some()) {
             return true;
         }

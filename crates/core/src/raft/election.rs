@@ -55,7 +55,8 @@ impl Timeouts {
 }
 
 impl Raft {
-    /// Changes the heartbeat interval and the election timeout range. Running timers are shortened to fit the new values.
+    /// Changes the heartbeat interval and the election timeout range. Running timers are shortened to fit the new
+    /// values.
     ///
     /// # Errors
     /// Returns an error, and changes nothing, if the values conflict with each other or with another option.

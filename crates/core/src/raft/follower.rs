@@ -47,7 +47,8 @@ impl Raft {
         }
     }
 
-    /// Accepts the sender of a leader's message as the leader of this term. Returns false if another node is the leader, or if the sender has stepped down.
+    /// Accepts the sender of a leader's message as the leader of this term. Returns false if another node is the
+    /// leader, or if the sender has stepped down.
     #[inline(always)]
     pub(super) fn accept_leader(&mut self, from: NodeId) -> bool {
         match (&self.role, self.following.leader) {
@@ -102,7 +103,8 @@ impl Raft {
         self.update_commit(leader_commit);
     }
 
-    /// Returns whether the entries are a single run right after this log. Nearly all requests are, and they need neither a comparison nor a truncation.
+    /// Returns whether the entries are a single run right after this log. Nearly all requests are, and they need
+    /// neither a comparison nor a truncation.
     #[inline(always)]
     fn is_next(&self, prev: Index, prev_term: Term, entries: &[EntryBatch]) -> bool {
         let [run] = entries else { return false };
@@ -124,7 +126,8 @@ impl Raft {
         is_whole
     }
 
-    /// Returns a description of the fault if no correct leader sends these entries: they have gaps or falling terms, or contradict committed entries.
+    /// Returns a description of the fault if no correct leader sends these entries: they have gaps or falling terms, or
+    /// contradict committed entries.
     fn find_entries_fault(&self, prev: Index, prev_term: Term, entries: &[EntryBatch]) -> Option<&'static str> {
         if let Some(first) = entries.first() {
             let follows = entries.windows(2).all(|pair| pair[1].follows(&pair[0]));
@@ -146,8 +149,8 @@ impl Raft {
         contradicted.then_some("entries that conflict with committed entries")
     }
 
-    /// Appends the entries that this log lacks. It truncates the log only at a conflict, so that a delayed, shorter request deletes nothing.
-    /// Returns false if a membership is invalid. The entries before it are appended.
+    /// Appends the entries that this log lacks. It truncates the log only at a conflict, so that a delayed, shorter
+    /// request deletes nothing. Returns false if a membership is invalid. The entries before it are appended.
     fn append_missing(&mut self, entries: EntryBatches) -> bool {
         let mut is_membership_changed = false;
         let mut is_whole = true;
@@ -197,7 +200,8 @@ impl Raft {
             let last_index = self.log.last_index();
             return self.stop(Fatal::LostLog { acknowledged: leader_commit, last_index });
         }
-        // This node acknowledged these entries to the leader in this term, perhaps before a restart. The logs match up to there.
+        // This node acknowledged these entries to the leader in this term, perhaps before a restart. The logs match up
+        // to there.
         self.following.verified = self.following.verified.max(leader_commit);
         self.update_commit(leader_commit);
         if round > 0 {

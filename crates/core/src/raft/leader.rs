@@ -37,7 +37,8 @@ pub(super) struct Leader {
     pub(super) aborted_changes: Vec<CalledOff>,
     /// Number of the last heartbeat round.
     pub(super) round: u64,
-    /// Time of the next heartbeats: a multiple of the interval, so that all groups of a process send theirs together, in one write.
+    /// Time of the next heartbeats: a multiple of the interval, so that all groups of a process send theirs together,
+    /// in one write.
     pub(super) heartbeat_deadline: Time,
     /// Time until which a new commit index waits for entries to be sent with.
     pub(super) commit_notice_at: Time,
@@ -127,7 +128,8 @@ impl Raft {
         self.include_all_peers();
     }
 
-    /// Adds the nodes that an uncommitted membership removes. The previous leader still sent entries to them, and so does this one (C16).
+    /// Adds the nodes that an uncommitted membership removes. The previous leader still sent entries to them, and so
+    /// does this one (C16).
     fn add_removed_peers(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let next_index = self.log.last_index().next();
@@ -140,7 +142,8 @@ impl Raft {
         }
     }
 
-    /// Drops removed peers some time after their removal was committed. Until then, each of them has learned of it or is unreachable.
+    /// Drops removed peers some time after their removal was committed. Until then, each of them has learned of it or
+    /// is unreachable.
     fn drop_removed_peers(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let is_committed = self.log.membership().0 <= self.commit_index;
@@ -171,7 +174,8 @@ impl Raft {
         self.role = RoleState::Follower;
     }
 
-    /// Ends all pending requests of this leader. Proposals are in the log and may still be committed; reads have no effect.
+    /// Ends all pending requests of this leader. Proposals are in the log and may still be committed; reads have no
+    /// effect.
     pub(super) fn fail_leadership(&mut self, reason: RejectReason) {
         let outcome = self.outcome_after_step_down(reason);
         let RoleState::Leader(leader) = &mut self.role else { return };

@@ -1,6 +1,8 @@
 //! Leases: reads that a leader answers without a message to its peers (C13; thesis §6.4.1).
 //!
-//! With each response to a heartbeat round, a voter promises not to help elect another leader for a while. This is its vote hold. For the leader it begins when the round was sent, and is shorter by the maximum clock drift. While a majority of each half holds its votes, there is no other leader.
+//! With each response to a heartbeat round, a voter promises not to help elect another leader for a while. This is its
+//! vote hold. For the leader it begins when the round was sent, and is shorter by the maximum clock drift. While a
+//! majority of each half holds its votes, there is no other leader.
 
 use alloc::collections::VecDeque;
 use core::time::Duration;
@@ -32,7 +34,8 @@ impl VoteHold {
 pub(super) struct Lease {
     /// Numbers and start times of recent rounds, in order. Some rounds are left out.
     pub(super) rounds: VecDeque<(u64, Time)>,
-    /// Whether leadership was transferred in this term. The target may still campaign, so there is no lease until the term ends (C14).
+    /// Whether leadership was transferred in this term. The target may still campaign, so there is no lease until the
+    /// term ends (C14).
     pub(super) is_void: bool,
 }
 
@@ -42,7 +45,8 @@ impl Lease {
         self.is_void = true;
     }
 
-    /// Records the start of a round. Rounds that follow each other closely share a record, and expired ones are dropped.
+    /// Records the start of a round. Rounds that follow each other closely share a record, and expired ones are
+    /// dropped.
     pub(super) fn record(&mut self, round: u64, now: Time, interval: Duration, lease: Duration) {
         while self.rounds.front().is_some_and(|(_, sent_at)| now.since(*sent_at) > lease) {
             self.rounds.pop_front();

@@ -75,10 +75,12 @@ use crate::{
     RejectReason, Rng, Term, Time, log::Log, quorum::Quorum,
 };
 
-/// Maximum distance between a message's term and the receiver's (C20). At a thousand elections a second, this many terms take seven weeks.
+/// Maximum distance between a message's term and the receiver's (C20). At a thousand elections a second, this many
+/// terms take seven weeks.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
-/// The Raft state machine for one replica. A driver feeds it inputs with [`handle`](Raft::handle) and collects actions with [`poll`](Raft::poll).
+/// The Raft state machine for one replica. A driver feeds it inputs with [`handle`](Raft::handle) and collects actions
+/// with [`poll`](Raft::poll).
 #[derive(Clone, Debug)]
 pub struct Raft {
     config: Config,
@@ -149,7 +151,9 @@ impl Raft {
         let timeouts = Timeouts::new(&config);
         let quorum = rules::quorum_of(&config, log.membership().1, None);
         let commit_index = hard_state.commit_index.max(log.base().index).max(recovered.applied);
-        // An earlier vote hold is lost with the restart, so this node waits until it has surely ended (C13). The only voter held its vote for itself and need not wait. But if its membership may be uncommitted, another leader may still rely on the vote hold.
+        // An earlier vote hold is lost with the restart, so this node waits until it has surely ended (C13). The only
+        // voter held its vote for itself and need not wait. But if its membership may be uncommitted, another leader
+        // may still rely on the vote hold.
         let is_only_voter = quorum.is_only_voter(config.id);
         let needs_no_wait = is_only_voter && log.membership().0 <= commit_index;
         let held_until = if needs_no_wait { now } else { now.plus(rules::vote_hold_after_start(&config)) };
@@ -267,7 +271,8 @@ impl Raft {
         self.check_follower_reads();
     }
 
-    /// Handles the messages that leaders and followers exchange all the time. All others go to [`handle_other_message`](Raft::handle_other_message).
+    /// Handles the messages that leaders and followers exchange all the time. All others go to
+    /// [`handle_other_message`](Raft::handle_other_message).
     fn on_message(&mut self, message: Message) {
         if let Some(fault) = self.find_fault(&message) {
             self.outputs.dirty = Dirty::Everything;
@@ -317,7 +322,8 @@ impl Raft {
             Body::FetchEntriesResponse { first, entries, base } => {
                 return self.on_fetch_entries_response(message.from, *first, entries, base.clone());
             }
-            // A node with a leader or a vote hold ignores vote requests. They do not even change its term (thesis §4.2.3).
+            // A node with a leader or a vote hold ignores vote requests. They do not even change its term (thesis
+            // §4.2.3).
             Body::RequestVote { is_transfer: false, .. }
                 if message.term > self.term
                     && (self.has_other_leader(message.from) || self.has_vote_hold_against(message.from)) =>
@@ -500,13 +506,15 @@ impl Raft {
         self.log.membership_at(index).1.format()
     }
 
-    /// Overrides the highest supported cluster format, [`FORMAT_MAX`](crate::FORMAT_MAX) by default. Intended for testing format switches.
+    /// Overrides the highest supported cluster format, [`FORMAT_MAX`](crate::FORMAT_MAX) by default. Intended for
+    /// testing format switches.
     #[doc(hidden)]
     pub fn set_format_max(&mut self, format: u32) {
         self.log.format_max = format;
     }
 
-    /// Returns the membership in effect at `index`, along with the index of its entry. `index` must be in the retained log.
+    /// Returns the membership in effect at `index`, along with the index of its entry. `index` must be in the retained
+    /// log.
     pub fn membership_at(&self, index: Index) -> (Index, &Membership) {
         self.log.membership_at(index)
     }

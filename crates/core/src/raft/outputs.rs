@@ -8,16 +8,19 @@ use crate::{Event, NodeId, Output, Term, Time};
 /// Outputs that the driver has not taken yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outputs {
-    /// Outputs in their final order. Inputs add only messages that need no durable write, because these come first in any case.
+    /// Outputs in their final order. Inputs add only messages that need no durable write, because these come first in
+    /// any case.
     pub(super) ready: Queue,
     /// Results of proposals and reads, and requests to the driver.
     pub(super) results: Queue,
     pub(super) events: Vec<Event>,
     /// Contents of the last [`Event::Role`].
     pub(super) reported_role: Option<(Role, Term, Option<NodeId>)>,
-    /// Part of the state that inputs have changed since outputs were last computed. An input that only moves entries saves a look at everything else.
+    /// Part of the state that inputs have changed since outputs were last computed. An input that only moves entries
+    /// saves a look at everything else.
     pub(super) dirty: Dirty,
-    /// Whether more than entries is in progress, so that each computation looks at everything. It follows from the rest of the state.
+    /// Whether more than entries is in progress, so that each computation looks at everything. It follows from the rest
+    /// of the state.
     pub(super) has_other_work: bool,
 }
 
@@ -51,8 +54,9 @@ impl Raft {
         }
     }
 
-    /// Computes the outputs that follow from all inputs so far: messages that need no durable write, the write, acknowledgements, results, entries to apply, events.
-    /// Without `everything`, it looks only at the work for entries.
+    /// Computes the outputs that follow from all inputs so far: messages that need no durable write, the write,
+    /// acknowledgements, results, entries to apply, events. Without `everything`, it looks only at the work for
+    /// entries.
     pub(super) fn compute_outputs(&mut self, everything: bool) {
         if self.fatal.is_none() {
             if everything {
@@ -101,7 +105,8 @@ impl Raft {
         self.check_invariants();
     }
 
-    /// Returns whether something other than entries waits for progress or time, so that new entries can have further consequences.
+    /// Returns whether something other than entries waits for progress or time, so that new entries can have further
+    /// consequences.
     pub(super) fn has_other_work(&self) -> bool {
         let membership = self.log.membership();
         let is_changing =

@@ -15,7 +15,8 @@ pub(super) struct Persistence {
     pub(super) last_ticket: WriteSeq,
     /// Write that is issued and not durable yet.
     pub(super) writing: Option<Write>,
-    /// Highest index whose last write is durable, even if the entry is damaged. A truncation lowers it immediately (C4).
+    /// Highest index whose last write is durable, even if the entry is damaged. A truncation lowers it immediately
+    /// (C4).
     pub(super) durable: Index,
     /// Highest index that was written or is being written, without truncated entries.
     pub(super) issued: Index,
@@ -89,7 +90,8 @@ impl Persistence {
         self.withheld.push_back((self.vote_version, message));
     }
 
-    /// Records that the entries from `from` on are no longer in the log. They do not count as durable any more, even if a write of them is pending.
+    /// Records that the entries from `from` on are no longer in the log. They do not count as durable any more, even if
+    /// a write of them is pending.
     pub(super) fn on_truncated(&mut self, from: Index) {
         let last = from.prev();
         self.durable = self.durable.min(last);
@@ -138,7 +140,8 @@ impl Raft {
         self.persistence.writing.is_some()
     }
 
-    /// Starts the next write if there is something to write. Only one write is pending at a time. Everything that arrives until it ends is the next batch, and shares one sync.
+    /// Starts the next write if there is something to write. Only one write is pending at a time. Everything that
+    /// arrives until it ends is the next batch, and shares one sync.
     #[inline(always)]
     pub(super) fn start_write(&mut self) {
         let last_index = self.log.last_index();
@@ -199,7 +202,8 @@ impl Raft {
             self.outputs.dirty.max(if needs_ack_only { Dirty::Acknowledgement } else { Dirty::Entries });
     }
 
-    /// Returns whether a durable write can have more consequences than an acknowledgement. Usually it has none, which saves a look at everything else.
+    /// Returns whether a durable write can have more consequences than an acknowledgement. Usually it has none, which
+    /// saves a look at everything else.
     fn can_write_change_more(&self) -> bool {
         let can_role_advance = match &self.role {
             RoleState::Follower => false,
@@ -222,7 +226,8 @@ impl Raft {
         }
     }
 
-    /// Returns whether a log write is waiting for disk space. Until it succeeds, this node rejects proposals and does not campaign.
+    /// Returns whether a log write is waiting for disk space. Until it succeeds, this node rejects proposals and does
+    /// not campaign.
     pub fn is_full(&self) -> bool {
         self.persistence.is_full
     }
@@ -250,8 +255,8 @@ impl Raft {
         (!self.persistence.is_slow).then(|| write.issued_at.plus(self.config.disk_write_max))
     }
 
-    /// Makes a leader step down if its disk hangs. It does not campaign until the write is durable (C18).
-    /// A leader without space that is the only voter continues: it can still answer reads, and no other node could take over.
+    /// Makes a leader step down if its disk hangs. It does not campaign until the write is durable (C18). A leader
+    /// without space that is the only voter continues: it can still answer reads, and no other node could take over.
     pub(super) fn check_disk(&mut self) {
         if self.disk_deadline().is_none_or(|deadline| self.now < deadline) {
             return;
@@ -264,8 +269,9 @@ impl Raft {
         }
     }
 
-    /// Returns whether the node may campaign: its disk works, its log is undamaged, its state is not behind the start of the log, and it is a voter (C7, C18, C19).
-    /// A node that an uncommitted membership removes may still campaign: it may be the only one that can win (thesis §4.2.2).
+    /// Returns whether the node may campaign: its disk works, its log is undamaged, its state is not behind the start
+    /// of the log, and it is a voter (C7, C18, C19). A node that an uncommitted membership removes may still campaign:
+    /// it may be the only one that can win (thesis §4.2.2).
     pub(super) fn may_campaign(&self) -> bool {
         self.may_campaign_without_state() && !self.is_state_behind()
     }

@@ -115,8 +115,9 @@ impl Learner {
 }
 
 impl Raft {
-    /// Returns the next step of a change. Joint consensus begins when all learners have caught up, and a majority of the new voters responds and is up to date.
-    /// The change is aborted if a learner does not respond, makes no progress or needs too many rounds, or if the new voters have no majority for too long.
+    /// Returns the next step of a change. Joint consensus begins when all learners have caught up, and a majority of
+    /// the new voters responds and is up to date. The change is aborted if a learner does not respond, makes no
+    /// progress or needs too many rounds, or if the new voters have no majority for too long.
     pub(super) fn next_change_step(&mut self, joint: &Membership) -> ChangeStep {
         let has_majority = self.has_active_majority(joint);
         let (now, last_index, config) = (self.now, self.log.last_index(), &self.config);

@@ -59,7 +59,8 @@ impl Raft {
         }
     }
 
-    /// Appends a time entry and returns its index. Returns `None` if this node cannot append one right now, or if the cluster format does not support time entries.
+    /// Appends a time entry and returns its index. Returns `None` if this node cannot append one right now, or if the
+    /// cluster format does not support time entries.
     ///
     /// `time` must never decrease, and must continue from the last time in the log.
     pub fn append_time(&mut self, now: Time, time: LogTime) -> Option<Index> {
@@ -77,7 +78,8 @@ impl Raft {
         Some(index)
     }
 
-    /// Returns whether a majority may hold more than the committed entries. Right after a proposal, no peer does, which saves the count.
+    /// Returns whether a majority may hold more than the committed entries. Right after a proposal, no peer does, which
+    /// saves the count.
     #[inline]
     pub(super) fn may_commit_more(&self, leader: &Leader) -> bool {
         leader.peers.iter().any(|peer| peer.match_index > self.commit_index)

@@ -7,7 +7,8 @@ use crate::Output;
 
 /// Outputs in their final order.
 ///
-/// `ManuallyDrop` saves a copy of each output: the compiler writes it directly into the list, because the list never has to drop it. [`Queue`] drops the outputs instead.
+/// `ManuallyDrop` saves a copy of each output: the compiler writes it directly into the list, because the list never
+/// has to drop it. [`Queue`] drops the outputs instead.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
     outputs: Vec<ManuallyDrop<Option<Output>>>,

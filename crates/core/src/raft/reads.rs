@@ -114,7 +114,8 @@ pub(super) struct ReadRequest {
 }
 
 impl Raft {
-    /// Returns whether this leader has a read round in progress and no reads queued for the next one. A driver can hold back new reads until the round finishes, since their round could not start any earlier.
+    /// Returns whether this leader has a read round in progress and no reads queued for the next one. A driver can hold
+    /// back new reads until the round finishes, since their round could not start any earlier.
     pub fn is_in_last_read_round(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         leader.reads.open_round().is_some() && leader.reads.arrived.is_empty()
@@ -195,7 +196,8 @@ impl Raft {
         }
     }
 
-    /// If rounds go only to some peers, lets them go to all until the next heartbeat, including the current one if it is not confirmed yet.
+    /// If rounds go only to some peers, lets them go to all until the next heartbeat, including the current one if it
+    /// is not confirmed yet.
     pub(super) fn include_all_peers(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         if !leader.reads.is_limited() {

@@ -1,12 +1,15 @@
 //! Rebuilding a damaged state while the replica keeps running (C31).
 //!
-//! Only the applied index goes back. The log, the vote, the vote hold and writes in flight are untouched, so the node still votes and acknowledges. Until the rebuild is complete the state counts as behind: the node does not campaign, and a leader acts as a caretaker and hands over.
+//! Only the applied index goes back. The log, the vote, the vote hold and writes in flight are untouched, so the node
+//! still votes and acknowledges. Until the rebuild is complete the state counts as behind: the node does not campaign,
+//! and a leader acts as a caretaker and hands over.
 
 use super::{Raft, RoleState, apply::Applying, outputs::Dirty};
 use crate::{Index, Output, Time};
 
 impl Raft {
-    /// Abandons the state because it is damaged. Nothing is applied or installed until [`resume_state`](Raft::resume_state) is called.
+    /// Abandons the state because it is damaged. Nothing is applied or installed until
+    /// [`resume_state`](Raft::resume_state) is called.
     ///
     /// The driver must discard completions of any earlier state machine work.
     pub fn abandon_state(&mut self, now: Time) {
@@ -24,7 +27,8 @@ impl Raft {
         self.outputs.dirty = Dirty::Everything;
     }
 
-    /// Resumes with a new state that is durable up to `applied`. The state is considered behind until it reaches `required`.
+    /// Resumes with a new state that is durable up to `applied`. The state is considered behind until it reaches
+    /// `required`.
     ///
     /// # Panics
     /// Panics if `applied` is not committed.

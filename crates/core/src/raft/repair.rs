@@ -1,8 +1,14 @@
 //! Damaged entries, and their repair from peers (C19).
 //!
-//! The index and the term of a damaged entry are known, but not its data. No entry from the first damaged one on counts as durable, and the node neither votes nor campaigns. Each node that holds an entry with the same index and term has the same data (Log Matching, Raft §5.3). So this node asks all peers in turn, whether or not there is a leader, and uses the entries of `AppendEntries` as well. Damaged entries that the state machine has flushed are compacted instead.
+//! The index and the term of a damaged entry are known, but not its data. No entry from the first damaged one on counts
+//! as durable, and the node neither votes nor campaigns. Each node that holds an entry with the same index and term has
+//! the same data (Log Matching, Raft §5.3). So this node asks all peers in turn, whether or not there is a leader, and
+//! uses the entries of `AppendEntries` as well. Damaged entries that the state machine has flushed are compacted
+//! instead.
 //!
-//! A damaged entry may contain a membership. Until it is repaired, the last known membership determines the peers to ask and the leader to follow. This is safe because the node does not vote. The log is compacted past such an entry only with the base of a peer, which contains the membership.
+//! A damaged entry may contain a membership. Until it is repaired, the last known membership determines the peers to
+//! ask and the leader to follow. This is safe because the node does not vote. The log is compacted past such an entry
+//! only with the base of a peer, which contains the membership.
 
 use alloc::{
     boxed::Box,
@@ -36,7 +42,8 @@ pub(super) struct Repair {
     /// Damaged entries before a new start of the log that is not written yet.
     pub(super) compacted: BTreeSet<Index>,
     pub(super) issued_ticket: WriteSeq,
-    /// Whether there is no damage, nothing to write and nothing to report. It saves a look at this state for each message. It can be false without need.
+    /// Whether there is no damage, nothing to write and nothing to report. It saves a look at this state for each
+    /// message. It can be false without need.
     pub(super) is_idle: bool,
     /// Value of `HardState::is_repairing` in the last write.
     pub(super) is_flagged: bool,
@@ -210,7 +217,8 @@ impl Repair {
 }
 
 impl Raft {
-    /// Returns whether any log entries are damaged on disk. Until they are repaired, this node neither votes nor campaigns.
+    /// Returns whether any log entries are damaged on disk. Until they are repaired, this node neither votes nor
+    /// campaigns.
     pub fn is_repairing(&self) -> bool {
         self.repair.is_active()
     }
@@ -233,7 +241,8 @@ impl Raft {
         }
     }
 
-    /// Compacts the log up to `index`, which the state machine has flushed. Damaged entries up to there are not needed any more.
+    /// Compacts the log up to `index`, which the state machine has flushed. Damaged entries up to there are not needed
+    /// any more.
     fn compact_damage(&mut self, index: Index) {
         self.log.compact(index);
         self.on_base_moved();
@@ -265,7 +274,8 @@ impl Raft {
         self.step_down(RejectReason::NotLeader { leader: None });
     }
 
-    /// Returns the peers that may have the missing entries, sorted: the members of all memberships in the log, and the leader.
+    /// Returns the peers that may have the missing entries, sorted: the members of all memberships in the log, and the
+    /// leader.
     fn peers_to_ask(&self) -> Vec<NodeId> {
         let members = self.log.nodes_since(self.log.base().index).map(|node| node.id);
         let peers: BTreeSet<NodeId> = members.chain(self.following.leader).filter(|id| *id != self.config.id).collect();
@@ -405,7 +415,8 @@ impl Raft {
         }
     }
 
-    /// Records that a peer has no undamaged copy of the damaged entry `first`, and reports it if no peer has one. If there is no majority without this node, only its own disk can then restore the entry.
+    /// Records that a peer has no undamaged copy of the damaged entry `first`, and reports it if no peer has one. If
+    /// there is no majority without this node, only its own disk can then restore the entry.
     fn record_without_entry(&mut self, from: NodeId, first: Index) {
         self.repair.without_entry.insert(from);
         let is_nowhere = self.peers_to_ask().iter().all(|peer| self.repair.without_entry.contains(peer));
@@ -415,7 +426,8 @@ impl Raft {
         }
     }
 
-    /// Takes the data of missing entries from `entries`. Any sender will do, because entries with the same index and term have the same data. Returns the number of entries taken.
+    /// Takes the data of missing entries from `entries`. Any sender will do, because entries with the same index and
+    /// term have the same data. Returns the number of entries taken.
     pub(super) fn take_missing(&mut self, from: NodeId, entries: &[EntryBatch]) -> usize {
         let mut taken = 0;
         if self.repair.missing.is_empty() {
@@ -433,7 +445,8 @@ impl Raft {
         taken
     }
 
-    /// Takes the data of one missing entry. Returns false if the entry does not belong to this log, or if there is no room.
+    /// Takes the data of one missing entry. Returns false if the entry does not belong to this log, or if there is no
+    /// room.
     fn take_one(&mut self, from: NodeId, entry: EntryBatch) -> bool {
         let index = entry.first();
         let is_full = !self.repair.received.is_empty()
@@ -456,8 +469,9 @@ impl Raft {
         }
     }
 
-    /// Handles a peer that has compacted the missing entries. Everything up to its base is committed.
-    /// If the state machine has flushed that, the log can begin after the base. Otherwise it does so only if no other peer has the entries. The state is then behind the start of the log, and a snapshot replaces it (C7).
+    /// Handles a peer that has compacted the missing entries. Everything up to its base is committed. If the state
+    /// machine has flushed that, the log can begin after the base. Otherwise it does so only if no other peer has the
+    /// entries. The state is then behind the start of the log, and a snapshot replaces it (C7).
     fn use_peer_base(&mut self, from: NodeId, base: Base) {
         let is_valid =
             base.membership.as_ref().is_some_and(|it| self.log.accepts(it)) && base.membership_index <= base.index;
@@ -479,7 +493,8 @@ impl Raft {
         were_all_asked && self.repair.retry_until.is_some_and(|at| self.now >= at)
     }
 
-    /// Moves the start of the log to `base`, which is committed, if that removes damage. Later entries stay if they continue `base`.
+    /// Moves the start of the log to `base`, which is committed, if that removes damage. Later entries stay if they
+    /// continue `base`.
     pub(super) fn start_log_after(&mut self, base: Base) {
         let is_useful = self.repair.has_damage_up_to(base.index) && base.index > self.log.base().index;
         if !is_useful || self.installing.is_some() {

@@ -316,7 +316,8 @@ impl Raft {
                 let (last, bytes) = (entries.last().map(EntryBatch::last), entries.iter().map(EntryBatch::size).sum());
                 self.send_entries(slot, prev_log_term, entries.into(), last, bytes);
             }
-            // The entries were replaced or compacted since the request. The next computation decides again what to send.
+            // The entries were replaced or compacted since the request. The next computation decides again what to
+            // send.
             LogRead::Entries(_) | LogRead::Compacted => peer.probe(),
             LogRead::Damaged { at } => {
                 peer.probe();
@@ -364,7 +365,8 @@ impl Raft {
         }
         peer.on_matched(index);
         match peer.state {
-            // The peer got a snapshot, and acknowledges its durable entries from before. This log does not continue them; the response to the next probe will show the right index.
+            // The peer got a snapshot, and acknowledges its durable entries from before. This log does not continue
+            // them; the response to the next probe will show the right index.
             PeerState::Probe { .. } if peer.match_index < base_index => {}
             PeerState::Probe { .. } => {
                 peer.state = PeerState::Replicate;
@@ -387,7 +389,8 @@ impl Raft {
         let last_match = self.log.find_conflict_by_term(hint_index, hint_term);
         let RoleState::Leader(leader) = &mut self.role else { return };
         let Some(peer) = leader.peer(from) else { return };
-        // A rejection below the match index is a late response. A node that really lost these entries notices it at the next heartbeat (C20).
+        // A rejection below the match index is a late response. A node that really lost these entries notices it at the
+        // next heartbeat (C20).
         let is_current = prev_log_index > peer.match_index
             && match peer.state {
                 PeerState::Probe { .. } => prev_log_index == peer.next_index.prev(),

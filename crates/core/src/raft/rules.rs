@@ -1,6 +1,7 @@
 //! Safety rules of the protocol, each as one function.
 //!
-//! The simulator breaks most of them by a deliberate [`Bug`], to show that its checkers notice. Without the feature `bugs`, `has_bug` is the constant `false`, and the compiler leaves only the rule.
+//! The simulator breaks most of them by a deliberate [`Bug`], to show that its checkers notice. Without the feature
+//! `bugs`, `has_bug` is the constant `false`, and the compiler leaves only the rule.
 
 use core::time::Duration;
 
@@ -40,7 +41,8 @@ impl Raft {
         }
     }
 
-    /// Returns whether a vote hold keeps this node from helping to elect `candidate` (C13). The leader that got the vote hold gives up its lease when it campaigns.
+    /// Returns whether a vote hold keeps this node from helping to elect `candidate` (C13). The leader that got the
+    /// vote hold gives up its lease when it campaigns.
     pub(super) fn has_vote_hold_against(&self, candidate: NodeId) -> bool {
         let is_held = self.now < self.vote_hold.until && self.vote_hold.leader != Some(candidate);
         is_held && !self.config.has_bug(Bug::BrokenPromise)
@@ -94,7 +96,8 @@ impl Raft {
 
 // Log matching and commits.
 impl Raft {
-    /// Returns the first index at which this log conflicts with `run`. Only entries from there on may be truncated: a delayed request can be shorter than the log.
+    /// Returns the first index at which this log conflicts with `run`. Only entries from there on may be truncated: a
+    /// delayed request can be shorter than the log.
     #[inline]
     pub(super) fn first_conflict(&self, run: &EntryBatch) -> Option<Index> {
         let conflict = self.log.find_conflict(run);
@@ -104,7 +107,8 @@ impl Raft {
         conflict
     }
 
-    /// Records that the entries from `from` on were truncated: they are no longer durable, even if a write of them is pending (C4).
+    /// Records that the entries from `from` on were truncated: they are no longer durable, even if a write of them is
+    /// pending (C4).
     pub(super) fn forget_written(&mut self, from: Index) {
         if self.config.has_bug(Bug::OldTicketAcknowledges) {
             return self.persistence.replace_from(from);
@@ -131,13 +135,15 @@ impl Raft {
         self.durable_index_unless(Bug::CountUnwritten)
     }
 
-    /// Returns whether a leader may commit up to `index`, which a majority holds: the entry has to be of its own term (Raft §5.4.2).
+    /// Returns whether a leader may commit up to `index`, which a majority holds: the entry has to be of its own term
+    /// (Raft §5.4.2).
     #[inline(always)]
     pub(super) fn may_commit(&self, leader: &Leader, index: Index) -> bool {
         index >= leader.term_start || self.config.has_bug(Bug::OldTermCommitted)
     }
 
-    /// Appends the first entry of a leader's term. Until it is committed, the leader does not know which earlier entries are (Raft §8).
+    /// Appends the first entry of a leader's term. Until it is committed, the leader does not know which earlier
+    /// entries are (Raft §8).
     pub(super) fn append_noop(&mut self) {
         if self.config.has_bug(Bug::NoNoop) {
             return;
@@ -148,13 +154,15 @@ impl Raft {
         }
     }
 
-    /// Returns a heartbeat. Its commit index is at most the receiver's match index, because a heartbeat has no entries that the receiver could compare.
+    /// Returns a heartbeat. Its commit index is at most the receiver's match index, because a heartbeat has no entries
+    /// that the receiver could compare.
     pub(super) fn heartbeat(&self, round: u64, known_commit: Index) -> Body {
         let is_unchecked = self.config.has_bug(Bug::HeartbeatCommitUnchecked);
         Body::Heartbeat { round, leader_commit: if is_unchecked { self.commit_index } else { known_commit } }
     }
 
-    /// Returns the outcome of proposals that are not committed when their leader steps down: they are in the log, and may still be committed (C21).
+    /// Returns the outcome of proposals that are not committed when their leader steps down: they are in the log, and
+    /// may still be committed (C21).
     pub(super) fn outcome_after_step_down(&self, reason: RejectReason) -> Outcome {
         if self.config.has_bug(Bug::UnknownIsRefused) { Outcome::Rejected(reason) } else { Outcome::Unknown }
     }
@@ -184,7 +192,8 @@ pub(super) fn stored_hard_state(config: &Config, last_log_term: Term, hard_state
 
 // Reads and leases.
 impl Raft {
-    /// Returns whether a leader has committed an entry of its term. Before that, it may not know all committed entries (thesis §6.4).
+    /// Returns whether a leader has committed an entry of its term. Before that, it may not know all committed entries
+    /// (thesis §6.4).
     pub(super) fn may_answer_reads(&self) -> bool {
         let RoleState::Leader(leader) = &self.role else { return false };
         self.commit_index >= leader.term_start || self.config.has_bug(Bug::ReadBeforeOwnCommit)
@@ -197,7 +206,8 @@ impl Raft {
         nonce == self.config.seed && is_match || self.config.has_bug(Bug::UnmatchedReadAnswer)
     }
 
-    /// Returns whether a leader has given up its lease: it transferred leadership, and the target may campaign at any time (C14).
+    /// Returns whether a leader has given up its lease: it transferred leadership, and the target may campaign at any
+    /// time (C14).
     pub(super) fn is_lease_given_up(&self, leader: &Leader) -> bool {
         (leader.transfer.is_some() || leader.lease.is_void) && !self.config.has_bug(Bug::LeaseDuringTransfer)
     }
@@ -221,14 +231,16 @@ pub(super) fn echoed_round(config: &Config, round: u64, newest: u64) -> u64 {
     if config.has_bug(Bug::StaleEcho) { newest } else { round }
 }
 
-/// Returns the end of a peer's vote hold. It counts from the start of the round, and is shortened by the clock drift (C13).
+/// Returns the end of a peer's vote hold. It counts from the start of the round, and is shortened by the clock drift
+/// (C13).
 pub(super) fn vote_hold_end(config: &Config, now: Time, sent_at: Time, duration: Duration) -> Time {
     let drift = if config.has_bug(Bug::LeaseWithoutDrift) { 0 } else { config.clock_drift_percent };
     let start = if config.has_bug(Bug::LeaseFromAnswer) { now } else { sent_at };
     start.plus(duration * (100 - drift) / 100)
 }
 
-/// Returns the time after its start for which a node neither votes nor campaigns: an earlier vote hold may last that long (C13).
+/// Returns the time after its start for which a node neither votes nor campaigns: an earlier vote hold may last that
+/// long (C13).
 pub(super) fn vote_hold_after_start(config: &Config) -> Duration {
     if config.has_bug(Bug::ForgottenPromise) { Duration::ZERO } else { config.lease_duration }
 }
@@ -241,7 +253,8 @@ impl Raft {
         self.commit_index.min(self.durable_index_unless(Bug::ApplyBeforeDurable))
     }
 
-    /// Returns the last index that may be compacted as far as the state machine is concerned: it has to be flushed (C7).
+    /// Returns the last index that may be compacted as far as the state machine is concerned: it has to be flushed
+    /// (C7).
     pub(super) fn last_index_to_compact(&self) -> Index {
         if self.config.has_bug(Bug::CompactUnflushed) { self.applying.applied } else { self.applying.flushed }
     }
@@ -251,7 +264,8 @@ impl Raft {
         self.log_covers(meta) && !self.config.has_bug(Bug::SnapshotOverNewerLog)
     }
 
-    /// Returns the last index of a snapshot that may replace the state: the start of the log after it has to be durable (C8).
+    /// Returns the last index of a snapshot that may replace the state: the start of the log after it has to be durable
+    /// (C8).
     pub(super) fn last_index_to_install(&self) -> Index {
         self.durable_index_unless(Bug::InstallBeforeBase)
     }
@@ -270,7 +284,8 @@ impl Raft {
         is_transferring || self.is_standing_in()
     }
 
-    /// Returns whether the quorum is that of the last membership in the log, which is in force even before it is committed (C16).
+    /// Returns whether the quorum is that of the last membership in the log, which is in force even before it is
+    /// committed (C16).
     pub(super) fn is_quorum_current(&self) -> bool {
         self.quorum.is_of(self.log.membership().1) || !self.config.is_correct()
     }

@@ -9,7 +9,8 @@ use crate::{Base, Body, Event, Index, InstallSnapshot, NodeId, Output, SnapshotM
 #[derive(Clone, Debug)]
 pub(super) struct Installing {
     pub(super) meta: Box<SnapshotMeta>,
-    /// Whether the driver was asked to install it. Before that, the start of the log after the snapshot has to be durable.
+    /// Whether the driver was asked to install it. Before that, the start of the log after the snapshot has to be
+    /// durable.
     pub(super) is_started: bool,
 }
 
@@ -70,7 +71,8 @@ impl Raft {
         if self.installing.is_none() && self.needs(&piece.meta) {
             return self.outputs.results.push(Output::StoreSnapshot { from, term, piece });
         }
-        // The snapshot is complete or not needed. The leader can stop sending, and gets an acknowledgement of this log's entries.
+        // The snapshot is complete or not needed. The leader can stop sending, and gets an acknowledgement of this
+        // log's entries.
         if self.installing.is_none() && self.log_covers(&piece.meta) {
             if piece.meta.last_included_index <= self.applying.flushed {
                 self.start_log_after(piece.meta.base());

@@ -54,11 +54,13 @@ pub struct Status {
     pub damaged_entries: usize,
     /// A damaged entry that no other member has an intact copy of ([`Event::Irreparable`](crate::Event::Irreparable)).
     pub lost_entry: Option<Index>,
-    /// Whether the state is behind the log base or is being rebuilt after damage. If so, the node serves no reads, and becomes leader only to hand leadership over.
+    /// Whether the state is behind the log base or is being rebuilt after damage. If so, the node serves no reads, and
+    /// becomes leader only to hand leadership over.
     pub is_state_behind: bool,
     /// Whether a log write has exceeded its timeout. Until it finishes, the node does not campaign.
     pub is_disk_slow: bool,
-    /// Whether a log write is waiting for disk space. Until it finishes, the node rejects proposals and does not campaign.
+    /// Whether a log write is waiting for disk space. Until it finishes, the node rejects proposals and does not
+    /// campaign.
     pub is_full: bool,
     /// Last index that the node knows to be committed.
     pub commit_index: Index,

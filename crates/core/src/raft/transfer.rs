@@ -49,7 +49,8 @@ impl Raft {
         }
     }
 
-    /// Returns the requested voter if it responds, or the voter with the most complete log among those that respond and were not passed over.
+    /// Returns the requested voter if it responds, or the voter with the most complete log among those that respond and
+    /// were not passed over.
     fn transfer_target(&self, to: Option<NodeId>, passed_over: &[NodeId]) -> Option<NodeId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let is_active = |last_contact: Time| self.now.since(last_contact) < self.config.election_timeout_min;
@@ -80,8 +81,9 @@ impl Raft {
         }
     }
 
-    /// Ends a transfer whose target has not taken over within the maximum election timeout. The target may be down, or decline.
-    /// The leader cannot know which voters decline (C15), so a transfer without a requested target goes on to the next voter.
+    /// Ends a transfer whose target has not taken over within the maximum election timeout. The target may be down, or
+    /// decline. The leader cannot know which voters decline (C15), so a transfer without a requested target goes on to
+    /// the next voter.
     pub(super) fn check_transfer(&mut self) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let overdue = leader.transfer.take_if(|transfer| self.now >= transfer.deadline);

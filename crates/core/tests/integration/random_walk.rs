@@ -1,4 +1,5 @@
-//! Random sequences of everything that can happen to a cluster, with checks of the invariants in `docs/internals/hazards.md`.
+//! Random sequences of everything that can happen to a cluster, with checks of the invariants in
+//! `docs/internals/hazards.md`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -185,7 +186,8 @@ impl Walk {
         self.cluster.start_with(config, disk);
     }
 
-    /// Damages an entry of which another voter has a copy, or a state that includes it. Then the node restarts, or finds the damage later.
+    /// Damages an entry of which another voter has a copy, or a state that includes it. Then the node restarts, or
+    /// finds the damage later.
     fn damage(&mut self, n: NodeId) {
         let disk = &self.cluster.nodes[&n].disk;
         let (base, last) = (disk.base.index.0, disk.last_index().0);
@@ -240,7 +242,8 @@ impl Walk {
         }
     }
 
-    /// Returns whether no membership change is pending, and each member has committed and applied the whole log of the leader.
+    /// Returns whether no membership change is pending, and each member has committed and applied the whole log of the
+    /// leader.
     fn is_settled(&self, leader: NodeId) -> bool {
         let status = self.cluster.raft(leader).status();
         let is_member = |role| matches!(role, MemberRole::Voter | MemberRole::Learner);
@@ -265,7 +268,8 @@ impl Walk {
         }
     }
 
-    /// Ends all faults, and checks that there is one leader, that all logs are equal, and that a new proposal commits (I13).
+    /// Ends all faults, and checks that there is one leader, that all logs are equal, and that a new proposal commits
+    /// (I13).
     fn converge(&mut self) {
         self.cluster.heal();
         for n in self.cluster.nodes.keys().copied().collect::<Vec<_>>() {

@@ -7,7 +7,8 @@ use std::{
     process::Command,
 };
 
-/// Returns a command that runs a program for at most a minute, in a network of its own, which only has a loopback interface.
+/// Returns a command that runs a program for at most a minute, in a network of its own, which only has a loopback
+/// interface.
 fn isolated(program: &str) -> Command {
     let mut command = Command::new("unshare");
     command.args(["--map-root-user", "--net", "sh", "-c", "ip link set lo up && exec timeout 60 \"$0\"", program]);

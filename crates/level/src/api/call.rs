@@ -57,8 +57,8 @@ pub enum Call {
         /// The request.
         lookup: ReadRequest,
     },
-    /// Applies a write only if an earlier write in its session has been applied, and fails with [`Error::Unavailable`] otherwise.
-    /// Requires a pipeline that [supports ordering](crate::store::Pipeline::supports_order).
+    /// Applies a write only if an earlier write in its session has been applied, and fails with [`Error::Unavailable`]
+    /// otherwise. Requires a pipeline that [supports ordering](crate::store::Pipeline::supports_order).
     After {
         /// Sequence number of the earlier write. Must be above the session's floor.
         previous: u64,
@@ -81,8 +81,8 @@ pub enum Call {
 impl Call {
     /// Builds an unconditional, atomic write. Its answer converts to [`Committed`].
     ///
-    /// Deletes, increments and puts without an expiry use the compact encoding, which is cheaper and works in every cluster format.
-    /// Any other step makes the write a [`Transaction`].
+    /// Deletes, increments and puts without an expiry use the compact encoding, which is cheaper and works in every
+    /// cluster format. Any other step makes the write a [`Transaction`].
     pub fn write(steps: Vec<Step>, once: Option<IdempotencyKey>) -> Call {
         if steps.iter().all(Step::is_plain) {
             return Call::Commit { txn: Txn::from_plain(steps), once };

@@ -9,14 +9,16 @@ use crate::api::{
     limits::{SESSION_PENDING, SESSION_PENDING_BYTES},
 };
 
-/// The state machine's reason for rejecting a request in cluster format 1. It is part of the log's results, so it must not change.
+/// The state machine's reason for rejecting a request in cluster format 1. It is part of the log's results, so it must
+/// not change.
 pub(crate) const NEEDS_FORMAT_2: &str = "the cluster has format 1: conditional updates, expiry, leases, pins, lookups and watches need format 2, to which it switches once all members run a version that supports it";
 
 /// An error from a key-value operation.
 ///
-/// Use [`is_retryable`](Error::is_retryable) and [`has_unknown_outcome`](Error::has_unknown_outcome) to decide what to do next.
-/// Only [`Unknown`](Error::Unknown) and [`SessionExpired`](Error::SessionExpired) leave a write in doubt; after any other error, the request had no effect.
-/// [`Level`](crate::Level) retries automatically, so it returns an error only if it is permanent or the deadline has passed.
+/// Use [`is_retryable`](Error::is_retryable) and [`has_unknown_outcome`](Error::has_unknown_outcome) to decide what to
+/// do next. Only [`Unknown`](Error::Unknown) and [`SessionExpired`](Error::SessionExpired) leave a write in doubt;
+/// after any other error, the request had no effect. [`Level`](crate::Level) retries automatically, so it returns an
+/// error only if it is permanent or the deadline has passed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -30,19 +32,19 @@ pub enum Error {
         /// The requested amount.
         got: u64,
     },
-    /// An increment found a value that is not a 64-bit decimal integer, or would overflow. The whole transaction is rolled back.
-    /// Write an integer to the key first.
+    /// An increment found a value that is not a 64-bit decimal integer, or would overflow. The whole transaction is
+    /// rolled back. Write an integer to the key first.
     #[error("cannot increment \"{key}\": value is not a 64-bit decimal integer or would overflow")]
     NotAnInteger {
         /// The key, with non-printable bytes escaped. Long keys are truncated.
         key: String,
     },
-    /// The session is unknown or has expired, so an earlier attempt may have been applied.
-    /// Read the affected keys before retrying in a new session. [`Level`](crate::Level) opens a new session for its next write.
+    /// The session is unknown or has expired, so an earlier attempt may have been applied. Read the affected keys
+    /// before retrying in a new session. [`Level`](crate::Level) opens a new session for its next write.
     #[error("session {0} has expired; the write may or may not have been applied")]
     SessionExpired(SessionId),
-    /// The revision is no longer readable: its snapshot was released or expired, or its node restarted or is unreachable.
-    /// Take a new snapshot or restart the scan.
+    /// The revision is no longer readable: its snapshot was released or expired, or its node restarted or is
+    /// unreachable. Take a new snapshot or restart the scan.
     #[error("revision {0} is no longer available; take a new snapshot or restart the scan")]
     SnapshotGone(Revision),
     /// The node is not the leader and could not forward the request. Retry, on the leader if its address is known.
@@ -60,8 +62,8 @@ pub enum Error {
         /// Delay before the next attempt.
         retry_after: Duration,
     },
-    /// The write may have been applied, or may be applied later.
-    /// Read the affected keys before retrying. A retry with the same [`IdempotencyKey`](crate::store::IdempotencyKey) is always safe.
+    /// The write may have been applied, or may be applied later. Read the affected keys before retrying. A retry with
+    /// the same [`IdempotencyKey`](crate::store::IdempotencyKey) is always safe.
     #[error("write outcome is unknown: {0}")]
     Unknown(String),
     /// The handle is closed or the node has shut down. Open a new handle or use another node.
@@ -74,13 +76,14 @@ pub enum Error {
     /// A node's disk is full. The message says where. Free some space, then retry.
     #[error("{0}")]
     NoSpace(String),
-    /// The store does not support the operation. The message says why.
-    /// A cluster supports conditional transactions, TTLs, leases, pins and watches once every member runs a version that does.
+    /// The store does not support the operation. The message says why. A cluster supports conditional transactions,
+    /// TTLs, leases, pins and watches once every member runs a version that does.
     #[error("not supported: {}", reword(.0))]
     Unsupported(String),
     /// The lease has expired or never existed. The whole transaction is rolled back. Grant a new lease.
     ///
-    /// A keep-alive also fails with this error if the lease's owner was removed or lost write access to one of its keys.
+    /// A keep-alive also fails with this error if the lease's owner was removed or lost write access to one of its
+    /// keys.
     #[error("lease {0} not found or expired")]
     LeaseExpired(LeaseId),
     /// The watch's start revision has been compacted.
@@ -102,7 +105,8 @@ pub enum Error {
     /// A hook or transaction closure rejected the write, for the given reason.
     #[error("{}", reword(.0))]
     Rejected(String),
-    /// Every attempt at a transaction conflicted with another write until the deadline. Retry later, or read fewer keys.
+    /// Every attempt at a transaction conflicted with another write until the deadline. Retry later, or read fewer
+    /// keys.
     #[error("transaction conflict: a key it read was modified")]
     Conflict,
     /// The client sent no credentials, or its user name, password, token or certificate is invalid.
@@ -139,7 +143,8 @@ impl Error {
         )
     }
 
-    /// Returns `true` if the write may have been applied, or may be applied later. After any other error it had no effect.
+    /// Returns `true` if the write may have been applied, or may be applied later. After any other error it had no
+    /// effect.
     pub fn has_unknown_outcome(&self) -> bool {
         matches!(self, Error::Unknown(_) | Error::SessionExpired(_))
     }
@@ -180,7 +185,8 @@ fn describe_limit(limit: &str, max: u64, got: u64) -> String {
 
 /// Returns the display text for a reason that the state machine produced.
 ///
-/// Sessions store those reasons and replicas compare them, so they can be reworded only here. Nothing else depends on this.
+/// Sessions store those reasons and replicas compare them, so they can be reworded only here. Nothing else depends on
+/// this.
 fn reword(reason: &str) -> &str {
     match reason {
         "no role of the user allows to read these keys" => "user has no read access to these keys",

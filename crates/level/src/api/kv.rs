@@ -12,7 +12,8 @@ use crate::api::{
     WriteRequest, WriteResponse, ended_watch,
 };
 
-/// A version of the store: the index of the log entry that produced it. Revisions increase with every write, but are not contiguous.
+/// A version of the store: the index of the log entry that produced it. Revisions increase with every write, but are
+/// not contiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(pub u64);
@@ -23,7 +24,8 @@ impl fmt::Display for Revision {
     }
 }
 
-/// Identifies a client session, which deduplicates retried writes. The ID is the index of the log entry that opened the session.
+/// Identifies a client session, which deduplicates retried writes. The ID is the index of the log entry that opened the
+/// session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SessionId(pub u64);
@@ -198,8 +200,9 @@ pub trait Kv: Send + Sync {
         ended_watch(Error::not_implemented("watches"))
     }
 
-    /// Returns a backup of all keys, leases and users, in the format that [`read_backup`](crate::machine::read_backup) reads.
-    /// It includes every write acknowledged before the call. The store retains old versions until the result is dropped.
+    /// Returns a backup of all keys, leases and users, in the format that [`read_backup`](crate::machine::read_backup)
+    /// reads. It includes every write acknowledged before the call. The store retains old versions until the result is
+    /// dropped.
     async fn backup(&self) -> Result<Box<dyn SnapshotSource>> {
         Err(Error::not_implemented("backups"))
     }

@@ -9,7 +9,8 @@ use crate::api::{Call, Condition, Error, Expiry, KeyRange, Result, Step, Transac
 
 /// Longest time to live of a key or a lease: ten years.
 const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// Longest time until a replicated pin ends, unless it is renewed: a day. The history of a pin takes space on every node.
+/// Longest time until a replicated pin ends, unless it is renewed: a day. The history of a pin takes space on every
+/// node.
 const PIN_MAX: Duration = Duration::from_secs(86_400);
 /// Maximum snapshot idle timeout.
 pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3600);
@@ -20,8 +21,8 @@ pub(crate) const SESSION_PENDING_BYTES: &str = "session_pending_bytes_max";
 
 /// A node's request limits. A request that exceeds one fails with [`Error::LimitExceeded`].
 ///
-/// A node checks its limits before it replicates a write, so they may differ between nodes.
-/// Replicas enforce only [`Limits::CEILING`] when they apply the write, because a node's configuration must not change what a log entry does.
+/// A node checks its limits before it replicates a write, so they may differ between nodes. Replicas enforce only
+/// [`Limits::CEILING`] when they apply the write, because a node's configuration must not change what a log entry does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum key size. Default: 4 KiB.
@@ -155,9 +156,11 @@ impl Limits {
 /// They are replicated in the command that opens a session, so differently configured replicas still agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionLimits {
-    /// Maximum number of sessions, per user if authentication is enabled. Opening one more evicts the user's least recently used session, by log order. Default: 10,000.
+    /// Maximum number of sessions, per user if authentication is enabled. Opening one more evicts the user's least
+    /// recently used session, by log order. Default: 10,000.
     pub sessions_max: u32,
-    /// Maximum number of responses above the client's [`floor`](crate::store::IdempotencyKey::floor) that a session caches for retries. Default: 1,024.
+    /// Maximum number of responses above the client's [`floor`](crate::store::IdempotencyKey::floor) that a session
+    /// caches for retries. Default: 1,024.
     pub session_pending_max: u32,
 }
 

@@ -9,14 +9,16 @@ use crate::api::KeyRange;
 /// Largest distance of a position from the middle. No list reaches it.
 const POSITION_MAX: i64 = 1 << 62;
 
-/// The element positions of a list, as maintained by [`Step::Push`](crate::Step::Push) and [`Step::Trim`](crate::Step::Trim).
+/// The element positions of a list, as maintained by [`Step::Push`](crate::Step::Push) and
+/// [`Step::Trim`](crate::Step::Trim).
 ///
 /// | Key | Value |
 /// |---|---|
 /// | The list | First position, and the position after the last element |
 /// | The list, position | Element |
 ///
-/// A position is encoded as 8 bytes that sort numerically. A new list starts in the middle, so it can grow at both ends.
+/// A position is encoded as 8 bytes that sort numerically. A new list starts in the middle, so it can grow at both
+/// ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct ListPositions {
     first: i64,
@@ -86,7 +88,8 @@ impl ListPositions {
     }
 }
 
-/// Returns the indexes from `first` to `last` in a sequence with `len` items. Index 0 is the first item, and index -1 the last one.
+/// Returns the indexes from `first` to `last` in a sequence with `len` items. Index 0 is the first item, and index -1
+/// the last one.
 pub fn index_range(len: i64, first: i64, last: i64) -> Range<i64> {
     let len = len.max(0);
     let index = |index: i64| if index < 0 { index + len } else { index };

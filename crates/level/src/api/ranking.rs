@@ -70,7 +70,8 @@ pub struct RankedScan {
     pub take: usize,
 }
 
-/// The key layout of the ranking with this prefix, as maintained by [`Step::Rank`](crate::Step::Rank) and [`Step::Unrank`](crate::Step::Unrank).
+/// The key layout of the ranking with this prefix, as maintained by [`Step::Rank`](crate::Step::Rank) and
+/// [`Step::Unrank`](crate::Step::Unrank).
 ///
 /// | Key | Value |
 /// |---|---|

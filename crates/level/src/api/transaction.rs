@@ -27,13 +27,15 @@ pub enum Expiry {
     /// The key never expires.
     #[default]
     Never,
-    /// The key expires this long after the write. While the cluster has a leader, it is deleted within about 200 ms of that time.
+    /// The key expires this long after the write. While the cluster has a leader, it is deleted within about 200 ms of
+    /// that time.
     After(Duration),
     /// The key is deleted when the lease expires or is revoked.
     Lease(LeaseId),
     /// The key keeps its current expiry. A new key never expires.
     Keep,
-    /// The key expires at this log time. Use a time from [`ReadRequest::Deadlines`] to make a copy expire with the original.
+    /// The key expires at this log time. Use a time from [`ReadRequest::Deadlines`] to make a copy expire with the
+    /// original.
     At(Duration),
 }
 
@@ -79,24 +81,28 @@ pub enum Step {
     Clear {
         /// The range.
         range: KeyRange,
-        /// Maximum number of keys to delete, in key order, or `None` for all. A transaction can delete at most 100,000 keys this way.
+        /// Maximum number of keys to delete, in key order, or `None` for all. A transaction can delete at most 100,000
+        /// keys this way.
         limit: Option<u32>,
         /// Whether `limit` counts from the end of the range.
         reverse: bool,
     },
-    /// Changes a key's expiry and keeps its value. Nothing is written if the expiry is unchanged. Returns [`StepResult::Found`].
+    /// Changes a key's expiry and keeps its value. Nothing is written if the expiry is unchanged. Returns
+    /// [`StepResult::Found`].
     Expire {
         /// The key.
         key: Bytes,
         /// The new expiry.
         expiry: Expiry,
     },
-    /// Creates a collection: a marker key plus a key range that holds the elements. Returns [`StepResult::Value`] with the key's previous value.
+    /// Creates a collection: a marker key plus a key range that holds the elements. Returns [`StepResult::Value`] with
+    /// the key's previous value.
     ///
-    /// If the key does not exist, the step deletes any elements left over from an earlier collection and sets the key. Otherwise it changes nothing.
-    /// Either way, later steps can add elements.
+    /// If the key does not exist, the step deletes any elements left over from an earlier collection and sets the key.
+    /// Otherwise it changes nothing. Either way, later steps can add elements.
     ///
-    /// If the key holds a different value, later single-key writes to the elements are skipped and return [`StepResult::Done`], until the next `Create` that is not itself skipped.
+    /// If the key holds a different value, later single-key writes to the elements are skipped and return
+    /// [`StepResult::Done`], until the next `Create` that is not itself skipped.
     Create {
         /// The key.
         key: Bytes,
@@ -114,7 +120,8 @@ pub enum Step {
         /// The key range that holds the elements.
         elements: KeyRange,
     },
-    /// Pushes an element onto a [list](crate::collections::ListPositions). Returns [`StepResult::Integer`] with the new length.
+    /// Pushes an element onto a [list](crate::collections::ListPositions). Returns [`StepResult::Integer`] with the new
+    /// length.
     ///
     /// This step and those below require cluster format 3.
     Push {
@@ -125,7 +132,8 @@ pub enum Step {
         /// Whether to push to the front instead of the back.
         front: bool,
     },
-    /// Trims a [list](crate::collections::ListPositions) to an index range. Returns [`StepResult::Removed`] with the number of elements removed, or [`StepResult::Elements`].
+    /// Trims a [list](crate::collections::ListPositions) to an index range. Returns [`StepResult::Removed`] with the
+    /// number of elements removed, or [`StepResult::Elements`].
     Trim {
         /// The list key.
         list: Bytes,
@@ -136,7 +144,8 @@ pub enum Step {
         /// Whether to return the removed elements, in list order.
         values: bool,
     },
-    /// Sets a member's score in a [ranking](crate::collections::RankingKeys). Returns [`StepResult::Value`] with the previous [`Score`], encoded.
+    /// Sets a member's score in a [ranking](crate::collections::RankingKeys). Returns [`StepResult::Value`] with the
+    /// previous [`Score`], encoded.
     Rank {
         /// The ranking's key prefix.
         ranking: Bytes,
@@ -145,7 +154,8 @@ pub enum Step {
         /// The new score, or `None` to remove the member.
         score: Option<Score>,
     },
-    /// Removes members from a [ranking](crate::collections::RankingKeys). Returns [`StepResult::Removed`] with the number removed, or [`StepResult::Members`].
+    /// Removes members from a [ranking](crate::collections::RankingKeys). Returns [`StepResult::Removed`] with the
+    /// number removed, or [`StepResult::Members`].
     Unrank {
         /// The ranking's key prefix.
         ranking: Bytes,
@@ -197,10 +207,12 @@ pub enum WriteRequest {
     Grant(Duration),
     /// Renews each lease for its full TTL. Returns [`WriteResponse::KeptAlive`].
     KeepAlive(Vec<LeaseId>),
-    /// Revokes a lease and deletes its keys. Revoking an unknown lease is not an error. Returns [`WriteResponse::Revoked`].
+    /// Revokes a lease and deletes its keys. Revoking an unknown lease is not an error. Returns
+    /// [`WriteResponse::Revoked`].
     Revoke(LeaseId),
-    /// Pins the current revision on every replica, so that any node can serve [`ReadAt::Revision`](crate::ReadAt::Revision) reads. Returns [`WriteResponse::Pinned`].
-    /// To renew the pin before it expires, send another `Pin` with its revision.
+    /// Pins the current revision on every replica, so that any node can serve
+    /// [`ReadAt::Revision`](crate::ReadAt::Revision) reads. Returns [`WriteResponse::Pinned`]. To renew the pin before
+    /// it expires, send another `Pin` with its revision.
     Pin {
         /// The pin's TTL.
         hold: Duration,
@@ -219,7 +231,8 @@ pub enum WriteResponse {
     Transaction(Outcome),
     /// The new lease.
     Granted(LeaseId),
-    /// Whether each lease was renewed. `false` means that the lease expired or never existed, its owner was removed, or the user lost write access to one of its keys.
+    /// Whether each lease was renewed. `false` means that the lease expired or never existed, its owner was removed, or
+    /// the user lost write access to one of its keys.
     KeptAlive(Vec<bool>),
     /// Number of keys deleted with the lease.
     Revoked(u64),
@@ -257,8 +270,8 @@ pub enum ReadRequest {
     TimesToLive(Vec<Bytes>),
     /// Reads a lease's remaining TTL and its keys. Returns [`ReadResponse::Lease`].
     Lease(LeaseId),
-    /// Takes a snapshot on the serving node and reads the first page of a scan, in one round trip. Returns [`ReadResponse::Opened`].
-    /// No snapshot is kept if the scan fits in one page.
+    /// Takes a snapshot on the serving node and reads the first page of a scan, in one round trip. Returns
+    /// [`ReadResponse::Opened`]. No snapshot is kept if the scan fits in one page.
     Open {
         /// The first page.
         scan: ScanSpec,
@@ -281,7 +294,8 @@ pub enum ReadResponse {
     Lease(Option<LeaseStatus>),
     /// The scan's first page. If `more` is set, the node holds a snapshot at the read's revision.
     Opened(ScanPage),
-    /// Key deadlines in log time, a monotonic clock that starts when the cluster is created and is independent of the wall clock.
+    /// Key deadlines in log time, a monotonic clock that starts when the cluster is created and is independent of the
+    /// wall clock.
     Deadlines {
         /// The current log time.
         now: Duration,

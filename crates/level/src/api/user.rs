@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{Call, Condition, Error, KeyRange, Kv, ReadRequest, Result, ScanSpec, Step, WriteRequest};
 
-/// Identifies a user. The ID is the revision that added the user, so a user that is removed and added again gets a new ID.
+/// Identifies a user. The ID is the revision that added the user, so a user that is removed and added again gets a new
+/// ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct UserId(pub u64);
@@ -110,7 +111,8 @@ pub type UserTable = BTreeMap<String, Arc<User>>;
 /// User administration and per-user access to a store. Returned by [`Kv::users`].
 #[async_trait]
 pub trait Users: Send + Sync {
-    /// Returns this replica's user table. After a linearizable read on the same replica, it includes all earlier changes.
+    /// Returns this replica's user table. After a linearizable read on the same replica, it includes all earlier
+    /// changes.
     fn table(&self) -> Arc<UserTable>;
 
     /// Returns the table's version, which changes whenever the table does. Cheap enough to call on every request.
@@ -122,14 +124,15 @@ pub trait Users: Send + Sync {
     /// Executes a user administration command. The caller must first check that its client is an admin.
     async fn administer(&self, command: UserCommand) -> Result<()>;
 
-    /// Returns a store that acts on a user's behalf. Every replica checks each write against the user's roles at that point in the log.
-    /// Reads are not checked; use the `check_*` methods on [`User`] for those.
-    /// Snapshots, pins, sessions and leases created through this store belong to the user and count against its quotas.
+    /// Returns a store that acts on a user's behalf. Every replica checks each write against the user's roles at that
+    /// point in the log. Reads are not checked; use the `check_*` methods on [`User`] for those. Snapshots, pins,
+    /// sessions and leases created through this store belong to the user and count against its quotas.
     fn store_of(&self, user: UserId) -> Arc<dyn Kv>;
 }
 
 impl User {
-    /// Returns the anonymous user. It passes every check, but its writes are accepted only while the store has no users.
+    /// Returns the anonymous user. It passes every check, but its writes are accepted only while the store has no
+    /// users.
     pub fn anyone() -> User {
         let roles = vec![UserRole::Admin];
         User { id: UserId::ANYONE, roles, password: None, token: None, has_certificate: false }
@@ -204,7 +207,8 @@ impl User {
         if self.may(true, |_| true) { Ok(()) } else { Err(denied(true)) }
     }
 
-    /// Checks that the user may send a write request. Lease and pin ownership is checked separately, by the state machine.
+    /// Checks that the user may send a write request. Lease and pin ownership is checked separately, by the state
+    /// machine.
     ///
     /// # Errors
     /// Same as [`User::check_keys`].
@@ -247,7 +251,8 @@ impl User {
         if self.roles.is_empty() { Err(denied(false)) } else { Ok(()) }
     }
 
-    /// Checks that the user may send a read request. A lease's keys are known only from the response, so the caller must check them there.
+    /// Checks that the user may send a read request. A lease's keys are known only from the response, so the caller
+    /// must check them there.
     ///
     /// # Errors
     /// Same as [`User::check_keys`].
@@ -286,10 +291,12 @@ fn denied(is_write: bool) -> Error {
     Error::PermissionDenied(format!("no role of the user allows to {right} these keys"))
 }
 
-/// Splits the key of an element of a Redis collection into the prefix of all elements, and the key of the collection. Other keys are none.
+/// Splits the key of an element of a Redis collection into the prefix of all elements, and the key of the collection.
+/// Other keys are none.
 ///
-/// The prefix is `!redis!h` for hashes, `!redis!l` for lists, `!redis!s` for sets and `!redis!z` for sorted sets, then the length of the collection's key, `:`, and that key.
-/// An element needs the same role as its collection. The state machine depends on this, so all versions must have the same rule.
+/// The prefix is `!redis!h` for hashes, `!redis!l` for lists, `!redis!s` for sets and `!redis!z` for sorted sets, then
+/// the length of the collection's key, `:`, and that key. An element needs the same role as its collection. The state
+/// machine depends on this, so all versions must have the same rule.
 fn collection(key: &[u8]) -> Option<(&[u8], &[u8])> {
     let [b'!', b'r', b'e', b'd', b'i', b's', b'!', b'h' | b'l' | b's' | b'z', rest @ ..] = key else { return None };
     let colon = rest.iter().position(|byte| *byte == b':')?;

@@ -27,7 +27,8 @@ pub struct WatchSpec {
 pub struct Changes {
     /// The revision of the changes. Watch after this revision to resume with the next ones.
     pub revision: Revision,
-    /// The changes in order, one per key. Empty in a progress notification, which confirms that all changes up to `revision` were delivered.
+    /// The changes in order, one per key. Empty in a progress notification, which confirms that all changes up to
+    /// `revision` were delivered.
     pub changes: Vec<Change>,
 }
 
@@ -65,9 +66,9 @@ impl Change {
 
 /// The stream returned by [`Kv::watch`](crate::store::Kv::watch): changes in log order, with no gaps or duplicates.
 ///
-/// The first item is a progress notification with the start revision.
-/// The stream ends after its first error. [`Error::Compacted`] means that the node no longer has the history to continue.
-/// After [`Error::Unavailable`] or [`Error::Closed`], resume on another node from the last revision received.
+/// The first item is a progress notification with the start revision. The stream ends after its first error.
+/// [`Error::Compacted`] means that the node no longer has the history to continue. After [`Error::Unavailable`] or
+/// [`Error::Closed`], resume on another node from the last revision received.
 pub type ChangeStream = Pin<Box<dyn Stream<Item = Result<Changes>> + Send>>;
 
 /// Returns a change stream that yields `error` and ends.

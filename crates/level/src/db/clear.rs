@@ -30,7 +30,8 @@ pub struct Clear {
 impl Level {
     /// Atomically deletes all keys in `range`.
     ///
-    /// One request deletes at most 100,000 keys. For a larger range, call it repeatedly with a [`limit`](Clear::limit) until it returns 0.
+    /// One request deletes at most 100,000 keys. For a larger range, call it repeatedly with a [`limit`](Clear::limit)
+    /// until it returns 0.
     ///
     /// # Errors
     /// Same as [`Level::write`].

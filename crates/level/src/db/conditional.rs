@@ -8,10 +8,12 @@ use super::{Level, WriteBatch};
 use crate::api::{Committed, Condition, Expiry, Outcome, ReadRequest, Result, Revision, Step, Transaction, copy};
 
 impl Level {
-    /// Sets a key with a TTL (a [`Duration`]) or a [`Lease`](crate::Lease). A later put without an expiry makes the key permanent.
+    /// Sets a key with a TTL (a [`Duration`]) or a [`Lease`](crate::Lease). A later put without an expiry makes the key
+    /// permanent.
     ///
     /// # Errors
-    /// [`Error::LeaseExpired`](crate::Error::LeaseExpired) if the lease has expired. Otherwise the same as [`Level::write`].
+    /// [`Error::LeaseExpired`](crate::Error::LeaseExpired) if the lease has expired. Otherwise the same as
+    /// [`Level::write`].
     pub async fn put_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -39,7 +41,8 @@ impl Level {
         self.put_if(Condition::Absent(key.clone()), key, copy(value)).await
     }
 
-    /// Sets a key only if its current value is `expected`. Returns the write's revision, or `None` if the value differs.
+    /// Sets a key only if its current value is `expected`. Returns the write's revision, or `None` if the value
+    /// differs.
     ///
     /// # Errors
     /// Same as [`Level::write`].

@@ -10,7 +10,8 @@ use crate::{
     db::codec::{Codec, Encode, KeyCodec, encode_after, strip_prefix},
 };
 
-/// A write that is about to be sent, as seen by a [`Level::before_write`](crate::Level::before_write) or [`Sublevel::before_write`](crate::Sublevel::before_write) hook.
+/// A write that is about to be sent, as seen by a [`Level::before_write`](crate::Level::before_write) or
+/// [`Sublevel::before_write`](crate::Sublevel::before_write) hook.
 #[derive(Debug)]
 pub struct PendingWrite<'a, K = Bytes, V = Bytes> {
     step: &'a mut Step,
@@ -87,7 +88,8 @@ pub struct Written {
 type BeforeWrite = dyn Fn(&mut Step, &mut WriteBatch) -> Result<()> + Send + Sync;
 type AfterWrite = dyn Fn(&Written) + Send + Sync;
 
-/// Hooks of a handle, and of the handles that it was opened from. They never change, so a write without hooks costs one comparison.
+/// Hooks of a handle, and of the handles that it was opened from. They never change, so a write without hooks costs one
+/// comparison.
 #[derive(Clone, Default)]
 pub(crate) struct Hooks(Option<Arc<Layer>>);
 

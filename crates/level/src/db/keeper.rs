@@ -76,7 +76,8 @@ impl Keeper {
         self.added.notify_one();
     }
 
-    /// Removes the leases of the next request. Returns the time to wait for instead if none is due, and `None` if there are no leases.
+    /// Removes the leases of the next request. Returns the time to wait for instead if none is due, and `None` if there
+    /// are no leases.
     fn take_due(&self) -> Option<std::result::Result<Vec<Arc<LeaseState>>, Instant>> {
         let now = Instant::now();
         let mut queue = self.queue();
@@ -148,7 +149,8 @@ async fn renew(pool: Arc<Pool>, leases: Vec<Arc<LeaseState>>) {
     let response = match response {
         Ok(response) => response,
         Err(_) => {
-            // The shortest lease needs another attempt by now. The response still counts for the others, until they have ended.
+            // The shortest lease needs another attempt by now. The response still counts for the others, until they
+            // have ended.
             repeat();
             let longest = leases.iter().map(|lease| lease.ttl).max().unwrap_or_default();
             let Ok(response) = timeout_at(after(sent, longest), request).await else { return };

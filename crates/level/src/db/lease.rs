@@ -132,7 +132,8 @@ impl Lease {
 
     /// Completes when the lease may have expired, because a renewal failed or did not finish in time.
     ///
-    /// Until then, the lease's keys have not expired, so a lock attached to it is still held unless another client revokes the lease.
+    /// Until then, the lease's keys have not expired, so a lock attached to it is still held unless another client
+    /// revokes the lease.
     pub async fn lost(&self) {
         loop {
             let changed = self.state.changed.notified();

@@ -52,13 +52,14 @@ use crate::api::{Committed, Error, KeyRange, Kv, ReadAt, ReadRequest, Result, Re
 
 /// A handle to a key-value store. Clones are cheap and share a session pool.
 ///
-/// Operations that fail temporarily, such as during a leader election, under overload or on a lost connection, are retried until [`HandleOptions::deadline`].
-/// Each write is applied at most once, no matter how often it is retried.
+/// Operations that fail temporarily, such as during a leader election, under overload or on a lost connection, are
+/// retried until [`HandleOptions::deadline`]. Each write is applied at most once, no matter how often it is retried.
 ///
-/// If an error has [an unknown outcome](Error::has_unknown_outcome), the write may have been applied, so read the keys before retrying.
-/// After any other error, it had no effect.
+/// If an error has [an unknown outcome](Error::has_unknown_outcome), the write may have been applied, so read the keys
+/// before retrying. After any other error, it had no effect.
 ///
-/// A handle and its clones read their own writes and never see the store go back in time, at any [consistency level](Level::reading_at).
+/// A handle and its clones read their own writes and never see the store go back in time, at any [consistency
+/// level](Level::reading_at).
 #[derive(Clone)]
 pub struct Level {
     pub(crate) reader: Reader,
@@ -104,15 +105,18 @@ impl Level {
 
     /// Returns a handle whose default read consistency is `at`. The two handles see each other's writes.
     ///
-    /// Stale reads are cheaper. If one returns an older revision than the handles have already seen, it is retried as a linearizable read.
+    /// Stale reads are cheaper. If one returns an older revision than the handles have already seen, it is retried as a
+    /// linearizable read.
     #[must_use]
     pub fn reading_at(&self, at: ReadAt) -> Level {
         Level { reader: Reader::new(self.store().clone(), at), hooks: self.hooks.clone() }
     }
 
-    /// Returns a handle that runs `hook` before each write to a key. The hook can modify the write, add more writes to the same transaction, or reject it with an error.
+    /// Returns a handle that runs `hook` before each write to a key. The hook can modify the write, add more writes to
+    /// the same transaction, or reject it with an error.
     ///
-    /// The hook applies to this handle, its clones, and sublevels opened from it. It does not run for [`Level::clear`], whose keys are not known in advance.
+    /// The hook applies to this handle, its clones, and sublevels opened from it. It does not run for [`Level::clear`],
+    /// whose keys are not known in advance.
     #[must_use = "the hook applies only to the returned handle"]
     pub fn before_write(
         self,
@@ -121,7 +125,8 @@ impl Level {
         Level { hooks: self.hooks.with_before(b"", hook), ..self }
     }
 
-    /// Returns a handle that runs `hook` after each successful write. To observe writes from all clients, use [`Level::watch`].
+    /// Returns a handle that runs `hook` after each successful write. To observe writes from all clients, use
+    /// [`Level::watch`].
     ///
     /// The hook applies to this handle, its clones, and sublevels opened from it.
     #[must_use = "the hook applies only to the returned handle"]
@@ -131,7 +136,8 @@ impl Level {
 
     /// Opens a sublevel: a namespace with its own key prefix and its own key and value types.
     ///
-    /// The path is a name such as `"users"`, or a list of nested names. Opening sends no request, and a sublevel does not need to be created first.
+    /// The path is a name such as `"users"`, or a list of nested names. Opening sends no request, and a sublevel does
+    /// not need to be created first.
     ///
     /// # Errors
     /// [`Error::InvalidName`] if a name contains an invalid character.
@@ -221,7 +227,8 @@ impl Level {
     /// Atomically adds to the 64-bit decimal integer at a key, and returns the new value. A missing key counts as 0.
     ///
     /// # Errors
-    /// [`Error::NotAnInteger`] if the value is not such an integer or would overflow. Otherwise the same as [`Level::write`].
+    /// [`Error::NotAnInteger`] if the value is not such an integer or would overflow. Otherwise the same as
+    /// [`Level::write`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
         let sum = self.store().write(&self.hooks, vec![Step::increment(key, by)]).await?.integers.first().copied();
         sum.ok_or_else(|| Error::Unknown("increment response is missing the new value".to_owned()))
@@ -235,7 +242,8 @@ impl Level {
     /// Applies a batch atomically.
     ///
     /// # Errors
-    /// [`Error::Unknown`] or [`Error::SessionExpired`] if the batch may have been applied. After any other error, it had no effect.
+    /// [`Error::Unknown`] or [`Error::SessionExpired`] if the batch may have been applied. After any other error, it
+    /// had no effect.
     pub async fn write(&self, batch: WriteBatch) -> Result<Committed> {
         self.store().write(&self.hooks, batch.into_steps()).await
     }

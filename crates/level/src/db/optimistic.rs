@@ -26,17 +26,20 @@ use crate::{
     db::{Sublevel, Typed},
 };
 
-/// Maximum of the first pause after a conflict. One of the conflicting transactions has succeeded, so the next attempt is promising.
+/// Maximum of the first pause after a conflict. One of the conflicting transactions has succeeded, so the next attempt
+/// is promising.
 const PAUSE: Duration = Duration::from_millis(1);
 
 impl Level {
-    /// Runs an optimistic transaction: calls `run`, then commits its writes atomically if nothing it read has changed. On a conflict, retries until the deadline.
+    /// Runs an optimistic transaction: calls `run`, then commits its writes atomically if nothing it read has changed.
+    /// On a conflict, retries until the deadline.
     ///
     /// Each attempt reads one revision, plus its own writes. If `run` returns an error, nothing is written.
     /// `run` may be called several times, so it must not have side effects.
     ///
     /// # Errors
-    /// Any error from `run`, such as [`Error::Rejected`]. [`Error::Conflict`] if every attempt conflicted until the deadline. Otherwise the same as [`Level::write`].
+    /// Any error from `run`, such as [`Error::Rejected`]. [`Error::Conflict`] if every attempt conflicted until the
+    /// deadline. Otherwise the same as [`Level::write`].
     ///
     /// An [`Error::Conflict`] returned by `run` also triggers a retry.
     pub async fn transaction<T, F>(&self, mut run: impl FnMut(TransactionAttempt) -> F) -> Result<T>
@@ -195,7 +198,8 @@ impl TransactionAttempt {
     /// Returns a key's value.
     ///
     /// # Errors
-    /// Same as [`Level::get`], or [`Error::Conflict`] if a key that this attempt read has already changed. Propagate that error to trigger a retry.
+    /// Same as [`Level::get`], or [`Error::Conflict`] if a key that this attempt read has already changed. Propagate
+    /// that error to trigger a retry.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
         Ok(self.get_many([key]).await?.pop().flatten())
     }

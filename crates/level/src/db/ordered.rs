@@ -24,19 +24,21 @@ use super::{
 };
 use crate::api::{Answer, Backoff, Call, Error, Kv, KvPipeline, Pipeline, Result, WriteRequest, WriteResponse};
 
-/// Maximum number of writes that a pipeline has in flight. Several pipelines share a session, whose window is twice as large.
+/// Maximum number of writes that a pipeline has in flight. Several pipelines share a session, whose window is twice as
+/// large.
 const IN_FLIGHT_MAX: usize = 256;
 /// Time after which a write that has had no effect is no longer retried.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Time after which a write that may have taken effect is no longer retried. Giving it up loses its reply, such as a popped job.
+/// Time after which a write that may have taken effect is no longer retried. Giving it up loses its reply, such as a
+/// popped job.
 const UNKNOWN_DEADLINE: Duration = Duration::from_secs(20);
 /// First and longest pause between attempts.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
 
 /// Applies one client's writes exactly once and in order, even across leader elections.
 ///
-/// A server creates one writer per connection, and shares a [`Sessions`] pool between them.
-/// A write that times out fails along with the writes pipelined behind it, and is never applied after a later write from the same writer.
+/// A server creates one writer per connection, and shares a [`Sessions`] pool between them. A write that times out
+/// fails along with the writes pipelined behind it, and is never applied after a later write from the same writer.
 #[derive(Clone)]
 pub struct OrderedWriter {
     kv: Arc<dyn Kv>,
@@ -52,7 +54,8 @@ impl fmt::Debug for OrderedWriter {
 }
 
 impl OrderedWriter {
-    /// Creates a writer for `kv`, which must be the pool's store or a user's view of it. Each user needs a separate pool.
+    /// Creates a writer for `kv`, which must be the pool's store or a user's view of it. Each user needs a separate
+    /// pool.
     pub fn new(kv: Arc<dyn Kv>, sessions: &Sessions) -> OrderedWriter {
         OrderedWriter { kv, sessions: sessions.clone(), abandoned: Arc::default() }
     }
@@ -87,7 +90,8 @@ impl OrderedWriter {
         answer?.try_into()
     }
 
-    /// Waits until no write with an unknown outcome can still be applied. Writes do this automatically; call it before a read.
+    /// Waits until no write with an unknown outcome can still be applied. Writes do this automatically; call it before
+    /// a read.
     ///
     /// # Errors
     /// Fails if the cluster does not confirm this within 10 s.

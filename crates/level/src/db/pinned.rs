@@ -8,7 +8,8 @@ use super::{
 };
 use crate::api::{Result, Revision, WriteRequest};
 
-/// A replicated [`Snapshot`], which survives the loss of any node. It lasts for the TTL given to [`Level::pin`], even if it is dropped.
+/// A replicated [`Snapshot`], which survives the loss of any node. It lasts for the TTL given to [`Level::pin`], even
+/// if it is dropped.
 ///
 /// Store its [revision](Snapshot::revision) to reopen it with [`Level::pinned`], from any node or process.
 #[derive(Clone, Debug)]
@@ -17,7 +18,8 @@ pub struct Pinned {
 }
 
 impl Level {
-    /// Pins the latest revision on all nodes for `hold`. Old versions visible at that revision take up space until the pin expires.
+    /// Pins the latest revision on all nodes for `hold`. Old versions visible at that revision take up space until the
+    /// pin expires.
     ///
     /// # Errors
     /// Same as [`Level::write`].
@@ -25,7 +27,8 @@ impl Level {
         Ok(self.pinned(self.store().update(WriteRequest::Pin { hold, revision: None }).await?.try_into()?))
     }
 
-    /// Reopens a revision pinned with [`Level::pin`]. This sends no request; reads fail with [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the pin is gone.
+    /// Reopens a revision pinned with [`Level::pin`]. This sends no request; reads fail with
+    /// [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the pin is gone.
     pub fn pinned(&self, revision: Revision) -> Pinned {
         Pinned { snapshot: Snapshot::new(PinnedRevision::new(self.store().clone(), revision, true)) }
     }
@@ -35,7 +38,8 @@ impl Pinned {
     /// Renews the pin, so that it expires `hold` from now.
     ///
     /// # Errors
-    /// [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the pin has expired or was released. Otherwise the same as [`Level::write`].
+    /// [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the pin has expired or was released. Otherwise the same
+    /// as [`Level::write`].
     pub async fn renew(&self, hold: Duration) -> Result<()> {
         let update = WriteRequest::Pin { hold, revision: Some(self.revision()) };
         self.snapshot.pin.store.update(update).await.map(drop)

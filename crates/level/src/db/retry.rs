@@ -15,7 +15,8 @@ pub struct HandleOptions {
     pub backoff_min: Duration,
     /// Upper bound on any retry delay, unless a busy node asks for longer. Default: 1 s.
     pub backoff_max: Duration,
-    /// How long a snapshot or multi-page scan outlives a client that disappears without releasing it, up to one hour. Default: 60 s.
+    /// How long a snapshot or multi-page scan outlives a client that disappears without releasing it, up to one hour.
+    /// Default: 60 s.
     pub hold: Duration,
     /// Maximum number of entries that a scan fetches per request. Default: 1,000.
     pub page_len: u32,
@@ -57,7 +58,8 @@ impl Attempts {
         })
     }
 
-    /// Waits before the next attempt. Returns `false` at once if `error` is permanent, or too little time is left for an attempt.
+    /// Waits before the next attempt. Returns `false` at once if `error` is permanent, or too little time is left for
+    /// an attempt.
     ///
     /// The request must be safe to repeat, because an unknown outcome also leads to another attempt.
     pub(super) async fn pause(&mut self, error: &Error) -> bool {

@@ -31,7 +31,8 @@ pub(crate) struct RetryingKv {
     pub(super) owns_sessions: bool,
     /// Highest revision of a write or read so far. No later read may show an older state.
     seen: AtomicU64,
-    /// Number of scans that do not try [`ReadRequest::Open`], because the store has rejected it. It may support the request after an update.
+    /// Number of scans that do not try [`ReadRequest::Open`], because the store has rejected it. It may support the
+    /// request after an update.
     scans_without_open: AtomicU32,
 }
 
@@ -65,7 +66,8 @@ impl RetryingKv {
         Revision(self.seen.load(Ordering::Relaxed))
     }
 
-    /// Reads with the consistency `at`. If the answer is older than a state that the handle has seen, reads again linearizably.
+    /// Reads with the consistency `at`. If the answer is older than a state that the handle has seen, reads again
+    /// linearizably.
     pub(super) async fn read<T, F>(&self, at: ReadAt, request: impl Fn(ReadAt) -> F) -> Result<Versioned<T>>
     where
         F: Future<Output = Result<Versioned<T>>>,
@@ -169,7 +171,8 @@ impl Reader {
                 opened => return Ok(opened?.value),
             }
         }
-        // Most scans fit into one page, and need no snapshot. A longer one takes a snapshot, and reads its first page again there.
+        // Most scans fit into one page, and need no snapshot. A longer one takes a snapshot, and reads its first page
+        // again there.
         let page = self.page(scan.clone()).await?;
         if !page.more {
             return Ok((page, None));

@@ -30,8 +30,9 @@ use crate::{
 /// Then consume it as a [`Stream`], with [`next`](Scan::next), or all at once with [`collect_all`](Scan::collect_all).
 /// A scan ends after its first error.
 ///
-/// A scan that spans several pages holds a snapshot until it is dropped, so the application may pause between pages for as long as it likes.
-/// It fails with [`Error::SnapshotGone`] if the process or its connection stalls for longer than [`HandleOptions::hold`](crate::HandleOptions::hold).
+/// A scan that spans several pages holds a snapshot until it is dropped, so the application may pause between pages for
+/// as long as it likes. It fails with [`Error::SnapshotGone`] if the process or its connection stalls for longer than
+/// [`HandleOptions::hold`](crate::HandleOptions::hold).
 pub struct Scan<P = (Bytes, Bytes)> {
     reader: Reader,
     range: KeyRange,
@@ -230,11 +231,12 @@ impl<P: Projection> Scan<P> {
         self
     }
 
-    /// Moves to `key`, or to the next key in scan order if it does not exist. Entries already yielded still count toward the limit.
-    /// Seeking outside the range ends the scan until the next seek back into it.
+    /// Moves to `key`, or to the next key in scan order if it does not exist. Entries already yielded still count
+    /// toward the limit. Seeking outside the range ends the scan until the next seek back into it.
     ///
-    /// The revision stays the same, with one exception: a scan whose [`limit`](Scan::limit) was reached on its first page holds no snapshot, and continues at the latest revision.
-    /// To avoid that, scan a [`Snapshot`](crate::Snapshot).
+    /// The revision stays the same, with one exception: a scan whose [`limit`](Scan::limit) was reached on its first
+    /// page holds no snapshot, and continues at the latest revision. To avoid that, scan a
+    /// [`Snapshot`](crate::Snapshot).
     pub fn seek(&mut self, key: impl Encode<P::Key>) {
         match encode_after::<P::Key>(&self.prefix, &key) {
             Ok(key) => self.seek_to(key),

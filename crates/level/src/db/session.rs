@@ -14,7 +14,8 @@ use super::{
 };
 use crate::api::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
 
-/// Maximum distance between the floor and the sequence number of a new write. Replicas must keep at least as many results for a session.
+/// Maximum distance between the floor and the sequence number of a new write. Replicas must keep at least as many
+/// results for a session.
 const WINDOW: u64 = 512;
 
 /// Maximum number of sessions in a pool. A write without a response blocks one of them, and the others continue.
@@ -23,13 +24,15 @@ const SESSIONS_MAX: usize = 8;
 /// A session that was not used for this long is checked before the next write, because replicas may have closed it.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// A small session pool, shared by the handles created with [`Level::with_sessions`](crate::Level::with_sessions). Clones share the pool.
+/// A small session pool, shared by the handles created with [`Level::with_sessions`](crate::Level::with_sessions).
+/// Clones share the pool.
 ///
-/// Replicas keep a limited number of sessions and evict the least recently used, so use one pool per store rather than one per handle.
-/// The first write opens a session; more are opened only when concurrent writes need them.
+/// Replicas keep a limited number of sessions and evict the least recently used, so use one pool per store rather than
+/// one per handle. The first write opens a session; more are opened only when concurrent writes need them.
 ///
-/// Each write gets a sequence number in its session, which stays pending until the write completes. The floor is one below the lowest pending number.
-/// Every attempt carries the current floor. Replicas deduplicate writes above the floor, in any arrival order, and discard cached responses up to it.
+/// Each write gets a sequence number in its session, which stays pending until the write completes. The floor is one
+/// below the lowest pending number. Every attempt carries the current floor. Replicas deduplicate writes above the
+/// floor, in any arrival order, and discard cached responses up to it.
 #[derive(Clone)]
 pub struct Sessions {
     pool: Arc<Pool>,
@@ -176,7 +179,8 @@ impl Pool {
 
     /// Makes replicas reject a write that was given up, in case an attempt is still on its way.
     ///
-    /// Replicas do so once they have seen a floor at or above its sequence number, which has to wait for all earlier writes of the session.
+    /// Replicas do so once they have seen a floor at or above its sequence number, which has to wait for all earlier
+    /// writes of the session.
     pub(super) async fn fence(&self, write: &AbandonedWrite, attempts: &mut Attempts) -> Result<()> {
         let AbandonedWrite { session, sequence } = write;
         if !self.wait_until(session, |sequences| sequences.floor >= *sequence, attempts.deadline).await {
@@ -238,7 +242,8 @@ impl Session {
         self.sequences.lock()
     }
 
-    /// Begins a write, unless replicas may have closed the session. Returns `None` if the next `count` sequence numbers are too far from the floor.
+    /// Begins a write, unless replicas may have closed the session. Returns `None` if the next `count` sequence numbers
+    /// are too far from the floor.
     fn find_room(self: &Arc<Session>, count: u64, now: Instant) -> Option<Room> {
         let mut sequences = self.sequences();
         if sequences.pending.len() as u64 + count > WINDOW {

@@ -29,10 +29,13 @@ const RENEWAL_PAUSE_MIN: Duration = Duration::from_millis(10);
 
 /// A consistent MVCC view of the store at one revision, unaffected by later writes.
 ///
-/// The snapshot is released when it, its clones and its scans are dropped. The application may pause between reads for as long as it likes.
-/// If the process or its connection stalls for longer than [`HandleOptions::hold`](crate::HandleOptions::hold), the snapshot expires and reads fail with [`Error::SnapshotGone`](crate::Error::SnapshotGone).
+/// The snapshot is released when it, its clones and its scans are dropped. The application may pause between reads for
+/// as long as it likes. If the process or its connection stalls for longer than
+/// [`HandleOptions::hold`](crate::HandleOptions::hold), the snapshot expires and reads fail with
+/// [`Error::SnapshotGone`](crate::Error::SnapshotGone).
 ///
-/// A snapshot lives on one node and is lost if that node stops. Use [`Level::pin`](crate::Level::pin) for a replicated snapshot.
+/// A snapshot lives on one node and is lost if that node stops. Use [`Level::pin`](crate::Level::pin) for a replicated
+/// snapshot.
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) pin: Arc<PinnedRevision>,
@@ -58,7 +61,8 @@ impl Snapshot {
     /// Returns a key's value.
     ///
     /// # Errors
-    /// [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the snapshot expired or was released. Otherwise the same as [`Level::get`](crate::Level::get).
+    /// [`Error::SnapshotGone`](crate::Error::SnapshotGone) if the snapshot expired or was released. Otherwise the same
+    /// as [`Level::get`](crate::Level::get).
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>> {
         Ok(self.get_many([key]).await?.pop().flatten())
     }
@@ -114,7 +118,8 @@ impl Snapshot {
         Typed::new(self.clone(), sublevel)
     }
 
-    /// Releases the snapshot and waits for the node to confirm. Its clones and scans then fail, unless another snapshot holds the same revision.
+    /// Releases the snapshot and waits for the node to confirm. Its clones and scans then fail, unless another snapshot
+    /// holds the same revision.
     ///
     /// # Errors
     /// Any error from [`Kv::release`], which is not retried. The snapshot then expires on its own.
@@ -172,7 +177,8 @@ async fn renew(kv: Arc<dyn Kv>, revision: Revision, hold: Duration) {
     let pause = (hold.min(HOLD_MAX) / RENEWALS).max(RENEWAL_PAUSE_MIN);
     loop {
         sleep(pause).await;
-        // After any error, the next renewal may succeed: a client also reports a snapshot as gone when its node does not respond.
+        // After any error, the next renewal may succeed: a client also reports a snapshot as gone when its node does
+        // not respond.
         let _ = kv.contains_many(ReadAt::Revision(revision), Vec::new()).await;
     }
 }

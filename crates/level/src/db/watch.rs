@@ -16,8 +16,9 @@ use crate::api::{Backoff, ChangeStream, Changes, Error, KeyRange, ReadAt, Result
 
 /// A stream of changes to a key range, in log order. Each item holds the changes from one log entry.
 ///
-/// The watch resumes automatically after a lost connection, a node failure or a cluster restart, with no gaps or duplicates.
-/// It ends after its first error: [`Error::Compacted`] if the history needed to resume is gone, or a permanent error such as [`Error::Unsupported`].
+/// The watch resumes automatically after a lost connection, a node failure or a cluster restart, with no gaps or
+/// duplicates. It ends after its first error: [`Error::Compacted`] if the history needed to resume is gone, or a
+/// permanent error such as [`Error::Unsupported`].
 ///
 /// During an outage the stream yields nothing. Use [`Watch::next_event`] to be notified of outages.
 pub struct Watch {
@@ -52,7 +53,8 @@ impl fmt::Debug for Watch {
 }
 
 impl Level {
-    /// Watches a key range from now on. The watch sees every write that starts after this call returns, and none that completed before the call.
+    /// Watches a key range from now on. The watch sees every write that starts after this call returns, and none that
+    /// completed before the call.
     ///
     /// A range is `"a".."c"`, `..`, [`Prefix("user/")`](crate::Prefix) or [`Key("leader")`](crate::Key).
     ///
@@ -62,11 +64,12 @@ impl Level {
         self.watch_with(WatchSpec { range: range.into(), after: None, values: true }).await
     }
 
-    /// Watches a key range for changes after `revision`, typically taken from an earlier read or [watch](Watch::revision).
+    /// Watches a key range for changes after `revision`, typically taken from an earlier read or
+    /// [watch](Watch::revision).
     ///
     /// # Errors
-    /// [`Error::Compacted`] if that revision has been compacted. Read the keys again, then watch from the revision of that read.
-    /// Otherwise the same as [`Level::watch`].
+    /// [`Error::Compacted`] if that revision has been compacted. Read the keys again, then watch from the revision of
+    /// that read. Otherwise the same as [`Level::watch`].
     pub async fn watch_after(&self, range: impl Into<KeyRange>, revision: Revision) -> Result<Watch> {
         self.watch_with(WatchSpec { range: range.into(), after: Some(revision), values: true }).await
     }
@@ -147,7 +150,8 @@ impl Watch {
         Watch { reports_progress: true, ..self }
     }
 
-    /// Returns the revision up to which all changes have been delivered. A new watch can resume [after](WatchSpec::after) it.
+    /// Returns the revision up to which all changes have been delivered. A new watch can resume
+    /// [after](WatchSpec::after) it.
     pub fn revision(&self) -> Revision {
         self.revision
     }

@@ -23,7 +23,8 @@ const CHECK_PAUSE: Duration = Duration::from_millis(500);
 pub enum WatchEvent<C = Changes> {
     /// The changes of one log entry.
     Changes(C),
-    /// The watch cannot reach a node that has a leader, so its view may be stale. It keeps retrying and will not skip any change.
+    /// The watch cannot reach a node that has a leader, so its view may be stale. It keeps retrying and will not skip
+    /// any change.
     Disconnected(Error),
     /// The watch is receiving changes again, starting with those it missed.
     Reconnected,

@@ -53,7 +53,8 @@ impl RetryingKv {
             let key = write.idempotency_key();
             let error = match attempts.call(self.kv().call(call.clone().with_idempotency_key(key))).await {
                 Ok(response) => return Ok(response),
-                // The write had no effect. The replies to others are deleted when all earlier writes have ended, so the oldest one would wait in vain.
+                // The write had no effect. The replies to others are deleted when all earlier writes have ended, so the
+                // oldest one would wait in vain.
                 Err(error) if error.is_session_full() && key.floor + 1 < key.sequence => {
                     Error::Busy { retry_after: FULL_SESSION_PAUSE }
                 }

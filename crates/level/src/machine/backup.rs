@@ -22,7 +22,8 @@ const BACKUP: u8 = 0xff;
 
 type Sender = oneshot::Sender<Box<dyn SnapshotSource>>;
 
-/// Requests backups from a [`LevelMachine`](crate::machine::LevelMachine) owned by a replica. Clones refer to the same state machine.
+/// Requests backups from a [`LevelMachine`](crate::machine::LevelMachine) owned by a replica. Clones refer to the same
+/// state machine.
 #[derive(Clone, Default)]
 pub struct BackupFeed(Arc<Mutex<Requests>>);
 
@@ -32,7 +33,8 @@ struct Requests {
     waiting: BTreeMap<u64, Sender>,
 }
 
-/// Request for a backup. The caller sends [`query`](BackupRequest::query) to the state machine, and then takes the [`snapshot`](BackupRequest::snapshot).
+/// Request for a backup. The caller sends [`query`](BackupRequest::query) to the state machine, and then takes the
+/// [`snapshot`](BackupRequest::snapshot).
 pub struct BackupRequest {
     /// Query that makes the state machine take the snapshot. Its answer is empty.
     pub query: Bytes,
@@ -40,14 +42,16 @@ pub struct BackupRequest {
 }
 
 impl BackupRequest {
-    /// Returns the snapshot that the query has taken. Returns `None` if the query has not reached the state machine of the feed.
+    /// Returns the snapshot that the query has taken. Returns `None` if the query has not reached the state machine of
+    /// the feed.
     pub fn snapshot(mut self) -> Option<Box<dyn SnapshotSource>> {
         self.snapshot.try_recv().ok()
     }
 }
 
 impl BackupFeed {
-    /// Creates a request. Send its `query` to the state machine, then call its `snapshot` method to get the state as of that query.
+    /// Creates a request. Send its `query` to the state machine, then call its `snapshot` method to get the state as of
+    /// that query.
     pub fn request(&self) -> BackupRequest {
         let (sender, snapshot) = oneshot::channel();
         let mut requests = self.lock();

@@ -12,7 +12,8 @@ const ROWS_KEPT_MAX: usize = 8192;
 /// Changes not written yet, in order. Later entries see them.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// Whether to write the rows of tables that are also in memory, such as the sessions. A state that is rebuilt at each start gets its tables from a snapshot and the log instead.
+    /// Whether to write the rows of tables that are also in memory, such as the sessions. A state that is rebuilt at
+    /// each start gets its tables from a snapshot and the log instead.
     keeps_tables: bool,
     /// New values of rows; `None` stands for a deleted row.
     rows: IndexMap<Bytes, Option<Bytes>>,

@@ -1,4 +1,5 @@
-//! Effect of a transaction on the state: rows, history for pinned revisions, expiry, remembered deletions, and changes for watchers.
+//! Effect of a transaction on the state: rows, history for pinned revisions, expiry, remembered deletions, and changes
+//! for watchers.
 
 use bytes::Bytes;
 use coracle_storage::{KvOp, Result};
@@ -69,7 +70,8 @@ impl LevelMachine {
     /// Keeps the replaced values that pinned revisions show.
     ///
     /// The history of a cleared range may be large. It is written in several batches before the entry's own batch.
-    /// Readers ignore such a row as long as the current value exists, and an entry that is executed again after a crash writes the same rows.
+    /// Readers ignore such a row as long as the current value exists, and an entry that is executed again after a crash
+    /// writes the same rows.
     fn keep_history(&mut self, index: u64, changes: &Changes, cause: Cause) -> Result<()> {
         let is_split = matches!(cause, Cause::Ranges | Cause::Expiry);
         let (mut part, mut bytes) = (Vec::new(), 0);

@@ -10,9 +10,10 @@ use crate::api::{Error, Result, Revision, UserId, UserTable, limits::HOLD_MAX};
 
 /// Expiry times of the revisions that clients have pinned.
 ///
-/// Implementations of [`Kv`](crate::store::Kv) on a [`LevelMachine`](crate::machine::LevelMachine) need this table, because the state machine has no clock.
-/// Each pin ends exactly once, in [`release`](HoldDeadlines::release) or in [`expired`](HoldDeadlines::expired).
-/// The caller then sends a [`Query::Release`](crate::wire::Query::Release) to the state machine.
+/// Implementations of [`Kv`](crate::store::Kv) on a [`LevelMachine`](crate::machine::LevelMachine) need this table,
+/// because the state machine has no clock. Each pin ends exactly once, in [`release`](HoldDeadlines::release) or in
+/// [`expired`](HoldDeadlines::expired). The caller then sends a [`Query::Release`](crate::wire::Query::Release) to the
+/// state machine.
 ///
 /// A pin belongs to the user that took it. Methods without a user act for [`UserId::PROGRAM`].
 #[derive(Debug, Default)]
@@ -41,7 +42,8 @@ impl HoldDeadlines {
         self.hold_of(UserId::PROGRAM, revision, duration, now);
     }
 
-    /// Adds a user's pin of a revision for `duration`, at most an hour. All its pins of the revision last as long as the longest.
+    /// Adds a user's pin of a revision for `duration`, at most an hour. All its pins of the revision last as long as
+    /// the longest.
     pub fn hold_of(&mut self, user: UserId, revision: Revision, duration: Duration, now: Instant) {
         let duration = duration.min(HOLD_MAX);
         let pins = self.pins.entry((revision, user)).or_insert(Pins { count: 0, duration, expires: now });
@@ -79,9 +81,11 @@ impl HoldDeadlines {
         matches!(self.release_of(UserId::PROGRAM, revision, &UserTable::new()), Ok(Some(_)))
     }
 
-    /// Removes one pin of a revision on behalf of a user. Returns the pin's holder, for whom the state machine then has to release it, or `None` if the revision has no pins.
+    /// Removes one pin of a revision on behalf of a user. Returns the pin's holder, for whom the state machine then has
+    /// to release it, or `None` if the revision has no pins.
     ///
-    /// A user without a pin of its own releases one that was taken before there were `users`. Only an admin releases another user's.
+    /// A user without a pin of its own releases one that was taken before there were `users`. Only an admin releases
+    /// another user's.
     ///
     /// # Errors
     /// [`Error::PermissionDenied`] if all pins of the revision belong to other users.
@@ -114,7 +118,8 @@ impl HoldDeadlines {
         self.expired_with_holders(now).into_iter().map(|(revision, _)| revision).collect()
     }
 
-    /// Removes all expired pins. Returns the revision and the holder of each, which the state machine then has to release.
+    /// Removes all expired pins. Returns the revision and the holder of each, which the state machine then has to
+    /// release.
     pub fn expired_with_holders(&mut self, now: Instant) -> Vec<(Revision, UserId)> {
         let mut expired = Vec::new();
         self.pins.retain(|&pin, pins| {

@@ -20,7 +20,8 @@ use crate::api::KeyRange;
 
 /// Kind of the rows.
 pub(super) const DELETION: u8 = b'g';
-/// Number of deletions kept: the 10,000 that users can rely on, and the one before, whose revision shows that nothing after it is missing.
+/// Number of deletions kept: the 10,000 that users can rely on, and the one before, whose revision shows that nothing
+/// after it is missing.
 const KEPT: usize = 10_001;
 
 /// The last deletions of keys, in order.
@@ -78,7 +79,8 @@ impl Deletions {
         }
     }
 
-    /// Adds the rows of the deletions since the last call to the batch. A large clear goes round the ring many times, but writes each row once.
+    /// Adds the rows of the deletions since the last call to the batch. A large clear goes round the ring many times,
+    /// but writes each row once.
     pub(super) fn write(&mut self, batch: &mut Batch) {
         let first = self.last.len() - std::mem::take(&mut self.unwritten);
         for (number, (revision, key)) in (self.forgotten + first as u64..).zip(self.last.range(first..)) {

@@ -6,10 +6,11 @@
 //! | expiring key | `e`, deadline, key | version byte |
 //! | summary, from format 5 on | `x` | version byte, number of expiring keys, and during a backlog the number added since the last time entry |
 //!
-//! The header of a value has the expiry of its key. The rows of expiring keys and of the keys of leases only find these keys, so snapshots do not contain them.
+//! The header of a value has the expiry of its key. The rows of expiring keys and of the keys of leases only find these
+//! keys, so snapshots do not contain them.
 //!
-//! From format 5 on, a time entry deletes few keys, so that commands never wait long. If more are due, there is a backlog:
-//! the leader writes time entries back to back, and the due keys count as absent until their turn comes.
+//! From format 5 on, a time entry deletes few keys, so that commands never wait long. If more are due, there is a
+//! backlog: the leader writes time entries back to back, and the due keys count as absent until their turn comes.
 
 use std::{
     collections::BTreeMap,
@@ -86,7 +87,8 @@ pub(super) struct Expiry {
     pub(super) current: Option<LogTime>,
     /// Number of keys that expire.
     pub(super) keys: usize,
-    /// Deadline and row of the first key that has a deadline, or an earlier position. Scans start here, behind the deleted rows.
+    /// Deadline and row of the first key that has a deadline, or an earlier position. Scans start here, behind the
+    /// deleted rows.
     next_key: Option<(LogTime, Bytes)>,
     /// Lease whose keys the last time entry deleted in part, and the last of those keys.
     ending_lease: Option<(u64, Bytes)>,
@@ -283,7 +285,8 @@ impl Expiry {
         Ok(keys)
     }
 
-    /// Adds the keys of expired leases to `keys`, until about `room` keys and leases are taken. Returns the leases that have no others.
+    /// Adds the keys of expired leases to `keys`, until about `room` keys and leases are taken. Returns the leases that
+    /// have no others.
     fn take_due_leases(&mut self, kv: &dyn KvStore, mut room: usize, keys: &mut Vec<Bytes>) -> Result<Vec<u64>> {
         let mut ended = Vec::new();
         for (id, owned) in self.leases.expired(self.time) {
@@ -426,7 +429,8 @@ impl LevelMachine {
         self.commit(index, changes, Cause::Expiry).map(drop)
     }
 
-    /// Writes the row of the time. Without other changes, it goes directly to the store, so that the puts after it can do so, too.
+    /// Writes the row of the time. Without other changes, it goes directly to the store, so that the puts after it can
+    /// do so, too.
     fn write_time(&mut self, index: u64, time: LogTime) -> Result<()> {
         if !self.batch.keeps_tables() {
             return Ok(());

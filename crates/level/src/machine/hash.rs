@@ -38,8 +38,9 @@ impl Fnv {
     }
 }
 
-/// Returns the hash of all state that the log alone determines: the tables, the current values with their expiry, and the history of replicated pins.
-/// Other history is excluded, because it depends on the clients and snapshots of each replica.
+/// Returns the hash of all state that the log alone determines: the tables, the current values with their expiry, and
+/// the history of replicated pins. Other history is excluded, because it depends on the clients and snapshots of each
+/// replica.
 pub(super) fn state(machine: &LevelMachine) -> Result<u64> {
     let mut hash = Fnv(0xcbf2_9ce4_8422_2325);
     let mut add = |row: &[u8], bytes: &[u8]| {

@@ -1,11 +1,13 @@
 //! Compact header of the rows of values.
 //!
-//! After the version byte come three variable-length integers: the created and modified revisions, and the number of writes.
-//! The length of a header rarely changes, so that a store can often overwrite a value in place.
-//! An integer is split into groups of 7 bits, the lowest first. All bytes but the last have the highest bit set, and only the shortest encoding is valid.
+//! After the version byte come three variable-length integers: the created and modified revisions, and the number of
+//! writes. The length of a header rarely changes, so that a store can often overwrite a value in place. An integer is
+//! split into groups of 7 bits, the lowest first. All bytes but the last have the highest bit set, and only the
+//! shortest encoding is valid.
 //!
-//! The row of a key that expires has another version byte. After the three integers, it has the kind of the expiry, and the deadline or the lease as a fourth integer.
-//! A write reads the old header anyway, so it needs no second look for an expiry.
+//! The row of a key that expires has another version byte. After the three integers, it has the kind of the expiry, and
+//! the deadline or the lease as a fourth integer. A write reads the old header anyway, so it needs no second look for
+//! an expiry.
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::LogTime;
@@ -178,7 +180,8 @@ fn write_number(mut number: u64, out: &mut [u8; HEAD_BYTES_MAX], at: &mut usize)
     *at += 1;
 }
 
-/// Decodes the integer at the beginning of `bytes`, and removes it. Returns `None` if it is too long or not the shortest encoding.
+/// Decodes the integer at the beginning of `bytes`, and removes it. Returns `None` if it is too long or not the
+/// shortest encoding.
 fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     let (mut number, mut shift) = (0, 0);
     while shift < u64::BITS {

@@ -8,11 +8,12 @@
 //! | reply | `r`, ID, sequence number | version byte, index, reply |
 //! | cluster format | `f` | version byte, format |
 //!
-//! The modules `expiry`, `leases`, `pins` and `deletions` have the rows that format 2 adds, and `users` and `owners` those of format 3.
+//! The modules `expiry`, `leases`, `pins` and `deletions` have the rows that format 2 adds, and `users` and `owners`
+//! those of format 3.
 //!
-//! Integers are big-endian, so that rows sort by number. The header of a value has variable-length integers, see `head`.
-//! In an escaped key, each 0 byte is followed by 255, and two 0 bytes mark the end.
-//! Escaped keys therefore sort like the keys, and no escaped key is a prefix of another.
+//! Integers are big-endian, so that rows sort by number. The header of a value has variable-length integers, see
+//! `head`. In an escaped key, each 0 byte is followed by 255, and two 0 bytes mark the end. Escaped keys therefore sort
+//! like the keys, and no escaped key is a prefix of another.
 
 use std::ops::Bound;
 
@@ -42,7 +43,8 @@ const AFTER_END: [u8; 2] = [0, 1];
 pub(super) const SCAN_ROWS: usize = 1024;
 /// Maximum size of the rows requested from the store at once.
 pub(super) const SCAN_BYTES: usize = 1 << 20;
-/// Number of rows in the first request of [`RowScan`]. Each following request is larger, because many scans end after a few rows.
+/// Number of rows in the first request of [`RowScan`]. Each following request is larger, because many scans end after a
+/// few rows.
 pub(super) const FIRST_SCAN_ROWS: usize = 16;
 
 impl KeyRange {
@@ -108,8 +110,8 @@ pub(super) fn scan(kv: &dyn KvStore, range: &ScanRange, count_max: usize, bytes_
     kv.scan(range, count_max, bytes_max)
 }
 
-/// Scans like [`scan`]. Without `values`, each value is cut shortly after its header, so that large ones are not copied.
-/// The `value_len` of such a header is therefore meaningless. Also returns the full size of the rows.
+/// Scans like [`scan`]. Without `values`, each value is cut shortly after its header, so that large ones are not
+/// copied. The `value_len` of such a header is therefore meaningless. Also returns the full size of the rows.
 pub(super) fn scan_rows(
     kv: &dyn KvStore,
     range: &ScanRange,
@@ -134,9 +136,11 @@ pub(super) fn scan_rows(
     Ok((lengths.into_iter().map(|(row, head)| (buffer.split_to(row), buffer.split_to(head))).collect(), bytes))
 }
 
-/// Calls `each` with the rows in a range until it returns `false`, without copying them. `each` must not call the store.
+/// Calls `each` with the rows in a range until it returns `false`, without copying them. `each` must not call the
+/// store.
 ///
-/// The first request asks for only `expected` rows, because a store may have to skip many deleted rows to find another one.
+/// The first request asks for only `expected` rows, because a store may have to skip many deleted rows to find another
+/// one.
 pub(super) fn visit(
     kv: &dyn KvStore,
     mut range: ScanRange,

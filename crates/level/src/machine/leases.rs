@@ -53,7 +53,8 @@ pub(super) struct Lease {
     pub(super) owner: Option<UserId>,
     /// Whether the owner may write all of the keys, or `None` if unknown.
     ///
-    /// This cache saves reading the keys for each renewal. It is not replicated, so it must be cleared whenever the answer can change.
+    /// This cache saves reading the keys for each renewal. It is not replicated, so it must be cleared whenever the
+    /// answer can change.
     pub(super) is_writable: Option<bool>,
 }
 
@@ -183,13 +184,15 @@ impl Leases {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Returns the IDs and the numbers of keys of the leases that have expired at `now`, in the order of their deadlines.
+    /// Returns the IDs and the numbers of keys of the leases that have expired at `now`, in the order of their
+    /// deadlines.
     pub(super) fn expired(&self, now: LogTime) -> impl Iterator<Item = (u64, usize)> {
         let due = self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now);
         due.map(|(_, id)| (*id, self.table.get(id).map_or(0, |lease| lease.keys)))
     }
 
-    /// Returns the leases and their owners as rows of the store. The rows are made one by one, because there may be a million.
+    /// Returns the leases and their owners as rows of the store. The rows are made one by one, because there may be a
+    /// million.
     pub(super) fn rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
         let leases: Vec<(u64, Lease)> = self.table.iter().map(|(id, lease)| (*id, *lease)).collect();
         let stores_keys = self.stores_keys;

@@ -96,16 +96,19 @@ const TABLES: [u8; 11] = [
 /// Number of rows that find expiring keys, after which an installation writes them.
 const INDEX_ROWS: usize = 65_536;
 
-/// Options for a [`LevelMachine`]. They may differ between replicas, because none of them affects what a log entry does.
+/// Options for a [`LevelMachine`]. They may differ between replicas, because none of them affects what a log entry
+/// does.
 #[derive(Clone, Debug)]
 pub struct LevelOptions {
     /// Read limits. Writes are checked against [`Limits::CEILING`].
     pub limits: Limits,
     /// Maximum number of revisions that clients can hold as snapshots at once. Default: 1,024.
     ///
-    /// With authentication enabled, each user gets at most half of what the other users leave free, and admins get an extra eighth.
+    /// With authentication enabled, each user gets at most half of what the other users leave free, and admins get an
+    /// extra eighth.
     pub holds_max: usize,
-    /// Approximate size limit for one storage write. Larger groups of entries are split into several writes. Default: 4 MiB.
+    /// Approximate size limit for one storage write. Larger groups of entries are split into several writes. Default: 4
+    /// MiB.
     pub write_bytes_max: usize,
 }
 
@@ -154,8 +157,9 @@ impl LevelMachine {
     /// Fails if `kv` cannot be read or written, or its data is corrupt.
     pub fn open(kv: Arc<dyn KvStore>, options: LevelOptions) -> Result<LevelMachine> {
         if kv.applied()?.is_none() || !kv.is_durable() {
-            // A partly installed snapshot is useless. The log already begins after that snapshot (C8), so the replica installs one again.
-            // A store that is not durable may have been used before in this process, and the whole log will be applied again.
+            // A partly installed snapshot is useless. The log already begins after that snapshot (C8), so the replica
+            // installs one again. A store that is not durable may have been used before in this process, and the whole
+            // log will be applied again.
             kv.replace_begin()?;
             kv.replace_end(Index::ZERO)?;
         }
@@ -326,7 +330,8 @@ impl LevelMachine {
         self.kv.write(batch, self.applied)
     }
 
-    /// Writes the changes of earlier entries, if there are any. Called before an entry is executed that reads ranges of rows.
+    /// Writes the changes of earlier entries, if there are any. Called before an entry is executed that reads ranges of
+    /// rows.
     fn write_pending(&mut self) -> Result<()> {
         if self.batch.is_empty() && !self.sessions.is_dirty() { Ok(()) } else { self.write() }
     }

@@ -1,12 +1,14 @@
-//! Owners of sessions, leases and pins from cluster format 4 on: access checks, quotas, and cleanup when a user is removed.
+//! Owners of sessions, leases and pins from cluster format 4 on: access checks, quotas, and cleanup when a user is
+//! removed.
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
 //! | owner | `o`, ID of a session, a lease or a pin | version byte, ID of the user |
 //!
-//! The ID of a session, a lease or a pin is the index of the entry that created it, so one kind of row serves all three.
-//! In memory, each of the three tables stores its own owners, and deletes an owner's row together with the object.
-//! Objects created without users have no owner. Neither do those that admins and users with write access to all keys created in format 3.
+//! The ID of a session, a lease or a pin is the index of the entry that created it, so one kind of row serves all
+//! three. In memory, each of the three tables stores its own owners, and deletes an owner's row together with the
+//! object. Objects created without users have no owner. Neither do those that admins and users with write access to all
+//! keys created in format 3.
 
 use bytes::Bytes;
 use coracle_storage::Result;
@@ -65,7 +67,8 @@ impl Actor {
         if let Actor::Admin(_) = self { max.saturating_add(max.div_ceil(RESERVE_DIVISOR)) } else { max }
     }
 
-    /// Checks that the actor may add to `total` objects that share the limit `max`. `held` counts the objects of one user.
+    /// Checks that the actor may add to `total` objects that share the limit `max`. `held` counts the objects of one
+    /// user.
     ///
     /// A user gets at most half of what the others leave, so it takes many users to exhaust the limit.
     /// The admins' reserve is on top of the limit, because a cluster may have reached the limit before it had quotas.
@@ -105,7 +108,8 @@ impl LevelMachine {
         }
     }
 
-    /// Releases the sessions, pins and snapshots of a removed user. Its leases stay until their deadlines, because other clients may rely on a lock lasting that long.
+    /// Releases the sessions, pins and snapshots of a removed user. Its leases stay until their deadlines, because
+    /// other clients may rely on a lock lasting that long.
     ///
     /// Before format 4, these tables have no owners, so only this replica's snapshots are affected.
     pub(super) fn release_all_of(&mut self, user: UserId) {
@@ -163,7 +167,8 @@ impl LevelMachine {
         }
     }
 
-    /// Renews a lease. Returns `false` if it has ended, its owner was removed, or the actor can no longer write all of its keys.
+    /// Renews a lease. Returns `false` if it has ended, its owner was removed, or the actor can no longer write all of
+    /// its keys.
     ///
     /// None of these is an error, because a client renews many leases in one request, and the others must survive.
     pub(super) fn keep_alive(&mut self, id: LeaseId) -> Result<bool> {
@@ -181,7 +186,8 @@ impl LevelMachine {
         leases.iter().filter_map(live).any(|lease| lease.is_writable.is_none())
     }
 
-    /// Returns whether the actor may write all keys of a lease that it may use. Unless the answer is cached, the store must have all changes of earlier entries.
+    /// Returns whether the actor may write all keys of a lease that it may use. Unless the answer is cached, the store
+    /// must have all changes of earlier entries.
     fn may_write_keys_of(&mut self, id: LeaseId) -> Result<bool> {
         let Actor::Limited(user) = self.actor else { return Ok(true) };
         let Some(lease) = self.expiry.leases.live(id.0, self.expiry.time()) else { return Ok(true) };

@@ -1,7 +1,8 @@
 //! Pinned revisions, whose history the machine keeps.
 //!
-//! Pins of clients and of snapshot readers belong to one replica, and a restart ends them.
-//! Replicated pins come from the log, and end by its time. Each has a row: the key is `p` and the revision, the value a version byte and the deadline.
+//! Pins of clients and of snapshot readers belong to one replica, and a restart ends them. Replicated pins come from
+//! the log, and end by its time. Each has a row: the key is `p` and the revision, the value a version byte and the
+//! deadline.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -105,7 +106,8 @@ impl Pins {
         table.clients.contains_key(&revision) || table.replicated.contains_key(&revision)
     }
 
-    /// Pins a revision for the reader of a snapshot, until the pin is dropped. The snapshot contains the history of the replicated pins, so these are pinned as well.
+    /// Pins a revision for the reader of a snapshot, until the pin is dropped. The snapshot contains the history of the
+    /// replicated pins, so these are pinned as well.
     pub(super) fn pin_for_snapshot(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
         let mut table = self.table();
         let replicated: Vec<u64> = table.replicated.keys().copied().collect();
@@ -148,7 +150,8 @@ impl Pins {
         Ok(())
     }
 
-    /// Adds a replicated pin, or sets the deadline of an existing one, which keeps its owner. At a limit, returns the error for the client.
+    /// Adds a replicated pin, or sets the deadline of an existing one, which keeps its owner. At a limit, returns the
+    /// error for the client.
     pub(super) fn pin_until(
         &self,
         revision: u64,

@@ -11,10 +11,11 @@ use super::{
 use crate::api::Revision;
 
 impl LevelMachine {
-    /// Writes a put directly to the store, which looks up the key only once. Returns `false`, without any change, if the put must go through the batch.
+    /// Writes a put directly to the store, which looks up the key only once. Returns `false`, without any change, if
+    /// the put must go through the batch.
     ///
-    /// If there are unwritten changes, such as a session's or the data size, the put is staged, so that it becomes durable together with them (C7, C22).
-    /// Four cases need the batch:
+    /// If there are unwritten changes, such as a session's or the data size, the put is staged, so that it becomes
+    /// durable together with them (C7, C22). Four cases need the batch:
     ///
     /// - The batch already changes the key.
     /// - A pinned revision needs the old value, which then becomes history.

@@ -60,7 +60,8 @@ impl View<'_> {
             return Ok(current);
         }
         drop(pins.lock_write());
-        // The value at the revision, if there was one, is in the first row of history that was replaced after the revision.
+        // The value at the revision, if there was one, is in the first row of history that was replaced after the
+        // revision.
         let one = KeyRange { from: Bound::Unbounded, to: Bound::Included(Bytes::copy_from_slice(key)) };
         let from = Bound::Included(layout::history_key(key, revision + 1));
         let rows = layout::scan(self.kv, &ScanRange { from, ..one.history(false) }, 1, SCAN_BYTES)?;
@@ -97,10 +98,11 @@ pub(super) struct Rows {
 
 /// Reads a page at a pinned revision, or of the newest state.
 ///
-/// A read at a pinned revision may run while the machine writes batches.
-/// The result is correct, because the read begins with some current values, and continues with the history of exactly the same keys:
+/// A read at a pinned revision may run while the machine writes batches. The result is correct, because the read begins
+/// with some current values, and continues with the history of exactly the same keys:
 ///
-/// - A value that is replaced before the first read has a row of history from the same batch, which the second read finds.
+/// - A value that is replaced before the first read has a row of history from the same batch, which the second read
+///   finds.
 /// - A value that is replaced between the reads was found by the first one. If both find it, they find the same value.
 ///
 /// In the opposite order, a value that moves to the history between the reads would be lost.
@@ -197,7 +199,8 @@ impl Pager {
         current: impl Iterator<Item = Result<(Bytes, StoredValue)>>,
         budget: &mut Budget,
     ) -> Result<Option<Bytes>> {
-        // The first read may have seen a part of a batch. A store guarantees to show the whole batch only once it is written, so wait for that.
+        // The first read may have seen a part of a batch. A store guarantees to show the whole batch only once it is
+        // written, so wait for that.
         drop(pinned.pins.lock_write());
         let rows = RowScan::new(view.kv, covered.history(self.reverse)).with_values(self.out.limits.values);
         let mut history = history(rows, pinned.revision).filter(|row| !is_expired(row, view)).peekable();

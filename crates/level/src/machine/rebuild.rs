@@ -1,6 +1,7 @@
 //! Setting a damaged state aside, so that the replica can rebuild it (C31).
 //!
-//! The replica sends no queries during a rebuild. Watches, users and backups bypass it, so this module hides the incomplete state from them.
+//! The replica sends no queries during a rebuild. Watches, users and backups bypass it, so this module hides the
+//! incomplete state from them.
 
 use std::sync::{Arc, OnceLock};
 
@@ -58,7 +59,8 @@ impl LevelMachine {
         self.kv.check_health().and_then(|()| check(&self.health.damage))
     }
 
-    /// Only divergence reaches snapshots unnoticed. Other damage may occur on all replicas alike, which must not all discard their snapshots.
+    /// Only divergence reaches snapshots unnoticed. Other damage may occur on all replicas alike, which must not all
+    /// discard their snapshots.
     pub(super) fn rebuild_source(&self) -> Rebuild {
         if self.health.has_diverged { Rebuild::WithoutOwnSnapshots } else { Rebuild::WithOwnSnapshots }
     }

@@ -1,8 +1,9 @@
 //! The replies that a session keeps for retried writes, and their rows in the store.
 //!
-//! A row per reply would triple the rows that a put touches: the value, the new reply, and the reply that the floor releases.
-//! From cluster format 4 on, the small replies of one batch therefore share a row, whose key has their highest sequence number.
-//! Replicas batch entries differently, so shared rows stay in the local store: snapshots and the state hash have one row per reply.
+//! A row per reply would triple the rows that a put touches: the value, the new reply, and the reply that the floor
+//! releases. From cluster format 4 on, the small replies of one batch therefore share a row, whose key has their
+//! highest sequence number. Replicas batch entries differently, so shared rows stay in the local store: snapshots and
+//! the state hash have one row per reply.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,7 +19,8 @@ use super::{
 /// Kind of the shared rows. Commit 62e287fd loads all `r` rows before it checks the cluster format, and would report
 /// damage instead of a newer format if it found a shared row among them.
 pub(super) const SHARED_ROW: u8 = b'q';
-/// Version byte of a row with several replies. Each is a sequence number (u64), an index (u64), a length (u8) and the reply.
+/// Version byte of a row with several replies. Each is a sequence number (u64), an index (u64), a length (u8) and the
+/// reply.
 const SHARED: u8 = 3;
 /// Length of the fields in front of a reply in a shared row.
 const HEAD_BYTES: usize = 8 + 8 + 1;

@@ -47,7 +47,8 @@ struct Session {
     floor: u64,
     /// Index of the entry that last used the session.
     last_used: u64,
-    /// Value of `last_used` when the session took its place in the eviction queue. Writes leave the queue alone, and eviction catches up.
+    /// Value of `last_used` when the session took its place in the eviction queue. Writes leave the queue alone, and
+    /// eviction catches up.
     queued: u64,
     /// Always `None` before format 4, so that all sessions share one queue.
     owner: Option<UserId>,
@@ -93,7 +94,8 @@ impl Sessions {
         self.format = format;
     }
 
-    /// Opens the session that the entry at `index` requests. Each owner has the limit to itself, and at the limit loses its least recently used session.
+    /// Opens the session that the entry at `index` requests. Each owner has the limit to itself, and at the limit loses
+    /// its least recently used session.
     pub(super) fn open(&mut self, index: u64, limits: SessionLimits, owner: Option<UserId>, batch: &mut Batch) {
         let limits = limits.clamped();
         while let Some(oldest) = self.next_to_evict(owner, limits.sessions_max as usize) {
@@ -190,7 +192,8 @@ impl Sessions {
 
     /// Checks that the write `previous` of a session was executed.
     ///
-    /// The floor is no proof, because it also passes writes that the client has given up. A client that has the reply no longer names that write.
+    /// The floor is no proof, because it also passes writes that the client has given up. A client that has the reply
+    /// no longer names that write.
     pub(super) fn check_previous(&self, id: SessionId, previous: u64) -> crate::api::Result<()> {
         let session = self.table.get(&id.0).ok_or(Error::SessionExpired(id))?;
         match session.replies.get(previous) {
@@ -216,7 +219,8 @@ impl Sessions {
                 once.floor, once.sequence
             )));
         }
-        // The reply to such a write is deleted, so its outcome is unknown. Such a write does not count as a use of the session.
+        // The reply to such a write is deleted, so its outcome is unknown. Such a write does not count as a use of the
+        // session.
         if once.sequence <= session.floor {
             return expired;
         }
@@ -230,7 +234,8 @@ impl Sessions {
         if let Some(reply) = session.replies.get(once.sequence) {
             return Admission::Repeated(Bytes::copy_from_slice(reply));
         }
-        // Later writes may have filled the session while the oldest one was lost, and only the oldest one can raise the floor.
+        // Later writes may have filled the session while the oldest one was lost, and only the oldest one can raise the
+        // floor.
         if self.format >= format::ORDER && once.sequence - 1 == session.floor {
             return Admission::Execute;
         }
@@ -308,7 +313,8 @@ impl Session {
         self.replies.bytes() + REPLY_OVERHEAD_BYTES * self.replies.len()
     }
 
-    /// Raises the floor, and deletes the replies up to it. A lower floor, from a write that arrives late, has no effect.
+    /// Raises the floor, and deletes the replies up to it. A lower floor, from a write that arrives late, has no
+    /// effect.
     fn raise_floor(&mut self, id: u64, floor: u64, batch: &mut Batch) {
         if floor <= self.floor {
             return;

@@ -41,7 +41,8 @@ pub(super) const TIME_STEP: (usize, usize) = (20_000, 8 << 20);
 pub struct DataSize {
     /// Total length of all keys and values. Storage overhead, sessions, leases and old revisions do not count.
     pub bytes: u64,
-    /// Whether data written before the upgrade to cluster format 5 is still being counted. Until then, `bytes` is a lower bound.
+    /// Whether data written before the upgrade to cluster format 5 is still being counted. Until then, `bytes` is a
+    /// lower bound.
     pub is_counting: bool,
     /// The storage quota in bytes, if one is set.
     pub quota: Option<u64>,
@@ -171,7 +172,8 @@ impl LevelMachine {
         self.format >= format::QUOTA && self.size.uncounted.is_some()
     }
 
-    /// Counts the next rows. The store must have all changes of earlier entries, and this entry may only have deleted keys.
+    /// Counts the next rows. The store must have all changes of earlier entries, and this entry may only have deleted
+    /// keys.
     pub(super) fn count_size(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
         let Some(first) = self.size.uncounted.take_if(|_| self.format >= format::QUOTA) else { return Ok(()) };
         let (mut rows, mut bytes) = (0, 0);

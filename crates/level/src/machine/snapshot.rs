@@ -1,14 +1,17 @@
 //! Snapshots: the state as a stream of bytes.
 //!
-//! The format is `magic "CLVL", version u8, revision u64`, then frames `kind u8, length u32, payload, checksum u32`. Integers are big-endian.
+//! The format is `magic "CLVL", version u8, revision u64`, then frames `kind u8, length u32, payload, checksum u32`.
+//! Integers are big-endian.
 //!
-//! - Frames of kind 1 hold rows of the store, each as `key length u32, key, value length u32, value`.
-//!   Current values come first, then the history of replicated pins, then the cluster format if it is above 1, then the other tables.
+//! - Frames of kind 1 hold rows of the store, each as `key length u32, key, value length u32, value`. Current values
+//!   come first, then the history of replicated pins, then the cluster format if it is above 1, then the other tables.
 //! - The last frame has kind 2, and holds the number of rows (u64).
 //!
-//! The version is 2 in a cluster of format 1, and 3 in later ones. Version 2 has current values, sessions and replies only.
+//! The version is 2 in a cluster of format 1, and 3 in later ones. Version 2 has current values, sessions and replies
+//! only.
 //!
-//! Each checksum (CRC-32, IEEE) covers the whole stream before it, so that it also detects missing and misplaced frames.
+//! Each checksum (CRC-32, IEEE) covers the whole stream before it, so that it also detects missing and misplaced
+//! frames.
 
 use std::{io::Read, iter::Peekable, ops::Bound, sync::Arc};
 

@@ -31,7 +31,8 @@ pub(super) struct Sweep {
 }
 
 impl Sweep {
-    /// Deletes the history that no pinned revision needs, and counts the rest. Called before the first entry is applied.
+    /// Deletes the history that no pinned revision needs, and counts the rest. Called before the first entry is
+    /// applied.
     ///
     /// A long history is left to the following steps, so that it does not delay the start.
     pub(super) fn open(kv: &dyn KvStore, pins: &Pins, applied: Index) -> Result<Sweep> {
@@ -90,7 +91,8 @@ impl Sweep {
 }
 
 impl LevelMachine {
-    /// Continues the sweep between two batches of entries. An idle node would otherwise keep data that was deleted while a revision was pinned.
+    /// Continues the sweep between two batches of entries. An idle node would otherwise keep data that was deleted
+    /// while a revision was pinned.
     pub(super) fn sweep_idle(&mut self) -> Result<()> {
         for _ in 0..IDLE_STEPS_MAX {
             self.sweep.step(&*self.kv, &self.pins, &mut self.batch)?;

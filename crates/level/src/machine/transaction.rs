@@ -66,7 +66,8 @@ pub(super) struct Change {
     pub(super) after: Option<Option<(ValueHead, Bytes)>>,
 }
 
-/// Changes by the row keys of the current values, in the order of the first access. Most transactions change a single key, which needs no map.
+/// Changes by the row keys of the current values, in the order of the first access. Most transactions change a single
+/// key, which needs no map.
 #[derive(Default)]
 pub(super) struct Changes {
     first: Option<(Bytes, Change)>,
@@ -165,8 +166,8 @@ impl<'a> Transaction<'a> {
         Ok(removed)
     }
 
-    /// Returns the rows of at most `limit` keys of a range, with their headers before the transaction, in the order of the keys or the reverse one.
-    /// The store must have all changes of earlier entries.
+    /// Returns the rows of at most `limit` keys of a range, with their headers before the transaction, in the order of
+    /// the keys or the reverse one. The store must have all changes of earlier entries.
     pub(super) fn rows(
         &self,
         range: &KeyRange,
@@ -211,7 +212,8 @@ impl<'a> Transaction<'a> {
         Ok(is_empty)
     }
 
-    /// Returns the change of a row, and the integer in the row after the operations so far, or `None` if the value is not an integer.
+    /// Returns the change of a row, and the integer in the row after the operations so far, or `None` if the value is
+    /// not an integer.
     fn counter(&mut self, row: Bytes) -> Result<(&mut Change, Option<i64>)> {
         let (kv, batch, mut before) = (self.kv, self.batch, None);
         let change = self.changes.entry(row, |row| {
@@ -240,7 +242,8 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Calls `inspect` with the current value of a row, from `batch` if it changes the row, otherwise from the store. Returns the result.
+/// Calls `inspect` with the current value of a row, from `batch` if it changes the row, otherwise from the store.
+/// Returns the result.
 pub(super) fn current<T>(
     kv: &dyn KvStore,
     batch: &Batch,

@@ -98,7 +98,8 @@ impl LevelMachine {
             Ok(command::encode_updated(&updated))
         };
         match once {
-            // The size of the reply is not known in advance. The last reply that a session accepts may exceed its limit.
+            // The size of the reply is not known in advance. The last reply that a session accepts may exceed its
+            // limit.
             Some(once) => self.execute_once(index, once, 0, execute, |error| command::encode_updated(&Err(error))),
             None => execute(self),
         }

@@ -4,8 +4,8 @@
 //! |---|---|---|
 //! | user | `u`, name | version byte, encoded [`User`] |
 //!
-//! This module also keeps the ownership rules of format 3, which [`owners`] replaces from format 4 on.
-//! In format 3, only users whose roles are limited to some keys are owners, and they can use nothing that others have created.
+//! This module also keeps the ownership rules of format 3, which [`owners`] replaces from format 4 on. In format 3,
+//! only users whose roles are limited to some keys are owners, and they can use nothing that others have created.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -42,7 +42,8 @@ const ROLES_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 256;
 /// Maximum length of the hash of a password or a token.
 const HASH_BYTES_MAX: usize = 1024;
-/// Number of owners of ended sessions, leases and pins that format 3 always keeps. Above it, they are removed when they are more than the others.
+/// Number of owners of ended sessions, leases and pins that format 3 always keeps. Above it, they are removed when they
+/// are more than the others.
 const ENDED_KEPT: usize = 1000;
 
 /// The tables in memory, including changes that are not written to the store yet.
@@ -50,7 +51,8 @@ const ENDED_KEPT: usize = 1000;
 pub(super) struct Users {
     table: Arc<UserTable>,
     by_id: HashMap<UserId, Arc<User>>,
-    /// Users by the ID of what they have created. From format 4 on, this is empty except while the state is being loaded.
+    /// Users by the ID of what they have created. From format 4 on, this is empty except while the state is being
+    /// loaded.
     owners: BTreeMap<u64, UserId>,
     feed: UserFeed,
     /// Whether the table differs from the published one.
@@ -228,7 +230,8 @@ impl LevelMachine {
             if self.users.is_empty() {
                 return Ok(());
             }
-            // A node that had not applied the switch to a format with users has sent this for a client that it could not check.
+            // A node that had not applied the switch to a format with users has sent this for a client that it could
+            // not check.
             return Err(Error::Unavailable("the node was behind: repeat the request".to_owned()));
         };
         if self.format < format::USERS {
@@ -284,7 +287,8 @@ impl LevelMachine {
         Ok(false)
     }
 
-    /// Checks that a write does not use the session of another user. Its reply could be the one to a write of that user.
+    /// Checks that a write does not use the session of another user. Its reply could be the one to a write of that
+    /// user.
     fn check_session(&self, user: &User, once: Option<IdempotencyKey>) -> crate::api::Result<()> {
         match once {
             Some(once) if self.check_owner(user, once.session.0).is_err() => Err(Error::SessionExpired(once.session)),
@@ -292,7 +296,8 @@ impl LevelMachine {
         }
     }
 
-    /// Checks that a session, a lease or a pin belongs to the user, or does not exist. Later formats check this during execution.
+    /// Checks that a session, a lease or a pin belongs to the user, or does not exist. Later formats check this during
+    /// execution.
     fn check_owner(&self, user: &User, id: u64) -> crate::api::Result<()> {
         if self.format >= format::OWNERS {
             return Ok(());

@@ -27,7 +27,8 @@ fn next(settings: &Settings, world: &World) -> Vec<(u64, Action, World)> {
     all
 }
 
-/// Visits a part of a scope. Whenever it reaches a known state by another path, it compares the possible next states. Returns the number of such cases.
+/// Visits a part of a scope. Whenever it reaches a known state by another path, it compares the possible next states.
+/// Returns the number of such cases.
 fn compare_successors(scope: Scope, states_max: usize) -> usize {
     let settings = Settings::from(scope);
     let mut seen: HashMap<u64, Vec<u64>> = HashMap::new();

@@ -50,7 +50,8 @@ struct Waiting {
     output: Option<RegisterOutput>,
 }
 
-/// Creates a random history of a linearizable register. If `is_faulty`, some reads return wrong values. Some operations get no response.
+/// Creates a random history of a linearizable register. If `is_faulty`, some reads return wrong values. Some operations
+/// get no response.
 fn history(seed: u64, is_faulty: bool) -> Both {
     let mut rng = Rng::new(seed);
     let mut both = Both { ours: History::new(), theirs: Tester::new(Reference(None)), clock: 0 };

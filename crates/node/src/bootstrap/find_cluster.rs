@@ -1,4 +1,5 @@
-//! Finds a cluster, or the founders of a new one, at addresses that discovery supplies. [`Search`] decides by the answers.
+//! Finds a cluster, or the founders of a new one, at addresses that discovery supplies. [`Search`] decides by the
+//! answers.
 
 use std::{collections::BTreeSet, future, sync::Arc, time::Duration};
 

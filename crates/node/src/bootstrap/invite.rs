@@ -87,8 +87,8 @@ pub enum PromotionError {
 }
 
 impl Node {
-    /// Adds the node at `address` to the cluster and waits for the membership change to commit. Must be called on the leader.
-    /// A new voter starts as a learner and is promoted once it has caught up; see [`Node::wait_until_voter`].
+    /// Adds the node at `address` to the cluster and waits for the membership change to commit. Must be called on the
+    /// leader. A new voter starts as a learner and is promoted once it has caught up; see [`Node::wait_until_voter`].
     ///
     /// Adding an existing member updates its addresses and can promote a learner. It never demotes a voter.
     ///
@@ -142,7 +142,8 @@ impl Node {
         JoinError::NotLeader { leader, client_address: self.leader_client_address() }
     }
 
-    /// Waits up to `deadline` for a member's promotion to voter to commit. Call it on the leader, because other nodes may have a stale membership.
+    /// Waits up to `deadline` for a member's promotion to voter to commit. Call it on the leader, because other nodes
+    /// may have a stale membership.
     ///
     /// # Errors
     /// Fails if the member remains a learner or `deadline` passes.
@@ -198,7 +199,8 @@ fn invite(state: &SharedNodeState, status: &Status, expected: Option<(NodeId, In
 }
 
 impl Background {
-    /// Looks after the members: follows those that have moved, and sends the membership to silent ones while this node is the leader. Their own may be empty or so old that they refuse the leader.
+    /// Looks after the members: follows those that have moved, and sends the membership to silent ones while this node
+    /// is the leader. Their own may be empty or so old that they refuse the leader.
     pub(super) async fn look_after_members(mut self, mut moved: MovedMembers) {
         let mut silent: BTreeMap<NodeId, Silence> = BTreeMap::new();
         let mut invitations: JoinSet<()> = JoinSet::new();

@@ -24,7 +24,8 @@ use crate::{
 /// Time between two rounds of requests.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits until a member accepts this node, and returns the cluster's ID. `missing` has the members that have not decided meanwhile.
+/// Waits until a member accepts this node, and returns the cluster's ID. `missing` has the members that have not
+/// decided meanwhile.
 ///
 /// # Errors
 /// The cluster's reason to refuse the node.
@@ -52,9 +53,11 @@ pub(super) async fn join_cluster(
     }
 }
 
-/// Checks that a node which bootstrapped its cluster is not to join another one. Its directory would keep it in its own cluster.
+/// Checks that a node which bootstrapped its cluster is not to join another one. Its directory would keep it in its own
+/// cluster.
 ///
-/// A node that joined its cluster later keeps the option in its configuration, and its addresses may belong to other clusters by now. So does a node whose cluster was recovered.
+/// A node that joined its cluster later keeps the option in its configuration, and its addresses may belong to other
+/// clusters by now. So does a node whose cluster was recovered.
 pub(super) async fn check_own_cluster(
     options: &GroupOptions,
     own: &Founder,
@@ -109,7 +112,8 @@ pub(super) enum Round {
 }
 
 impl Round {
-    /// Returns the cluster that this node joins, if a member has accepted it. Otherwise, `missing` gets the members that have not decided.
+    /// Returns the cluster that this node joins, if a member has accepted it. Otherwise, `missing` gets the members
+    /// that have not decided.
     pub(super) fn decided(
         self,
         state: &BootstrapState,

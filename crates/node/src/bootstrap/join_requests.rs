@@ -27,7 +27,8 @@ const SILENT_LEARNERS_MAX: usize = 16;
 const BURST_MAX: u32 = 16;
 /// Time after which the burst may have one change more.
 const REFILL_INTERVAL: Duration = Duration::from_secs(1);
-/// Shortest and longest time between two changes for the same node. The time doubles with each change, and starts over after `BACKOFF_MAX` without one.
+/// Shortest and longest time between two changes for the same node. The time doubles with each change, and starts over
+/// after `BACKOFF_MAX` without one.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// First ID of these requests, above those of the node's handles.
@@ -35,8 +36,9 @@ const FIRST_REQUEST: u64 = 1 << 63;
 
 /// The membership changes that joining nodes have asked for.
 ///
-/// Each change is an entry in every member's log. So a node that asks too often is told to try later, as are all nodes while too many ask. These limits do not apply to operators.
-/// A joining node repeats its request until it is a member, so no task waits for a change here.
+/// Each change is an entry in every member's log. So a node that asks too often is told to try later, as are all nodes
+/// while too many ask. These limits do not apply to operators. A joining node repeats its request until it is a member,
+/// so no task waits for a change here.
 pub(crate) struct JoinRequests {
     state: Mutex<State>,
 }
@@ -131,7 +133,8 @@ impl JoinRequests {
         }
     }
 
-    /// Proposes the change, unless one for the node is in progress. Returns an answer if the change is refused or has to wait.
+    /// Proposes the change, unless one for the node is in progress. Returns an answer if the change is refused or has
+    /// to wait.
     fn propose(&self, inbox: &Inbox, record: NodeRecord, now: Instant) -> Option<JoinAnswer> {
         let mut state = self.state.lock();
         let id = record.id;

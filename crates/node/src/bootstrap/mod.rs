@@ -20,11 +20,11 @@
 //!      └─ Discover ─────▶ as Join if a found node has a cluster, otherwise as Peers
 //! ```
 //!
-//! Each later start restores the state from the log (`persist`), and ignores the options for the bootstrap.
-//! A node that bootstrapped its cluster does not start if it is to join another one.
-//! `cluster::bootstrap_state` holds the progress, and answers other nodes meanwhile.
-//! On the members' side, `invite` has the operator's calls and the leader's messages to silent members, and `join_requests` handles the nodes that ask.
-//! `moved` has the nodes that return with their data and new addresses.
+//! Each later start restores the state from the log (`persist`), and ignores the options for the bootstrap. A node that
+//! bootstrapped its cluster does not start if it is to join another one. `cluster::bootstrap_state` holds the progress,
+//! and answers other nodes meanwhile. On the members' side, `invite` has the operator's calls and the leader's messages
+//! to silent members, and `join_requests` handles the nodes that ask. `moved` has the nodes that return with their data
+//! and new addresses.
 
 mod find_cluster;
 mod form_cluster;
@@ -63,8 +63,8 @@ use crate::{
 /// Time between two log lines about a bootstrap that waits for other nodes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Restores the node's cluster from the store. If there is none, forms or joins one, as the options say, and persists it.
-/// `inferred` is the state machine that owns the stored data if the store has no record of it.
+/// Restores the node's cluster from the store. If there is none, forms or joins one, as the options say, and persists
+/// it. `inferred` is the state machine that owns the stored data if the store has no record of it.
 ///
 /// # Errors
 /// Returns an error if the peers or the cluster refuse this node, or nothing is decided within `limit`.
@@ -258,7 +258,8 @@ async fn inquire<A: Wire>(transport: &dyn Transport, to: &Address, inquiry: &Inq
     decode_answer(&answer)
 }
 
-/// Sends a question together with this node's state machine. Returns the answer, and the other node's state machine if it reports one.
+/// Sends a question together with this node's state machine. Returns the answer, and the other node's state machine if
+/// it reports one.
 async fn inquire_as<A: Wire>(
     machine: &MachineId,
     transport: &dyn Transport,

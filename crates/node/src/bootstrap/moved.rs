@@ -11,8 +11,8 @@
 //!                                                                no other process has the old ones
 //! ```
 //!
-//! Without a leader, all members may have moved. A node then looks for them at the addresses of its `--peers`, or at those that discovery supplies.
-//! A process that finds another one with its own identity is a copy, and does not start.
+//! Without a leader, all members may have moved. A node then looks for them at the addresses of its `--peers`, or at
+//! those that discovery supplies. A process that finds another one with its own identity is a copy, and does not start.
 
 use std::{sync::Arc, time::Duration};
 
@@ -43,7 +43,8 @@ pub(super) const START_CHECK_MAX: Duration = Duration::from_secs(2);
 /// Time between two searches for members.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Returns a question for processes that run as `node`, on behalf of the one that announces `addresses`. Another process recognizes a copy by them.
+/// Returns a question for processes that run as `node`, on behalf of the one that announces `addresses`. Another
+/// process recognizes a copy by them.
 pub(super) fn question_for(own: &Founder, node: &NodeRecord, addresses: Vec<String>) -> Question {
     Question {
         group: own.group,
@@ -73,7 +74,8 @@ pub(super) fn ask_all(
     questions
 }
 
-/// Asks all `addresses`. Returns the first process that runs as the node in the question, and whose answer `is_wanted` accepts.
+/// Asks all `addresses`. Returns the first process that runs as the node in the question, and whose answer `is_wanted`
+/// accepts.
 async fn find_process(
     transport: &Arc<dyn Transport>,
     question: &Question,
@@ -92,8 +94,9 @@ async fn find_process(
     None
 }
 
-/// Returns the address of another process that runs as this node: the data directory is a copy. Asks the addresses that the cluster has for this node in `latest`.
-/// This node must not answer questions yet, because one of them may be its own.
+/// Returns the address of another process that runs as this node: the data directory is a copy. Asks the addresses that
+/// the cluster has for this node in `latest`. This node must not answer questions yet, because one of them may be its
+/// own.
 pub(super) async fn find_original(
     own: &Founder,
     transport: &Arc<dyn Transport>,
@@ -110,7 +113,8 @@ pub(super) async fn find_original(
     Some(address.to_string())
 }
 
-/// Returns a refusal if the process at `address`, which is to join with `record`, is a copy of the member `known`: another process runs as that member at a recorded address.
+/// Returns a refusal if the process at `address`, which is to join with `record`, is a copy of the member `known`:
+/// another process runs as that member at a recorded address.
 pub(super) async fn find_copy(
     state: &SharedNodeState,
     transport: &Arc<dyn Transport>,
@@ -241,7 +245,8 @@ impl Background {
         }
     }
 
-    /// Records the new addresses of this node, which is the leader, and of the members that answer it at theirs. Also records new metadata.
+    /// Records the new addresses of this node, which is the leader, and of the members that answer it at theirs. Also
+    /// records new metadata.
     async fn record_changes(self, status: Arc<Status>) {
         let mut set = Vec::new();
         for member in &status.membership.nodes {
@@ -266,7 +271,8 @@ impl Background {
         }
         let moved: Vec<String> =
             set.iter().map(|node| format!("{} at {}", node.id, node.addresses.join(", "))).collect();
-        // A record with both new addresses and new metadata would look outdated (`is_current`), so its metadata comes later.
+        // A record with both new addresses and new metadata would look outdated (`is_current`), so its metadata comes
+        // later.
         let mut with_metadata = self.state.metadata.take_changes(status.id, &status.membership);
         with_metadata.retain(|node| set.iter().all(|moved| moved.id != node.id));
         let updated: Vec<String> = with_metadata.iter().map(|node| node.id.to_string()).collect();
@@ -308,7 +314,8 @@ impl Background {
         }
     }
 
-    /// Returns a member's new addresses for peers and clients, if it answers this node from there, and no other process runs as the member at the recorded ones.
+    /// Returns a member's new addresses for peers and clients, if it answers this node from there, and no other process
+    /// runs as the member at the recorded ones.
     async fn new_addresses(&self, status: &Status, record: &NodeRecord) -> Option<(Vec<String>, String)> {
         let current = self.state.moves.current(record.id)?;
         // Its responses have passed all checks of the handshake, such as that of its certificate.

@@ -1,7 +1,7 @@
 //! Persists the cluster of a group, and restores it at the next start.
 //!
-//! Two places hold it: the group's log, and the store's identity. The log is written first, so a crash in between is repaired from the log.
-//! The side log is written together with the group's log.
+//! Two places hold it: the group's log, and the store's identity. The log is written first, so a crash in between is
+//! repaired from the log. The side log is written together with the group's log.
 
 use bytes::Bytes;
 use coracle_core::{Base, ClusterId, Entry, EntryBatch, EntryKind, GroupId, Index, Membership, Recovered, Term};
@@ -32,7 +32,8 @@ impl Restored {
     }
 }
 
-/// Reads the group's cluster from its log, and completes the writes that a crash has interrupted. Returns `None` if the log is empty.
+/// Reads the group's cluster from its log, and completes the writes that a crash has interrupted. Returns `None` if the
+/// log is empty.
 ///
 /// Refuses data that does not belong to `machine` (C28). `inferred` is the owner of data without a record, if known.
 pub(super) fn restore(
@@ -62,8 +63,8 @@ pub(super) fn restore(
     Ok(Some(Restored { cluster, first, latest: latest.ok_or_else(no_membership)?, membership }))
 }
 
-/// Persists the first entry of a new cluster. It replaces any entry in the side log: a crash between the writes of the two
-/// logs leaves one that no peer has received.
+/// Persists the first entry of a new cluster. It replaces any entry in the side log: a crash between the writes of the
+/// two logs leaves one that no peer has received.
 pub(super) fn persist_first_entry(
     resources: &Resources,
     group: GroupId,
@@ -124,8 +125,8 @@ fn restore_cluster(resources: &Resources, own: &Founder, recovered: &RecoveredLo
     Ok(first.cluster)
 }
 
-/// Returns the data of the cluster's first entry. Adds what is missing to the side log: that entry if the group's log still
-/// has it, and `machine`.
+/// Returns the data of the cluster's first entry. Adds what is missing to the side log: that entry if the group's log
+/// still has it, and `machine`.
 fn complete_side_log(
     log: &dyn LogStore,
     group: GroupId,
@@ -167,7 +168,8 @@ fn repair_first_entry(
     Ok(true)
 }
 
-/// Derives the node's relation to its cluster from its log. A log without any trace of the node most likely belongs to a removed one; a node that is only catching up soon receives the later entries.
+/// Derives the node's relation to its cluster from its log. A log without any trace of the node most likely belongs to
+/// a removed one; a node that is only catching up soon receives the later entries.
 fn membership_state(own: &Founder, recovered: &RecoveredLog) -> MembershipState {
     let Base { membership: first, index: base, .. } = &recovered.base;
     let commit_index = recovered.hard_state.commit_index.max(*base);

@@ -1,5 +1,5 @@
-//! The side log of a group, which is never compacted: a copy of the cluster's first entry, and the state machine that owns
-//! the data (C28).
+//! The side log of a group, which is never compacted: a copy of the cluster's first entry, and the state machine that
+//! owns the data (C28).
 //!
 //! Either entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
 

@@ -3,8 +3,8 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Index, NodeId};
 
-/// Question for the last index that a member has applied. Its first byte distinguishes it from the questions of a bootstrap, which begin with their version.
-/// Versions without this question send an empty answer.
+/// Question for the last index that a member has applied. Its first byte distinguishes it from the questions of a
+/// bootstrap, which begin with their version. Versions without this question send an empty answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AppliedQuestion {
     pub(crate) group: GroupId,

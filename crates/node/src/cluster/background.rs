@@ -13,7 +13,8 @@ use crate::{
     io::disk_reserve::DiskReserve,
 };
 
-/// Time between two disk measurements. The leader admits a part of the last reported room, so this bounds the write rate.
+/// Time between two disk measurements. The leader admits a part of the last reported room, so this bounds the write
+/// rate.
 const DISK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Room below which the interval is a tenth as long.
@@ -36,7 +37,8 @@ impl Background {
         tokio::time::timeout(duration, ended).await.is_err()
     }
 
-    /// Passes disk measurements to the event loop until it ends. They run off the loop, because the system call can block (C30).
+    /// Passes disk measurements to the event loop until it ends. They run off the loop, because the system call can
+    /// block (C30).
     pub(crate) async fn measure_disk(mut self, reserve: DiskReserve) {
         loop {
             // Read first: the measurement covers at least these entries.

@@ -14,7 +14,8 @@ use crate::cluster::shared_state::SharedNodeState;
 pub struct BootstrapControl(Arc<OnceLock<Weak<SharedNodeState>>>);
 
 impl BootstrapControl {
-    /// Returns the address of each missing peer and why it is missing. With discovery, some entries have a description instead of an address.
+    /// Returns the address of each missing peer and why it is missing. With discovery, some entries have a description
+    /// instead of an address.
     pub fn missing(&self) -> Vec<(String, String)> {
         self.state().map(|state| state.bootstrap.missing()).unwrap_or_default()
     }
@@ -22,11 +23,13 @@ impl BootstrapControl {
     /// Bootstraps the cluster without the `absent` peers. Make the same call on every other listed node.
     /// With discovery, the expected node count does not change, so other nodes must take the absent nodes' places.
     ///
-    /// Call this only at the request of an operator who knows that the absent peers do not belong to a cluster yet.
-    /// If one does, and another node has lost its data for that cluster, the result is two clusters with diverging histories.
+    /// Call this only at the request of an operator who knows that the absent peers do not belong to a cluster yet. If
+    /// one does, and another node has lost its data for that cluster, the result is two clusters with diverging
+    /// histories.
     ///
     /// # Errors
-    /// Fails without excluding any peer if one of them responds or is not listed, or if the node is not waiting for peers.
+    /// Fails without excluding any peer if one of them responds or is not listed, or if the node is not waiting for
+    /// peers.
     pub fn leave_out(&self, absent: &[Address]) -> Result<(), LeaveOutError> {
         let absent: Vec<String> = absent.iter().map(Address::to_string).collect();
         let state = self.state().ok_or(LeaveOutError::NotWaiting)?;

@@ -95,8 +95,9 @@ impl BootstrapState {
         self.state.lock().phase = Phase::Searching(search);
     }
 
-    /// Returns the next step of the search in progress, at the addresses that discovery supplies now. Returns `None` after the node has accepted an invitation.
-    /// A final step ends the search under the same lock, as in [`BootstrapState::poll_founding`].
+    /// Returns the next step of the search in progress, at the addresses that discovery supplies now. Returns `None`
+    /// after the node has accepted an invitation. A final step ends the search under the same lock, as in
+    /// [`BootstrapState::poll_founding`].
     pub(crate) fn poll_search(&self, addresses: &BTreeSet<String>, now: Time) -> Option<SearchStep> {
         let mut state = self.state.lock();
         let Phase::Searching(search) = &mut state.phase else { return None };
@@ -118,8 +119,8 @@ impl BootstrapState {
         }
     }
 
-    /// Returns the next step of the formation in progress.
-    /// A final step ends the formation under the same lock: a node that is about to persist an entry must not look free to form another cluster (C2).
+    /// Returns the next step of the formation in progress. A final step ends the formation under the same lock: a node
+    /// that is about to persist an entry must not look free to form another cluster (C2).
     pub(crate) fn poll_founding(&self, now: Time) -> Step {
         let mut state = self.state.lock();
         let step = state.founding().poll(now);
@@ -187,7 +188,8 @@ impl BootstrapState {
         Some(self.own.answer(question, answer))
     }
 
-    /// Answers an invitation, and returns whether there is a new hint for the event loop. Returns `None` while this node cannot tell its own state.
+    /// Answers an invitation, and returns whether there is a new hint for the event loop. Returns `None` while this
+    /// node cannot tell its own state.
     pub(crate) fn answer_invite(&self, invite: &Invite) -> Option<(InviteAnswer, bool)> {
         let mut state = self.state.lock();
         let bond = state.bond()?;

@@ -26,7 +26,8 @@ impl MembershipHint {
 pub(crate) struct KnownPeers {
     own: NodeId,
     peers: BTreeMap<NodeId, KnownPeer>,
-    /// Used until this node's membership is as new, or the log is committed beyond the hint's index: the hinted entry may have been rolled back.
+    /// Used until this node's membership is as new, or the log is committed beyond the hint's index: the hinted entry
+    /// may have been rolled back.
     hint: Option<MembershipHint>,
     /// Time for which a removed peer stays known, so that it receives the commit of its removal (C16).
     grace: Duration,
@@ -62,7 +63,8 @@ impl KnownPeers {
         self.hint.as_ref().is_some_and(|hint| hint.index <= commit_index)
     }
 
-    /// Adopts `membership`, the one in force, whose entry is at `index`. A peer that it lacks stays known until the membership is committed and the grace time has passed.
+    /// Adopts `membership`, the one in force, whose entry is at `index`. A peer that it lacks stays known until the
+    /// membership is committed and the grace time has passed.
     pub(crate) fn update(
         &mut self,
         membership: &Membership,

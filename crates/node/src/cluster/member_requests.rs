@@ -50,7 +50,8 @@ struct Received {
 }
 
 impl State {
-    /// Returns whether the limits permit another request. An answer is never removed to make room, because its request could then be processed twice.
+    /// Returns whether the limits permit another request. An answer is never removed to make room, because its request
+    /// could then be processed twice.
     fn has_room(&self) -> bool {
         let (mut in_progress, mut bytes) = (0, 0);
         for received in self.received.values() {

@@ -1,7 +1,7 @@
 //! Metadata of members: bytes of the application, in the members' records.
 //!
-//! Each node sets its own. Only the leader changes the membership, so another node announces its metadata to the leader.
-//! It repeats the announcement until the membership has the metadata: the leader may fail before.
+//! Each node sets its own. Only the leader changes the membership, so another node announces its metadata to the
+//! leader. It repeats the announcement until the membership has the metadata: the leader may fail before.
 
 use std::{collections::BTreeMap, mem};
 
@@ -103,7 +103,8 @@ impl OwnMetadata {
         self.0.lock().announced.clear();
     }
 
-    /// Returns the records of the members with new metadata, this node with the ID `id` among them. Forgets the announcements.
+    /// Returns the records of the members with new metadata, this node with the ID `id` among them. Forgets the
+    /// announcements.
     pub(crate) fn take_changes(&self, id: NodeId, membership: &Membership) -> Vec<NodeRecord> {
         let mut state = self.0.lock();
         let mut wanted = mem::take(&mut state.announced);
@@ -154,7 +155,8 @@ impl Background {
     }
 }
 
-/// Answer to an announcement that the leader has accepted. Other processes, and versions without announcements, send an empty one.
+/// Answer to an announcement that the leader has accepted. Other processes, and versions without announcements, send an
+/// empty one.
 pub(crate) const ACCEPTED: &[u8] = &[1];
 
 /// Metadata of a member, for the leader. Its first byte distinguishes it from other questions.

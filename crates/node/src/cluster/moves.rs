@@ -1,7 +1,7 @@
 //! Members that have moved: their processes announce none of the addresses in their records.
 //!
-//! A copy of a member's data directory looks the same when it starts elsewhere.
-//! A process is therefore refused until the member's earlier addresses were asked, and none of them has another process with the same identity.
+//! A copy of a member's data directory looks the same when it starts elsewhere. A process is therefore refused until
+//! the member's earlier addresses were asked, and none of them has another process with the same identity.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -103,7 +103,8 @@ impl Moves {
         claims
     }
 
-    /// Ends the check of a process that claims to be the member with this record. Unless it is a copy, it acts as the member from here on.
+    /// Ends the check of a process that claims to be the member with this record. Unless it is a copy, it acts as the
+    /// member from here on.
     pub(crate) fn end_check(&self, record: &NodeRecord, is_copy: bool) {
         let mut state = self.0.lock();
         let Some(moved) = state.members.get_mut(&record.id) else { return };
@@ -165,7 +166,8 @@ pub(crate) fn shares_address(record: &NodeRecord, addresses: &[Address]) -> bool
     addresses.iter().any(|address| record.addresses.contains(&address.to_string()))
 }
 
-/// Returns the role to set again for a member with this role. A member that is being removed or demoted keeps its record until then.
+/// Returns the role to set again for a member with this role. A member that is being removed or demoted keeps its
+/// record until then.
 pub(crate) fn same_role(role: MemberRole) -> Option<MemberRole> {
     match role {
         MemberRole::Voter | MemberRole::Promotable => Some(MemberRole::Voter),
@@ -174,8 +176,9 @@ pub(crate) fn same_role(role: MemberRole) -> Option<MemberRole> {
     }
 }
 
-/// Returns whether `change` still does nothing but replace the addresses or the metadata of members.
-/// A member may have been removed or demoted since its new record was made, and must not come back by it. The other part of the record may have changed, too.
+/// Returns whether `change` still does nothing but replace the addresses or the metadata of members. A member may have
+/// been removed or demoted since its new record was made, and must not come back by it. The other part of the record
+/// may have changed, too.
 pub(crate) fn is_current(change: &MembershipChange, membership: &Membership) -> bool {
     change.set.iter().all(|record| {
         let Some(node) = membership.node(record.id) else { return false };

@@ -152,7 +152,8 @@ impl SharedNodeState {
         self.state.lock().peer_formats.clone()
     }
 
-    /// Records the highest cluster format that an admitted process supports, and refuses the process if a later one is in force. Returns whether a peer's format has changed.
+    /// Records the highest cluster format that an admitted process supports, and refuses the process if a later one is
+    /// in force. Returns whether a peer's format has changed.
     pub(crate) fn admit_format(&self, theirs: &GroupHello, format: u32) -> Result<bool, Refusal> {
         let mut state = self.state.lock();
         let is_peer = state.peers.as_ref().is_some_and(|peers| peers.contains_key(&theirs.node));

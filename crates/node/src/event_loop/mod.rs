@@ -84,7 +84,8 @@ pub(crate) struct EventLoop {
     is_changed: bool,
     /// Time of the last poll for damage in the state.
     state_checked_at: Time,
-    /// Description of the first storage failure, and whether damaged data caused it. The replica's reason to stop lacks both.
+    /// Description of the first storage failure, and whether damaged data caused it. The replica's reason to stop lacks
+    /// both.
     failure: Option<(String, bool)>,
     /// Whether a snapshot was abandoned for lack of space, and none has succeeded since.
     has_abandoned_snapshot: bool,
@@ -143,7 +144,8 @@ impl EventLoop {
         event_loop
     }
 
-    /// Runs until the node is shut down or fails. All references to the store are dropped by then, except those of unfinished storage work.
+    /// Runs until the node is shut down or fails. All references to the store are dropped by then, except those of
+    /// unfinished storage work.
     pub(crate) async fn run(mut self) -> Finished {
         let mut items = Vec::new();
         let mut end_at = None;
@@ -180,7 +182,8 @@ impl EventLoop {
             if !has_due_commands && !self.has_due_reads() {
                 alarm.wait(wake, &self.inbox).await;
             }
-            // Several requests are likely to follow several replies. Otherwise, the first of them would have a write or a read round of its own, and the others would wait for its end.
+            // Several requests are likely to follow several replies. Otherwise, the first of them would have a write or
+            // a read round of its own, and the others would wait for its end.
             let expects_several = gathering != Gathering::ReadyTasks && self.completed_together > 1;
             if self.pending.len() + self.reads.unconfirmed() > 1 || expects_several {
                 gathering.gather(&self.inbox).await;
@@ -190,7 +193,8 @@ impl EventLoop {
 
     /// Processes all items and carries out the resulting effects. Returns the time of the next turn at the latest.
     fn turn(&mut self, items: &mut Vec<Item>, unreachable: BTreeSet<NodeId>) -> Option<Time> {
-        // The clock is read after the items were taken, and the time comes last: a process that was paused sees the waiting heartbeats before its timers fire (C11).
+        // The clock is read after the items were taken, and the time comes last: a process that was paused sees the
+        // waiting heartbeats before its timers fire (C11).
         let now = self.clock.now();
         // This check is later than the messages that this turn answers, too.
         self.check_store();
@@ -314,13 +318,15 @@ impl EventLoop {
         }
     }
 
-    /// Returns whether a change of a member's record fits the membership in force. Only this task can decide this, because no other change comes between.
+    /// Returns whether a change of a member's record fits the membership in force. Only this task can decide this,
+    /// because no other change comes between.
     fn is_current(&self, input: &Input) -> bool {
         let Input::ChangeMembership { change, .. } = input else { return true };
         is_current(change, &self.replica.status().membership)
     }
 
-    /// Passes the completion of storage work to the replica, and reports a problem in it. A repeated problem is logged once.
+    /// Passes the completion of storage work to the replica, and reports a problem in it. A repeated problem is logged
+    /// once.
     pub(crate) fn complete(&mut self, now: Time, completion: Completion) {
         self.measure_completion(&completion);
         match &completion {
@@ -363,13 +369,15 @@ impl EventLoop {
         }
     }
 
-    /// Carries out effects until the replica has no more. Inline storage work completes within the turn. Returns the replica's next deadline.
+    /// Carries out effects until the replica has no more. Inline storage work completes within the turn. Returns the
+    /// replica's next deadline.
     fn carry_out_effects(&mut self, now: Time) -> Option<Time> {
         loop {
             let effect = self.replica.poll();
             if let Effect::Wake { at } = effect {
                 self.to_wake.drain(..).for_each(|pipeline| pipeline.wake());
-                // The replica learns of unreachable peers in the next turn. In this one, it could react with another message to the same peer, and so on.
+                // The replica learns of unreachable peers in the next turn. In this one, it could react with another
+                // message to the same peer, and so on.
                 return if self.unreachable.is_empty() { at } else { Some(now) };
             }
             self.is_changed = true;

@@ -1,10 +1,12 @@
 //! Linearizable queries that are confirmed together.
 //!
 //! Each query needs a read round that begins after it (C12), and a state with the entries up to the round's index.
-//! Waiting queries therefore share a read barrier, which is one request of the replica. After it, the state machine answers one query after the other.
+//! Waiting queries therefore share a read barrier, which is one request of the replica. After it, the state machine
+//! answers one query after the other.
 //!
-//! A leader has one round at a time. Queries that arrive during the round of a barrier stay here until its answers are sent.
-//! The clients of these answers can then join the next round. If other reads start that round at once, the queries do not stay.
+//! A leader has one round at a time. Queries that arrive during the round of a barrier stay here until its answers are
+//! sent. The clients of these answers can then join the next round. If other reads start that round at once, the
+//! queries do not stay.
 
 use std::mem;
 
@@ -127,7 +129,8 @@ impl EventLoop {
         reads.arrived.push(Query { request, query, pending });
     }
 
-    /// Passes the due queries to the replica: as one barrier, if there are several and the state machine can answer them at once.
+    /// Passes the due queries to the replica: as one barrier, if there are several and the state machine can answer
+    /// them at once.
     pub(crate) fn confirm_reads(&mut self, now: Time) {
         if !self.has_due_reads() {
             return;

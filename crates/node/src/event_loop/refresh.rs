@@ -1,9 +1,11 @@
 //! Refresh of an external state that is too old for the leader's log.
 //!
-//! 1. The leader sends the first piece of a snapshot. The piece waits, and the state machine loads a newer state from another place.
+//! 1. The leader sends the first piece of a snapshot. The piece waits, and the state machine loads a newer state from
+//!    another place.
 //! 2. The leader confirms the position of that state (C8).
 //! 3. The state is stored and installed like a snapshot from the leader.
-//! 4. The replica handles the waiting piece. While it installs a state, it declines further snapshots, and the leader continues with entries.
+//! 4. The replica handles the waiting piece. While it installs a state, it declines further snapshots, and the leader
+//!    continues with entries.
 //!
 //! If a step fails, the leader's snapshot replaces the state.
 
@@ -54,7 +56,8 @@ impl Refresh {
 }
 
 impl EventLoop {
-    /// Stores a piece of the leader's snapshot, unless the state machine first looks for a newer state in another place.
+    /// Stores a piece of the leader's snapshot, unless the state machine first looks for a newer state in another
+    /// place.
     pub(crate) fn store_snapshot(&mut self, now: Time, from: NodeId, term: Term, piece: Box<InstallSnapshot>) {
         let refresh = &mut self.refresh;
         let is_leaders_turn = refresh.waiting.is_none() && now < refresh.leader_until;

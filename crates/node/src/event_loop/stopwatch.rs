@@ -18,7 +18,8 @@ pub(crate) struct Stopwatch {
     writes: VecDeque<Instant>,
     /// Batches of entries that the state machine applies.
     applies: VecDeque<Instant>,
-    /// Batches that this node has appended as the leader, and that are not committed: their last indexes, their numbers of entries, and the times.
+    /// Batches that this node has appended as the leader, and that are not committed: their last indexes, their numbers
+    /// of entries, and the times.
     appended: VecDeque<(Index, u64, Time)>,
     /// Term of these batches.
     term: Term,

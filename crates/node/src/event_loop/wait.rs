@@ -18,7 +18,8 @@ const TASK_PASSES_MAX: usize = 3;
 /// Maximum number of polls of the I/O driver while items keep arriving. The responses of peers wait meanwhile.
 const SOCKET_PASSES_MAX: usize = 4;
 
-/// A timer that may fire too early, but not too late. Deadlines move with every message, and resetting a timer costs more than a turn of the loop without work.
+/// A timer that may fire too early, but not too late. Deadlines move with every message, and resetting a timer costs
+/// more than a turn of the loop without work.
 pub(crate) struct Alarm {
     clock: Clock,
     sleep: Pin<Box<Sleep>>,
@@ -73,11 +74,13 @@ async fn yield_once() {
 /// Sources of further items that the event loop waits for before a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Gathering {
-    /// The tasks that are ready now. On several threads, each further yield may wake another thread, which costs more than it gains.
+    /// The tasks that are ready now. On several threads, each further yield may wake another thread, which costs more
+    /// than it gains.
     ReadyTasks,
     /// Also the tasks that these wake or spawn. A connection may spawn a task for each of its requests.
     WokenTasks,
-    /// Also requests that have arrived on sockets meanwhile. A poll of the I/O driver is a system call, which costs little beside the sync of a batch.
+    /// Also requests that have arrived on sockets meanwhile. A poll of the I/O driver is a system call, which costs
+    /// little beside the sync of a batch.
     Sockets,
 }
 
@@ -91,8 +94,8 @@ impl Gathering {
         }
     }
 
-    /// Lets other tasks add their items first, so that the loop processes them in one turn, with fewer messages and writes.
-    /// Returns as soon as a pass adds nothing, and never waits for a timer.
+    /// Lets other tasks add their items first, so that the loop processes them in one turn, with fewer messages and
+    /// writes. Returns as soon as a pass adds nothing, and never waits for a timer.
     pub(crate) async fn gather(self, inbox: &Inbox) {
         if self != Gathering::Sockets {
             yield_once().await;

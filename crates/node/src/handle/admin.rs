@@ -30,11 +30,12 @@ pub enum TransferError {
 }
 
 impl Node {
-    /// Changes the group's membership and waits for the change to commit. Must be called on the leader.
-    /// New voters are promoted once they have caught up, which you can follow with [`Node::observe`] or [`Node::status`].
+    /// Changes the group's membership and waits for the change to commit. Must be called on the leader. New voters are
+    /// promoted once they have caught up, which you can follow with [`Node::observe`] or [`Node::status`].
     ///
     /// # Errors
-    /// Returns `Rejected` if the change definitely had no effect: this node is not the leader, another change is in progress, or the new membership is invalid. Returns `Unknown` if it may have taken effect.
+    /// Returns `Rejected` if the change definitely had no effect: this node is not the leader, another change is in
+    /// progress, or the new membership is invalid. Returns `Unknown` if it may have taken effect.
     pub async fn change_membership(&self, change: MembershipChange) -> Result<Index, RequestError> {
         let reply = self.submit(|request| Input::ChangeMembership { request, change }).await?;
         Ok(reply.index)
@@ -57,7 +58,8 @@ impl Node {
         Ok(reply.index)
     }
 
-    /// Compacts the log down to a short tail to free disk space. Unlike [`Node::snapshot`], this takes a snapshot only if the state needs one or the existing snapshot is oversized.
+    /// Compacts the log down to a short tail to free disk space. Unlike [`Node::snapshot`], this takes a snapshot only
+    /// if the state needs one or the existing snapshot is oversized.
     ///
     /// # Errors
     /// See [`Node::snapshot`].
@@ -67,7 +69,8 @@ impl Node {
         self.submit_as(request, Input::TakeSnapshot { request }).await.map(drop)
     }
 
-    /// Makes the node avoid leadership for `duration`: a leader hands over, and a follower lets others campaign first. A zero duration cancels this.
+    /// Makes the node avoid leadership for `duration`: a leader hands over, and a follower lets others campaign first.
+    /// A zero duration cancels this.
     pub fn weaken(&self, duration: Duration) {
         self.shared.inbox.push_input(Input::Weaken { duration });
     }

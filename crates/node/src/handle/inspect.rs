@@ -18,7 +18,8 @@ use crate::{
 };
 
 impl Node {
-    /// Returns the node's current status: its role, leader, log positions and members. This reads the last published status, so it never interrupts the node.
+    /// Returns the node's current status: its role, leader, log positions and members. This reads the last published
+    /// status, so it never interrupts the node.
     pub fn status(&self) -> NodeStatus {
         let Shared { state, transport, store, .. } = &*self.shared;
         // Read before the status: a node publishes its last status before it reports that it has stopped.
@@ -74,7 +75,8 @@ impl Node {
         }
     }
 
-    /// Subscribes to the node's events. Up to [`events_max`](crate::NodeOptions::events_max) observations are buffered; a slower observer loses the oldest and is told how many it missed.
+    /// Subscribes to the node's events. Up to [`events_max`](crate::NodeOptions::events_max) observations are buffered;
+    /// a slower observer loses the oldest and is told how many it missed.
     pub fn observe(&self, detail: Detail) -> Observer {
         self.shared.state.observers.clone().observe(detail, self.shared.options.events_max)
     }
@@ -106,12 +108,14 @@ impl Node {
         leader_client_address(&self.shared.status.borrow())
     }
 
-    /// Describes the space shortage if the log is blocked by a full disk. The node rejects commands until space is available.
+    /// Describes the space shortage if the log is blocked by a full disk. The node rejects commands until space is
+    /// available.
     pub fn no_space(&self) -> Option<String> {
         self.shared.state.no_space()
     }
 
-    /// Returns the failed [external state](crate::ExternalState) call that is being retried, if any. No further entries are applied until it succeeds.
+    /// Returns the failed [external state](crate::ExternalState) call that is being retried, if any. No further entries
+    /// are applied until it succeeds.
     pub fn state_failure(&self) -> Option<StateFailure> {
         self.shared.state.external()?.failure()
     }
@@ -123,8 +127,9 @@ impl Node {
 
     /// Returns the latency histograms and event counters.
     ///
-    /// Elections, leader changes and snapshots are counted from startup. Everything else is measured only after the first call, so applications that never call this pay nothing.
-    /// From then on, each request costs two atomic additions.
+    /// Elections, leader changes and snapshots are counted from startup. Everything else is measured only after the
+    /// first call, so applications that never call this pay nothing. From then on, each request costs two atomic
+    /// additions.
     pub fn measurements(&self) -> NodeMeasurements {
         self.shared.state.meter.read()
     }

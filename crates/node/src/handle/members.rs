@@ -51,13 +51,15 @@ pub enum AppliedError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberRequestError {
-    /// The member is still starting, or its application has not called [`Node::answer_members`]. The request had no effect.
+    /// The member is still starting, or its application has not called [`Node::answer_members`]. The request had no
+    /// effect.
     #[error("node {member} does not accept requests from other members")]
     Unsupported {
         /// The member.
         member: NodeId,
     },
-    /// No response arrived in time. The request may still have been processed, for example just before the member restarted.
+    /// No response arrived in time. The request may still have been processed, for example just before the member
+    /// restarted.
     #[error("request to node {member} timed out: {reason}")]
     TimedOut {
         /// The member.
@@ -68,8 +70,9 @@ pub enum MemberRequestError {
 }
 
 impl Node {
-    /// Waits until this node has applied every command that any node acknowledged before the call, and returns the index it has reached.
-    /// Afterwards, [`Consistency::Stale`] queries see those commands without a network round trip.
+    /// Waits until this node has applied every command that any node acknowledged before the call, and returns the
+    /// index it has reached. Afterwards, [`Consistency::Stale`] queries see those commands without a network round
+    /// trip.
     ///
     /// # Errors
     /// Fails if the node cannot reach a leader that has a quorum.
@@ -82,7 +85,8 @@ impl Node {
     /// Like [`Node::propose`], but also waits up to `deadline` for `member` to apply the command.
     ///
     /// # Errors
-    /// Returns [`AppliedError::Request`] if the proposal fails, and [`AppliedError::TimedOut`] if the command took effect but the member did not apply it in time.
+    /// Returns [`AppliedError::Request`] if the proposal fails, and [`AppliedError::TimedOut`] if the command took
+    /// effect but the member did not apply it in time.
     pub async fn propose_applied_on(
         &self,
         member: NodeId,
@@ -98,7 +102,8 @@ impl Node {
     /// Other members are polled, using a new connection each time.
     ///
     /// # Errors
-    /// Returns [`AppliedError::TimedOut`] if the member does not apply the entry in time, does not respond, or runs version 0.1.0.
+    /// Returns [`AppliedError::TimedOut`] if the member does not apply the entry in time, does not respond, or runs
+    /// version 0.1.0.
     pub async fn wait_until_applied(
         &self,
         member: NodeId,
@@ -150,7 +155,8 @@ impl Node {
         Err(reason)
     }
 
-    /// Installs a handler for requests that other members send with [`Node::ask_member`]. Its futures run on the current runtime.
+    /// Installs a handler for requests that other members send with [`Node::ask_member`]. Its futures run on the
+    /// current runtime.
     ///
     /// If the handler captures a clone of this node, the node keeps running until [`Node::shutdown`].
     pub fn answer_members<F>(&self, answer: impl Fn(Bytes) -> F + Send + Sync + 'static)
@@ -161,13 +167,14 @@ impl Node {
         self.shared.state.member_requests.set_handler(handler, Handle::current());
     }
 
-    /// Sends a request to the application on another member and returns its response. Waits up to `deadline`, capped at one minute.
-    /// Requests and responses must each be smaller than 1 MiB.
+    /// Sends a request to the application on another member and returns its response. Waits up to `deadline`, capped at
+    /// one minute. Requests and responses must each be smaller than 1 MiB.
     ///
     /// A member that restarts in the meantime may process the request twice.
     ///
     /// # Errors
-    /// Returns [`MemberRequestError::Unsupported`] if the request definitely had no effect, and [`MemberRequestError::TimedOut`] if it may have been processed.
+    /// Returns [`MemberRequestError::Unsupported`] if the request definitely had no effect, and
+    /// [`MemberRequestError::TimedOut`] if it may have been processed.
     pub async fn ask_member(
         &self,
         member: NodeId,
@@ -194,8 +201,8 @@ impl Node {
             loop {
                 let addresses = state.possible_addresses(member);
                 for address in &addresses {
-                    // An error leaves the outcome unknown, so a dead address must not get the request before a live one.
-                    // An empty question has no effect, and each version responds to it.
+                    // An error leaves the outcome unknown, so a dead address must not get the request before a live
+                    // one. An empty question has no effect, and each version responds to it.
                     if addresses.len() > 1
                         && !may_have_arrived
                         && let Err(error) = transport.ask(address, Bytes::new()).await
@@ -224,18 +231,22 @@ impl Node {
         }
     }
 
-    /// Returns this node's view of a member's metadata, which is empty until the member sets it. Returns `None` for an unknown member.
+    /// Returns this node's view of a member's metadata, which is empty until the member sets it. Returns `None` for an
+    /// unknown member.
     pub fn metadata(&self, member: NodeId) -> Option<Bytes> {
         self.shared.status.borrow().membership.node(member).map(|node| node.metadata.clone())
     }
 
-    /// Sets this node's metadata, such as its rack or a service address, and waits up to `deadline` for it to be committed.
-    /// The limit is 1 KiB. Any member can read it with [`Node::metadata`], and observers receive the updated member record.
+    /// Sets this node's metadata, such as its rack or a service address, and waits up to `deadline` for it to be
+    /// committed. The limit is 1 KiB. Any member can read it with [`Node::metadata`], and observers receive the updated
+    /// member record.
     ///
-    /// Each change is a log entry and takes up to a second, so keep frequently changing data in the replicated state instead.
+    /// Each change is a log entry and takes up to a second, so keep frequently changing data in the replicated state
+    /// instead.
     ///
     /// # Errors
-    /// Returns [`MetadataError::TimedOut`] if there is no leader, or if the leader runs version 0.1.0. The node keeps retrying until the next call.
+    /// Returns [`MetadataError::TimedOut`] if there is no leader, or if the leader runs version 0.1.0. The node keeps
+    /// retrying until the next call.
     pub async fn set_metadata(&self, metadata: impl Into<Bytes>, deadline: Duration) -> Result<(), MetadataError> {
         let metadata = metadata.into();
         check(&metadata)?;

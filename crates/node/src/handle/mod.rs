@@ -69,8 +69,9 @@ impl Drop for Shared {
 }
 
 impl Node {
-    /// Replicates a command and returns the state machine's reply. Any node accepts commands and forwards them to the leader.
-    /// If the future is dropped or the [command timeout](crate::StartOptions::command_timeout) expires, the command may or may not take effect.
+    /// Replicates a command and returns the state machine's reply. Any node accepts commands and forwards them to the
+    /// leader. If the future is dropped or the [command timeout](crate::StartOptions::command_timeout) expires, the
+    /// command may or may not take effect.
     ///
     /// # Errors
     /// Returns `Rejected` if the command definitely had no effect, and `Unknown` if it may have been applied.
@@ -86,7 +87,8 @@ impl Node {
     /// Queries this node's state machine. `consistency` controls how stale the result may be.
     ///
     /// # Errors
-    /// Fails if the node cannot currently provide that consistency. Returns [`RequestError::Query`] if an [external state](crate::ExternalState) fails the query.
+    /// Fails if the node cannot currently provide that consistency. Returns [`RequestError::Query`] if an [external
+    /// state](crate::ExternalState) fails the query.
     pub async fn query(&self, query: impl Into<Bytes>, consistency: Consistency) -> Result<Reply, RequestError> {
         let query = query.into();
         self.submit(|request| Input::Query { request, query, consistency }).await
@@ -120,9 +122,11 @@ impl Node {
         outcome.unwrap_or(Err(RequestError::Unknown))
     }
 
-    /// Changes the heartbeat interval and election timeout, for example because network latency has increased. The change applies immediately and lasts until the node stops.
+    /// Changes the heartbeat interval and election timeout, for example because network latency has increased. The
+    /// change applies immediately and lasts until the node stops.
     ///
-    /// All nodes in a group need similar values. When increasing them, update the followers first, so that they do not time out between heartbeats.
+    /// All nodes in a group need similar values. When increasing them, update the followers first, so that they do not
+    /// time out between heartbeats.
     ///
     /// # Errors
     /// Fails without changing anything if the values conflict with each other or with another option.
@@ -187,7 +191,8 @@ impl Node {
         self.shared.state.fatal.get().copied()
     }
 
-    /// Shuts the node down gracefully: rejects new requests, briefly waits for those in flight, flushes the state, closes the transport and waits for the node's threads to exit.
+    /// Shuts the node down gracefully: rejects new requests, briefly waits for those in flight, flushes the state,
+    /// closes the transport and waits for the node's threads to exit.
     pub async fn shutdown(&self) -> StopReason {
         self.shared.inbox.advance(Lifecycle::ShuttingDown);
         self.stopped().await

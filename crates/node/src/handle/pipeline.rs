@@ -15,9 +15,10 @@ use crate::{
 
 /// Keeps many requests in flight, each tagged with a context of type `T`. Created by [`Node::pipeline`].
 ///
-/// [`submit`](Pipeline::submit) hands all queued requests to the node at once, and the polling task is woken once per batch of completions.
-/// Every request completes exactly once, in any order. Dropping the pipeline cancels its requests, leaving their outcomes unknown.
-/// Reply memory is bounded: a query whose reply would exceed the limit is rejected as busy.
+/// [`submit`](Pipeline::submit) hands all queued requests to the node at once, and the polling task is woken once per
+/// batch of completions. Every request completes exactly once, in any order. Dropping the pipeline cancels its
+/// requests, leaving their outcomes unknown. Reply memory is bounded: a query whose reply would exceed the limit is
+/// rejected as busy.
 pub struct Pipeline<T> {
     node: Node,
     outcomes: Arc<OutcomeQueue>,

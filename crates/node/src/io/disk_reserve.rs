@@ -2,7 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
-/// Disk space that a node keeps free. Unless a majority of the voters has space beyond the reserve, the leader rejects commands that may grow the state with [`RequestError::LowSpace`](crate::RequestError::LowSpace).
+/// Disk space that a node keeps free. Unless a majority of the voters has space beyond the reserve, the leader rejects
+/// commands that may grow the state with [`RequestError::LowSpace`](crate::RequestError::LowSpace).
 #[derive(Clone)]
 pub struct DiskReserve {
     pub(crate) room: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
@@ -12,8 +13,8 @@ pub struct DiskReserve {
 impl DiskReserve {
     /// Creates a reserve.
     ///
-    /// `room` returns how many bytes the node can write before it reaches the reserve, or `None` for no limit. It may block.
-    /// `may_grow` returns whether a command can grow the state.
+    /// `room` returns how many bytes the node can write before it reaches the reserve, or `None` for no limit. It may
+    /// block. `may_grow` returns whether a command can grow the state.
     pub fn new(room: impl Fn() -> Option<u64> + Send + Sync + 'static, may_grow: fn(&[u8]) -> bool) -> DiskReserve {
         DiskReserve { room: Arc::new(room), may_grow }
     }

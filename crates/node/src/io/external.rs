@@ -29,47 +29,53 @@ const PAUSE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::f
 /// Error returned by an [`ExternalState`]. Any error converts into it with `?`.
 pub type ExternalError = Box<dyn Error + Send + Sync>;
 
-/// State kept outside the node's store, such as in a file or a database. Wrap it in [`External`] to get a [`StateMachine`].
+/// State kept outside the node's store, such as in a file or a database. Wrap it in [`External`] to get a
+/// [`StateMachine`].
 ///
-/// The methods run one at a time on a dedicated thread, so they can wait or block without delaying consensus.
-/// A call that fails is retried with the same arguments and exponential backoff, except for [`query`](ExternalState::query) and [`refresh`](ExternalState::refresh).
-/// Later entries wait in the meantime, and [`Node::state_failure`](crate::Node::state_failure) reports the error.
-/// A call that never returns blocks all later entries, so put a timeout on every network request.
+/// The methods run one at a time on a dedicated thread, so they can wait or block without delaying consensus. A call
+/// that fails is retried with the same arguments and exponential backoff, except for [`query`](ExternalState::query)
+/// and [`refresh`](ExternalState::refresh). Later entries wait in the meantime, and
+/// [`Node::state_failure`](crate::Node::state_failure) reports the error. A call that never returns blocks all later
+/// entries, so put a timeout on every network request.
 ///
 /// An invalid command is not an error. Report it in the reply, identically on every replica.
 ///
 /// Commands take effect exactly once if [`apply`](ExternalState::apply) stores the position and the result atomically.
 /// Otherwise, a crash between the two writes causes commands to be replayed or skipped on restart.
 pub trait ExternalState: Send + 'static {
-    /// Applies committed commands in order, stores the result together with `position`, and returns one reply per command.
-    /// Everything must be durable before this returns, because the commands may then be compacted out of the log.
+    /// Applies committed commands in order, stores the result together with `position`, and returns one reply per
+    /// command. Everything must be durable before this returns, because the commands may then be compacted out of the
+    /// log.
     ///
-    /// Every replica applies the same commands in the same order, but batches them differently. The result must depend only on the state and the commands.
-    /// `commands` is empty if only the position has advanced.
+    /// Every replica applies the same commands in the same order, but batches them differently. The result must depend
+    /// only on the state and the commands. `commands` is empty if only the position has advanced.
     ///
-    /// A failed attempt may still have taken effect, for example if a database connection dropped.
-    /// If the stored position already equals `position`, do not apply the commands again. Each still needs a reply, which may be empty.
+    /// A failed attempt may still have taken effect, for example if a database connection dropped. If the stored
+    /// position already equals `position`, do not apply the commands again. Each still needs a reply, which may be
+    /// empty.
     fn apply(
         &mut self,
         commands: &[(Index, Bytes)],
         position: &StatePosition,
     ) -> impl Future<Output = Result<Vec<Bytes>, ExternalError>>;
 
-    /// Answers a query without changing the state. Errors reach the caller as [`RequestError::Query`](crate::RequestError::Query).
+    /// Answers a query without changing the state. Errors reach the caller as
+    /// [`RequestError::Query`](crate::RequestError::Query).
     fn query(&mut self, query: &[u8]) -> impl Future<Output = Result<Bytes, ExternalError>>;
 
     /// Serializes the whole state for a snapshot, which [`load`](ExternalState::load) restores on another node.
     /// For a large state, you can return the location of a copy that all nodes can reach.
     fn save(&mut self) -> impl Future<Output = Result<Bytes, ExternalError>>;
 
-    /// Atomically replaces the state with one serialized by [`save`](ExternalState::save), and stores `position` with it.
+    /// Atomically replaces the state with one serialized by [`save`](ExternalState::save), and stores `position` with
+    /// it.
     fn load(&mut self, state: &[u8], position: &StatePosition) -> impl Future<Output = Result<(), ExternalError>>;
 
     /// Fetches a newer state from elsewhere, such as a backup, without changing the current state.
     /// Called when the node is so far behind that the leader has compacted the entries it needs.
     ///
-    /// If the leader confirms the state's cluster, term and index, and still has the entries that follow, the state is passed to [`load`](ExternalState::load).
-    /// Otherwise, or if this call fails, the leader sends a snapshot.
+    /// If the leader confirms the state's cluster, term and index, and still has the entries that follow, the state is
+    /// passed to [`load`](ExternalState::load). Otherwise, or if this call fails, the leader sends a snapshot.
     ///
     /// The default implementation returns `None`, so snapshots always come from the leader.
     fn refresh(&mut self) -> impl Future<Output = Result<Option<LoadedState>, ExternalError>> {
@@ -229,7 +235,8 @@ impl<S: ExternalState> ExternalMachine for External<S> {
     }
 }
 
-/// First bytes of a snapshot. The cluster's ID, the term of the last entry (u64 each, little-endian) and the encoded state follow.
+/// First bytes of a snapshot. The cluster's ID, the term of the last entry (u64 each, little-endian) and the encoded
+/// state follow.
 const MARK: [u8; 8] = *b"external";
 
 fn encode(position: &StatePosition, state: &[u8]) -> Bytes {

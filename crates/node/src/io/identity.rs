@@ -15,7 +15,8 @@ const RESTORED_GROUP: GroupId = GroupId(1);
 /// A function that generates a node ID.
 pub type IdGenerator = Box<dyn FnOnce() -> NodeId + Send + Sync>;
 
-/// Reads the store's identity. Creates and persists one in a new store, which must have neither a log of `group` nor a part of a backup.
+/// Reads the store's identity. Creates and persists one in a new store, which must have neither a log of `group` nor a
+/// part of a backup.
 pub(crate) fn establish(
     store: &dyn Store,
     cluster_name: &str,
@@ -59,12 +60,14 @@ pub(crate) fn establish(
     Ok(identity)
 }
 
-/// Returns the store's log. Before it writes an entry that older versions do not support, it makes the store refuse them (C26).
+/// Returns the store's log. Before it writes an entry that older versions do not support, it makes the store refuse
+/// them (C26).
 pub(crate) fn format_log(store: &Arc<dyn Store>, identity: &Arc<Mutex<Identity>>) -> Arc<dyn LogStore> {
     Arc::new(FormatLog::new(store.log(), raise_format(store, identity)))
 }
 
-/// Returns a group's snapshots. Before one is complete that older versions do not support, the store refuses them (C26).
+/// Returns a group's snapshots. Before one is complete that older versions do not support, the store refuses them
+/// (C26).
 pub(crate) fn format_snapshots(
     store: &Arc<dyn Store>,
     identity: &Arc<Mutex<Identity>>,
@@ -73,7 +76,8 @@ pub(crate) fn format_snapshots(
     Ok(Arc::new(FormatSnapshots::new(store.snapshots(group)?, raise_format(store, identity))))
 }
 
-/// Returns a function that raises the cluster format in the store's identity. The function does not keep the store open.
+/// Returns a function that raises the cluster format in the store's identity. The function does not keep the store
+/// open.
 fn raise_format(
     store: &Arc<dyn Store>,
     identity: &Arc<Mutex<Identity>>,

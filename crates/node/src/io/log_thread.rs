@@ -47,7 +47,8 @@ pub(crate) fn start(log: Arc<dyn LogStore>, token: TaskTrackerToken) -> io::Resu
 struct Writer<'a> {
     log: &'a dyn LogStore,
     queued: &'a mpsc::Receiver<GroupWrite>,
-    /// Writes that arrived while another one waited for space: at most one of each group, as a group has one write in progress at a time.
+    /// Writes that arrived while another one waited for space: at most one of each group, as a group has one write in
+    /// progress at a time.
     arrived: Vec<GroupWrite>,
     /// The next portions to write.
     portions: VecDeque<Vec<GroupWrite>>,
@@ -97,7 +98,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes once. Without space, nothing was written: the groups share the disk, so all of them wait for the next attempt (C18).
+    /// Writes once. Without space, nothing was written: the groups share the disk, so all of them wait for the next
+    /// attempt (C18).
     fn attempt(&mut self, writes: &mut GroupWrites, inboxes: &mut Inboxes) {
         let Ok(written) = catch_unwind(AssertUnwindSafe(|| writes.write(self.log))) else {
             self.failure = Some("the log writer thread panicked".to_owned());
@@ -120,7 +122,8 @@ impl Writer<'_> {
         writes.retain(|group| inboxes.contains_key(&group));
     }
 
-    /// Waits before the next attempt, and reports the missing space to groups that write meanwhile. Returns false when all senders are dropped.
+    /// Waits before the next attempt, and reports the missing space to groups that write meanwhile. Returns false when
+    /// all senders are dropped.
     fn pause(&mut self, no_space: &NoSpace) -> bool {
         let end = Instant::now() + RETRY_INTERVAL;
         loop {
@@ -233,7 +236,8 @@ mod tests {
         items.into_iter().map(letter).collect()
     }
 
-    /// Writes to the groups 1 to 3 together, and then to group 1 again. Returns the number of calls to the store, and the completions of each write.
+    /// Writes to the groups 1 to 3 together, and then to group 1 again. Returns the number of calls to the store, and
+    /// the completions of each write.
     fn write_twice(write: fn(usize) -> Result<()>) -> (usize, Vec<String>) {
         let log = Log::new(write);
         let (queue, queued) = mpsc::channel();

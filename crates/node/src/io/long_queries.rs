@@ -1,4 +1,5 @@
-//! Queries that read a lot of data. They run in time slices on their own threads, so writes and small reads never wait for them.
+//! Queries that read a lot of data. They run in time slices on their own threads, so writes and small reads never wait
+//! for them.
 //!
 //! A query returns to the event loop after each slice. The loop drops it there if its caller is gone.
 

@@ -70,7 +70,8 @@ impl Pool {
         schedule(&self.tasks, Arc::new(SnapshotTask { inbox, tasks: self.tasks.clone(), job }));
     }
 
-    /// Runs `work`, which must not panic, after the tasks that are already scheduled. Starts another thread if the limit allows it.
+    /// Runs `work`, which must not panic, after the tasks that are already scheduled. Starts another thread if the
+    /// limit allows it.
     pub(crate) fn spawn(&self, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
         self.add_thread()?;
         schedule(&self.tasks, Arc::new(OnceTask(Mutex::new(Some(work)))));
@@ -105,7 +106,8 @@ fn schedule(tasks: &TaskSender, task: Arc<dyn Task>) {
     let _ = tasks.send(task);
 }
 
-/// Queue of a worker that runs on the pool's threads, on one at a time. After it is dropped, the worker processes the remaining items and ends.
+/// Queue of a worker that runs on the pool's threads, on one at a time. After it is dropped, the worker processes the
+/// remaining items and ends.
 pub(crate) struct SerialQueue<T: Send + 'static>(Arc<Queue<T>>);
 
 struct Queue<T> {
@@ -160,7 +162,8 @@ impl<T: Send + 'static> Queue<T> {
         schedule(&tasks, self);
     }
 
-    /// Lets the worker process `items`, and finish if they are the last. A panic ends the worker, and is reported as a failure.
+    /// Lets the worker process `items`, and finish if they are the last. A panic ends the worker, and is reported as a
+    /// failure.
     fn work(&self, items: Vec<T>, is_last: bool) {
         let mut slot = self.worker.lock();
         let Some(TrackedWorker { worker, .. }) = &mut *slot else { return };

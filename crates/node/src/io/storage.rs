@@ -1,4 +1,5 @@
-//! Carries out the replica's storage effects: in the event loop if they never block, otherwise on threads that all groups share.
+//! Carries out the replica's storage effects: in the event loop if they never block, otherwise on threads that all
+//! groups share.
 
 use std::{
     io,
@@ -34,12 +35,15 @@ use crate::{
 pub(crate) const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum number of threads for state machines that may block.
 const STATE_THREADS_MAX: usize = 4;
-/// Maximum number of threads for long queries. They also use at most half of the cores, which leaves the rest to writes.
+/// Maximum number of threads for long queries. They also use at most half of the cores, which leaves the rest to
+/// writes.
 const QUERY_THREADS_MAX: usize = 4;
-/// Time after which a turn of the event loop offloads its remaining state effects. A burst of scans would otherwise delay heartbeats.
+/// Time after which a turn of the event loop offloads its remaining state effects. A burst of scans would otherwise
+/// delay heartbeats.
 const INLINE_TIME_MAX: Duration = Duration::from_millis(25);
 
-/// The storage threads of a process: at most seven for any number of groups, and up to four more after the first long query. Stores and external states may have threads of their own.
+/// The storage threads of a process: at most seven for any number of groups, and up to four more after the first long
+/// query. Stores and external states may have threads of their own.
 pub(crate) struct StorageThreads {
     log: Arc<dyn LogStore>,
     /// `None` if the log never blocks.
@@ -65,7 +69,8 @@ impl StorageThreads {
     }
 }
 
-/// Storage of one group. A method that returns a completion has done the work before it returned. Otherwise the completion arrives in the inbox.
+/// Storage of one group. A method that returns a completion has done the work before it returned. Otherwise the
+/// completion arrives in the inbox.
 pub(crate) struct Storage {
     log: LogAccess,
     state: StateAccess,
@@ -95,8 +100,8 @@ enum StateAccess {
     Queue(SerialQueue<StateEffect>),
 }
 
-/// A state machine that usually does not block, and so runs in the event loop.
-/// Effects that may block, such as the installation of a snapshot, are offloaded to a thread, and later effects follow them there.
+/// A state machine that usually does not block, and so runs in the event loop. Effects that may block, such as the
+/// installation of a snapshot, are offloaded to a thread, and later effects follow them there.
 struct InlineState {
     runner: Arc<Mutex<StateRunner>>,
     /// Number of effects that the thread has not completed.
@@ -140,7 +145,8 @@ impl InlineState {
         None
     }
 
-    /// Takes the state machine back from the thread if nothing is pending. The completions are in the inbox by then, so later effects cannot overtake them.
+    /// Takes the state machine back from the thread if nothing is pending. The completions are in the inbox by then, so
+    /// later effects cannot overtake them.
     fn reclaim(&mut self) {
         self.first_effect_at = None;
         self.is_offloaded = self.is_offloaded && self.pending.load(Ordering::Acquire) > 0;
@@ -274,7 +280,8 @@ impl Storage {
         }
     }
 
-    /// Takes an offloaded state machine back if its thread is done. Call it before taking the inbox's items, and process these before the next effect.
+    /// Takes an offloaded state machine back if its thread is done. Call it before taking the inbox's items, and
+    /// process these before the next effect.
     pub(crate) fn reclaim(&mut self) {
         if let StateAccess::Inline(state) = &mut self.state {
             state.reclaim();
@@ -304,7 +311,8 @@ impl Storage {
         self.snapshots.push(work);
     }
 
-    /// Completes all queued work, and flushes the state. Returns false if that takes longer than `deadline`. The work then continues on its thread.
+    /// Completes all queued work, and flushes the state. Returns false if that takes longer than `deadline`. The work
+    /// then continues on its thread.
     pub(crate) async fn close(self, deadline: Duration) -> bool {
         let Storage { log, state, snapshots, external, long_queries, tracker, .. } = self;
         if let Some(external) = external {

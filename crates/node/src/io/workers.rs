@@ -43,7 +43,8 @@ pub(crate) struct StateRunner {
     pub(crate) token: TaskTrackerToken,
     /// Whether the state machine has failed. A failed one must not be flushed (C18).
     pub(crate) has_failed: bool,
-    /// A test's paused clock jumps to the next timeout while its runtime waits for another thread, so expensive effects do not move there.
+    /// A test's paused clock jumps to the next timeout while its runtime waits for another thread, so expensive effects
+    /// do not move there.
     pub(crate) is_clock_paused: bool,
 }
 
@@ -95,7 +96,8 @@ impl StateRunner {
         self.worker.health().is_some_and(StateHealth::is_damaged)
     }
 
-    /// Passes a query to a state outside of the store. An error there is for the caller only, because the query has changed nothing.
+    /// Passes a query to a state outside of the store. An error there is for the caller only, because the query has
+    /// changed nothing.
     fn query_external(&mut self, request: RequestId, query: &[u8]) -> Option<Completion> {
         match self.worker.machine().query(query) {
             Ok(answer) => Some(Completion::Answered { request, answer }),

@@ -4,7 +4,8 @@ use coracle_core::{Event, Index, NodeId};
 
 use crate::error::StopReason;
 
-/// Details of an [`Observation::Warning`](crate::Observation::Warning), [`Error`](crate::Observation::Error) or [`Event`](crate::Observation::Event).
+/// Details of an [`Observation::Warning`](crate::Observation::Warning), [`Error`](crate::Observation::Error) or
+/// [`Event`](crate::Observation::Event).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NodeEvent {
@@ -15,21 +16,26 @@ pub enum NodeEvent {
         /// The peer.
         peer: NodeId,
     },
-    /// A snapshot was aborted for lack of disk space. The node retries later, and does not report this again until a snapshot has succeeded.
+    /// A snapshot was aborted for lack of disk space. The node retries later, and does not report this again until a
+    /// snapshot has succeeded.
     SnapshotGivenUp {
         /// Describes the space shortage.
         what: String,
     },
-    /// A call to the [external state](crate::ExternalState) failed and is being retried. No further entries are applied until it succeeds. Reported once per call.
+    /// A call to the [external state](crate::ExternalState) failed and is being retried. No further entries are applied
+    /// until it succeeds. Reported once per call.
     StateFailing(StateFailure),
-    /// The state loaded by [`ExternalState::refresh`](crate::ExternalState::refresh) was discarded. The leader sends a snapshot instead.
+    /// The state loaded by [`ExternalState::refresh`](crate::ExternalState::refresh) was discarded. The leader sends a
+    /// snapshot instead.
     StateRefused {
         /// The error, or the leader's reason for rejecting the state.
         reason: String,
     },
-    /// The node is no longer a member: its removal was committed, or a majority of the voters rejects it. It keeps running, but takes no part in the cluster.
+    /// The node is no longer a member: its removal was committed, or a majority of the voters rejects it. It keeps
+    /// running, but takes no part in the cluster.
     Removed,
-    /// A peer rejected this node because another process has the same identity. One data directory is a copy of the other, so stop one of the two nodes.
+    /// A peer rejected this node because another process has the same identity. One data directory is a copy of the
+    /// other, so stop one of the two nodes.
     Copied,
     /// The node has stopped. This is the last event.
     Stopped(StopReason),

@@ -11,7 +11,8 @@ const REQUESTS_MAX: usize = 4096;
 /// Longest latency. A request is older if its response was lost, or arrived while the traffic was not observed.
 const LATENCY_MAX: Duration = Duration::from_secs(10);
 
-/// Requests without a response, with the times at which they were sent. The key is the receiver, the kind and a number that the response has, too.
+/// Requests without a response, with the times at which they were sent. The key is the receiver, the kind and a number
+/// that the response has, too.
 #[derive(Debug, Default)]
 pub(crate) struct Latencies(BTreeMap<(NodeId, usize, u64), Time>);
 
@@ -60,7 +61,8 @@ fn number(message: &Message) -> Option<u64> {
     })
 }
 
-/// Returns the numbers of the requests that a response may answer; `None` for a request. The range is never empty, whatever a peer sends.
+/// Returns the numbers of the requests that a response may answer; `None` for a request. The range is never empty,
+/// whatever a peer sends.
 fn answered(message: &Message) -> Option<RangeInclusive<u64>> {
     let only = |number: u64| number..=number;
     Some(match &message.body {

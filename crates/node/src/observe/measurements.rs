@@ -63,7 +63,8 @@ impl LatencyHistogram {
         LatencyHistogram::from_counts(counts, self.sum.saturating_sub(earlier.sum))
     }
 
-    /// Estimates a quantile, such as `0.5` for the median, by interpolating linearly within its bucket. Returns `None` if the histogram is empty.
+    /// Estimates a quantile, such as `0.5` for the median, by interpolating linearly within its bucket. Returns `None`
+    /// if the histogram is empty.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
         let rank = share * self.count() as f64;
         let mut below = 0.0;

@@ -134,7 +134,8 @@ pub struct MessageSummary {
     pub is_rejection: bool,
     /// Why the request was rejected, or why the message was not sent.
     pub error: Option<&'static str>,
-    /// For a response, the time since the latest request it answers. `None` for requests, or if that request was not observed.
+    /// For a response, the time since the latest request it answers. `None` for requests, or if that request was not
+    /// observed.
     pub latency: Option<Duration>,
 }
 

@@ -34,7 +34,8 @@ pub enum Detail {
 pub struct Observers(Arc<ObserverList>);
 
 impl Observers {
-    /// Creates an observer that buffers up to `events_max` observations. Beyond that, it loses the oldest and is told how many it missed.
+    /// Creates an observer that buffers up to `events_max` observations. Beyond that, it loses the oldest and is told
+    /// how many it missed.
     pub fn observe(&self, detail: Detail, events_max: usize) -> Observer {
         self.0.clone().observe(detail, events_max)
     }
@@ -59,7 +60,8 @@ impl fmt::Debug for Observers {
 /// The observers of a node, and the observations that wait for them.
 #[derive(Default)]
 pub(crate) struct ObserverList {
-    /// Highest detail that an observer has asked for; 0 without observers. Reading it is the only cost of an observation without observers.
+    /// Highest detail that an observer has asked for; 0 without observers. Reading it is the only cost of an
+    /// observation without observers.
     detail: AtomicU8,
     state: Mutex<State>,
 }

@@ -24,7 +24,8 @@ pub struct NodeStatus {
     pub cluster: Option<ClusterId>,
     /// Whether the node belongs to a cluster.
     pub is_founded: bool,
-    /// The node's role: `follower`, `pre-candidate`, `candidate`, `leader`, `learner`, `joining` or `removed`. [`NodeStatus::role()`] returns it as an enum.
+    /// The node's role: `follower`, `pre-candidate`, `candidate`, `leader`, `learner`, `joining` or `removed`.
+    /// [`NodeStatus::role()`] returns it as an enum.
     pub role: String,
     /// The current term.
     pub term: Term,
@@ -42,9 +43,11 @@ pub struct NodeStatus {
     pub damaged_entries: usize,
     /// A corrupt entry that no other member has. It remains until a leader elected without this node overwrites it.
     pub lost_entry: Option<Index>,
-    /// Whether the state is older than the first log entry, or is being rebuilt after corruption. The node serves no reads until it has caught up.
+    /// Whether the state is older than the first log entry, or is being rebuilt after corruption. The node serves no
+    /// reads until it has caught up.
     pub is_state_behind: bool,
-    /// Describes the space shortage if the log is blocked by a full disk. Meanwhile, the node rejects commands and does not campaign.
+    /// Describes the space shortage if the log is blocked by a full disk. Meanwhile, the node rejects commands and does
+    /// not campaign.
     pub no_space: Option<String>,
     /// Whether a log write has exceeded its timeout. Meanwhile, the node does not campaign.
     pub is_disk_slow: bool,
@@ -124,7 +127,8 @@ pub struct MemberStatus {
     pub addresses: Vec<String>,
     /// The member's client address.
     pub client_address: String,
-    /// The member's role: `voter`, `learner`, `promotable`, `retiring` or `demoting`. [`MemberStatus::role()`] returns it as an enum.
+    /// The member's role: `voter`, `learner`, `promotable`, `retiring` or `demoting`. [`MemberStatus::role()`] returns
+    /// it as an enum.
     pub role: String,
     /// Whether this member is the reporting node.
     pub is_self: bool,
@@ -193,7 +197,8 @@ pub struct PeerStatistics {
     pub sent_by_type: BTreeMap<&'static str, u64>,
     /// Processed incoming messages by type.
     pub received_by_type: BTreeMap<&'static str, u64>,
-    /// Smoothed heartbeat round-trip time, including processing time on both nodes. `None` until this node has been the leader.
+    /// Smoothed heartbeat round-trip time, including processing time on both nodes. `None` until this node has been the
+    /// leader.
     pub round_trip: Option<Duration>,
     /// The highest index known to be durably replicated on the peer. `None` unless this node is the leader.
     pub match_index: Option<Index>,

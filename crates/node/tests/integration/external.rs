@@ -223,7 +223,8 @@ fn short_log(at: usize) -> NodeOptions {
     options
 }
 
-/// Lets a node return with a backup after its peers have compacted their logs. Returns the positions of the backup and of the states that were loaded, and the observer of the node.
+/// Lets a node return with a backup after its peers have compacted their logs. Returns the positions of the backup and
+/// of the states that were loaded, and the observer of the node.
 async fn return_with_backup(cluster: Option<ClusterId>) -> (StatePosition, Vec<StatePosition>, Observer) {
     let (network, stores) = (MemoryNetwork::new(), stores(3));
     let servers: Vec<Server> = (0..3).map(|_| Server::default()).collect();

@@ -47,7 +47,8 @@ async fn c26_a_cluster_switches_its_format_when_its_last_node_is_upgraded() {
         let node = nodes.remove(at - 1);
         nodes.insert(at - 1, restart(&network, &stores[at - 1], node, options(at as u64, 3)).await);
     }
-    // The entry is in force as soon as it is appended. The log thread raises the store later, just before it writes the entry.
+    // The entry is in force as soon as it is appended. The log thread raises the store later, just before it writes the
+    // entry.
     let has_switched = || {
         nodes.iter().all(|node| node.format() == FORMAT_MAX)
             && stores.iter().all(|store| format_of(store) == FORMAT_MAX)

@@ -71,7 +71,8 @@ pub(crate) async fn leave(nodes: &[Node], id: NodeId) {
     remove(nodes, |_| id).await;
 }
 
-/// Removes the member that `select` returns for the current leader. Repeats the call after temporary errors: a new leader accepts no change before it has committed an entry.
+/// Removes the member that `select` returns for the current leader. Repeats the call after temporary errors: a new
+/// leader accepts no change before it has committed an entry.
 async fn remove(nodes: &[Node], select: impl Fn(&Node) -> NodeId) -> NodeId {
     let start = Instant::now();
     loop {
@@ -203,7 +204,8 @@ async fn a_joining_node_catches_up_by_a_snapshot() {
     wait_for_role(&second, "follower").await;
     assert!(second.status().base_index.0 > 1, "the log begins after a snapshot");
     second.propose("x").await.unwrap();
-    // The node's log has no membership entry, only the snapshot's membership. The node is a member after a restart, too.
+    // The node's log has no membership entry, only the snapshot's membership. The node is a member after a restart,
+    // too.
     second.shutdown().await;
     let second = start(&network, &stores[1], joiner(2, &[1])).await.unwrap();
     wait_for_role(&second, "follower").await;

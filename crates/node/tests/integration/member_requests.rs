@@ -32,7 +32,8 @@ async fn member_request_gets_the_answer_of_the_other_program() {
     assert!(matches!(cut_off, Err(MemberRequestError::TimedOut { .. })), "{cut_off:?}");
 }
 
-/// The sender cannot distinguish this from a member that has processed the first question, and has restarted before its response arrived.
+/// The sender cannot distinguish this from a member that has processed the first question, and has restarted before its
+/// response arrived.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_request_may_have_had_an_effect_after_an_unanswered_question() {
     let (network, stores) = (MemoryNetwork::new(), stores(2));
@@ -74,7 +75,8 @@ async fn member_request_may_have_had_an_effect_after_a_lost_response_at_another_
     assert!(matches!(outcome, Err(MemberRequestError::TimedOut { .. })), "{outcome:?}");
 }
 
-/// Transport that reaches the second node at [`ALIAS`] too, and loses the responses to all questions with content there.
+/// Transport that reaches the second node at [`ALIAS`] too, and loses the responses to all questions with content
+/// there.
 struct LosingResponses(MemoryTransport);
 
 #[async_trait]

@@ -1,4 +1,5 @@
-//! The examples of `docs/guides/presence.md`, and the one for clusterix in `docs/migrating.md`. Each block of Rust there is a part of this file, so that it compiles and runs.
+//! The examples of `docs/guides/presence.md`, and the one for clusterix in `docs/migrating.md`. Each block of Rust
+//! there is a part of this file, so that it compiles and runs.
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 

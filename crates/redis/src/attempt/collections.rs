@@ -38,7 +38,8 @@ impl Attempt {
         self.put(key, kind.marker(), Expiry::Never);
     }
 
-    /// Returns the first keys and values of a range, in the order of the keys or the reverse one. Later writes behind the last key are no conflict.
+    /// Returns the first keys and values of a range, in the order of the keys or the reverse one. Later writes behind
+    /// the last key are no conflict.
     pub(crate) async fn rows(
         &mut self,
         range: &KeyRange,

@@ -293,7 +293,8 @@ impl Attempt {
         Ok(page.entries.len() + self.range_len(rest).await?)
     }
 
-    /// Returns the first stored elements of a collection, or `None` if it is absent. Pins the revision if there are more.
+    /// Returns the first stored elements of a collection, or `None` if it is absent. Pins the revision if there are
+    /// more.
     async fn first_page(
         &mut self,
         kind: Kind,
@@ -498,7 +499,8 @@ impl Attempt {
         Ok(())
     }
 
-    /// Returns whether a range has no key. A single key shows that it has one, so that writes to the others are no conflict.
+    /// Returns whether a range has no key. A single key shows that it has one, so that writes to the others are no
+    /// conflict.
     async fn is_empty(&mut self, range: &KeyRange) -> Result<bool, Error> {
         let mut removed = 0;
         for (_, effect) in self.writes.iter().filter(|(key, _)| range.contains(key)) {
@@ -524,7 +526,8 @@ impl Attempt {
         Ok(true)
     }
 
-    /// Commits the writes, if the conditions hold and no other write has changed what the attempt has read. Returns whether this was the case.
+    /// Commits the writes, if the conditions hold and no other write has changed what the attempt has read. Returns
+    /// whether this was the case.
     pub(crate) async fn commit(self, mut conditions: Vec<Condition>) -> Result<bool, Error> {
         let revision = self.revision().unwrap_or_default();
         let Attempt { node, reads, cleared, writes, messages, .. } = self;

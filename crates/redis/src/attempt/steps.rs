@@ -10,7 +10,8 @@ impl Attempt {
     /// Executes a transaction without committing it.
     ///
     /// # Errors
-    /// [`Error::NotAnInteger`] if a value to increment is no integer. Nothing has changed then, because the steps before an increment change only keys that are absent.
+    /// [`Error::NotAnInteger`] if a value to increment is no integer. Nothing has changed then, because the steps
+    /// before an increment change only keys that are absent.
     pub(crate) async fn write(&mut self, transaction: Transaction) -> Result<Written, Error> {
         let mut held = true;
         for condition in &transaction.conditions {

@@ -15,7 +15,8 @@ pub(super) fn create(kind: Kind, key: &Bytes) -> Step {
     Step::Create { key: key.clone(), value: kind.marker(), elements: kind.elements(key) }
 }
 
-/// Returns whether the first step of a write has found a value of another type. The later steps have changed nothing then.
+/// Returns whether the first step of a write has found a value of another type. The later steps have changed nothing
+/// then.
 pub(super) fn is_wrong_type(kind: Kind, written: &Written) -> bool {
     written.first_value().is_some_and(|value| Kind::of(value) != Some(kind))
 }

@@ -83,7 +83,8 @@ pub(super) fn ttl(_: &Node, mut args: Arguments) -> Parsed {
     Ok(Work::procedure(TimeToLive { key: args.key()?, unit, is_absolute }))
 }
 
-/// Milliseconds by which the end of a key can differ from the one that a client has set, because the time of the log advances in steps.
+/// Milliseconds by which the end of a key can differ from the one that a client has set, because the time of the log
+/// advances in steps.
 const DEADLINE_MILLIS: i64 = 200;
 
 /// Options of EXPIRE.
@@ -117,7 +118,8 @@ impl ExpireIf {
         Ok(options)
     }
 
-    /// Returns whether a key that ends at `old` can end at `new`, both in milliseconds. A key without an expiry ends last.
+    /// Returns whether a key that ends at `old` can end at `new`, both in milliseconds. A key without an expiry ends
+    /// last.
     fn permits(self, old: Option<i64>, new: i64) -> bool {
         let last = old.unwrap_or(i64::MAX);
         let is_rejected = self.nx && old.is_some()

@@ -81,7 +81,8 @@ fn trim(
     })
 }
 
-/// Returns a write that removes elements from an end of a list. `reply` receives them from that end on, or `None` if the list is absent.
+/// Returns a write that removes elements from an end of a list. `reply` receives them from that end on, or `None` if
+/// the list is absent.
 fn take(
     key: Bytes,
     front: bool,

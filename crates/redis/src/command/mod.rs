@@ -78,7 +78,8 @@ pub(crate) fn find(request: Request) -> Result<(&'static Spec, Arguments), Reply
 
 /// Returns whether a request is a line of an HTTP request, as in Redis.
 ///
-/// A web page can send any text to a port of its reader's machine, in the body of such a request. The line with the host comes before the body.
+/// A web page can send any text to a port of its reader's machine, in the body of such a request. The line with the
+/// host comes before the body.
 pub(crate) fn is_http(request: &Request) -> bool {
     request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:"))
 }

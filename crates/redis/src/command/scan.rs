@@ -162,7 +162,8 @@ impl Scan {
             && self.pattern.as_ref().is_none_or(|pattern| pattern.matches(name))
     }
 
-    /// Returns the key after which the scan continues. If the key is gone, the scan begins again, and returns some keys twice.
+    /// Returns the key after which the scan continues. If the key is gone, the scan begins again, and returns some keys
+    /// twice.
     async fn position(&self, attempt: &mut Attempt, range: &KeyRange) -> Result<Option<Bytes>, Failure> {
         // The cursor may come from a scan of another range.
         if let Some(key) = self.cursors.find(self.cursor).filter(|key| range.contains(key)) {

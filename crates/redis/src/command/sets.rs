@@ -92,7 +92,8 @@ impl Procedure for Pop {
         }
         let count = self.count.unwrap_or(1);
         let members = if count <= CHOICE as usize && !attempt.has_writes() {
-            // Only the removed members have to stay the same until the commit. Other clients can change the rest of the set.
+            // Only the removed members have to stay the same until the commit. Other clients can change the rest of the
+            // set.
             attempt.some_elements(SET, &self.key, CHOICE).await?
         } else {
             attempt.elements(SET, &self.key).await?.into_iter().map(|(member, _)| member).collect()

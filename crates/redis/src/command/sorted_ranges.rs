@@ -153,7 +153,8 @@ fn rank(word: &[u8]) -> Result<i64, Reply> {
     number::integer(word).ok_or_else(|| Reply::error(error::NOT_AN_INTEGER))
 }
 
-/// Returns the range of the members whose names are between two bounds, such as `[a`, `(a`, `-` and `+`. Returns `None` if a bound is invalid.
+/// Returns the range of the members whose names are between two bounds, such as `[a`, `(a`, `-` and `+`. Returns `None`
+/// if a bound is invalid.
 fn names(keys: RankingKeys<'_>, min: &[u8], max: &[u8]) -> Option<KeyRange> {
     let all = KeyRange::prefix(keys.member(b""));
     let end = match all.to {

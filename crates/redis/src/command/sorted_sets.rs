@@ -195,7 +195,8 @@ pub(super) fn zrem(_: &Node, mut args: Arguments) -> Parsed {
     }))
 }
 
-/// Returns a write that removes members, and the set with its last one. `reply` receives the results of `steps`, or none if the set is absent.
+/// Returns a write that removes members, and the set with its last one. `reply` receives the results of `steps`, or
+/// none if the set is absent.
 fn remove_with(key: Bytes, steps: Vec<Step>, reply: impl FnOnce(Vec<StepResult>) -> Reply + Send + 'static) -> Work {
     let count = steps.len();
     let mut then = vec![Step::Get(key.clone())];

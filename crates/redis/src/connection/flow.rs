@@ -3,9 +3,11 @@
 //! The commands take effect in their order, as in Redis, although many are in flight at a time:
 //!
 //! - Writes follow each other at once. They share a write to the log and its sync, and each has an entry of its own.
-//!   The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across elections, exactly once and in order.
+//!   The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across elections, exactly once and in
+//!   order.
 //! - Consecutive reads of keys are one request, and consecutive procedures that only read run at the same time.
-//! - A read waits for the writes before it. If another write follows, a read of few keys goes through the log, where it has its place between the two. With more keys, the write waits for the read.
+//! - A read waits for the writes before it. If another write follows, a read of few keys goes through the log, where it
+//!   has its place between the two. With more keys, the write waits for the read.
 
 use std::{
     collections::VecDeque,
@@ -159,7 +161,8 @@ impl Flow {
         *self.slot(number) = Slot::Ready(reply, bytes);
     }
 
-    /// Starts a command. Returns its work if it has to wait: for those before it, or, if it is a procedure with writes, for the caller to run it alone.
+    /// Starts a command. Returns its work if it has to wait: for those before it, or, if it is a procedure with writes,
+    /// for the caller to run it alone.
     pub(crate) fn start(&mut self, work: Work) -> Option<Work> {
         match work {
             work if self.wait.is_some() => return Some(work),

@@ -172,7 +172,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Reads the rest of a pipeline in which a write has failed, so that its commands are rejected too. Returns whether there is more input.
+    /// Reads the rest of a pipeline in which a write has failed, so that its commands are rejected too. Returns whether
+    /// there is more input.
     ///
     /// This happens before the error is sent, because a command that arrives later may be the client's reaction to it.
     /// A client that pipelines may have more commands on their way, so its connection is closed.
@@ -294,7 +295,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Counts the memory that the connection holds.
     ///
     /// # Errors
-    /// If this connection has large buffers, all connections together have too large ones, and no other one with large buffers is idle.
+    /// If this connection has large buffers, all connections together have too large ones, and no other one with large
+    /// buffers is idle.
     fn count_buffers(&mut self) -> io::Result<()> {
         if self.input.is_empty() && self.input.capacity() > KEPT_BYTES {
             self.input = BytesMut::new();
@@ -362,8 +364,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        // More space than there is data also tells the runtime that the socket is empty, which saves a system call.
-        // The commands in flight share the buffer, so that further space needs another one. Small requests use most of a buffer first.
+        // More space than there is data also tells the runtime that the socket is empty, which saves a system call. The
+        // commands in flight share the buffer, so that further space needs another one. Small requests use most of a
+        // buffer first.
         if self.input.capacity() - self.input.len() < self.read_bytes / 4 {
             self.input.reserve(self.read_bytes.max(self.input.len()));
         }
@@ -379,7 +382,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 }
 
-/// Waits for a write. Meanwhile, the commands in flight continue, because they may hold what other connections need. Returns `None` after their progress.
+/// Waits for a write. Meanwhile, the commands in flight continue, because they may hold what other connections need.
+/// Returns `None` after their progress.
 async fn beside<T>(flow: &mut Flow, write: impl Future<Output = io::Result<T>>) -> io::Result<Option<T>> {
     let mut write = pin!(write);
     poll_fn(|cx| match write.as_mut().poll(cx) {

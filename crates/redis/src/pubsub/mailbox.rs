@@ -22,7 +22,8 @@ use crate::{error, node::Node, resp::Reply};
 const QUEUED_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of the subscriptions of a connection.
 const TOPIC_BYTES_MAX: usize = 24 << 20;
-/// Approximate size of a subscription in memory, besides its name. Most of it is a tree node for the topic's subscribers.
+/// Approximate size of a subscription in memory, besides its name. Most of it is a tree node for the topic's
+/// subscribers.
 const TOPIC_BYTES: usize = 500;
 
 /// Message with the key that it reveals, if it is a keyspace event.

@@ -1,7 +1,8 @@
 //! Subscriptions to channels, and to keyspace events.
 //!
-//! A published message is a write to a key that all nodes watch. Each node then delivers the message to its own subscribers.
-//! A subscriber never misses a message silently: if the node cannot deliver all of them, it closes the connection.
+//! A published message is a write to a key that all nodes watch. Each node then delivers the message to its own
+//! subscribers. A subscriber never misses a message silently: if the node cannot deliver all of them, it closes the
+//! connection.
 
 mod feed;
 mod mailbox;

@@ -77,7 +77,8 @@ fn put_len(kind: u8, len: usize, out: &mut Vec<u8>) {
     put_number(kind, i64::try_from(len).unwrap_or(i64::MAX), out);
 }
 
-/// Appends a line with a number. Most replies have one, and the formatter of the standard library takes several times as long.
+/// Appends a line with a number. Most replies have one, and the formatter of the standard library takes several times
+/// as long.
 fn put_number(kind: u8, number: i64, out: &mut Vec<u8>) {
     let mut digits = [0; 20];
     let (mut first, mut rest) = (digits.len(), number.unsigned_abs());

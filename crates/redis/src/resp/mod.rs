@@ -30,7 +30,8 @@ pub(crate) enum Reply {
     Status(&'static str),
     /// Error, which begins with a code such as ERR.
     Error(Cow<'static, str>),
-    /// Error that Redis would not return, for a feature that Coracle lacks or for one of its limits. It undoes a script.
+    /// Error that Redis would not return, for a feature that Coracle lacks or for one of its limits. It undoes a
+    /// script.
     Refusal(Cow<'static, str>),
     Integer(i64),
     Bulk(Bytes),

@@ -39,7 +39,8 @@ const MISSING_GLOBALS: &str = "_G _VERSION assert bit cjson cmsgpack collectgarb
 
 type Evaluated<T> = Result<T, Stop>;
 
-/// Runs a script with the replies to its first calls. It has the same path each time, up to the next call. Subtracts the work from `work`.
+/// Runs a script with the replies to its first calls. It has the same path each time, up to the next call. Subtracts
+/// the work from `work`.
 ///
 /// # Errors
 /// [`Stop::Call`] if the script needs a further reply.
@@ -278,7 +279,8 @@ fn with_code(text: &str) -> String {
     }
 }
 
-/// Returns the length of an array in Lua. If the last item is nil, that is any position before a nil, which a binary search finds.
+/// Returns the length of an array in Lua. If the last item is nil, that is any position before a nil, which a binary
+/// search finds.
 fn len(items: &[Value]) -> usize {
     let is_nil = |item: &Value| matches!(item, Value::Nil);
     if !items.last().is_some_and(is_nil) {

@@ -7,7 +7,8 @@ use tokio::runtime::Builder;
 
 use crate::common::{Client, new_client};
 
-/// Sends a request, and compares its reply and then the whole collection. In a transaction, the request sees changes that are not committed.
+/// Sends a request, and compares its reply and then the whole collection. In a transaction, the request sees changes
+/// that are not committed.
 async fn check(client: &mut Client, is_in_transaction: bool, request: &str, expected: &str, read: (&str, String)) {
     let (read, content) = read;
     if !is_in_transaction {

@@ -20,7 +20,8 @@ use crate::{
     slow_store::SlowStore,
 };
 
-/// Requests after `>`, and the reply of Redis 7.0 to each. `~` before a request means that the items of the reply have no order.
+/// Requests after `>`, and the reply of Redis 7.0 to each. `~` before a request means that the items of the reply have
+/// no order.
 const COMMANDS: &str = include_str!("commands.txt");
 
 async fn check(mut client: Client) {

@@ -71,8 +71,8 @@ impl Client {
         timeout(DEADLINE, repeated).await.unwrap_or_else(|_| panic!("{request} never returns {expected}"));
     }
 
-    /// Returns the next reply as text, such as `[:1, "a", nil]`. Types that only version 3 has begin with their character.
-    /// At the end of the connection, the text is `closed`.
+    /// Returns the next reply as text, such as `[:1, "a", nil]`. Types that only version 3 has begin with their
+    /// character. At the end of the connection, the text is `closed`.
     pub(crate) async fn reply(&mut self) -> String {
         timeout(DEADLINE, self.read()).await.expect("there is no reply")
     }

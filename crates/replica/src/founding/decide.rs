@@ -77,7 +77,8 @@ impl Founding {
         }
     }
 
-    /// Returns the first difference between the peers' lists and this node's list. Lists may name a node by any of its addresses.
+    /// Returns the first difference between the peers' lists and this node's list. Lists may name a node by any of its
+    /// addresses.
     fn disagreement(&self, answers: &[(&PeerState, &Answer)]) -> Option<FoundingRefusal> {
         let mut names: BTreeMap<&str, NodeId> = BTreeMap::new();
         names.extend(self.own.addresses.iter().chain(&self.aliases).map(|address| (address.as_str(), self.own.id)));

@@ -3,9 +3,11 @@
 //! The addresses are hints. A node counts only after it has answered a question there.
 //!
 //! - If a found node has a cluster, this node joins it, or copies the first entry if that lists this node.
-//! - Otherwise the founders with the lowest IDs bootstrap a cluster, exactly as many as the options say. Each founder answers with the IDs of those that it has found, and all of them must answer with the same IDs.
+//! - Otherwise the founders with the lowest IDs bootstrap a cluster, exactly as many as the options say. Each founder
+//!   answers with the IDs of those that it has found, and all of them must answer with the same IDs.
 //!
-//! Two sets of founders with a common node never both bootstrap. This needs that a founder which has answered once is not forgotten, even if it is silent: `docs/internals/decisions/discovery.md` has the proof.
+//! Two sets of founders with a common node never both bootstrap. This needs that a founder which has answered once is
+//! not forgotten, even if it is silent: `docs/internals/decisions/discovery.md` has the proof.
 
 #[cfg(test)]
 mod tests;
@@ -33,7 +35,8 @@ const FOUNDERS: &str = "founders=";
 /// The next step in a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SearchStep {
-    /// Send the request to the node at this address, and pass the result to [`Search::answered`] or [`Search::unanswered`].
+    /// Send the request to the node at this address, and pass the result to [`Search::answered`] or
+    /// [`Search::unanswered`].
     Ask {
         /// Address of the node.
         address: String,
@@ -85,7 +88,8 @@ pub struct Search {
 }
 
 impl Search {
-    /// Starts a search for `own`. `founders` is the number of nodes that bootstrap a new cluster together, or 0 if this node only joins existing clusters. `cluster` must be a fresh random ID.
+    /// Starts a search for `own`. `founders` is the number of nodes that bootstrap a new cluster together, or 0 if this
+    /// node only joins existing clusters. `cluster` must be a fresh random ID.
     pub fn new(own: Founder, founders: usize, cluster: ClusterId, now: Time) -> Search {
         Search { own, founders, cluster, candidates: BTreeMap::new(), started: now, changed: now }
     }
@@ -95,7 +99,8 @@ impl Search {
         self.founders > 0
     }
 
-    /// Returns whether any discovered node belongs to a cluster. If so, this node must not respond to bootstrap requests, or others could count it toward a second cluster while it is joining the first.
+    /// Returns whether any discovered node belongs to a cluster. If so, this node must not respond to bootstrap
+    /// requests, or others could count it toward a second cluster while it is joining the first.
     pub fn has_found_cluster(&self) -> bool {
         !self.clusters().is_empty()
     }
@@ -157,7 +162,8 @@ impl Search {
         }
     }
 
-    /// Returns the list to include in this node's responses: the IDs of the bootstrap nodes it has discovered, up to the number required. Empty for a node that only joins.
+    /// Returns the list to include in this node's responses: the IDs of the bootstrap nodes it has discovered, up to
+    /// the number required. Empty for a node that only joins.
     pub fn peers(&self) -> Vec<String> {
         if !self.is_founder() {
             return Vec::new();
@@ -167,7 +173,8 @@ impl Search {
         iter::once(format!("{FOUNDERS}{}", self.founders)).chain(ids).collect()
     }
 
-    /// Returns the address of each node that this node is waiting for, and why. Nodes not yet discovered have a description instead of an address.
+    /// Returns the address of each node that this node is waiting for, and why. Nodes not yet discovered have a
+    /// description instead of an address.
     pub fn missing(&self) -> Vec<(String, String)> {
         let clusters = self.clusters();
         let own = self.peers();
@@ -200,9 +207,11 @@ impl Search {
         missing
     }
 
-    /// Forgets unreachable bootstrap nodes at an operator's request, so that others can take their place. A node is included again if it is rediscovered before the cluster exists.
+    /// Forgets unreachable bootstrap nodes at an operator's request, so that others can take their place. A node is
+    /// included again if it is rediscovered before the cluster exists.
     ///
-    /// There is no way to tell whether such a node has already formed a cluster. If it has, the result is two divergent histories.
+    /// There is no way to tell whether such a node has already formed a cluster. If it has, the result is two divergent
+    /// histories.
     ///
     /// # Errors
     /// Fails, forgetting no nodes, if nothing was discovered at one of the addresses or its node is reachable.
@@ -305,7 +314,8 @@ impl Search {
     }
 }
 
-/// Returns whether the list in an answer is that of a founder that searches. Nodes with a fixed list answer with addresses.
+/// Returns whether the list in an answer is that of a founder that searches. Nodes with a fixed list answer with
+/// addresses.
 fn is_founders_list(peers: &[String]) -> bool {
     peers.first().is_some_and(|first| first.starts_with(FOUNDERS))
 }

@@ -26,7 +26,8 @@ impl SnapshotRequests {
         !self.current.is_empty()
     }
 
-    /// Assigns all requests to the snapshot that begins now. It covers everything that was submitted to the state machine.
+    /// Assigns all requests to the snapshot that begins now. It covers everything that was submitted to the state
+    /// machine.
     pub(super) fn begin(&mut self) {
         self.current.append(&mut self.next);
     }
@@ -59,9 +60,11 @@ impl Replica {
         self.compaction.mark_due();
     }
 
-    /// Marks the upcoming [`Input::TakeSnapshot`](crate::Input::TakeSnapshot) with ID `request` as a request to reclaim disk space.
+    /// Marks the upcoming [`Input::TakeSnapshot`](crate::Input::TakeSnapshot) with ID `request` as a request to reclaim
+    /// disk space.
     ///
-    /// Such a request compacts the log further than usual. A durable state is only flushed, because a snapshot would double its disk usage.
+    /// Such a request compacts the log further than usual. A durable state is only flushed, because a snapshot would
+    /// double its disk usage.
     pub fn reclaim_with(&mut self, request: RequestId) {
         self.compaction.requests.reclaiming = Some(request);
     }

@@ -6,12 +6,14 @@ use coracle_storage::Applied;
 use super::{Replica, change::SnapshotRequests};
 use crate::{Effect, LogUse, Start, StateEffect, log_size::LogSize};
 
-/// Factor on the log's limits while a snapshot is being sent to a peer. A new snapshot would replace the one in transfer.
+/// Factor on the log's limits while a snapshot is being sent to a peer. A new snapshot would replace the one in
+/// transfer.
 const TRANSFER_FACTOR: u64 = 4;
-/// Maximum length of the log, as a multiple of `log_entries_max`, before a state in memory gets a new snapshot however large it is.
-/// Each entry takes about a hundred bytes of memory, and is applied again at the next start.
+/// Maximum length of the log, as a multiple of `log_entries_max`, before a state in memory gets a new snapshot however
+/// large it is. Each entry takes about a hundred bytes of memory, and is applied again at the next start.
 const ENTRIES_FACTOR: u64 = 16;
-/// After a compaction, the log has to grow by its limits divided by this number before the next attempt. Otherwise an attempt without effect would be repeated at once.
+/// After a compaction, the log has to grow by its limits divided by this number before the next attempt. Otherwise an
+/// attempt without effect would be repeated at once.
 const PACE: u64 = 8;
 
 /// State of the log's compaction.
@@ -84,7 +86,8 @@ impl Compaction {
         self.activity == Activity::Nothing
     }
 
-    /// Returns whether the state has shrunk since the newest snapshot. A hint that is too low must not cause one snapshot after another.
+    /// Returns whether the state has shrunk since the newest snapshot. A hint that is too low must not cause one
+    /// snapshot after another.
     pub(super) fn has_shrunk(&self, size: u64) -> bool {
         let newest = self.newest.as_ref().map(|meta| meta.last_included_index);
         self.snapshotted_size.is_none_or(|(index, snapshotted)| Some(index) != newest || size < snapshotted / 2)
@@ -117,7 +120,8 @@ impl Compaction {
         self.newest = self.newest.take().filter(|newest| newest.content != content);
     }
 
-    /// Returns whether a crash would lose the state: it is only in memory, the log's beginning is compacted, and the snapshot was damaged.
+    /// Returns whether a crash would lose the state: it is only in memory, the log's beginning is compacted, and the
+    /// snapshot was damaged.
     fn lacks_snapshot(&self) -> bool {
         !self.is_durable && self.newest.is_none() && self.base_index > Index::ZERO
     }
@@ -164,7 +168,8 @@ impl Replica {
 
     /// Compacts the log as the application's policy says.
     fn follow_policy(&mut self) {
-        // If something still needs the entries up to the last wanted index, another attempt has no effect before the policy returns a higher one.
+        // If something still needs the entries up to the last wanted index, another attempt has no effect before the
+        // policy returns a higher one.
         let last = self.compaction.last_wanted;
         let Some(up_to) = self.wanted_by_policy().filter(|up_to| *up_to > last) else { return };
         let is_flushed = up_to <= self.applying.applied.flushed;
@@ -212,8 +217,8 @@ impl Replica {
             || self.compaction.log.bytes() > self.options.log_bytes_max.saturating_mul(factor)
     }
 
-    /// Returns whether enough was appended since the last snapshot.
-    /// A snapshot of a state in memory has all of the state, however little has changed. It is therefore taken only after as many bytes, or very many entries.
+    /// Returns whether enough was appended since the last snapshot. A snapshot of a state in memory has all of the
+    /// state, however little has changed. It is therefore taken only after as many bytes, or very many entries.
     fn is_worth_a_snapshot(&self) -> bool {
         self.compaction.newest.as_ref().is_none_or(|newest| {
             let covered = newest.last_included_index;
@@ -342,7 +347,8 @@ impl Replica {
         }
     }
 
-    /// Aborts the transfers of peers that are too slow, because the log that transfers retain is bounded (C7). These peers then get a newer snapshot.
+    /// Aborts the transfers of peers that are too slow, because the log that transfers retain is bounded (C7). These
+    /// peers then get a newer snapshot.
     fn end_transfers_over_budget(&mut self) {
         let state = self.compaction.newest.as_ref().filter(|_| !self.compaction.is_durable).map_or(0, |meta| meta.size);
         let limit = self.options.log_bytes_max.max(state).saturating_mul(TRANSFER_FACTOR);

@@ -12,13 +12,17 @@ use super::Replica;
 pub(super) const DELAY_MAX: Duration = Duration::from_millis(5);
 /// Number of commands at or above which a batch is not delayed. A larger batch would save little.
 pub(super) const DELAYED_COMMANDS_MAX: usize = 256;
-/// Size of the waiting requests at or above which a batch is not delayed, so that its transfer overlaps with the leader's write.
+/// Size of the waiting requests at or above which a batch is not delayed, so that its transfer overlaps with the
+/// leader's write.
 pub(super) const DELAYED_BYTES_MAX: usize = 256 << 10;
 
 impl Replica {
-    /// Holds commands back on the leader so that they can be batched, until [`end_delay`](Replica::end_delay) is called or 5 ms pass.
+    /// Holds commands back on the leader so that they can be batched, until [`end_delay`](Replica::end_delay) is called
+    /// or 5 ms pass.
     ///
-    /// A driver can call this when it starts a log write, since the leader cannot write more commands until that write completes. A large batch or a leadership transfer also ends the delay. Followers always forward commands immediately.
+    /// A driver can call this when it starts a log write, since the leader cannot write more commands until that write
+    /// completes. A large batch or a leadership transfer also ends the delay. Followers always forward commands
+    /// immediately.
     pub fn delay_commands(&mut self) {
         // Commands that are delayed already keep their time limit.
         self.proposals.delayed_until = Some(self.commands_delayed_until().unwrap_or(self.now.plus(DELAY_MAX)));
@@ -49,7 +53,8 @@ impl Replica {
         self.proposals.delayed_until.is_some_and(|until| until <= self.now && self.proposals.count() > 0)
     }
 
-    /// Ends the delay, and proposes its commands at once. During a leadership transfer, they would have to wait for its end.
+    /// Ends the delay, and proposes its commands at once. During a leadership transfer, they would have to wait for its
+    /// end.
     pub(super) fn propose_delayed(&mut self) {
         if self.proposals.delayed_until.take().is_some() {
             self.dispatch();

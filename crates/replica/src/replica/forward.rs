@@ -44,7 +44,8 @@ struct Sent {
 struct Blocked {
     leader: NodeId,
     term: Term,
-    /// True if the leader was unreachable: any message from it ends the block. False if it rejected a command: then it never leads in this term again.
+    /// True if the leader was unreachable: any message from it ends the block. False if it rejected a command: then it
+    /// never leads in this term again.
     until_message: bool,
 }
 

@@ -1,4 +1,5 @@
-//! The log time (C27): a leader's time entries, and the clock readings that carry the time between entries to the next leader.
+//! The log time (C27): a leader's time entries, and the clock readings that carry the time between entries to the next
+//! leader.
 
 use coracle_core::{Body, Bug, EntryBatch, EntryKind, Index, LogTime, Message, TIME_RESOLUTION, Term, Time};
 
@@ -71,7 +72,8 @@ impl LogTimes {
 
     /// Returns the time from which a new leader may continue, or zero.
     ///
-    /// A later leader may have missed the reading and derived deadlines from an earlier time. Jumping ahead would expire those early.
+    /// A later leader may have missed the reading and derived deadlines from an earlier time. Jumping ahead would
+    /// expire those early.
     fn inherited(&self) -> LogTime {
         match self.reading {
             Some((reading, _)) if reading.term >= self.command_term => reading.time,
@@ -81,7 +83,8 @@ impl LogTimes {
 }
 
 impl Replica {
-    /// Connects the replica to its state machine's time, as returned by [`StateWorker::time`](crate::StateWorker::time). Without this, the replica writes no time entries as leader.
+    /// Connects the replica to its state machine's time, as returned by
+    /// [`StateWorker::time`](crate::StateWorker::time). Without this, the replica writes no time entries as leader.
     pub fn set_state_time(&mut self, time: StateTime) {
         self.times.state = time;
     }
@@ -93,7 +96,8 @@ impl Replica {
 
     /// Writes the current time to the log if a deadline is pending, so that it survives a full cluster restart.
     ///
-    /// Call this before a clean shutdown, and keep the replica running while [`is_saving_time`](Replica::is_saving_time) returns true.
+    /// Call this before a clean shutdown, and keep the replica running while
+    /// [`is_saving_time`](Replica::is_saving_time) returns true.
     pub fn save_time(&mut self, now: Time) {
         self.now = self.now.max(now);
         self.is_drained = false;
@@ -109,7 +113,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether [`save_time`](Replica::save_time) is still waiting for its entry. It gives up after the maximum election timeout.
+    /// Returns whether [`save_time`](Replica::save_time) is still waiting for its entry. It gives up after the maximum
+    /// election timeout.
     pub fn is_saving_time(&self) -> bool {
         self.saving_deadline().is_some()
     }
@@ -136,7 +141,8 @@ impl Replica {
         self.times.leading.clock = Some(clock);
     }
 
-    /// Returns whether a new leader's commands have to wait for its clock. They would otherwise void the time that it has inherited.
+    /// Returns whether a new leader's commands have to wait for its clock. They would otherwise void the time that it
+    /// has inherited.
     pub(super) fn awaits_log_clock(&self) -> bool {
         self.times.leading.clock.is_none() && self.times.state.time().is_some_and(|time| time < self.times.inherited())
     }
@@ -147,7 +153,8 @@ impl Replica {
         self.refresh_time();
     }
 
-    /// Writes the time before a leadership transfer, so that even a very short term counts, and any version can take over.
+    /// Writes the time before a leadership transfer, so that even a very short term counts, and any version can take
+    /// over.
     pub(super) fn write_time_for_transfer(&mut self) {
         if self.times.state.deadline().is_some() {
             self.write_time();
@@ -165,7 +172,8 @@ impl Replica {
         }
     }
 
-    /// Returns the effect for one of the core's messages. This node's reading goes ahead of its vote, in case the candidate missed it.
+    /// Returns the effect for one of the core's messages. This node's reading goes ahead of its vote, in case the
+    /// candidate missed it.
     pub(super) fn send_with_reading(&mut self, message: Message) -> Effect {
         let (Body::RequestVoteResponse { granted: true }, Some((reading, _))) = (&message.body, self.times.reading)
         else {
@@ -187,7 +195,8 @@ impl Replica {
         self.times.state.set_current(self.current_time());
     }
 
-    /// Returns when [`on_log_timers`](Replica::on_log_timers) has work. There is none without a deadline, so an idle group can sleep.
+    /// Returns when [`on_log_timers`](Replica::on_log_timers) has work. There is none without a deadline, so an idle
+    /// group can sleep.
     pub(super) fn next_log_timer(&self) -> Option<Time> {
         [self.next_time_entry(), self.next_reading(), self.saving_deadline()].into_iter().flatten().min()
     }
@@ -223,7 +232,8 @@ impl Replica {
         }
     }
 
-    /// Estimates the current leader's clock from a recent reading. The estimate never enters the log, so drift cannot expire anything.
+    /// Estimates the current leader's clock from a recent reading. The estimate never enters the log, so drift cannot
+    /// expire anything.
     fn followed_time(&self) -> Option<LogTime> {
         let (reading, arrived_at) = self.times.reading?;
         let age = self.now.since(arrived_at);

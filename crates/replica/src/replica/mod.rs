@@ -21,7 +21,8 @@
 //! | `log_time.rs` | Time entries and clock readings |
 //! | `time.rs` | Timers |
 //!
-//! One folder up are `pending_requests.rs` (limits on requests), `forwarded.rs` (commands that peers forward to this replica) and `recover.rs` (the state after a start).
+//! One folder up are `pending_requests.rs` (limits on requests), `forwarded.rs` (commands that peers forward to this
+//! replica) and `recover.rs` (the state after a start).
 
 mod apply;
 mod change;
@@ -64,7 +65,8 @@ use crate::{
 
 /// One replica of a group, without I/O.
 ///
-/// Pass all pending inputs to [`handle`](Replica::handle), then call [`poll`](Replica::poll) until it returns [`Effect::Wake`]. Each client request receives exactly one [`Effect::Reply`], unless it is cancelled.
+/// Pass all pending inputs to [`handle`](Replica::handle), then call [`poll`](Replica::poll) until it returns
+/// [`Effect::Wake`]. Each client request receives exactly one [`Effect::Reply`], unless it is cancelled.
 #[derive(Debug)]
 pub struct Replica {
     options: ReplicaOptions,
@@ -171,7 +173,8 @@ impl Replica {
     /// Handles an input. The resulting effects are returned by [`poll`](Replica::poll).
     pub fn handle(&mut self, now: Time, input: Input) {
         self.now = self.now.max(now);
-        // The answer to a query only adds a reply, so nothing else has to be considered again, unless a delay has expired.
+        // The answer to a query only adds a reply, so nothing else has to be considered again, unless a delay has
+        // expired.
         self.is_drained &= matches!(input, Input::Done(Completion::Answered { .. })) && !self.is_delay_over();
         if self.is_stopped {
             return self.handle_stopped(input);
@@ -245,7 +248,8 @@ impl Replica {
         &self.raft
     }
 
-    /// Returns the number of pending requests and the total size of their commands and queries. Tests use this to check the limits.
+    /// Returns the number of pending requests and the total size of their commands and queries. Tests use this to check
+    /// the limits.
     #[doc(hidden)]
     pub fn held(&self) -> (usize, usize) {
         (self.requests.count(), self.requests.bytes())

@@ -12,7 +12,8 @@ use crate::{
     numbered_queue::{NumberedQueue, pop_front_if},
 };
 
-/// Commands that wait for the core or the state machine. [`Forwarding`](super::forward::Forwarding) has those that were sent to another leader.
+/// Commands that wait for the core or the state machine. [`Forwarding`](super::forward::Forwarding) has those that were
+/// sent to another leader.
 #[derive(Debug)]
 pub(super) struct Proposals {
     /// Client commands that wait for a leader or for the end of a delay, the oldest first.
@@ -108,7 +109,8 @@ impl Replica {
                     self.forward_responses.push(forwarded, outcome);
                 }
             } else if self.seen_commands.insert(&forwarded) || self.options.raft.has_bug(Bug::ForwardedTwice) {
-                // The peer has a higher limit if a command exceeds this one. `Busy` means that the command was not appended.
+                // The peer has a higher limit if a command exceeds this one. `Busy` means that the command was not
+                // appended.
                 let fits = command.len() <= self.options.command_bytes_max;
                 if fits && self.requests.admit_forwarded(command.len()).is_ok() {
                     self.proposals.forwarded.push_back((forwarded, command));
@@ -140,7 +142,8 @@ impl Replica {
         if self.proposals.count() == 0 || self.has_delayed_commands() || self.awaits_log_clock() {
             return;
         }
-        // End the delay: the write of this batch begins as soon as the log is free, and later commands should not miss it.
+        // End the delay: the write of this batch begins as soon as the log is free, and later commands should not miss
+        // it.
         self.proposals.delayed_until = None;
         self.write_time_for_commands();
         let mut batch = Batch::new(&self.options);
@@ -222,7 +225,8 @@ impl Replica {
         }
     }
 
-    /// Reports an unknown outcome for commands up to this index, because a snapshot replaced them and their replies are lost.
+    /// Reports an unknown outcome for commands up to this index, because a snapshot replaced them and their replies are
+    /// lost.
     pub(super) fn skip_committed(&mut self, up_to: Index) {
         while let Some((_, origin)) = pop_front_if(&mut self.proposals.committed, |(at, _)| *at <= up_to) {
             self.complete(origin, Err(RequestError::Unknown));
@@ -261,8 +265,8 @@ impl Replica {
         Some(Time(first.0.saturating_sub(self.early_rejection().as_nanos() as u64)))
     }
 
-    /// Returns how much earlier than their deadline commands are rejected.
-    /// Without space and without a leader there is no hope for them, and the client should get this reason before its own timeout (C18).
+    /// Returns how much earlier than their deadline commands are rejected. Without space and without a leader there is
+    /// no hope for them, and the client should get this reason before its own timeout (C18).
     fn early_rejection(&self) -> Duration {
         let is_hopeless = self.raft.is_full() && self.raft.leader().is_none();
         if is_hopeless { self.options.leader_wait / 2 } else { Duration::ZERO }

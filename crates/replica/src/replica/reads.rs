@@ -27,7 +27,8 @@ pub(super) struct Reads {
     ready: BTreeMap<Index, Vec<Query>>,
     /// Queries in the state machine's worker, in order, with the lowest index that the state has applied.
     running: VecDeque<(RequestId, Index)>,
-    /// Time and read index of the latest confirmed read. All writes that were acknowledged before that time are at or below the index.
+    /// Time and read index of the latest confirmed read. All writes that were acknowledged before that time are at or
+    /// below the index.
     confirmed: Option<(Time, Index)>,
 }
 
@@ -201,7 +202,8 @@ impl Replica {
         self.expire_ready();
     }
 
-    /// Rejects queries whose entries do not arrive. This happens to a removed member that got a read index from its last leader and then no more entries.
+    /// Rejects queries whose entries do not arrive. This happens to a removed member that got a read index from its
+    /// last leader and then no more entries.
     fn expire_ready(&mut self) {
         if self.leadership.leader.is_some() || self.reads.ready.is_empty() {
             return;

@@ -1,6 +1,7 @@
 //! Rebuilding a damaged state while the replica keeps running (C31).
 //!
-//! The replica stops serving, has the worker set the state aside, and then catches up like a node that has lost its state: from its own snapshot and log, or from the leader's snapshot.
+//! The replica stops serving, has the worker set the state aside, and then catches up like a node that has lost its
+//! state: from its own snapshot and log, or from the leader's snapshot.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use crate::{
     state_health::{CHECK, RESET, Reset, ResetOutcome},
 };
 
-/// Maximum number of rebuilds in a row. Damage that returns this often points to a failing disk, or to a cause that a rebuild reproduces.
+/// Maximum number of rebuilds in a row. Damage that returns this often points to a failing disk, or to a cause that a
+/// rebuild reproduces.
 const ATTEMPTS_MAX: u32 = 3;
 /// Time without damage after which earlier rebuilds no longer count.
 const FORGET_AFTER: Duration = Duration::from_secs(3600);
@@ -50,9 +52,11 @@ enum Phase {
 }
 
 impl Replica {
-    /// Lets the replica rebuild a damaged state instead of stopping. `health` comes from [`StateWorker::health`](crate::StateWorker::health).
+    /// Lets the replica rebuild a damaged state instead of stopping. `health` comes from
+    /// [`StateWorker::health`](crate::StateWorker::health).
     ///
-    /// The driver must then keep passing effects to the worker after a failure for which [`StateHealth::is_damaged`] returns `true`. It must drop a [`SnapshotJob`](crate::SnapshotJob) only after delivering the job's completion.
+    /// The driver must then keep passing effects to the worker after a failure for which [`StateHealth::is_damaged`]
+    /// returns `true`. It must drop a [`SnapshotJob`](crate::SnapshotJob) only after delivering the job's completion.
     pub fn set_state_health(&mut self, health: Option<StateHealth>) {
         self.rebuilding.health = health;
     }
@@ -82,13 +86,15 @@ impl Replica {
         RejectReason::NotLeader { leader: self.raft.leader().filter(|_| !self.raft.is_leader()) }
     }
 
-    /// Returns whether this failure starts a rebuild, or belongs to the one in progress. Any other failure stops the replica.
+    /// Returns whether this failure starts a rebuild, or belongs to the one in progress. Any other failure stops the
+    /// replica.
     pub fn survives(&self, completion: &Completion) -> bool {
         matches!(completion, Completion::Failed { is_log: false, is_damage: true, .. })
             && (self.is_state_abandoned() || self.rebuilding.health.as_ref().is_some_and(StateHealth::is_damaged))
     }
 
-    /// Handles the completions that concern a rebuild, and drops those of the abandoned state. Returns whether it consumed this one.
+    /// Handles the completions that concern a rebuild, and drops those of the abandoned state. Returns whether it
+    /// consumed this one.
     pub(super) fn on_rebuild_completion(&mut self, completion: &Completion) -> bool {
         match completion {
             Completion::Failed { .. } if self.survives(completion) => self.abandon_state(),
@@ -209,7 +215,8 @@ impl Replica {
         }
     }
 
-    /// Returns when [`advance_rebuild`](Replica::advance_rebuild) or [`check_rebuild`](Replica::check_rebuild) has work without another input.
+    /// Returns when [`advance_rebuild`](Replica::advance_rebuild) or [`check_rebuild`](Replica::check_rebuild) has work
+    /// without another input.
     pub(super) fn rebuild_deadline(&self) -> Option<Time> {
         match self.rebuilding.phase {
             Phase::Draining { reset_at } if !self.receiving.is_storing() => Some(reset_at),

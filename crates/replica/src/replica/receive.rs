@@ -6,7 +6,8 @@ use coracle_storage::Applied;
 use super::Replica;
 use crate::{Effect, StateEffect};
 
-/// Maximum number of chunks that wait to be stored. It is larger than any sensible window, and further chunks are dropped.
+/// Maximum number of chunks that wait to be stored. It is larger than any sensible window, and further chunks are
+/// dropped.
 const STORING_MAX: usize = 64;
 
 /// State of the incoming snapshot.

@@ -3,8 +3,8 @@
 //! Each node reports its room, the free space beyond its reserve, together with the applied index at which it measured.
 //! The leader charges all later entries against that room, so a burst of writes cannot outrun the reports.
 //!
-//! `Body` cannot gain a variant, so a report travels as a `ProposeResponse` without outcomes. Its nonce exceeds every term,
-//! which makes older versions ignore it as an invalid [clock reading](crate::clock_reading).
+//! `Body` cannot gain a variant, so a report travels as a `ProposeResponse` without outcomes. Its nonce exceeds every
+//! term, which makes older versions ignore it as an invalid [clock reading](crate::clock_reading).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,7 +25,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const REPORT_AGE_MAX: Duration = Duration::from_secs(10);
 /// Time after which the leader checks again which voters are active.
 const QUORUM_AGE_MAX: Duration = Duration::from_millis(100);
-/// Size below which a tight disk does not lower the log's limit. A slightly slow follower would need a snapshot otherwise.
+/// Size below which a tight disk does not lower the log's limit. A slightly slow follower would need a snapshot
+/// otherwise.
 const LOG_BYTES_MIN: u64 = 8 << 20;
 /// First cluster format in which all members understand the refusal of a forwarded command.
 pub(super) const FORMAT: u32 = 5;
@@ -68,12 +69,14 @@ impl Reserve {
 }
 
 impl Replica {
-    /// Enables the disk reserve. As leader, this replica rejects commands for which `may_grow` returns true unless a quorum has free space.
+    /// Enables the disk reserve. As leader, this replica rejects commands for which `may_grow` returns true unless a
+    /// quorum has free space.
     pub fn set_growth_check(&mut self, may_grow: fn(&[u8]) -> bool) {
         self.reserve.may_grow = Some(may_grow);
     }
 
-    /// Records how many bytes this node can still write before it reaches its disk reserve. All entries up to `applied` must be accounted for.
+    /// Records how many bytes this node can still write before it reaches its disk reserve. All entries up to `applied`
+    /// must be accounted for.
     ///
     /// Call this every second, or more often when space is low.
     pub fn set_disk_room(&mut self, now: Time, bytes: u64, applied: Index) {

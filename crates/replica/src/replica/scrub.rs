@@ -47,7 +47,8 @@ enum Position {
 }
 
 impl Replica {
-    /// Starts a rate-limited background scrub of the stored log and the latest snapshot, so that damaged entries are repaired and a damaged snapshot is replaced before they are needed.
+    /// Starts a rate-limited background scrub of the stored log and the latest snapshot, so that damaged entries are
+    /// repaired and a damaged snapshot is replaced before they are needed.
     pub fn start_scrub(&mut self) {
         if matches!(self.scrub.position, Position::BetweenPasses) {
             self.scrub.next_at = Some(self.now.plus(PASS_PAUSE_MIN));
@@ -116,7 +117,8 @@ impl Replica {
     /// Starts the repair of a damaged entry. Returns the index at which the scrub continues.
     fn on_scrubbed_damage(&mut self, at: Index) -> Index {
         if at > self.applying.applied.flushed && !self.has_other_voters() {
-            // There may be no other copy, so a repair would stop the node. Once the state is durable, the entry can be compacted instead.
+            // There may be no other copy, so a repair would stop the node. Once the state is durable, the entry can be
+            // compacted instead.
             self.make_state_durable();
             return at;
         }

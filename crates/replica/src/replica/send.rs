@@ -17,8 +17,8 @@ pub(super) struct Sending {
     /// Last index of the snapshot that a peer declined, and the time until which this counts.
     /// A peer that still needs a snapshot has a log that begins later, so only a newer snapshot helps.
     declined: BTreeMap<NodeId, (Index, Time)>,
-    /// Last index of a snapshot that was interrupted or has just arrived, and the time until which the log after it is kept.
-    /// The peer can then continue the transfer, or the log, without another snapshot.
+    /// Last index of a snapshot that was interrupted or has just arrived, and the time until which the log after it is
+    /// kept. The peer can then continue the transfer, or the log, without another snapshot.
     kept_log: BTreeMap<NodeId, (Index, Time)>,
 }
 
@@ -38,7 +38,8 @@ struct Active {
     next: u64,
     /// True while the receiver is asked for its offset. No chunk is sent until it responds.
     is_probing: bool,
-    /// True when the receiver has the whole snapshot. The core ends the transfer once the peer's log continues from there.
+    /// True when the receiver has the whole snapshot. The core ends the transfer once the peer's log continues from
+    /// there.
     is_received: bool,
     /// Time to ask the receiver again if there is no response.
     retry_at: Time,
@@ -231,7 +232,8 @@ impl Replica {
             active.abort_at = until;
             let index = active.meta.last_included_index;
             if active.next < active.meta.size {
-                // The receiver stopped early: it already has the entries that the snapshot covers, or its log begins later.
+                // The receiver stopped early: it already has the entries that the snapshot covers, or its log begins
+                // later.
                 self.sending.declined.retain(|_, (_, until)| *until > now);
                 self.sending.declined.insert(peer, (index, until));
             } else {

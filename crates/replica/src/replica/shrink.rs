@@ -49,7 +49,8 @@ impl Replica {
         by_count.max(self.compaction.log.index_before_last(self.options.log_bytes_max / BYTES_DIVISOR / 2))
     }
 
-    /// Returns whether the log is so large that a slow peer is better off with a snapshot. An application's policy decides for itself.
+    /// Returns whether the log is so large that a slow peer is better off with a snapshot. An application's policy
+    /// decides for itself.
     fn is_log_oversized(&self) -> bool {
         let entries = self.applying.applied.applied.0.saturating_sub(self.compaction.base_index.0);
         let entries_max = (self.options.log_entries_max / ENTRIES_DIVISOR).max(self.options.log_entries_kept);

@@ -89,7 +89,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Creates the nodes 1 to `count`, which are all voters. As after a real bootstrap, only a single node begins with the latest cluster format.
+    /// Creates the nodes 1 to `count`, which are all voters. As after a real bootstrap, only a single node begins with
+    /// the latest cluster format.
     pub(crate) fn new(count: u64, is_durable: bool, seed: u64, configure: fn(&mut ReplicaOptions)) -> Cluster {
         let format = if count == 1 { FORMAT_MAX } else { 1 };
         let open = |disk| -> Box<dyn StateMachine> { Box::new(List::new(disk)) };

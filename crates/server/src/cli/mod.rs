@@ -104,8 +104,8 @@ pub(crate) enum Command {
     Put(PutArgs),
     /// Get the value of a key
     ///
-    /// When the output is a file or a pipe, the value is written byte for byte.
-    /// On a terminal it is printed as one line, with unprintable bytes escaped as \xNN. `coracle put --escaped` accepts the same escapes.
+    /// When the output is a file or a pipe, the value is written byte for byte. On a terminal it is printed as one
+    /// line, with unprintable bytes escaped as \xNN. `coracle put --escaped` accepts the same escapes.
     Get(GetArgs),
     /// Delete a key
     Del(DelArgs),
@@ -126,7 +126,8 @@ pub(crate) enum Command {
     Load(LoadArgs),
     /// Delete a range of keys atomically
     ///
-    /// Select the keys with --prefix, --from or --to, or pass --all to delete everything. Prints the number of deleted keys.
+    /// Select the keys with --prefix, --from or --to, or pass --all to delete everything. Prints the number of deleted
+    /// keys.
     Clear(ClearArgs),
     /// Count the keys in a range
     Count(CountArgs),
@@ -136,8 +137,8 @@ pub(crate) enum Command {
     Ttl(TtlArgs),
     /// Stream changes to a key or prefix
     ///
-    /// Each line holds the revision, the event ("put", "deleted" or "expired"), the key and the new value, separated by tabs.
-    /// If a node fails, the watch resumes on another one.
+    /// Each line holds the revision, the event ("put", "deleted" or "expired"), the key and the new value, separated by
+    /// tabs. If a node fails, the watch resumes on another one.
     Watch(WatchArgs),
     /// Run a conditional transaction
     Txn(TxnArgs),
@@ -158,9 +159,9 @@ pub(crate) enum Command {
     Top,
     /// Check that all replicas hold the same data
     ///
-    /// Compares the replicas at a single revision, without blocking writes.
-    /// A replica that disagrees with a majority of the voters is rebuilt automatically, except in the cluster's first comparison.
-    /// Exits with 0 if all replicas agree, 65 if any have diverged, and 69 if any could not be compared.
+    /// Compares the replicas at a single revision, without blocking writes. A replica that disagrees with a majority of
+    /// the voters is rebuilt automatically, except in the cluster's first comparison. Exits with 0 if all replicas
+    /// agree, 65 if any have diverged, and 69 if any could not be compared.
     Verify(VerifyArgs),
     /// Show which nodes a new cluster is waiting for, or skip them
     Bootstrap(BootstrapArgs),

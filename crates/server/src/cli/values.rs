@@ -54,7 +54,8 @@ pub(super) fn command_at(args: &[OsString]) -> Option<usize> {
     positional(&Cli::command(), args, 1)
 }
 
-/// Returns the index of the first argument from `at` on that is neither an option nor an option's value. Returns `None` if `--` comes before it.
+/// Returns the index of the first argument from `at` on that is neither an option nor an option's value. Returns `None`
+/// if `--` comes before it.
 fn positional(command: &Command, args: &[OsString], mut at: usize) -> Option<usize> {
     loop {
         let arg = args.get(at)?.as_encoded_bytes();

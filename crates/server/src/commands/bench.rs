@@ -170,7 +170,8 @@ fn value(rng: &mut Rng, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// Returns the number of requests up to each power of two of microseconds, from the first to the last one with requests.
+/// Returns the number of requests up to each power of two of microseconds, from the first to the last one with
+/// requests.
 fn buckets(latencies: &Histogram<u64>) -> Vec<(u64, u64)> {
     let mut buckets = Vec::new();
     let (mut below, mut up_to) = (0, 1);

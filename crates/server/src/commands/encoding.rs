@@ -1,4 +1,5 @@
-//! Reads text files in the encodings in which people save them: UTF-8 and UTF-16, with or without a byte-order mark, and Windows-1252.
+//! Reads text files in the encodings in which people save them: UTF-8 and UTF-16, with or without a byte-order mark,
+//! and Windows-1252.
 //!
 //! A text whose encoding is not clear is rejected with the option that names it.
 
@@ -38,7 +39,8 @@ pub(crate) struct TextReader<R> {
 }
 
 impl<R: Read> TextReader<R> {
-    /// Reads the beginning of a text, and determines its encoding unless the user has given it. `name` is for error messages.
+    /// Reads the beginning of a text, and determines its encoding unless the user has given it. `name` is for error
+    /// messages.
     pub(crate) fn new(mut input: R, name: &str, given: Option<&'static Encoding>) -> Outcome<TextReader<R>> {
         let mut head = Vec::new();
         let read = input.by_ref().take(HEAD_BYTES as u64).read_to_end(&mut head);
@@ -175,7 +177,8 @@ fn detect(head: &[u8], is_whole: bool) -> Result<&'static Encoding, String> {
     ))
 }
 
-/// Returns the kind of UTF-16 in which at least half of the characters have a zero byte, as those of Western languages have.
+/// Returns the kind of UTF-16 in which at least half of the characters have a zero byte, as those of Western languages
+/// have.
 fn utf16_by_zeros(head: &[u8]) -> Option<&'static Encoding> {
     let zeros = |first: usize| head.iter().skip(first).step_by(2).filter(|byte| **byte == 0).count();
     let (even, odd, half) = (zeros(0), zeros(1), head.len().div_ceil(4).max(1));

@@ -41,7 +41,8 @@ pub(crate) const KEY_HELP: &str =
 /// Options for the consistency of a read.
 #[derive(Debug, Args)]
 pub(crate) struct ReadArgs {
-    /// Read consistency: linearizable, lease (needs --lease on the nodes and low clock drift), bounded:AGE (e.g. bounded:500ms) or stale (whatever any node has)
+    /// Read consistency: linearizable, lease (needs --lease on the nodes and low clock drift), bounded:AGE (e.g.
+    /// bounded:500ms) or stale (whatever any node has)
     #[arg(long, value_name = "CONSISTENCY", value_parser = parse::consistency, default_value = "linearizable")]
     consistency: ReadAt,
     /// Shorthand for --consistency stale
@@ -79,7 +80,8 @@ impl RangeArgs {
         Ok(key_range(prefix, from, to))
     }
 
-    /// Returns the range of a command that removes its keys. An option must select them, and must not be empty: an empty text often comes from a variable of a shell that is not set.
+    /// Returns the range of a command that removes its keys. An option must select them, and must not be empty: an
+    /// empty text often comes from a variable of a shell that is not set.
     pub(crate) fn range_to_remove(&self) -> Outcome<KeyRange> {
         let texts = self.texts()?;
         let problem = if texts.iter().flatten().any(|text| text.is_empty()) {

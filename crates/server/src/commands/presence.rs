@@ -25,8 +25,8 @@ Examples:
 pub(crate) enum PresenceCommand {
     /// List the live processes, then stream changes
     ///
-    /// Each line holds the event ("up", "recovered", "left" or "down"), the process ID and its incarnation, separated by tabs.
-    /// "unavailable" and "available" refer to the store, and "missed" means that some events were lost.
+    /// Each line holds the event ("up", "recovered", "left" or "down"), the process ID and its incarnation, separated
+    /// by tabs. "unavailable" and "available" refer to the store, and "missed" means that some events were lost.
     /// Watching is passive: it never claims a death that another process should clean up after.
     #[command(after_help = STORE_HELP)]
     Watch {

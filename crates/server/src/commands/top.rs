@@ -148,7 +148,8 @@ impl View {
         self.nodes.values().filter_map(|(measured, _)| measured.status.as_ref())
     }
 
-    /// Returns the status of the leader with the highest term. An isolated leader may not have noticed that there is another one.
+    /// Returns the status of the leader with the highest term. An isolated leader may not have noticed that there is
+    /// another one.
     fn leader(&self) -> Option<&pb::StatusResponse> {
         self.statuses().filter(|status| role(status) == "leader").max_by_key(|status| status.term)
     }

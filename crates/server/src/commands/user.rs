@@ -79,7 +79,8 @@ pub(crate) enum User {
 pub(crate) struct UserArgs {
     /// User name
     pub(crate) name: String,
-    /// Role to grant: read, write, admin, read:PREFIX or write:PREFIX. Repeat for several roles. Replaces the existing roles
+    /// Role to grant: read, write, admin, read:PREFIX or write:PREFIX. Repeat for several roles. Replaces the existing
+    /// roles
     #[arg(long = "role", value_name = "ROLE", value_parser = parse_role)]
     pub(crate) roles: Vec<pb::UserRole>,
     #[command(flatten)]
@@ -183,7 +184,8 @@ async fn find(client: &Client, name: &str) -> Outcome {
     Err(failure.hint("Run `coracle user list` to list the users."))
 }
 
-/// Changes the user through the node that accepts the token, which is the one with the token's directory. Only nodes of the cluster `own` are asked.
+/// Changes the user through the node that accepts the token, which is the one with the token's directory. Only nodes of
+/// the cluster `own` are asked.
 async fn recover(
     cluster: &ClusterArgs,
     own: Option<ClusterId>,
@@ -255,9 +257,11 @@ impl Change {
         Ok(Change { request, file })
     }
 
-    /// Prints the new token alone, so that it can go to a file, or gives its file the name. Without a token, prints the result.
+    /// Prints the new token alone, so that it can go to a file, or gives its file the name. Without a token, prints the
+    /// result.
     ///
-    /// After an unknown outcome, the user gets the token as well: the cluster may have accepted it, and nothing can show it again.
+    /// After an unknown outcome, the user gets the token as well: the cluster may have accepted it, and nothing can
+    /// show it again.
     fn finish(self, cluster: &ClusterArgs, changed: Outcome, result: &str) -> Outcome {
         let Change { request: pb::SetUserRequest { name, token, .. }, file } = self;
         let is_unknown = changed.as_ref().is_err_and(|failure| failure.code == Code::Unknown);

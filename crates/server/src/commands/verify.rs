@@ -17,7 +17,8 @@ use crate::common::{
 
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// Rebuild a replica that disagrees with the majority, even in the cluster's first comparison or after failed rebuilds
+    /// Rebuild a replica that disagrees with the majority, even in the cluster's first comparison or after failed
+    /// rebuilds
     #[arg(long)]
     trust_majority: bool,
 }

@@ -79,7 +79,8 @@ impl ClusterArgs {
     }
 }
 
-/// Files for connections to a cluster. The options have the same names and IDs as those of `serve`, which take their place there.
+/// Files for connections to a cluster. The options have the same names and IDs as those of `serve`, which take their
+/// place there.
 #[cfg(feature = "tls")]
 #[derive(Debug, Args)]
 pub(crate) struct ClientTlsArgs {
@@ -121,7 +122,8 @@ impl ClientTlsArgs {
 /// Time that the store's handle waits beyond the deadline of its client.
 const GRACE: Duration = Duration::from_millis(20);
 
-/// Maximum pause of the client between two attempts. It gives up this much before its deadline at the earliest, when no further pause fits.
+/// Maximum pause of the client between two attempts. It gives up this much before its deadline at the earliest, when no
+/// further pause fits.
 const CLIENT_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// Returns a client of the cluster. It connects on the first request.
@@ -196,7 +198,8 @@ pub(crate) fn connect(endpoints: &[String], options: ClientOptions) -> Outcome<C
     })
 }
 
-/// Returns the store of the cluster. It has a session of its own for writes, so that each write takes effect once, even after retries.
+/// Returns the store of the cluster. It has a session of its own for writes, so that each write takes effect once, even
+/// after retries.
 pub(crate) fn level(cluster: &ClusterArgs) -> Outcome<Level> {
     Ok(level_on(client(cluster)?, cluster.timeout()))
 }
@@ -204,7 +207,8 @@ pub(crate) fn level(cluster: &ClusterArgs) -> Outcome<Level> {
 /// Returns the store, whose operations may take up to `deadline`.
 pub(crate) fn level_on(client: Client, deadline: Duration) -> Level {
     let options = HandleOptions {
-        // The client alone retries, and its deadline comes first: only the client knows whether an unanswered request may have taken effect.
+        // The client alone retries, and its deadline comes first: only the client knows whether an unanswered request
+        // may have taken effect.
         deadline: deadline + GRACE,
         // The handle's pause is at least half of this, so no further attempt fits in after the client has given up.
         backoff_min: 2 * (CLIENT_PAUSE_MAX + GRACE),

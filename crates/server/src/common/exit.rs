@@ -94,7 +94,8 @@ impl Failure {
         ExitCode::from(self.code as u8)
     }
 
-    /// Creates a failure without a message, for a command whose output has already reported the problem or whose output nobody reads.
+    /// Creates a failure without a message, for a command whose output has already reported the problem or whose output
+    /// nobody reads.
     pub(crate) fn silent(code: Code) -> Failure {
         Failure::new(code, String::new())
     }

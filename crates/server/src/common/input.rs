@@ -13,7 +13,8 @@ use encoding_rs::UTF_8;
 
 use super::exit::{Code, Failure, Outcome};
 
-/// Maximum number of bytes of a key or a value to read: one more than the largest value has. The cluster rejects such a value, so that reading on would only take memory.
+/// Maximum number of bytes of a key or a value to read: one more than the largest value has. The cluster rejects such a
+/// value, so that reading on would only take memory.
 pub(crate) const VALUE_BYTES_MAX: u64 = (8 << 20) + 1;
 
 /// Maximum number of bytes of a password or a token.

@@ -23,7 +23,8 @@ pub(crate) fn result(cluster: &ClusterArgs, json: Json, text: impl Display) -> O
     if cluster.json { line(json) } else { line(text) }
 }
 
-/// Prints a message to standard error. It is lost if its reader, such as `head`, has ended: `eprintln` would panic then, and the command would not complete its work.
+/// Prints a message to standard error. It is lost if its reader, such as `head`, has ended: `eprintln` would panic
+/// then, and the command would not complete its work.
 pub(crate) fn message(text: impl Display) {
     let _ = io::stderr().write_all((printable(text) + "\n").as_bytes());
 }

@@ -147,7 +147,8 @@ pub(crate) fn duration_range(text: &str) -> Result<DurationRange, String> {
     }
 }
 
-/// Parses an address at which peers reach a node, such as `/ip4/10.0.0.1/tcp/9490`. Rejects `0.0.0.0` and `::`: a node can listen on these, but nobody can connect to them.
+/// Parses an address at which peers reach a node, such as `/ip4/10.0.0.1/tcp/9490`. Rejects `0.0.0.0` and `::`: a node
+/// can listen on these, but nobody can connect to them.
 pub(crate) fn address(text: &str) -> Result<Address, String> {
     let address: Address = text.parse().map_err(|error: AddressError| error.to_string())?;
     if let Route::Custom { .. } = address.route() {

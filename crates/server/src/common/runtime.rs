@@ -6,7 +6,8 @@ use tokio::runtime::Builder;
 
 /// Runs a command on the calling thread, and its tasks on `threads` others, by default one for each core.
 ///
-/// Does not wait for the tasks at the end: blocked threads, such as a reader of standard input, must not delay the exit.
+/// Does not wait for the tasks at the end: blocked threads, such as a reader of standard input, must not delay the
+/// exit.
 ///
 /// # Errors
 /// Returns an error if the operating system refuses a thread or a file descriptor.

@@ -9,8 +9,8 @@ use std::{
 
 use coracle::{StorageUrl, storage::files};
 
-/// Masks the password of each URL in `args` in a message. Any argument may be a storage URL in the wrong place, and many
-/// errors quote their argument. Everything else stays, so that suggested commands work as printed.
+/// Masks the password of each URL in `args` in a message. Any argument may be a storage URL in the wrong place, and
+/// many errors quote their argument. Everything else stays, so that suggested commands work as printed.
 pub(crate) fn hide_logins(message: &str, args: impl IntoIterator<Item = OsString>) -> String {
     let mut message = message.to_owned();
     for arg in args {
@@ -40,7 +40,8 @@ fn replace(message: &str, secret: &str, mask: &str) -> String {
     message.replace(secret, mask).replace(&secret.replace('\'', r"'\''"), mask)
 }
 
-/// Writes a new file that only its owner can read. An existing file is deleted first, because it would keep its permissions.
+/// Writes a new file that only its owner can read. An existing file is deleted first, because it would keep its
+/// permissions.
 pub(crate) fn write_private(path: &Path, content: &[u8]) -> io::Result<File> {
     // If the file remains, creating it fails.
     let _ = fs::remove_file(path);

@@ -48,7 +48,8 @@ impl ShutdownRequest {
     }
 }
 
-/// Watches standard input on a thread of its own. Nothing waits for that thread to end, since its read cannot be cancelled.
+/// Watches standard input on a thread of its own. Nothing waits for that thread to end, since its read cannot be
+/// cancelled.
 pub(crate) fn watch_input() -> Outcome<oneshot::Receiver<()>> {
     let (closing, closed) = oneshot::channel();
     let thread = thread::Builder::new().name("stdin".to_owned()).spawn(move || {

@@ -7,8 +7,9 @@ use unicode_width::UnicodeWidthStr;
 /// Characters at which spreadsheets begin a formula, in half and full width.
 const FORMULA_STARTS: &str = "=+-@＝＋－＠";
 
-/// Returns the notation of these bytes for a cell of a CSV file, in a single line and with quotes if necessary.
-/// It also escapes spaces at both ends, which some programs remove, and the beginning of a formula, so that a spreadsheet shows the text instead of a result.
+/// Returns the notation of these bytes for a cell of a CSV file, in a single line and with quotes if necessary. It also
+/// escapes spaces at both ends, which some programs remove, and the beginning of a formula, so that a spreadsheet shows
+/// the text instead of a result.
 pub(crate) fn cell(bytes: &[u8]) -> String {
     let mut text = line(bytes);
     let is_number = text.strip_prefix('-').is_some_and(|digits| digits.parse::<u64>().is_ok());

@@ -40,10 +40,12 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = format!("{SERVE_EXAMPLES}\n\n{EXIT_CODES}"))]
 pub(crate) struct ServeArgs {
-    /// Peer address at which other nodes reach this one, such as /ip4/127.0.0.1/tcp/9490. Append /tls to use TLS. A node can have several addresses
+    /// Peer address at which other nodes reach this one, such as /ip4/127.0.0.1/tcp/9490. Append /tls to use TLS. A
+    /// node can have several addresses
     #[arg(required = true, value_name = "ADDRESS", value_parser = parse::address)]
     pub(crate) addresses: Vec<Address>,
-    /// Bootstrap a new cluster from these peer addresses. Without --peers, --join, --standby or --discover, the node bootstraps a single-node cluster. After that, the list is only used to find members that have moved
+    /// Bootstrap a new cluster from these peer addresses. Without --peers, --join, --standby or --discover, the node
+    /// bootstraps a single-node cluster. After that, the list is only used to find members that have moved
     #[arg(long, value_name = "ADDRESS,…", value_delimiter = ',', value_parser = parse::address, conflicts_with_all = ["join", "standby"])]
     pub(crate) peers: Vec<Address>,
     /// Join an existing cluster through these members, trying each in turn. Ignored once the node is a member
@@ -58,23 +60,29 @@ pub(crate) struct ServeArgs {
     /// Discover the nodes of --cluster on the local network over mDNS, join them, and announce this node to later ones
     #[arg(long, conflicts_with_all = ["peers", "join", "standby"])]
     pub(crate) discover: bool,
-    /// With --discover: if no cluster exists, bootstrap one from exactly this many nodes. Must be the same on all of them
+    /// With --discover: if no cluster exists, bootstrap one from exactly this many nodes. Must be the same on all of
+    /// them
     #[arg(long, alias = "founders", value_name = "N", requires = "discover", value_parser = clap::value_parser!(u16).range(1..=63))]
     pub(crate) bootstrap_expect: Option<u16>,
     /// Cluster name. Nodes only discover and accept peers with the same name
     #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
     pub(crate) cluster: String,
-    /// Storage backend: file:DIRECTORY, sled:DIRECTORY, memory: or redis://HOST:PORT/0?namespace=NAME (add &password-file=FILE if needed). Default: ./coracle-data, opened with the engine that created it, or file: if it is new
+    /// Storage backend: file:DIRECTORY, sled:DIRECTORY, memory: or redis://HOST:PORT/0?namespace=NAME (add
+    /// &password-file=FILE if needed). Default: ./coracle-data, opened with the engine that created it, or file: if it
+    /// is new
     #[arg(long, value_name = "URL")]
     pub(crate) storage: Option<StorageUrl>,
     /// Accept a Redis server whose settings can lose acknowledged writes
     #[arg(long)]
     pub(crate) allow_weaker_durability: bool,
-    /// Memory for the page cache and write buffers of file: storage, such as 2GiB. Allocated on demand. Default: 1/8 of the machine's or container's memory
+    /// Memory for the page cache and write buffers of file: storage, such as 2GiB. Allocated on demand. Default: 1/8 of
+    /// the machine's or container's memory
     // A tiny budget is probably a number whose unit was forgotten.
     #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1 << 20..=u64::MAX))]
     pub(crate) memory_budget: Option<u64>,
-    /// Disk space to keep free for elections, deletes and compaction, such as 500MiB. Writes that add data are refused unless a majority has more than this free. 0 disables the reserve. Default: 5% of the volume, between 32MiB and 1GiB
+    /// Disk space to keep free for elections, deletes and compaction, such as 500MiB. Writes that add data are refused
+    /// unless a majority has more than this free. 0 disables the reserve. Default: 5% of the volume, between 32MiB and
+    /// 1GiB
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     pub(crate) disk_reserve: Option<u64>,
     /// Listen address for gRPC clients
@@ -86,7 +94,8 @@ pub(crate) struct ServeArgs {
     /// Serve Redis clients on this address, such as 127.0.0.1. The port defaults to 9690. Disabled unless set
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse::redis_socket)]
     pub(crate) redis: Option<SocketAddr>,
-    /// Serve metrics, health checks and the dashboard on this address, such as 127.0.0.1. The port defaults to 9790, and uses TLS if --api does. Disabled unless set
+    /// Serve metrics, health checks and the dashboard on this address, such as 127.0.0.1. The port defaults to 9790,
+    /// and uses TLS if --api does. Disabled unless set
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse::http_socket)]
     pub(crate) http: Option<SocketAddr>,
     /// Node metadata, such as rack=7, visible to all members and in `coracle members`. Default: keep the current value
@@ -95,7 +104,8 @@ pub(crate) struct ServeArgs {
     /// Listen address for peers, if different from ADDRESS. Uses TLS if ADDRESS does
     #[arg(long, value_name = "IP:PORT", value_parser = parse::socket)]
     pub(crate) bind: Vec<SocketAddr>,
-    /// Allow plaintext connections on non-loopback addresses: from clients unless --api-tls is set, and with peers whose addresses do not end in /tls
+    /// Allow plaintext connections on non-loopback addresses: from clients unless --api-tls is set, and with peers
+    /// whose addresses do not end in /tls
     #[arg(long)]
     pub(crate) insecure: bool,
     /// Worker threads for client and peer traffic. Storage has its own threads. Default: half the CPU cores
@@ -109,27 +119,32 @@ pub(crate) struct ServeArgs {
     pub(crate) election_timeout: DurationRange,
     /// Enable lease reads, which the leader serves without contacting other nodes
     ///
-    /// By answering a heartbeat, a node promises not to vote for anyone else for the minimum election timeout.
-    /// Lease reads can be stale if two nodes' clocks drift apart by more than 10%, or if a machine or process is paused for longer than that timeout.
-    /// Other reads do not depend on clocks.
+    /// By answering a heartbeat, a node promises not to vote for anyone else for the minimum election timeout. Lease
+    /// reads can be stale if two nodes' clocks drift apart by more than 10%, or if a machine or process is paused for
+    /// longer than that timeout. Other reads do not depend on clocks.
     #[arg(long)]
     pub(crate) lease: bool,
-    /// Abort a membership change if a new voter is unreachable or makes no progress for this long, or the new voters cannot form a quorum
+    /// Abort a membership change if a new voter is unreachable or makes no progress for this long, or the new voters
+    /// cannot form a quorum
     #[arg(long, value_name = "DURATION", value_parser = parse::duration, default_value = "30s")]
     pub(crate) promotion_timeout: Duration,
     /// How often to compare the replicas (see `coracle verify --help`), or "off"
     #[arg(long, value_name = "DURATION", value_parser = parse::interval, default_value = "1h")]
     pub(crate) verify_interval: parse::Interval,
-    /// Compact the log once it holds more applied entries than this. With state=memory, compaction also waits until the log has grown by the size of the last snapshot
+    /// Compact the log once it holds more applied entries than this. With state=memory, compaction also waits until the
+    /// log has grown by the size of the last snapshot
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..), default_value_t = 100_000)]
     pub(crate) log_entries_max: u64,
-    /// Compact the log once it exceeds this size, such as 256MiB. With state=memory, the same exception as for --log-entries-max applies
+    /// Compact the log once it exceeds this size, such as 256MiB. With state=memory, the same exception as for
+    /// --log-entries-max applies
     #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1..=u64::MAX), default_value_t = 256 << 20)]
     pub(crate) log_bytes_max: u64,
-    /// Applied entries to keep after compaction, so that slow peers can catch up without a snapshot. Must be less than --log-entries-max. Default: a tenth of it
+    /// Applied entries to keep after compaction, so that slow peers can catch up without a snapshot. Must be less than
+    /// --log-entries-max. Default: a tenth of it
     #[arg(long, value_name = "N")]
     pub(crate) log_entries_kept: Option<u64>,
-    /// Log level (error, warn, info, debug or trace), or per-target levels such as info,coracle_node=debug. Logs go to standard error
+    /// Log level (error, warn, info, debug or trace), or per-target levels such as info,coracle_node=debug. Logs go to
+    /// standard error
     #[arg(long, value_name = "FILTER", default_value = "info")]
     pub(crate) log_level: String,
     /// Log format
@@ -138,7 +153,8 @@ pub(crate) struct ServeArgs {
     /// Shut down when standard input closes, so that the node does not outlive its parent process
     #[arg(long)]
     pub(crate) exit_with_stdin: bool,
-    /// TOML config file; `coracle config` prints a template. Environment variables such as CORACLE_LOG_LEVEL override the file, and flags override both
+    /// TOML config file; `coracle config` prints a template. Environment variables such as CORACLE_LOG_LEVEL override
+    /// the file, and flags override both
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// The arguments on the command line.
@@ -164,7 +180,8 @@ pub(crate) struct TlsArgs {
     /// Private key for --tls-cert
     #[arg(long, env = "CORACLE_TLS_KEY", value_name = "FILE", requires_all = ["tls_ca", "tls_cert"])]
     pub(crate) tls_key: Option<PathBuf>,
-    /// Require TLS on the client ports too, including Redis, using the same certificate. Remote clients then need no --insecure, and authenticate as a user or with a certificate signed by the CA
+    /// Require TLS on the client ports too, including Redis, using the same certificate. Remote clients then need no
+    /// --insecure, and authenticate as a user or with a certificate signed by the CA
     #[arg(long, requires = "tls_ca")]
     pub(crate) api_tls: bool,
 }

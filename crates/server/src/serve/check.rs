@@ -76,7 +76,8 @@ pub(crate) fn binds(args: &ServeArgs) -> Outcome<Vec<Address>> {
     Ok(args.bind.iter().map(bind).collect())
 }
 
-/// Returns the number of entries that a compaction keeps. It is less than the number that starts a compaction; otherwise compactions would never end.
+/// Returns the number of entries that a compaction keeps. It is less than the number that starts a compaction;
+/// otherwise compactions would never end.
 pub(crate) fn log_entries_kept(args: &ServeArgs) -> Outcome<u64> {
     let (max, kept) = (args.log_entries_max, args.log_entries_kept.unwrap_or(args.log_entries_max / 10));
     if kept < max {

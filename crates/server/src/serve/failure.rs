@@ -64,7 +64,8 @@ pub(super) fn from_listen_error(
     failure.steps(text, [args.written.command(&["api", "advertise_api"], &options)])
 }
 
-/// Returns the failure for a node that has stopped. `replacement` returns the steps for a node whose data is older than what it has acknowledged.
+/// Returns the failure for a node that has stopped. `replacement` returns the steps for a node whose data is older than
+/// what it has acknowledged.
 fn from_stop_reason(
     reason: &StopReason,
     fatal: Option<Fatal>,

@@ -44,7 +44,8 @@ pub(crate) fn start(text: &str, format: LogFormat) -> Result<(), String> {
     let (filter, handle) = reload::Layer::new(filter);
     // A process starts its log once.
     let _ = FILTER.set(handle);
-    // The node must not stop when the reader of its log does. The default is to report such an error on standard error, which would panic.
+    // The node must not stop when the reader of its log does. The default is to report such an error on standard error,
+    // which would panic.
     let log = fmt::layer().log_internal_errors(false);
     let log = match format {
         LogFormat::Text => {
@@ -100,7 +101,8 @@ pub(crate) fn set_level(text: &str) -> Result<(), String> {
 
 /// Parses a filter: a level for everything, or levels for targets, separated by commas.
 ///
-/// Filters by span are rejected; otherwise they would be read as the name of a target. `EnvFilter` would support them, but needs regular expressions.
+/// Filters by span are rejected; otherwise they would be read as the name of a target. `EnvFilter` would support them,
+/// but needs regular expressions.
 fn parse(text: &str) -> Result<Targets, String> {
     let invalid = |reason: String| {
         format!(
@@ -114,7 +116,8 @@ fn parse(text: &str) -> Result<Targets, String> {
     parts.join(",").parse().map_err(|error: ParseError| invalid(error.to_string()))
 }
 
-/// Returns the first part of a filter that selects nothing of Coracle, or an empty text for an empty filter. The log would stay empty.
+/// Returns the first part of a filter that selects nothing of Coracle, or an empty text for an empty filter. The log
+/// would stay empty.
 fn mistyped(text: &str) -> Option<&str> {
     let is_unknown =
         |part: &&str| !part.contains('=') && !part.starts_with("coracle") && part.parse::<LevelFilter>().is_err();

@@ -84,7 +84,8 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
 
 /// Returns the number of threads for clients and peers.
 ///
-/// By default, half of the cores are left to the disk, the network and the state machine. Another thread would have to be woken for each piece of work, which costs more than it saves.
+/// By default, half of the cores are left to the disk, the network and the state machine. Another thread would have to
+/// be woken for each piece of work, which costs more than it saves.
 pub(crate) fn threads(args: &ServeArgs) -> usize {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     args.threads.map_or((cores / 2).max(1), usize::from)
@@ -214,7 +215,8 @@ async fn start(
     building.await
 }
 
-/// Returns the address at which clients reach this node. For a node that listens on all interfaces, this is the host of its address for peers.
+/// Returns the address at which clients reach this node. For a node that listens on all interfaces, this is the host of
+/// its address for peers.
 fn client_address(args: &ServeArgs, api: SocketAddr) -> String {
     if let Some(advertised) = &args.advertise_api {
         return advertised.clone();
@@ -284,7 +286,8 @@ fn ready_json(node: &Node, api: SocketAddr, optional: OptionalPorts) -> Json {
     })
 }
 
-/// Warns about a durability that --allow-weaker-durability has accepted, if acknowledged writes do not survive a power loss.
+/// Warns about a durability that --allow-weaker-durability has accepted, if acknowledged writes do not survive a power
+/// loss.
 fn warn_of_durability(args: &ServeArgs, status: &NodeStatus) {
     let durability = status.durability;
     if args.allow_weaker_durability && durability < Durability::PowerLoss {
@@ -296,7 +299,8 @@ fn warn_of_durability(args: &ServeArgs, status: &NodeStatus) {
     }
 }
 
-/// Warns that --peers or --join has no effect on a node that has already bootstrapped a cluster of its own, for example in an experiment.
+/// Warns that --peers or --join has no effect on a node that has already bootstrapped a cluster of its own, for example
+/// in an experiment.
 fn warn_of_peers(args: &ServeArgs, node: &Node) {
     if !matches!(&node.status().members[..], [member] if member.is_self) {
         return;

@@ -112,7 +112,8 @@ fn is_not_writable_directory(error: &io::Error) -> bool {
     matches!(error.kind(), AlreadyExists | NotADirectory | PermissionDenied | ReadOnlyFilesystem)
 }
 
-/// Returns the next steps if the process cannot write to the node's directory. An existing one may have the node's data, so that the node must not start with another.
+/// Returns the next steps if the process cannot write to the node's directory. An existing one may have the node's
+/// data, so that the node must not start with another.
 fn not_writable(error: &io::Error, args: &ServeArgs) -> Steps {
     let existing = args.directory().filter(|directory| !matches!(directory.try_exists(), Ok(false)));
     match (existing, error.kind()) {
@@ -234,7 +235,8 @@ fn newer_version() -> Steps {
     )
 }
 
-/// Returns the next steps if the node cannot listen for peers. Without --bind, a node listens on the addresses at which peers reach it.
+/// Returns the next steps if the node cannot listen for peers. Without --bind, a node listens on the addresses at which
+/// peers reach it.
 fn listen(address: &str, error: &io::Error, args: &ServeArgs) -> Steps {
     let (text, command) = match error.kind() {
         io::ErrorKind::AddrInUse => (

@@ -1,6 +1,7 @@
 //! Notifications for a systemd service with `Type=notify` (`man sd_notify`).
 //!
-//! The `sd-notify` crate is not used because it cannot connect to abstract sockets, which container runtimes pass in `NOTIFY_SOCKET`.
+//! The `sd-notify` crate is not used because it cannot connect to abstract sockets, which container runtimes pass in
+//! `NOTIFY_SOCKET`.
 
 use std::{
     env,
@@ -50,7 +51,8 @@ impl ServiceManager {
         }
     }
 
-    /// Resets the manager's watchdog until the process ends. The runtime does not run this task if all of its threads are blocked.
+    /// Resets the manager's watchdog until the process ends. The runtime does not run this task if all of its threads
+    /// are blocked.
     async fn reset_watchdog(self, interval: Duration) {
         let mut ticks = time::interval(interval);
         loop {
@@ -78,7 +80,8 @@ fn address(name: &OsStr) -> io::Result<SocketAddr> {
     SocketAddr::from_pathname(name)
 }
 
-/// Explains how to restart a service if the failure suggests a `coracle serve` command. Typed into a terminal, that command would run as another user, and often in another directory.
+/// Explains how to restart a service if the failure suggests a `coracle serve` command. Typed into a terminal, that
+/// command would run as another user, and often in another directory.
 pub(crate) fn explain_service(failure: Failure) -> Failure {
     let has_command = failure.commands.iter().any(|command| command.starts_with("coracle serve "));
     let groups = env::var_os("NOTIFY_SOCKET").filter(|_| has_command).and_then(|_| fs::read_to_string(CGROUPS).ok());

@@ -23,7 +23,8 @@ pub(crate) fn raise_limit() {
     }
 }
 
-/// Returns the maximum number of connections at each port for clients, for a node with these numbers of peer addresses and of such ports.
+/// Returns the maximum number of connections at each port for clients, for a node with these numbers of peer addresses
+/// and of such ports.
 ///
 /// # Errors
 /// Returns an error if the limit of open files leaves room for fewer than [`CLIENTS_MIN`] connections.

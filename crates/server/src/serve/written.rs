@@ -112,7 +112,8 @@ impl Written {
         Written(settings)
     }
 
-    /// Returns the arguments for a switch with a value or an empty list. The definition has neither: they only override the other sources.
+    /// Returns the arguments for a switch with a value or an empty list. The definition has neither: they only override
+    /// the other sources.
     fn overriding(option: &Arg, value: &str) -> Option<Vec<OsString>> {
         let is_overriding = match option.get_action() {
             ArgAction::Append => value.is_empty(),

@@ -47,7 +47,8 @@ impl LocalNode {
         local
     }
 
-    /// Sends a request to the leader. Returns `None` if that is this node, or if no leader is known that answers such requests.
+    /// Sends a request to the leader. Returns `None` if that is this node, or if no leader is known that answers such
+    /// requests.
     pub(super) async fn ask_leader<A: Message + Default>(
         &self,
         kind: u8,
@@ -63,7 +64,8 @@ impl LocalNode {
         }
     }
 
-    /// Requests the measurements of another member. Returns `None` if it does not answer in time, or has a version without them.
+    /// Requests the measurements of another member. Returns `None` if it does not answer in time, or has a version
+    /// without them.
     pub(crate) async fn measure_member(&self, member: NodeId) -> Option<pb::Measurements> {
         let answer = self.node.ask_member(member, vec![MEASURE], READ_TIMEOUT).await.ok()?;
         decode_answer(&answer).ok()

@@ -36,7 +36,8 @@ pub(crate) struct LocalNode {
     set_log_level: Option<SetLogLevel>,
 }
 
-/// Only the leader can list, change and transfer. Other nodes forward such requests, because an operator may reach only one node, for example behind a port mapping.
+/// Only the leader can list, change and transfer. Other nodes forward such requests, because an operator may reach only
+/// one node, for example behind a port mapping.
 #[tonic::async_trait]
 impl NodeControl for LocalNode {
     fn status(&self) -> StatusResponse {

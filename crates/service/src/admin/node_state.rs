@@ -101,7 +101,8 @@ pub fn node(measured: &pb::Measurements, rates: &Rates) -> Json {
     })
 }
 
-/// Returns the committed entries per second, and for each kind of operation its number per second and the quantiles 0.5 and 0.99 of its latency in milliseconds.
+/// Returns the committed entries per second, and for each kind of operation its number per second and the quantiles 0.5
+/// and 0.99 of its latency in milliseconds.
 pub fn rates(rates: &Rates) -> Json {
     let Rates { entries, writes, reads, commits, syncs } = rates;
     let of = |Rate { per_second, p50, p99 }: &Rate| [Some(*per_second), *p50, *p99];

@@ -69,7 +69,8 @@ fn histogram(latency: &Option<pb::Latency>) -> LatencyHistogram {
 pub struct RateMeter(BTreeMap<u64, (Instant, pb::Measurements, Rates)>);
 
 impl RateMeter {
-    /// Adds measurements of a node, and returns the rates of at least the last second. They are 0 after the first measurements.
+    /// Adds measurements of a node, and returns the rates of at least the last second. They are 0 after the first
+    /// measurements.
     pub fn add(&mut self, measured: &pb::Measurements, now: Instant) -> Rates {
         let id = measured.status.as_ref().map_or(0, |status| status.node_id);
         let (since, before, rates) = self.0.entry(id).or_insert_with(|| (now, measured.clone(), Rates::default()));

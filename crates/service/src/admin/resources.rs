@@ -48,7 +48,8 @@ impl ResourceMonitor {
         ResourceMonitor(Arc::new(State { directory, latest, is_reading: AtomicBool::new(false) }))
     }
 
-    /// Returns the latest values, and has another thread read new ones if they are old. A disk that does not respond therefore delays nobody.
+    /// Returns the latest values, and has another thread read new ones if they are old. A disk that does not respond
+    /// therefore delays nobody.
     pub(crate) fn latest(&self) -> Resources {
         let (read_at, latest) = *self.0.latest.lock();
         if read_at.elapsed() >= AGE_MAX && !self.0.is_reading.swap(true, Ordering::AcqRel) {

@@ -128,7 +128,8 @@ impl Caller {
         Err(Error::Unavailable(why.to_owned()))
     }
 
-    /// Checks that the user may control this node, which is possible without a leader: the users in the state of this node count.
+    /// Checks that the user may control this node, which is possible without a leader: the users in the state of this
+    /// node count.
     ///
     /// # Errors
     /// [`Error::PermissionDenied`] without the role.

@@ -63,10 +63,12 @@ impl AccessControl {
         })
     }
 
-    /// Logs a client in: with its credentials, or otherwise with its certificate. Before there are users, every trusted client may do everything.
+    /// Logs a client in: with its credentials, or otherwise with its certificate. Before there are users, every trusted
+    /// client may do everything.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`] without valid credentials, and [`Error::Busy`] if too many passwords have to be checked.
+    /// [`Error::Unauthenticated`] without valid credentials, and [`Error::Busy`] if too many passwords have to be
+    /// checked.
     pub(crate) async fn log_in(&self, peer: &Peer, credentials: Option<&Credentials>) -> Result<Caller> {
         peer.check_tls()?;
         let version = self.version();
@@ -157,7 +159,8 @@ impl AccessControl {
         if let (Some(user), Some(token)) = (user, token.filter(|token| *token == hash_token(password))) {
             return Ok(Login::new(name, user, Proof::Token(token)));
         }
-        // An unknown user takes as long and has the same error as a wrong password, so that nobody can search for names.
+        // An unknown user takes as long and has the same error as a wrong password, so that nobody can search for
+        // names.
         let stored = user.and_then(|user| user.password.clone()).unwrap_or_else(secret::unknown_password);
         let is_valid = self.passwords.is_valid(name, password, &stored).await?;
         match user.filter(|_| is_valid) {
@@ -171,7 +174,8 @@ fn denied(reason: &str) -> Error {
     Error::Unauthenticated(reason.to_owned())
 }
 
-/// Returns the credentials in an `authorization` header of HTTP: `Bearer TOKEN`, or `Basic` and the Base64 form of `USER:PASSWORD`.
+/// Returns the credentials in an `authorization` header of HTTP: `Bearer TOKEN`, or `Basic` and the Base64 form of
+/// `USER:PASSWORD`.
 ///
 /// # Errors
 /// [`Error::Unauthenticated`] if the header has another form.

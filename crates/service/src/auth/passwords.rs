@@ -15,8 +15,9 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Maximum number of remembered results.
 const KNOWN_MAX: usize = 10_000;
 
-/// Checks of passwords. Each one takes about a tenth of a second of one core, so that half of the cores stay free for other work, and results are remembered.
-/// A client that has given up therefore gets the result of its first attempt with the next one.
+/// Checks of passwords. Each one takes about a tenth of a second of one core, so that half of the cores stay free for
+/// other work, and results are remembered. A client that has given up therefore gets the result of its first attempt
+/// with the next one.
 pub(super) struct PasswordChecks {
     /// Random bytes for the marks of this process.
     key: String,
@@ -42,7 +43,8 @@ impl PasswordChecks {
     /// # Errors
     /// [`Error::Busy`] if too many passwords wait for their check.
     pub(super) async fn is_valid(&self, user: &str, password: &str, stored: &str) -> Result<bool> {
-        // Without the name, all unknown users would share a mark, and the time of an answer would show which users exist.
+        // Without the name, all unknown users would share a mark, and the time of an answer would show which users
+        // exist.
         let mark = secret::hash_token(&format!("{}:{user}:{stored}:{password}", self.key));
         if let Some(is_valid) = self.known(&mark) {
             return Ok(is_valid);

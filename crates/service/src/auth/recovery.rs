@@ -1,7 +1,7 @@
 //! Access for an operator without valid credentials.
 //!
-//! `coracle user recover` leaves the hash of a token in the directory of a node's data. With the token, the node then accepts changes of users.
-//! Somebody with access to this directory can read and change the data in any case.
+//! `coracle user recover` leaves the hash of a token in the directory of a node's data. With the token, the node then
+//! accepts changes of users. Somebody with access to this directory can read and change the data in any case.
 
 use std::{
     fs,

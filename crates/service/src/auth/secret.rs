@@ -1,6 +1,7 @@
 //! Hashes of passwords and tokens.
 //!
-//! A password is stored as `pbkdf2-sha512:ITERATIONS:SALT:HASH`. A token is random and long, so that `sha256:HASH` is enough.
+//! A password is stored as `pbkdf2-sha512:ITERATIONS:SALT:HASH`. A token is random and long, so that `sha256:HASH` is
+//! enough.
 
 use std::{io, num::NonZeroU32};
 

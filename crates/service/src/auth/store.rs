@@ -34,7 +34,8 @@ impl CheckedKv {
     }
 }
 
-/// Returns whether the roles of a caller are still those with which a read was checked. Otherwise the read could show writes that the user may not see.
+/// Returns whether the roles of a caller are still those with which a read was checked. Otherwise the read could show
+/// writes that the user may not see.
 fn is_same(caller: &Caller, user: &Arc<User>) -> bool {
     caller.user().is_ok_and(|now| now == *user)
 }
@@ -220,7 +221,8 @@ impl Stream for CheckedWatch {
         loop {
             let Some(changes) = &mut self.changes else { return Poll::Ready(None) };
             let next = changes.as_mut().poll_next(cx);
-            // The store publishes users before later changes. An earlier check could miss a role that these changes come after.
+            // The store publishes users before later changes. An earlier check could miss a role that these changes
+            // come after.
             if let Err(error) = self.check() {
                 self.changes = None;
                 return Poll::Ready(Some(Err(error)));

@@ -1,4 +1,5 @@
-//! Texts for the events that the dashboard lists. IDs of nodes are complete, so that the page can replace them by names.
+//! Texts for the events that the dashboard lists. IDs of nodes are complete, so that the page can replace them by
+//! names.
 
 use coracle::{
     NodeEvent, Observation,
@@ -6,7 +7,8 @@ use coracle::{
 };
 use serde_json::{Value as Json, json};
 
-/// Returns an event of this node for the page, with its kind and the time in milliseconds since 1970. Returns `None` for observations that the page does not list.
+/// Returns an event of this node for the page, with its kind and the time in milliseconds since 1970. Returns `None`
+/// for observations that the page does not list.
 pub(super) fn describe(node: NodeId, observation: &Observation, at: u64) -> Option<Json> {
     let (kind, text) = match observation {
         Observation::RoleChanged { role: Role::Leader, term } => ("election", format!("became leader in term {term}")),

@@ -1,6 +1,7 @@
 //! Updates of the nodes for the viewers of the dashboard.
 //!
-//! One task makes each update once, and all viewers share its bytes. A slow viewer skips updates, and never delays the node.
+//! One task makes each update once, and all viewers share its bytes. A slow viewer skips updates, and never delays the
+//! node.
 
 use std::{
     collections::VecDeque,

@@ -1,7 +1,8 @@
 //! Checks the host in the requests of browsers.
 //!
-//! Any web site can send a browser to a name that stands for the node's IP address, and could then read the responses as its own (DNS rebinding).
-//! A name that does not belong to the node is therefore rejected, unless the request has valid credentials, which browsers send to the right site only.
+//! Any web site can send a browser to a name that stands for the node's IP address, and could then read the responses
+//! as its own (DNS rebinding). A name that does not belong to the node is therefore rejected, unless the request has
+//! valid credentials, which browsers send to the right site only.
 
 use std::net::IpAddr;
 

@@ -45,7 +45,8 @@ impl Query {
     }
 }
 
-/// Returns the first keys of a range with the beginnings of their values, and the revision that they show. Reads the state of this node.
+/// Returns the first keys of a range with the beginnings of their values, and the revision that they show. Reads the
+/// state of this node.
 pub(super) async fn page(kv: &dyn Kv, range: &KeyRange) -> Result<(Revision, Json)> {
     let KeyRange { from, to } = range.clone();
     let read = kv.page(ReadAt::Stale, ScanSpec { from, to, reverse: false, limit: KEYS_MAX, values: true }).await?;

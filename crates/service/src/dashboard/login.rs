@@ -32,7 +32,8 @@ impl Connection {
     /// Logs the client in as the other ports do.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`] without valid credentials, and [`Error::PermissionDenied`] for a host that is not this node.
+    /// [`Error::Unauthenticated`] without valid credentials, and [`Error::PermissionDenied`] for a host that is not
+    /// this node.
     pub(super) async fn log_in(&self, served: &Served, headers: &HeaderMap) -> Result<Caller> {
         let header = headers.get(AUTHORIZATION);
         let requested = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();

@@ -123,7 +123,8 @@ struct WatchedKeys {
     has_changed: bool,
     /// Time before which no read begins.
     next_read: Instant,
-    /// Read in progress. It has a task of its own, since nothing polls the stream of a slow viewer, and the others wait for the semaphore.
+    /// Read in progress. It has a task of its own, since nothing polls the stream of a slow viewer, and the others wait
+    /// for the semaphore.
     read: Option<JoinHandle<Result<(Revision, Json)>>>,
 }
 

@@ -15,7 +15,8 @@ use tokio::{
 use super::quota::Activity;
 use crate::listener::ClientSocket;
 
-/// Maximum size of a write that is delayed so that others can join it. Larger ones are worth a system call of their own.
+/// Maximum size of a write that is delayed so that others can join it. Larger ones are worth a system call of their
+/// own.
 const COALESCED_BYTES_MAX: usize = 16 << 10;
 
 /// Length of the preface that an HTTP/2 client sends first (RFC 9113 §3.4). The HTTP/2 layer checks its content.
@@ -35,7 +36,8 @@ pub(crate) struct ClientStream {
 }
 
 impl ClientStream {
-    /// Wraps a connection. It fails if it has not sent the preface of HTTP/2 within `handshake_time_max`. Its activity asks for its end if it has no request for `idle_time_max`.
+    /// Wraps a connection. It fails if it has not sent the preface of HTTP/2 within `handshake_time_max`. Its activity
+    /// asks for its end if it has no request for `idle_time_max`.
     pub(crate) fn new(stream: ClientSocket, handshake_time_max: Duration, idle_time_max: Duration) -> ClientStream {
         ClientStream {
             stream,
@@ -61,9 +63,11 @@ impl ClientStream {
         self.preface_missing = missing;
     }
 
-    /// Lets other tasks run before a write if several requests are in flight. Answers that become ready together are then sent with one system call.
+    /// Lets other tasks run before a write if several requests are in flight. Answers that become ready together are
+    /// then sent with one system call.
     ///
-    /// Large writes, and writes in several `slices`, are not delayed: the HTTP/2 layer adds nothing to these until they are written.
+    /// Large writes, and writes in several `slices`, are not delayed: the HTTP/2 layer adds nothing to these until they
+    /// are written.
     fn poll_coalesce(&mut self, bytes: usize, slices: usize, cx: &mut Context<'_>) -> Poll<()> {
         if bytes > COALESCED_BYTES_MAX || slices > 1 || !self.activity.has_concurrent_requests() {
             return Poll::Ready(());
@@ -80,7 +84,8 @@ impl ClientStream {
         result
     }
 
-    /// Waits until the client should have sent the preface, and returns an error if it has not. After that, closes the connection once it is idle for too long.
+    /// Waits until the client should have sent the preface, and returns an error if it has not. After that, closes the
+    /// connection once it is idle for too long.
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.timer.as_mut().poll(cx).is_ready() {
             if self.preface_missing > 0 {

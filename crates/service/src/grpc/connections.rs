@@ -43,7 +43,8 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Protocol of the connections inside TLS.
 const HTTP2: &[u8] = b"h2";
 
-/// Serves each connection with a service of its own until `stop` is ready. Then waits until all requests in flight are complete; the caller limits this time.
+/// Serves each connection with a service of its own until `stop` is ready. Then waits until all requests in flight are
+/// complete; the caller limits this time.
 ///
 /// When a request exceeds the budget, closes a connection whose client does not read its answers.
 /// All connections are closed when this returns or is dropped.

@@ -7,9 +7,11 @@ use tokio::time;
 
 use super::quota::Activity;
 
-/// Serves a connection until it ends. Closes it after [`Activity::close`], and when `stop` is ready. Requests in flight complete first.
+/// Serves a connection until it ends. Closes it after [`Activity::close`], and when `stop` is ready. Requests in flight
+/// complete first.
 ///
-/// After [`Activity::close`], a client without requests has `confirmation_time_max` to confirm the end. After `stop`, the caller limits the time.
+/// After [`Activity::close`], a client without requests has `confirmation_time_max` to confirm the end. After `stop`,
+/// the caller limits the time.
 pub(super) async fn serve<C: GracefulConnection>(
     connection: C,
     activity: &Activity,

@@ -42,7 +42,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 type HttpResult = Result<http::Response<Body>, Infallible>;
 
-/// Rejects each request with the reason until `stop` is ready, except those of an operator to the bootstrap, and health checks.
+/// Rejects each request with the reason until `stop` is ready, except those of an operator to the bootstrap, and health
+/// checks.
 pub(crate) async fn reject_requests(
     listener: TcpListener,
     security: &PortSecurity,
@@ -67,7 +68,8 @@ pub(crate) async fn reject_requests(
                     request.extensions_mut().insert(activity.clone());
                     return Box::pin(in_time(health.clone().call(request)));
                 }
-                // `Unavailable` means that the request had no effect, so that the client tries another node, or this one again.
+                // `Unavailable` means that the request had no effect, so that the client tries another node, or this
+                // one again.
                 path if Route::find(path).is_some() => status::from_error(&Error::Unavailable(reason.to_string())),
                 path => unknown_path(path),
             };

@@ -1,4 +1,5 @@
-//! Pipelined calls. The calls in a message reach the store as one batch, and replies that are ready together share a message.
+//! Pipelined calls. The calls in a message reach the store as one batch, and replies that are ready together share a
+//! message.
 //!
 //! A stream has no task of its own: polling it for replies is what reads further calls.
 //! A client that does not read its replies therefore cannot send more calls.
@@ -148,7 +149,8 @@ impl<Q: 'static, A: Message> PipelineStream<Q, A> {
         self.pipeline.submit();
     }
 
-    /// Ends the stream with this status, after the answers to all calls in flight. Drops the calls that have not gone to the pipeline, and have no effect.
+    /// Ends the stream with this status, after the answers to all calls in flight. Drops the calls that have not gone
+    /// to the pipeline, and have no effect.
     fn stop(&mut self, status: Status) {
         self.is_stopping = true;
         if matches!(self.end, None | Some(End::ClientDone)) {

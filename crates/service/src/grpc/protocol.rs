@@ -1,4 +1,5 @@
-//! Conventions of gRPC on which clients in other languages rely: the content type, the form of error details, and the size of answers.
+//! Conventions of gRPC on which clients in other languages rely: the content type, the form of error details, and the
+//! size of answers.
 
 use std::{
     convert::Infallible,
@@ -34,7 +35,8 @@ pub(super) static STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// Maximum size of an answer to a client that does not send its own limit: the default of most gRPC libraries.
 const ANSWER_BYTES_DEFAULT: usize = 4 << 20;
 
-/// Returns whether a request comes from the Rust client of version 0.1.0, or from another client on tonic that does not ask for the current interface.
+/// Returns whether a request comes from the Rust client of version 0.1.0, or from another client on tonic that does not
+/// ask for the current interface.
 pub(super) fn is_old_client(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map_or(&[][..], |agent| agent.as_bytes());
     agent.split(|byte| *byte == b' ').any(|part| part.starts_with(b"tonic/")) && !headers.contains_key(&ANSWER_BYTES)
@@ -47,7 +49,8 @@ pub(super) fn answer_bytes_max(headers: &HeaderMap, server_max: usize) -> usize 
     own.unwrap_or_else(default).min(server_max)
 }
 
-/// Adds an error to the status of a request that tonic could not read, with the code that gRPC has for it. The error shows the client that the request had no effect.
+/// Adds an error to the status of a request that tonic could not read, with the code that gRPC has for it. The error
+/// shows the client that the request had no effect.
 pub(super) fn explain(status: Status) -> Status {
     if !status.details().is_empty() {
         return status;
@@ -56,7 +59,8 @@ pub(super) fn explain(status: Status) -> Status {
     status::with_code(code, &Error::Protocol(status.message().to_owned()))
 }
 
-/// Returns the end of a stream whose connection the server closes. It has the code of [`Error::Closed`], and a text for people who have not closed anything.
+/// Returns the end of a stream whose connection the server closes. It has the code of [`Error::Closed`], and a text for
+/// people who have not closed anything.
 pub(super) fn connection_closes() -> Status {
     const TEXT: &str =
         "connection closed: it was idle for too long, or the node is shutting down; reopen the stream to continue";
@@ -92,7 +96,8 @@ where
     }
 }
 
-/// Returns whether the content type is `application/grpc`, also with an encoding or parameters. gRPC-Web is another protocol.
+/// Returns whether the content type is `application/grpc`, also with an encoding or parameters. gRPC-Web is another
+/// protocol.
 fn is_grpc(headers: &HeaderMap) -> bool {
     let content_type = headers.get(CONTENT_TYPE).map_or(&[][..], |content_type| content_type.as_bytes());
     let rest = content_type.strip_prefix(b"application/grpc");

@@ -132,7 +132,8 @@ impl Reservation {
         }
     }
 
-    /// Records that the answer is ready. From here on, the connection only counts as busy while the client reads the answer.
+    /// Records that the answer is ready. From here on, the connection only counts as busy while the client reads the
+    /// answer.
     pub(crate) fn mark_answered(&self) {
         if let Some(in_flight) = &self.in_flight {
             in_flight.set_answered(true);
@@ -169,7 +170,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Returns a future that is ready when the connection of a request has to end. The request's extensions contain its connection's activity.
+/// Returns a future that is ready when the connection of a request has to end. The request's extensions contain its
+/// connection's activity.
 pub(crate) fn closing(extensions: &http::Extensions) -> impl Future<Output = ()> + Send + use<> {
     let activity = extensions.get::<Activity>().cloned();
     async move {
@@ -192,7 +194,8 @@ pub(crate) struct StreamQuota {
     slot: Option<StreamSlot>,
     /// Marks the connection as busy while calls are in flight.
     in_use: Option<InFlight>,
-    /// Bytes of calls without an answer. They include the beginning of the next message if it arrived in the same frame.
+    /// Bytes of calls without an answer. They include the beginning of the next message if it arrived in the same
+    /// frame.
     call_bytes: usize,
     /// Bytes of answers that have not been sent.
     answer_bytes: usize,
@@ -226,7 +229,8 @@ impl Drop for StreamSlot {
 }
 
 impl StreamQuota {
-    /// Creates the quota of a new stream. The request's extensions contain its reservation and its connection's activity.
+    /// Creates the quota of a new stream. The request's extensions contain its reservation and its connection's
+    /// activity.
     ///
     /// # Errors
     /// Returns `LimitExceeded` if the connection has `streams_max` streams.
@@ -298,7 +302,8 @@ pub(crate) enum BodyKind {
     Response,
     /// Body with many answers. The bytes of each frame count until the next frame.
     ResponseStream,
-    /// Body with the messages of watches. The bytes of each frame count until the client has room for the next one, which may come much later.
+    /// Body with the messages of watches. The bytes of each frame count until the client has room for the next one,
+    /// which may come much later.
     Watch,
 }
 

@@ -1,7 +1,8 @@
 //! Queues the parts of a task that have been woken, so that the task polls only those.
 //!
-//! `FuturesUnordered` and `SelectAll` do not fit a stream with thousands of watches: `SelectAll` allocates for every item
-//! it yields, and neither can find or remove one stream in constant time, which closing or merging a watch requires.
+//! `FuturesUnordered` and `SelectAll` do not fit a stream with thousands of watches: `SelectAll` allocates for every
+//! item it yields, and neither can find or remove one stream in constant time, which closing or merging a watch
+//! requires.
 
 use std::{
     collections::VecDeque,

@@ -44,16 +44,19 @@ pub(crate) struct ApiLimits {
     pub(crate) requests_max: usize,
     /// Maximum number of calls in a message of a stream. A message with more ends the stream.
     pub(crate) calls_max: usize,
-    /// Maximum number of streams of calls or of watches on a connection. Further ones are rejected. Libraries for other languages share a connection among all clients of a program.
+    /// Maximum number of streams of calls or of watches on a connection. Further ones are rejected. Libraries for other
+    /// languages share a connection among all clients of a program.
     pub(crate) streams_max: usize,
-    /// Maximum number of requests on a connection that are cancelled before the server accepts them, or that violate HTTP/2.
-    /// Beyond this, h2 closes the connection. It is generous because a client may cancel thousands of calls on a busy node.
+    /// Maximum number of requests on a connection that are cancelled before the server accepts them, or that violate
+    /// HTTP/2. Beyond this, h2 closes the connection. It is generous because a client may cancel thousands of calls on
+    /// a busy node.
     pub(crate) resets_max: usize,
     /// Maximum number of watches. Further ones are rejected.
     pub(crate) watches_max: usize,
     /// Maximum number of connections. Further ones are rejected, unless an idle one can be closed for them.
     pub(crate) connections_max: usize,
-    /// Minimum time that a connection has to be idle before it can be closed for a new one. Its client reconnects when necessary.
+    /// Minimum time that a connection has to be idle before it can be closed for a new one. Its client reconnects when
+    /// necessary.
     pub(crate) idle_time_min: Duration,
     /// Maximum time until a request has arrived. After that, only the client's deadline limits it.
     pub(crate) request_time_max: Duration,
@@ -61,7 +64,8 @@ pub(crate) struct ApiLimits {
     pub(crate) handshake_time_max: Duration,
     /// Maximum time that a connection can stay open without a request, even if it responds to pings.
     pub(crate) idle_time_max: Duration,
-    /// Maximum number of bytes of requests and answers in flight, of all clients together. Further requests are rejected as busy.
+    /// Maximum number of bytes of requests and answers in flight, of all clients together. Further requests are
+    /// rejected as busy.
     pub(crate) bytes_in_flight_max: usize,
 }
 
@@ -84,7 +88,8 @@ impl Default for ApiLimits {
     }
 }
 
-/// Serves the API until `stop` is ready. Then waits until all requests in flight are complete; the caller limits this time.
+/// Serves the API until `stop` is ready. Then waits until all requests in flight are complete; the caller limits this
+/// time.
 pub(crate) async fn serve(
     listener: TcpListener,
     security: &PortSecurity,
@@ -184,7 +189,8 @@ impl Api {
         Box::pin(async move { Ok(api.dispatch(request, activity).await) })
     }
 
-    /// Returns an error if the request is for another cluster. This one has other data, and other sessions, which would not recognize a repeated write.
+    /// Returns an error if the request is for another cluster. This one has other data, and other sessions, which would
+    /// not recognize a repeated write.
     fn check_cluster<B>(&self, request: &http::Request<B>) -> Option<Status> {
         let requested = request.headers().get(&CLUSTER_ID)?.to_str().unwrap_or_default();
         if request.uri().path() == STATUS {

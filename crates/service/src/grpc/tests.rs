@@ -437,7 +437,8 @@ async fn client_reconnects_after_its_idle_connection_was_closed() {
     let second = Client::connect_lazy([&served.address], ClientOptions::default()).unwrap();
     for _ in 0..3 {
         for client in [&served.client, &second] {
-            // A client may send its request before it notices that the connection was closed. It repeats reads, but not writes.
+            // A client may send its request before it notices that the connection was closed. It repeats reads, but not
+            // writes.
             client.get_many(ReadAt::Linearizable, vec![bytes("k")]).await.unwrap();
         }
     }

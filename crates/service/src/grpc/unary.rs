@@ -127,7 +127,8 @@ impl BodyBuffer {
             self.all = mem::take(&mut self.first).into();
         }
         if self.all.capacity() - self.all.len() < data.len() {
-            // The capacity at most doubles, so that a false length reserves little memory, and it never exceeds the message's length.
+            // The capacity at most doubles, so that a false length reserves little memory, and it never exceeds the
+            // message's length.
             let missing = self.message_len().map_or(0, |len| (HEADER_LEN + len).saturating_sub(self.all.len()));
             let room = missing.min(self.all.len().max(CAPACITY_MIN));
             self.all.reserve_exact(room.max(data.len()));
@@ -206,7 +207,8 @@ fn encode(message: &impl Message) -> Result<Bytes, Status> {
 
 /// Body of a successful response: one message, and trailers.
 pub(super) struct ResponseBody {
-    /// Part of the message that has not been sent. It is sent in chunks when the client has room, so that bytes that wait for room still count.
+    /// Part of the message that has not been sent. It is sent in chunks when the client has room, so that bytes that
+    /// wait for room still count.
     message: Bytes,
     is_over: bool,
     reservation: Arc<Reservation>,

@@ -1,7 +1,7 @@
 //! Streams of watches.
 //!
-//! A stream takes changes from the store only when its client has read the last message, so a slow client costs no more than a fast one.
-//! The store keeps the changes for some time. A client that is slower than that loses its watch.
+//! A stream takes changes from the store only when its client has read the last message, so a slow client costs no more
+//! than a fast one. The store keeps the changes for some time. A client that is slower than that loses its watch.
 
 use std::{
     future::Future,

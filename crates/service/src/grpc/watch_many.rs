@@ -83,7 +83,8 @@ struct Source {
 }
 
 struct OpenWatch {
-    /// Revision up to which the watch had all changes when it joined the source; `None` for the first watch of a source.
+    /// Revision up to which the watch had all changes when it joined the source; `None` for the first watch of a
+    /// source.
     joined_after: Option<u64>,
     _place: Place,
 }
@@ -120,7 +121,8 @@ impl WatchManyStream {
         })
     }
 
-    /// Reads the requests that have arrived. Stops at one with an error, so that a client cannot fill the memory with errors that it does not read.
+    /// Reads the requests that have arrived. Stops at one with an error, so that a client cannot fill the memory with
+    /// errors that it does not read.
     fn read_requests(&mut self, cx: &mut Context<'_>) {
         while self.has_requests && self.end.is_none() && self.failures.is_empty() {
             match self.requests.poll_next_unpin(cx) {
@@ -193,8 +195,8 @@ impl WatchManyStream {
         watches
     }
 
-    /// Moves the watches of a source, which is not a main one and has just sent changes, to the main source of its keys, unless that has sent later ones.
-    /// Without a main source, it becomes that itself.
+    /// Moves the watches of a source, which is not a main one and has just sent changes, to the main source of its
+    /// keys, unless that has sent later ones. Without a main source, it becomes that itself.
     fn join_main_source(&mut self, number: u64) {
         let Some(source) = self.sources.get_mut(&number) else { return };
         let revision = source.revision;

@@ -8,7 +8,8 @@ use std::sync::{
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-/// Activity of a connection. A connection is busy if a request waits for its answer, and idle if it has had no request and has read no part of an answer for some time.
+/// Activity of a connection. A connection is busy if a request waits for its answer, and idle if it has had no request
+/// and has read no part of an answer for some time.
 #[derive(Clone)]
 pub(crate) struct Activity(Arc<ActivityState>);
 
@@ -81,7 +82,8 @@ impl Activity {
         self.0.clone()
     }
 
-    /// Returns the time since which there was no request and the client has read nothing. Returns `None` if a request waits for its answer.
+    /// Returns the time since which there was no request and the client has read nothing. Returns `None` if a request
+    /// waits for its answer.
     pub(crate) fn idle_since(&self) -> Option<Instant> {
         coracle_listener::Activity::idle_since(&*self.0)
     }

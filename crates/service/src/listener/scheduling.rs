@@ -24,7 +24,8 @@ use tokio::{
 
 use super::Activity;
 
-/// Time for which a port's tasks may run before timers and sockets are polled. A task that needs more in one poll moves.
+/// Time for which a port's tasks may run before timers and sockets are polled. A task that needs more in one poll
+/// moves.
 const SLICE: Duration = Duration::from_millis(10);
 /// Number of bytes in flight above which a connection's requests move.
 const BYTES_MAX: usize = 256 << 10;
@@ -112,7 +113,8 @@ impl Scheduler {
             self.slice.spent.fetch_add(nanos(time), Ordering::Relaxed);
             match polled {
                 Poll::Ready(()) => Poll::Ready(Pause::Done),
-                // A connection's own task only moves bytes in small pieces: a long poll means that its thread was preempted.
+                // A connection's own task only moves bytes in small pieces: a long poll means that its thread was
+                // preempted.
                 Poll::Pending if time > SLICE && self.activity.is_some() => Poll::Ready(Pause::Expensive),
                 Poll::Pending => Poll::Pending,
             }

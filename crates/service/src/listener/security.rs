@@ -85,7 +85,8 @@ impl PortSecurity {
     }
 }
 
-/// Does the TLS handshake. A client that does not use TLS gets a plaintext connection, on which its requests are rejected with the reason.
+/// Does the TLS handshake. A client that does not use TLS gets a plaintext connection, on which its requests are
+/// rejected with the reason.
 #[cfg(feature = "tls")]
 async fn secure(tls: Tls, stream: TcpStream, peer: Peer) -> io::Result<Box<dyn Io>> {
     /// First byte of a TLS handshake. No protocol of the ports for clients begins with it.
@@ -212,7 +213,8 @@ enum Socket {
 }
 
 impl ClientSocket {
-    /// Returns the TCP stream of a plaintext connection, which can be used without a look at the state of the socket. Otherwise returns the socket.
+    /// Returns the TCP stream of a plaintext connection, which can be used without a look at the state of the socket.
+    /// Otherwise returns the socket.
     pub(crate) fn into_plain(self) -> std::result::Result<TcpStream, ClientSocket> {
         match self.0 {
             Socket::Plain(stream) => Ok(stream),

@@ -106,8 +106,8 @@ impl Builder {
 
     /// Binds the ports and serves a running node. Shorthand for [`bind`](Self::bind) and [`Listeners::serve`].
     ///
-    /// Build the node with [`client_address`](coracle::Builder::client_address) set to the gRPC address, so that clients
-    /// of other members can find it.
+    /// Build the node with [`client_address`](coracle::Builder::client_address) set to the gRPC address, so that
+    /// clients of other members can find it.
     ///
     /// # Errors
     /// As for [`bind`](Self::bind).

@@ -77,7 +77,8 @@ impl Batch {
 }
 
 impl Shared<'_> {
-    /// Runs seeds until one fails. All lower seeds have run when the threads end, so the reported seed is always the same.
+    /// Runs seeds until one fails. All lower seeds have run when the threads end, so the reported seed is always the
+    /// same.
     fn work(&self) {
         let is_over = || self.batch.until.is_some_and(|until| Instant::now() >= until);
         while !self.stop.load(Ordering::Relaxed) && !is_over() {

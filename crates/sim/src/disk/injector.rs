@@ -37,7 +37,8 @@ impl DiskOp {
         if rng.chance(0.5) { DiskOp::LogWrite } else { DiskOp::MapWrite }
     }
 
-    /// Returns whether the operation checks for space before it writes. A write of the map does not, because a state machine cannot wait.
+    /// Returns whether the operation checks for space before it writes. A write of the map does not, because a state
+    /// machine cannot wait.
     fn reserves(self) -> bool {
         matches!(self, DiskOp::LogWrite | DiskOp::SnapshotWrite)
     }

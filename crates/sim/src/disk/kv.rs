@@ -9,11 +9,13 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::injector::{DiskOp, FaultInjector};
 
-/// Maximum number of batches that are not durable. Beyond that the oldest become durable by themselves, as in a real store.
+/// Maximum number of batches that are not durable. Beyond that the oldest become durable by themselves, as in a real
+/// store.
 const JOURNAL_MAX: usize = 512;
 
-/// Ordered map whose batches are durable after a flush. A crash keeps a prefix of the later ones.
-/// With `is_rebuilt` the map is only in memory and a crash loses all of it. It is then rebuilt from a snapshot and the log, as in the file store.
+/// Ordered map whose batches are durable after a flush. A crash keeps a prefix of the later ones. With `is_rebuilt` the
+/// map is only in memory and a crash loses all of it. It is then rebuilt from a snapshot and the log, as in the file
+/// store.
 #[derive(Debug, Default)]
 pub(super) struct SimKv {
     state: Mutex<State>,
@@ -44,7 +46,8 @@ struct State {
     journal: Vec<(KvBatch, Index)>,
     /// Puts in `seen` that belong to the next batch.
     staged: KvBatch,
-    /// Whether all data was replaced and that is not durable yet. A crash then keeps all of the new data, or leaves no usable data.
+    /// Whether all data was replaced and that is not durable yet. A crash then keeps all of the new data, or leaves no
+    /// usable data.
     is_replaced: bool,
     /// Last index of the latest installed snapshot.
     installed: Index,

@@ -96,7 +96,8 @@ impl LogState {
         self.damaged.contains(&index)
     }
 
-    /// Applies a batch: truncates, repairs, appends, and sets the hard state and the log's start. A start beyond the end restarts an empty log there.
+    /// Applies a batch: truncates, repairs, appends, and sets the hard state and the log's start. A start beyond the
+    /// end restarts an empty log there.
     pub(crate) fn apply(&mut self, batch: &LogBatch) -> Result<()> {
         if let Some(from) = batch.truncate_from {
             self.truncate(from)?;

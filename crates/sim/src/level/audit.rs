@@ -71,7 +71,8 @@ impl Audit {
         }
     }
 
-    /// Checks that a client has received the reply to its command. Returns the index of the entry that executed the command.
+    /// Checks that a client has received the reply to its command. Returns the index of the entry that executed the
+    /// command.
     pub(super) fn check_client(&mut self, reply: &Reply) -> Index {
         let Some((seen, executed)) = self.model.reply(reply.index.0) else { return reply.index };
         let Reply { data, index } = reply;

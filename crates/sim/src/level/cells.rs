@@ -10,7 +10,8 @@ use crate::linearizability::StoreOp;
 
 /// Number of operations after which clients use another cell.
 const CALLS_MAX: usize = 200;
-/// Number of unknown outcomes after which clients use another cell. Each of them doubles the number of possible histories.
+/// Number of unknown outcomes after which clients use another cell. Each of them doubles the number of possible
+/// histories.
 const OPEN_MAX: usize = 6;
 
 /// Keys that clients write and read, one after the other.

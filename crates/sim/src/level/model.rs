@@ -1,4 +1,5 @@
-//! Simple model of the key-value store. It replays the committed log by the rules of `docs/guides/key-value.md` and of C22 and C27, and remembers every version of every key.
+//! Simple model of the key-value store. It replays the committed log by the rules of `docs/guides/key-value.md` and of
+//! C22 and C27, and remembers every version of every key.
 
 use std::{
     collections::{BTreeMap, btree_map},
@@ -418,13 +419,15 @@ impl Model {
         }
     }
 
-    /// Returns the reply of all replicas to the command at `index`, and the index of the entry that executed the command.
+    /// Returns the reply of all replicas to the command at `index`, and the index of the entry that executed the
+    /// command.
     pub(super) fn reply(&self, index: u64) -> Option<(&Bytes, u64)> {
         let reply = self.log.get(index.checked_sub(1)? as usize)?.reply.as_ref()?;
         Some((reply.seen.as_ref()?, reply.executed))
     }
 
-    /// Returns the answer of a replica that has applied the log up to `applied`, or `None` for a query that the model does not check.
+    /// Returns the answer of a replica that has applied the log up to `applied`, or `None` for a query that the model
+    /// does not check.
     pub(super) fn answer(&self, applied: u64, query: &[u8]) -> Option<Result<QueryReply>> {
         let query = decode_query(query).ok()?;
         // The judge checks reads of single keys at the newest revision, which are the most frequent ones.
@@ -463,7 +466,8 @@ impl Model {
     }
 }
 
-/// Returns a time after which something has lasted for `ttl`. The entry may be later than the time of the log by less than the resolution (C27).
+/// Returns a time after which something has lasted for `ttl`. The entry may be later than the time of the log by less
+/// than the resolution (C27).
 fn deadline(now: LogTime, ttl: Duration) -> LogTime {
     now.after(ttl + TIME_RESOLUTION)
 }
@@ -490,7 +494,8 @@ pub(super) fn integers(updated: &WriteResponse) -> Vec<i64> {
     outcome.results.iter().filter_map(integer).collect()
 }
 
-/// Compares a result with the expected one, and describes a difference. The text of [`Error::Unsupported`] does not count.
+/// Compares a result with the expected one, and describes a difference. The text of [`Error::Unsupported`] does not
+/// count.
 pub(super) fn compare<T: PartialEq + fmt::Debug>(
     expected: &Result<T>,
     found: &Result<T>,

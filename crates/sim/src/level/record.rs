@@ -13,13 +13,14 @@ use crate::{
 
 /// Maximum number of recorded operations on one key.
 const CALLS_MAX: usize = 1000;
-/// Maximum number of search steps for one key. A history of unique values takes about one step for each operation, and a complex one many more.
+/// Maximum number of search steps for one key. A history of unique values takes about one step for each operation, and
+/// a complex one many more.
 const STEPS_MAX: u64 = 5_000_000;
 
 /// History of the run, up to a limit for each key.
 ///
-/// After a key has reached the limit, later operations are not recorded. Later answers are ignored as well, because they may depend on those operations.
-/// If the whole history is linearizable, so is the recorded part.
+/// After a key has reached the limit, later operations are not recorded. Later answers are ignored as well, because
+/// they may depend on those operations. If the whole history is linearizable, so is the recorded part.
 #[derive(Debug, Default)]
 pub(super) struct Record {
     history: History<StoreInput, StoreOutput>,

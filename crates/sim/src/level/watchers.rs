@@ -161,7 +161,8 @@ impl Watcher {
         Ok(None)
     }
 
-    /// Checks that changes are the next ones in the log, with all changes of one entry. A report without changes must not skip any.
+    /// Checks that changes are the next ones in the log, with all changes of one entry. A report without changes must
+    /// not skip any.
     fn received(&mut self, changes: Changes, model: &Model) -> Result<(), String> {
         let Changes { revision, mut changes } = changes;
         changes.sort_by(|a, b| a.key().cmp(b.key()));
@@ -178,7 +179,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Checks the reason for the end of a stream. A watcher that needs older changes than the replica has reads the keys, and watches from there.
+    /// Checks the reason for the end of a stream. A watcher that needs older changes than the replica has reads the
+    /// keys, and watches from there.
     fn disconnected(&mut self, error: &Error, model: &Model, replica: &Replica, applied: u64) -> Result<(), String> {
         let has_stopped = self.connection.take().is_some_and(|connection| connection.has_stopped);
         let since = model.updates_since().filter(|since| *since <= applied);

@@ -31,17 +31,21 @@ type Parsed<T> = Result<T, &'static str>;
 /// or with no completion, it may have.
 ///
 /// # Errors
-/// Returns an error if a line is invalid, if an operation completes without being invoked, or if a process invokes an operation before its previous one has completed.
+/// Returns an error if a line is invalid, if an operation completes without being invoked, or if a process invokes an
+/// operation before its previous one has completed.
 pub fn parse_register(text: &str) -> Result<History<RegisterInput, RegisterOutput>, ParseError> {
     parse(text, register_event)
 }
 
-/// Parses a history of string operations, with lines such as `{:process 0, :type :invoke, :f :append, :key "a", :value "b"}`. Line numbers serve as times.
+/// Parses a history of string operations, with lines such as
+/// `{:process 0, :type :invoke, :f :append, :key "a", :value "b"}`. Line numbers serve as times.
 ///
-/// The type is `:invoke`, `:ok`, `:fail` (the operation did not take effect) or `:info` (it may have). The function is `:get`, `:put` or `:append`. Strings have no escapes. A get's value is ignored on invocation and failure.
+/// The type is `:invoke`, `:ok`, `:fail` (the operation did not take effect) or `:info` (it may have). The function is
+/// `:get`, `:put` or `:append`. Strings have no escapes. A get's value is ignored on invocation and failure.
 ///
 /// # Errors
-/// Returns an error if a line is invalid, if an operation completes without being invoked, or if a process invokes an operation before its previous one has completed.
+/// Returns an error if a line is invalid, if an operation completes without being invoked, or if a process invokes an
+/// operation before its previous one has completed.
 pub fn parse_strings(text: &str) -> Result<History<StringsInput, StringsOutput>, ParseError> {
     parse(text, strings_event)
 }

@@ -55,7 +55,8 @@ struct Search<'a, M: Model> {
     seen: Configurations<M::State>,
     /// Number of answered operations without a place.
     remaining: usize,
-    /// Furthest point of the search: the number of operations with a place, the state, and the operation that did not fit.
+    /// Furthest point of the search: the number of operations with a place, the state, and the operation that did not
+    /// fit.
     furthest: Option<(usize, M::State, usize)>,
 }
 
@@ -138,7 +139,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Returns answered operations first, because most operations without an answer have not happened or make no difference.
+    /// Returns answered operations first, because most operations without an answer have not happened or make no
+    /// difference.
     fn answered_or_open(&self, event: Event) -> Option<Candidate> {
         match event {
             Event::Invoked(call) => Some(Candidate::Answered(call)),
@@ -181,7 +183,8 @@ impl<'a, M: Model> Search<'a, M> {
         true
     }
 
-    /// Removes the last operations, up to one that could come later. Returns that one, or `None` if the search has failed.
+    /// Removes the last operations, up to one that could come later. Returns that one, or `None` if the search has
+    /// failed.
     fn take_back(&mut self) -> Option<Candidate> {
         if self.furthest.as_ref().is_none_or(|(ordered, ..)| *ordered < self.frames.len()) {
             let (stuck, _) = self.events.first_answer();
@@ -216,7 +219,8 @@ impl<'a, M: Model> Search<'a, M> {
     }
 }
 
-/// Beginnings and ends of operations, ordered by time. Operations can be removed from this linked list and restored in reverse order.
+/// Beginnings and ends of operations, ordered by time. Operations can be removed from this linked list and restored in
+/// reverse order.
 struct Events {
     /// Events, beginning with index 1. Index 0 is before the first and after the last one.
     events: Vec<(u64, Event)>,
@@ -233,7 +237,8 @@ enum Event {
 }
 
 impl Events {
-    /// Creates the list from the times at which each operation began and was answered. Operations without an answer are omitted.
+    /// Creates the list from the times at which each operation began and was answered. Operations without an answer are
+    /// omitted.
     fn new(times: &[(u64, Option<u64>)]) -> Events {
         let mut events = Vec::new();
         for (call, (invoked, answered)) in times.iter().enumerate() {

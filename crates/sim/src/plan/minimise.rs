@@ -30,7 +30,8 @@ struct Search<'a> {
 }
 
 impl Plan {
-    /// Removes everything from the plan that is not needed to violate the same invariant. Before each run, calls `goes_on` with the best plan so far, and stops if it returns false. Returns `None` if the plan violates nothing.
+    /// Removes everything from the plan that is not needed to violate the same invariant. Before each run, calls
+    /// `goes_on` with the best plan so far, and stops if it returns false. Returns `None` if the plan violates nothing.
     pub fn minimise(&self, goes_on: &mut dyn FnMut(&Plan) -> bool) -> Option<Minimised> {
         let (violation, failed_at) = run::attempt_level(self, Trace::default()).err()?;
         let mut search = Search { best: self.clone(), violation, failed_at, tried: 0, goes_on, is_over: false };

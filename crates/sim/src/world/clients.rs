@@ -203,7 +203,8 @@ impl World {
         Ok(())
     }
 
-    /// Ends a failed attempt. The client retries, on another node if this one failed, unless the workload ends the operation.
+    /// Ends a failed attempt. The client retries, on another node if this one failed, unless the workload ends the
+    /// operation.
     fn fail_attempt(&mut self, request: u64, failed: Failed) {
         let clients = &mut self.clients;
         let Some(Attempt { client, operation, .. }) = clients.attempts.remove(&request) else { return };

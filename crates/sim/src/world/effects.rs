@@ -141,7 +141,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether a message was sent long before faults stopped. Copies of an old leader's heartbeats may arrive for a minute, and are a fault as well.
+    /// Returns whether a message was sent long before faults stopped. Copies of an old leader's heartbeats may arrive
+    /// for a minute, and are a fault as well.
     fn is_fault_of_the_past(&self, sent: Time) -> bool {
         self.healed.is_some_and(|healed| sent < healed && self.now.since(healed) > self.shape.heartbeat_interval)
     }

@@ -1,4 +1,5 @@
-//! Upgrade of the cluster format (C26). Nodes are restarted with a later build one after the other, and some of them are downgraded in between.
+//! Upgrade of the cluster format (C26). Nodes are restarted with a later build one after the other, and some of them
+//! are downgraded in between.
 
 use std::sync::Arc;
 
@@ -36,7 +37,8 @@ impl World {
         self.builds.supported[node]
     }
 
-    /// Chooses the build for the start of a node. The earlier build is possible only until it refuses the disk, and until faults stop.
+    /// Chooses the build for the start of a node. The earlier build is possible only until it refuses the disk, and
+    /// until faults stop.
     pub(super) fn choose_build(&mut self, node: usize) {
         if !self.shape.is_upgraded {
             return;
@@ -56,7 +58,8 @@ impl World {
         if self.shape.is_upgraded && self.format_max(node) < FORMAT_MAX { self.crash(node) } else { Ok(()) }
     }
 
-    /// Exchanges the supported formats before a message is delivered. Returns whether each node supports the format of the other.
+    /// Exchanges the supported formats before a message is delivered. Returns whether each node supports the format of
+    /// the other.
     pub(super) fn handshake(&mut self, from: usize, to: usize) -> bool {
         if !self.shape.is_upgraded {
             return true;
@@ -88,7 +91,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks C26 for the entries up to `index`: the node supports their format, its disk has been raised to it, and all replicas agree on it.
+    /// Checks C26 for the entries up to `index`: the node supports their format, its disk has been raised to it, and
+    /// all replicas agree on it.
     pub(super) fn check_applied_format(&self, node: usize, index: Index) -> Checked {
         let format = self.ghost.format_at(index);
         let (supported, raised) = (self.format_max(node), self.nodes[node].disk.format());

@@ -1,4 +1,5 @@
-//! Checker of leases: while a lease is valid, there is no other leader, and no node that holds back its vote for it helps to elect one (C13).
+//! Checker of leases: while a lease is valid, there is no other leader, and no node that holds back its vote for it
+//! helps to elect one (C13).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -110,7 +111,8 @@ impl World {
         let Some(hold) = this.vote_hold.filter(|it| it.to != message.to && self.now < it.until) else {
             return Ok(());
         };
-        // A node that is known to be the only voter is free (C13): a leader that is no longer a member has committed that change, and gave up its lease with it. A later leader also shows that the lease was over.
+        // A node that is known to be the only voter is free (C13): a leader that is no longer a member has committed
+        // that change, and gave up its lease with it. A later leader also shows that the lease was over.
         if self.decides_alone(node) || self.ghost.has_led_between(hold.term, message.term) {
             return Ok(());
         }
@@ -130,7 +132,8 @@ impl World {
             && membership.outgoing.iter().all(|voter| *voter == this.id)
     }
 
-    /// Checks C13 after a start: the node may have given a vote hold before, and offers no vote until that is over. Asks a copy of the core, so that the node does not change.
+    /// Checks C13 after a start: the node may have given a vote hold before, and offers no vote until that is over.
+    /// Asks a copy of the core, so that the node does not change.
     pub(super) fn check_hold_after_start(&self, node: usize) -> Checked {
         let this = &self.nodes[node];
         let (Some(hold), Some(running)) = (this.vote_hold, &this.running) else { return Ok(()) };

@@ -33,7 +33,8 @@ impl World {
 
 /// Returns the name, the amount and the limit of everything that is bounded.
 fn limits(shape: &Shape, usage: Usage) -> [(&'static str, usize, usize); 8] {
-    // Entries have to stay in memory until they are committed and durable: the leader's own proposals, and earlier ones.
+    // Entries have to stay in memory until they are committed and durable: the leader's own proposals, and earlier
+    // ones.
     let bound = shape.uncommitted_bytes_max * 2 + shape.inflight_bytes_max + shape.append_bytes_max;
     [
         ("messages in flight to a peer", usage.inflight_messages, shape.inflight_messages_max),

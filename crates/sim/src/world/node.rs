@@ -432,7 +432,8 @@ impl World {
             // An acknowledgement still counts after the disk was lost.
             here || self.operator.lost.iter().any(|lost| lost.id == id && lost.log.holds(index, term))
         };
-        // A leader counts by its latest membership, even before that is written. A follower may report the commit first.
+        // A leader counts by its latest membership, even before that is written. A follower may report the commit
+        // first.
         let leader = self.leader().and_then(|leader| self.nodes[leader].membership());
         self.ghost.check_quorum([log.membership_at(index), self.nodes[node].membership(), leader], holds)
     }

@@ -74,12 +74,14 @@ impl World {
         ids.filter_map(|id| self.slot_of(id)).filter(|slot| !self.nodes[*slot].reuses_id).collect()
     }
 
-    /// Checks C1: two nodes accept each other only if their incarnations are in a membership. A node that reuses its old ID has a new incarnation, which no membership contains.
+    /// Checks C1: two nodes accept each other only if their incarnations are in a membership. A node that reuses its
+    /// old ID has a new incarnation, which no membership contains.
     pub(super) fn accept_each_other(&self, from: usize, to: usize) -> bool {
         !self.nodes[from].reuses_id && !self.nodes[to].reuses_id
     }
 
-    /// Sends one or two membership changes, mostly to the leader, otherwise to any node. Returns whether there was one to send.
+    /// Sends one or two membership changes, mostly to the leader, otherwise to any node. Returns whether there was one
+    /// to send.
     pub(super) fn change_members(&mut self, rng: &mut Rng) -> bool {
         if self.members().iter().any(|slot| self.nodes[*slot].has_lost_state) {
             // The group must not shrink until it depends on a node without a state.
@@ -149,7 +151,8 @@ impl World {
         let is_damaged =
             |id: &NodeId| self.slot_of(*id).is_some_and(|slot| !self.nodes[slot].disk.log.damaged().is_empty());
         let mut ids = membership.nodes.iter().map(|node| node.id);
-        // The operator does not know of undetected damage. The group must not shrink until it depends on the damaged node.
+        // The operator does not know of undetected damage. The group must not shrink until it depends on the damaged
+        // node.
         let is_urgent = ids.clone().any(|id| is_damaged(&id));
         if let Some(id) = ids.find(|id| self.operator.is_lost(*id) || is_damaged(id))
             && (is_urgent
@@ -245,7 +248,8 @@ impl World {
         MembershipChange { set: Vec::new(), remove: voters.split_off(wanted) }
     }
 
-    /// Replaces the disk of a machine by an empty one. The machine comes back as a new node, or sometimes wrongly under its old ID, which no node may accept.
+    /// Replaces the disk of a machine by an empty one. The machine comes back as a new node, or sometimes wrongly under
+    /// its old ID, which no node may accept.
     pub(super) fn wipe(&mut self, rng: &mut Rng, slot: usize) -> Result<bool, Violation> {
         if !self.can_lose_disk(slot) {
             return Ok(false);
@@ -319,7 +323,8 @@ impl World {
         });
     }
 
-    /// Returns whether the group can lose the disk of `slot`: a majority of each half of every possible membership keeps its disk.
+    /// Returns whether the group can lose the disk of `slot`: a majority of each half of every possible membership
+    /// keeps its disk.
     pub(super) fn can_lose_disk(&self, slot: usize) -> bool {
         let id = self.nodes[slot].id;
         let is_whole = |node: &Node| node.disk.log.damaged().is_empty() && !node.has_lost_state;
@@ -353,7 +358,8 @@ impl World {
             })
     }
 
-    /// Removes lost nodes from the group after faults have stopped. Returns a message if the membership is still changing.
+    /// Removes lost nodes from the group after faults have stopped. Returns a message if the membership is still
+    /// changing.
     pub(super) fn remove_lost_members(&mut self) -> Option<String> {
         let Some(leader) = self.leader() else { return Some("there is no leader".into()) };
         let membership = self.nodes[leader].membership()?.clone();

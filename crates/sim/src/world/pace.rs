@@ -34,7 +34,8 @@ pub(super) struct Pace {
     time: Duration,
     /// Term of the committed entry before the first one of each term.
     predecessors: BTreeMap<Term, Term>,
-    /// The command with the tightest limit on later times: its index, its log time, and the fastest clock at its append.
+    /// The command with the tightest limit on later times: its index, its log time, and the fastest clock at its
+    /// append.
     tightest: Option<(Index, Duration, Time)>,
 }
 

@@ -11,7 +11,8 @@ use crate::{Invariant, Phase, Violation, disk::GROUP};
 const CONFIRMED: &str = "an externally loaded state was confirmed";
 
 impl World {
-    /// Stores a piece of the leader's snapshot, or lets the node load the newest snapshot of any node, as if it were a backup.
+    /// Stores a piece of the leader's snapshot, or lets the node load the newest snapshot of any node, as if it were a
+    /// backup.
     pub(super) fn store_snapshot(
         &mut self,
         node: usize,
@@ -37,7 +38,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns the newest snapshot of a node, if `leader` confirms its position. Checks that it does not confirm another term.
+    /// Returns the newest snapshot of a node, if `leader` confirms its position. Checks that it does not confirm
+    /// another term.
     fn load_state(&self, node: usize, leader: NodeId) -> Result<Option<InstallSnapshot>, Violation> {
         let running = self.slot_of(leader).and_then(|slot| self.nodes[slot].running.as_ref());
         let (Some(running), Some(loaded)) = (running, self.backup(node)) else { return Ok(None) };

@@ -64,7 +64,8 @@ fn c31_states_that_are_damaged_at_run_time_hold_every_invariant() {
     check_setting("shape.has_damage", "a damaged state was rebuilt");
 }
 
-/// A run only ends once the diverged replica has converged, unless its data has spread or the verdict needs an operator.
+/// A run only ends once the diverged replica has converged, unless its data has spread or the verdict needs an
+/// operator.
 #[test]
 fn c29_periodic_comparison_finds_and_repairs_a_diverged_replica() {
     let mut sum = Report::default();

@@ -1,8 +1,9 @@
 //! A block is one write, made of whole sectors.
 //!
-//! It consists of the header, the data of the entries, and a copy of the header.
-//! Each sector of a header has a frame with its own checksum and the sequence number of the block. Either copy of the header can be used, or sectors of both.
-//! The header's body ends with a checksum for each sector of the data. So each of them is known to be valid, never written, or damaged.
+//! It consists of the header, the data of the entries, and a copy of the header. Each sector of a header has a frame
+//! with its own checksum and the sequence number of the block. Either copy of the header can be used, or sectors of
+//! both. The header's body ends with a checksum for each sector of the data. So each of them is known to be valid,
+//! never written, or damaged.
 
 use std::ops::Range;
 
@@ -42,7 +43,8 @@ impl Encoder {
         (self.sectors() * SECTOR) as u64
     }
 
-    /// Computes the number of sectors for the header and for `data_len` bytes of data. The body must hold the records already.
+    /// Computes the number of sectors for the header and for `data_len` bytes of data. The body must hold the records
+    /// already.
     fn lay_out(&mut self, data_len: usize) {
         self.data_len = data_len;
         let body = self.body.len() + 4 * self.data_sectors();

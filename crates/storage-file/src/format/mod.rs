@@ -4,7 +4,8 @@ pub(crate) mod block;
 pub(crate) mod record;
 pub(crate) mod segment;
 
-/// Size of a sector, which a disk writes completely or not at all. Each block begins at a multiple of it, so that no write touches durable data.
+/// Size of a sector, which a disk writes completely or not at all. Each block begins at a multiple of it, so that no
+/// write touches durable data.
 pub(crate) const SECTOR: usize = 512;
 
 /// Decodes little-endian fields from the front of a byte slice. Each method returns `None` if too few bytes are left.
@@ -33,7 +34,8 @@ impl<'a> Fields<'a> {
         Some(u64::from_le_bytes(self.array()?))
     }
 
-    /// Reads the number of items that follow. Returns `None` if the remaining bytes cannot hold that many items of at least `size` bytes each.
+    /// Reads the number of items that follow. Returns `None` if the remaining bytes cannot hold that many items of at
+    /// least `size` bytes each.
     pub(crate) fn count(&mut self, size: usize) -> Option<usize> {
         let count = self.u32()? as usize;
         (count.checked_mul(size)? <= self.0.len()).then_some(count)

@@ -22,14 +22,16 @@ const HARD_STATE: u8 = 2;
 const BASE: u8 = 4;
 const OUTLINE: u8 = 8;
 
-/// A change to one group's log, decoded from a block. Its parts apply in this order: truncate, replace entries, append entries, set the log start, set the hard state.
+/// A change to one group's log, decoded from a block. Its parts apply in this order: truncate, replace entries, append
+/// entries, set the log start, set the hard state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) group: GroupId,
     pub(crate) truncate_from: Option<Index>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) base: Option<Base>,
-    /// The log without its entries. Only records in the first block of a segment have it; they describe the log instead of changing it.
+    /// The log without its entries. Only records in the first block of a segment have it; they describe the log instead
+    /// of changing it.
     pub(crate) outline: Option<Outline>,
     pub(crate) runs: Vec<RunRecord>,
 }
@@ -40,7 +42,8 @@ impl Record {
         self.runs.iter().flat_map(|run| &run.entries).map(EntryMeta::size).sum()
     }
 
-    /// Returns whether a log can have this outline: its terms rise, and all indexes lie between the log start and the last index. True if there is no outline.
+    /// Returns whether a log can have this outline: its terms rise, and all indexes lie between the log start and the
+    /// last index. True if there is no outline.
     pub(crate) fn has_valid_outline(&self) -> bool {
         let Some(Outline { last_index, terms, memberships }) = &self.outline else { return true };
         let base = self.base.as_ref().map_or(Index::ZERO, |base| base.index);
@@ -299,7 +302,8 @@ fn decode_base(fields: &mut Fields<'_>) -> Option<Base> {
     Some(Base { index, term, membership_index, membership })
 }
 
-/// Decodes the membership of a log start. Unlike one in the log, it may have no members: a node that has not joined its cluster yet stores such a membership.
+/// Decodes the membership of a log start. Unlike one in the log, it may have no members: a node that has not joined its
+/// cluster yet stores such a membership.
 fn decode_membership(bytes: &[u8]) -> Option<Membership> {
     let known = Membership::decode(bytes.to_vec().into()).ok();
     let empty = || {

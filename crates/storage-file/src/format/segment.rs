@@ -21,7 +21,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) number: u64,
     /// Sequence number of the first block.
     pub(crate) first_sequence: u64,
-    /// Random number that is part of every checksum in the segment, so that data that a client stored cannot pass for a part of the log.
+    /// Random number that is part of every checksum in the segment, so that data that a client stored cannot pass for a
+    /// part of the log.
     pub(crate) salt: u64,
     /// Size of the file.
     pub(crate) bytes: u64,

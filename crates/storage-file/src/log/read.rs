@@ -86,7 +86,8 @@ impl FileLog {
     }
 }
 
-/// Drops the cached pages of these entries. The rest of a segment stays cached: appends to an uncached page would have to read it first.
+/// Drops the cached pages of these entries. The rest of a segment stays cached: appends to an uncached page would have
+/// to read it first.
 pub(super) fn evict(mut locations: &[EntryLocation]) {
     while let Some(first) = locations.first() {
         let (span, rest) = locations.split_at(span_len(locations));

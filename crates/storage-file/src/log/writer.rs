@@ -27,9 +27,11 @@ use crate::{
 
 /// Size of the entries of the oldest segment after which a write relocates no more of them.
 const RELOCATED_BYTES: usize = 64 * 1024;
-/// Size from which a block is large. After a segment with mostly large blocks, the next one is reserved and not filled with zeros.
+/// Size from which a block is large. After a segment with mostly large blocks, the next one is reserved and not filled
+/// with zeros.
 const LARGE_BLOCK: u64 = 64 * 1024;
-/// A segment is mostly unused if less than 1 / `LIVE_DIVISOR` of it is live. The entries of the oldest one are then relocated.
+/// A segment is mostly unused if less than 1 / `LIVE_DIVISOR` of it is live. The entries of the oldest one are then
+/// relocated.
 const LIVE_DIVISOR: u64 = 4;
 /// Minimum number of segments for relocation.
 const SEGMENTS_MIN: usize = 3;
@@ -162,7 +164,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Durably zeros the bytes that a write without space left. So a crash during the next write leaves parts of one block and zeros, and never parts of two blocks.
+    /// Durably zeros the bytes that a write without space left. So a crash during the next write leaves parts of one
+    /// block and zeros, and never parts of two blocks.
     fn clear_leftover(&mut self) -> Result<()> {
         if self.leftover == 0 {
             return Ok(());
@@ -184,7 +187,8 @@ impl Writer {
         StorageError::io(format!("write {place}"), error)
     }
 
-    /// Returns how the next segment gets its zeros. With large blocks, writing all bytes twice costs more than it saves.
+    /// Returns how the next segment gets its zeros. With large blocks, writing all bytes twice costs more than it
+    /// saves.
     fn next_zero_fill(&self) -> ZeroFill {
         let (all, large) = self.blocks;
         if large * 2 > all { ZeroFill::Reserved } else { ZeroFill::Written }
@@ -231,7 +235,8 @@ impl Writer {
         Ok((segment, data))
     }
 
-    /// Deletes the oldest segments while they hold no live entries. The last segment must have its first block, because that block replaces what the others say.
+    /// Deletes the oldest segments while they hold no live entries. The last segment must have its first block, because
+    /// that block replaces what the others say.
     pub(super) fn reclaim(&mut self) {
         while self.position > BLOCKS as u64 && self.segments.len() > 1 && self.segments[0].live() == 0 {
             if let Some(oldest) = self.segments.pop_front() {
@@ -241,7 +246,8 @@ impl Writer {
         }
     }
 
-    /// Decides whether to relocate the entries of the oldest segment: if little of it is live, or little of all segments. Segments are deleted in order, so the oldest one keeps all others.
+    /// Decides whether to relocate the entries of the oldest segment: if little of it is live, or little of all
+    /// segments. Segments are deleted in order, so the oldest one keeps all others.
     fn plan_relocation(&mut self, groups: &Groups) {
         self.relocating.clear();
         let is_mostly_unused = |live: u64, bytes: u64| live.saturating_mul(LIVE_DIVISOR) < bytes;
@@ -258,9 +264,11 @@ impl Writer {
 }
 
 impl FileLog {
-    /// Relocates the last few entries of old segments after a compaction, so that these segments and those behind them are deleted now.
+    /// Relocates the last few entries of old segments after a compaction, so that these segments and those behind them
+    /// are deleted now.
     ///
-    /// A rarely written group would otherwise keep all of them until the next segment begins, which on an idle node is never.
+    /// A rarely written group would otherwise keep all of them until the next segment begins, which on an idle node is
+    /// never.
     pub(super) fn release_segments(&self, writer: &mut Writer) -> Result<()> {
         for _ in SEGMENTS_MIN..=writer.segments.len() {
             if writer.segments[0].live() > RELOCATED_BYTES as u64 {

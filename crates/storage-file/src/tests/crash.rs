@@ -6,7 +6,8 @@ use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError};
 use super::{Act, GROUPS, Oracle, SimDisk, expect_same, open, singles, sparse, states};
 use crate::{log::FileLog, sim_disk::DiskState};
 
-/// Maximum number of unsynced sectors for which all subsets are tried. With more, the subsets are: each sector alone, all others, all before it, and all from it on.
+/// Maximum number of unsynced sectors for which all subsets are tried. With more, the subsets are: each sector alone,
+/// all others, all before it, and all from it on.
 const SUBSETS_MAX: usize = 6;
 
 /// Steps of the workloads. The last one fills a segment.
@@ -136,7 +137,8 @@ fn every_acknowledged_write_survives_every_crash() {
     assert!(tried > 500, "only {tried} crashes were tried");
 }
 
-/// On a file system that copies on write, the disk may be full in the middle of a block. If a different block is written there next, a crash must not leave parts of both.
+/// On a file system that copies on write, the disk may be full in the middle of a block. If a different block is
+/// written there next, a crash must not leave parts of both.
 #[test]
 fn c18_crash_after_write_without_space_never_mixes_two_blocks() {
     let mut refusals = 0;

@@ -119,7 +119,8 @@ fn c18_failed_sync_is_never_retried() {
     expect_same(&log, &oracle.state(), "after a failed sync");
 }
 
-/// After a failed sync, the system returns data that is not on the disk, and the next process's sync has nothing left to write (H35).
+/// After a failed sync, the system returns data that is not on the disk, and the next process's sync has nothing left
+/// to write (H35).
 #[test]
 fn h35_recovery_rewrites_what_a_failed_sync_left_in_the_cache() {
     let (disk, oracle) = (SimDisk::default(), Oracle::new());
@@ -183,7 +184,8 @@ fn c18_write_without_space_changes_nothing_and_succeeds_later() {
     expect_same(&open(&disk).unwrap(), &oracle.state(), "opened again");
 }
 
-/// After a write without space, its remains are zeroed before the next write. A failed sync of the zeros stops the log like any other.
+/// After a write without space, its remains are zeroed before the next write. A failed sync of the zeros stops the log
+/// like any other.
 #[test]
 fn c18_a_sync_that_fails_after_a_write_without_space_stops_the_log() {
     let (disk, oracle) = (SimDisk::default(), Oracle::new());
@@ -216,7 +218,8 @@ fn one_write_of_a_hundred_groups_is_one_sync() {
     assert_eq!(disk.counts(), (syncs + 1, writes + 2));
 }
 
-/// Writing zeros first doubles the cost of large writes. But a few large writes must not slow down the small ones after them.
+/// Writing zeros first doubles the cost of large writes. But a few large writes must not slow down the small ones after
+/// them.
 #[test]
 fn a_segment_after_mostly_large_writes_is_only_reserved() {
     let disk = SimDisk::default();

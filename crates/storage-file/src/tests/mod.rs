@@ -21,7 +21,8 @@ use crate::{
 const SEGMENT_BYTES: u64 = 8 * 1024;
 const GROUPS: [GroupId; 3] = [GroupId(1), GroupId(2), GroupId(7)];
 
-/// Returns the step with which a test chooses some of its cases: `step`, or less if `CORACLE_TEST_FACTOR` requests more cases.
+/// Returns the step with which a test chooses some of its cases: `step`, or less if `CORACLE_TEST_FACTOR` requests more
+/// cases.
 fn sparse(step: usize) -> usize {
     let factor = std::env::var("CORACLE_TEST_FACTOR");
     step.div_ceil(factor.map_or(1, |factor| factor.parse().expect("CORACLE_TEST_FACTOR is a number")))

@@ -29,7 +29,8 @@ fn log_with_large_entries() -> (SimDisk, Oracle) {
     (disk, oracle)
 }
 
-/// Makes each page of each file unreadable once. The log must be complete, or report damaged entries that can be repaired, or be refused because a vote may be lost.
+/// Makes each page of each file unreadable once. The log must be complete, or report damaged entries that can be
+/// repaired, or be refused because a vote may be lost.
 #[test]
 fn p7_an_unreadable_page_is_damage_and_not_the_end_of_the_log() {
     let (disk, oracle) = log_with_large_entries();

@@ -102,7 +102,8 @@ impl Subject for Files {
         })
     }
 
-    /// Simulates a power cut: the second header and some data of the last block are not written, and neither is the mark.
+    /// Simulates a power cut: the second header and some data of the last block are not written, and neither is the
+    /// mark.
     fn tear_last_write(&mut self) -> bool {
         let Some(path) = self.segments().pop() else { return false };
         let mut bytes = fs::read(&path).expect("read a segment");

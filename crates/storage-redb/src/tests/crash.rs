@@ -1,4 +1,5 @@
-//! Power cuts that tear and reorder writes: during commits, merges, snapshots, the migration, shrinking, closing and recovery.
+//! Power cuts that tear and reorder writes: during commits, merges, snapshots, the migration, shrinking, closing and
+//! recovery.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -18,7 +18,8 @@ const APPLIED: Index = Index(2);
 
 type Rows = BTreeMap<Bytes, Bytes>;
 
-/// Returns a file with branches, leaves, values of several pages, a journal and free pages: as a kill leaves it, and after a clean close.
+/// Returns a file with branches, leaves, values of several pages, a journal and free pages: as a kill leaves it, and
+/// after a clean close.
 fn database(mode: Mode) -> ([Image; 2], Rows) {
     let disk = SimDisk::default();
     let (engine, kv) = disk.start(mode, 1 << 20).unwrap();

@@ -33,8 +33,8 @@ pub fn row_bytes(index: Index, term: Term, entry: &Entry) -> Vec<u8> {
     row::encode(GroupId(1), index, term, entry)
 }
 
-/// Parses the fields of a log's hash. Each field is a length of one byte, then its bytes. The length 255 stands for an absent field.
-/// Records get a valid checksum.
+/// Parses the fields of a log's hash. Each field is a length of one byte, then its bytes. The length 255 stands for an
+/// absent field. Records get a valid checksum.
 ///
 /// # Panics
 /// Panics if the parsed metadata contradicts itself, or if a parsed record changes when it is written and read again.

@@ -23,7 +23,8 @@ const START: &str = "start";
 const STATES: [&str; 2] = ["state", "state-copy"];
 /// Encoded [`Outline`].
 const OUTLINE: &str = "outline";
-/// Maximum number of terms in an outline. A log with more terms has none, since the outline is written again whenever a term starts.
+/// Maximum number of terms in an outline. A log with more terms has none, since the outline is written again whenever a
+/// term starts.
 const OUTLINE_TERMS_MAX: usize = 16_384;
 
 /// All fields in the order in which they are read.

@@ -57,7 +57,8 @@ fn c18_server_that_lost_writes_is_rejected() {
         let expected = ["lost acknowledged writes", "in lane \"log\" is number 3, expected number 4"];
         assert!(expected.iter().all(|part| text.contains(part)), "{text}");
         drop(store);
-        // A node that is started again no longer knows which writes it acknowledged. It must not open the store unless weaker durability is allowed.
+        // A node that is started again no longer knows which writes it acknowledged. It must not open the store unless
+        // weaker durability is allowed.
         for _ in 0..2 {
             let again = RedisStore::open(&server.url("n1"), options());
             match &again {

@@ -1,7 +1,8 @@
 //! Changes that are not in the tree yet.
 //!
-//! A sled batch costs several writes to the file and wakes all threads of sled's pool. A batch for each applied entry is not needed, because the log contains the changes that a crash loses.
-//! So changes are collected, and written to the tree as one batch with the applied index.
+//! A sled batch costs several writes to the file and wakes all threads of sled's pool. A batch for each applied entry
+//! is not needed, because the log contains the changes that a crash loses. So changes are collected, and written to the
+//! tree as one batch with the applied index.
 
 use std::{collections::BTreeMap, ops::Bound};
 

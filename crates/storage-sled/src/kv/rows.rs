@@ -1,10 +1,11 @@
 //! Encoding of keys and values as rows of a tree.
 //!
-//! The first byte of a row's key selects one of three ranges: 0 for the state, 1 for the user's keys, 2 for the parts of split values.
-//! Nothing follows the user's key, so rows have the same order as the user's keys.
+//! The first byte of a row's key selects one of three ranges: 0 for the state, 1 for the user's keys, 2 for the parts
+//! of split values. Nothing follows the user's key, so rows have the same order as the user's keys.
 //!
-//! A row with a user's key has `version u8, kind u8, CRC-32 u32 LE of key and value`. Then follows the value (kind 0), or `id u64 LE, length u64 LE` of a split value (kind 1).
-//! A part has the key `2, id u64 BE, number u32 BE`, and a part of the value's bytes as its value.
+//! A row with a user's key has `version u8, kind u8, CRC-32 u32 LE of key and value`. Then follows the value (kind 0),
+//! or `id u64 LE, length u64 LE` of a split value (kind 1). A part has the key `2, id u64 BE, number u32 BE`, and a
+//! part of the value's bytes as its value.
 
 use coracle_core::Index;
 use coracle_storage::{Result, StorageError, files::codec};

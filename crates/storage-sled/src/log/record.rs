@@ -27,7 +27,8 @@ pub(super) struct State {
     pub(super) hard_state: HardState,
 }
 
-/// Terms and memberships of a log, stored apart from its entries. With it, index and term of a damaged entry are known (C19).
+/// Terms and memberships of a log, stored apart from its entries. With it, index and term of a damaged entry are known
+/// (C19).
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) struct Outline {
     /// First index of each term, in order. Terms before the log start are ignored.
@@ -36,7 +37,8 @@ pub(super) struct Outline {
     pub(super) memberships: Option<Vec<Index>>,
 }
 
-/// Stores the outline. One with too many terms is deleted instead. The term of a damaged entry can then only come from its neighbours.
+/// Stores the outline. One with too many terms is deleted instead. The term of a damaged entry can then only come from
+/// its neighbours.
 pub(super) fn put_outline(changes: &mut Batch, outline: &Outline) -> Result<()> {
     if outline.terms.len() > OUTLINE_TERMS_MAX {
         changes.remove(OUTLINE);

@@ -202,7 +202,8 @@ impl<'a> LogReader<'a> {
         }
     }
 
-    /// Returns the terms of the valid entries. Damaged entries between two entries of the same term have that term, too.
+    /// Returns the terms of the valid entries. Damaged entries between two entries of the same term have that term,
+    /// too.
     fn terms_of_entries(&self, base: &Base, gaps: &[(Index, Index)]) -> Result<Vec<(Index, Term)>> {
         for (first, last) in gaps {
             let before = self.valid.iter().rev().find(|range| range.last < *first).map(|range| range.term);

@@ -1,7 +1,7 @@
 //! Encoding of entries as rows of a tree.
 //!
-//! A block is a [`EntryBatch`] in the core's encoding, with a checksum for each entry.
-//! Small entries share a block that fits into one row. A larger entry has a block of its own, with as many rows as it needs.
+//! A block is a [`EntryBatch`] in the core's encoding, with a checksum for each entry. Small entries share a block that
+//! fits into one row. A larger entry has a block of its own, with as many rows as it needs.
 //!
 //! The key of a row is `e`, the block's first index (u64 BE), and the row's number within the block (u32 BE).
 
@@ -91,7 +91,8 @@ pub(super) fn valid_entries(first: Index, block: Bytes) -> Vec<EntryBatch> {
     }
 }
 
-/// Returns the first index of the block that contains `index`. If that block is missing, returns that of the block before it.
+/// Returns the first index of the block that contains `index`. If that block is missing, returns that of the block
+/// before it.
 pub(super) fn block_start(engine: &Engine, tree: &sled::Tree, index: Index) -> Result<Option<Index>> {
     let found = engine.read("read the log", || tree.get_lt(key(index.next(), 0)))?;
     match found {

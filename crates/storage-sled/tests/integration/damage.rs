@@ -172,7 +172,8 @@ impl Content {
         Ok(last < LAST)
     }
 
-    /// Checks the metadata of the snapshot. The reader of a snapshot compares its bytes with the checksum in the metadata, so damaged bytes are allowed here.
+    /// Checks the metadata of the snapshot. The reader of a snapshot compares its bytes with the checksum in the
+    /// metadata, so damaged bytes are allowed here.
     fn check_snapshot(self, snapshots: &dyn SnapshotStore, what: &str) -> Result<()> {
         let (meta, bytes) = self.snapshot();
         if let Some(damaged) = snapshots.damaged()?.pop() {
@@ -301,7 +302,8 @@ fn c18_flipped_bits_in_a_database_of_several_segments_never_return_wrong_data() 
     test.assert_effect();
 }
 
-/// sled may silently drop damaged data. Without marks, the log then ends before the damage, but all its entries are correct.
+/// sled may silently drop damaged data. Without marks, the log then ends before the damage, but all its entries are
+/// correct.
 #[test]
 fn c18_without_marks_a_flipped_bit_can_only_shorten_the_log() {
     let mut test = FlipTest::new(SMALL);

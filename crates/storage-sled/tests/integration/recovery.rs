@@ -164,7 +164,8 @@ fn a_damaged_identity_is_an_error() {
 /// Maximum size of a key.
 const KEY_BYTES_MAX: usize = 6 * 1024;
 
-/// Keys with a common prefix that differ only at their end. sled shortens keys in index pages as far as they remain distinct, which does not shorten these.
+/// Keys with a common prefix that differ only at their end. sled shortens keys in index pages as far as they remain
+/// distinct, which does not shorten these.
 #[test]
 fn pages_of_long_keys_stay_small_enough_to_be_synced() {
     fill_pages(|i| format!("{}{i:06}", "k".repeat(KEY_BYTES_MAX - 6)).into());

@@ -74,7 +74,8 @@ fn last_identity_survives_reopen<S: Subject>(subject: S) {
     check_identity(&reopened(subject).store(), Some(&bootstrapped));
 }
 
-/// Another engine could not read the data, so the store must not claim that it created it. A volatile store may accept any name.
+/// Another engine could not read the data, so the store must not claim that it created it. A volatile store may accept
+/// any name.
 fn identity_of_another_engine_is_rejected<S: Subject>(subject: S) {
     let store = subject.store();
     if store.durability() == Durability::Volatile {

@@ -433,7 +433,8 @@ fn interrupted_replacement_leaves_no_partial_data<S: Subject>(subject: S) {
     check_eq("KvStore::applied during a replacement", data.applied(), None);
     check_invalid("KvStore::write during a replacement", data.0.write(vec![], Index(2)));
     drop(data);
-    // After a crash, the store has the old data as far as it was durable, or knows that it was deleted. The replacement starts again.
+    // After a crash, the store has the old data as far as it was durable, or knows that it was deleted. The replacement
+    // starts again.
     let subject = reopened(subject);
     let data = Data::open(&subject);
     if let Some(applied) = data.applied() {

@@ -355,7 +355,8 @@ fn large_and_empty_entries_are_stored<S: Subject>(subject: S) {
     check_log(subject, &base(4, 2), &runs[3..]);
 }
 
-/// Returns entries for a repair. They differ in data and size from those of `run`, so that the checks can distinguish them.
+/// Returns entries for a repair. They differ in data and size from those of `run`, so that the checks can distinguish
+/// them.
 fn repaired_run(first: u64, term: u64, count: u64) -> EntryBatch {
     let entries: Vec<Entry> = (first..first + count).map(|index| Entry::command(format!("repaired {index}"))).collect();
     EntryBatch::new(Index(first), Term(term), entries)

@@ -1,4 +1,5 @@
-//! Checks after faults: damage, a torn write, a failed sync, a full disk, a second opening. A check runs only if the subject can cause its fault.
+//! Checks after faults: damage, a torn write, a failed sync, a full disk, a second opening. A check runs only if the
+//! subject can cause its fault.
 
 use std::sync::Arc;
 
@@ -203,7 +204,8 @@ fn c18_after_a_failed_sync_nothing_is_accepted<S: Subject>(factory: &impl Fn() -
 /// Maximum index that the check of a full store writes: space that was reserved before may take some entries.
 const FILL_INDEX_MAX: u64 = 10_000;
 
-/// `StorageError::Full` means that nothing was written: the log is unchanged and readable, and accepts the same write once there is space.
+/// `StorageError::Full` means that nothing was written: the log is unchanged and readable, and accepts the same write
+/// once there is space.
 fn c18_full_store_writes_nothing<S: Subject>(factory: &impl Fn() -> S) -> bool {
     let mut subject = factory();
     let mut runs = fill(&subject);

@@ -71,9 +71,11 @@ pub enum Fault {
     Full,
     /// The operation is delayed by this long, or until [`Faults::mend`] is called.
     Delay(Duration),
-    /// I/O error after a partial write that the storage contract allows: the first batches of a log write, or the first bytes of a snapshot chunk. Other operations write nothing.
+    /// I/O error after a partial write that the storage contract allows: the first batches of a log write, or the first
+    /// bytes of a snapshot chunk. Other operations write nothing.
     Torn,
-    /// Like `Torn`, but half of the next batch's entries or key-value changes are written too, which the storage contract forbids.
+    /// Like `Torn`, but half of the next batch's entries or key-value changes are written too, which the storage
+    /// contract forbids.
     TornWithin,
 }
 
@@ -159,7 +161,9 @@ impl Faults {
         self.shared.changed.notify_all();
     }
 
-    /// Sets whether the disk acknowledges log writes that have only reached its cache. The next [power cut](super::FaultyStore::power_cut) loses them. Repairs, compactions and the first write after this mode is disabled go straight to disk and flush the cache.
+    /// Sets whether the disk acknowledges log writes that have only reached its cache. The next [power
+    /// cut](super::FaultyStore::power_cut) loses them. Repairs, compactions and the first write after this mode is
+    /// disabled go straight to disk and flush the cache.
     pub fn lose_log_writes(&self, is_losing: bool) {
         self.shared.script.lock().is_losing = is_losing;
     }

@@ -1,8 +1,11 @@
 //! A wrapper that injects faults into any [`Store`], for tests.
 //!
-//! [`Faults`] chooses what fails: the nth operation of a kind, a seeded random selection, or every operation until [`Faults::mend`] is called. [`FaultyStore::power_cut`] discards writes that were acknowledged while only in the disk's cache.
+//! [`Faults`] chooses what fails: the nth operation of a kind, a seeded random selection, or every operation until
+//! [`Faults::mend`] is called. [`FaultyStore::power_cut`] discards writes that were acknowledged while only in the
+//! disk's cache.
 //!
-//! By default, faults stay within what the storage contract allows for a failed write. [`Fault::TornWithin`] and [`Kept::Torn`] go further, for testing that the resulting damage is detected.
+//! By default, faults stay within what the storage contract allows for a failed write. [`Fault::TornWithin`] and
+//! [`Kept::Torn`] go further, for testing that the resulting damage is detected.
 
 mod faults;
 mod kv;
@@ -48,13 +51,14 @@ impl FaultyStore {
         &self.faults
     }
 
-    /// Simulates a process restart. The store accepts writes again after an earlier failure, and the disk's cache is preserved.
+    /// Simulates a process restart. The store accepts writes again after an earlier failure, and the disk's cache is
+    /// preserved.
     pub fn restart(&self) {
         self.log.restart();
     }
 
-    /// Simulates a power cut. The store accepts writes again after an earlier failure, and the disk's cache is lost except for `kept`.
-    /// The store must not be in use during this call.
+    /// Simulates a power cut. The store accepts writes again after an earlier failure, and the disk's cache is lost
+    /// except for `kept`. The store must not be in use during this call.
     ///
     /// # Errors
     /// Fails if the inner store rejects the surviving writes.

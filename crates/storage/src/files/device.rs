@@ -4,7 +4,8 @@ use std::{fs, io, os::unix::fs::MetadataExt, path::Path};
 
 use crate::{Durability, Result};
 
-/// Returns the durability of a synced write in this directory. It survives power loss unless the file system is memory-backed.
+/// Returns the durability of a synced write in this directory. It survives power loss unless the file system is
+/// memory-backed.
 ///
 /// # Errors
 /// Fails if the directory's file system cannot be determined.
@@ -15,7 +16,8 @@ pub fn durability(dir: &Path) -> Result<Durability> {
     Ok(if is_in_memory { Durability::ProcessCrash } else { Durability::PowerLoss })
 }
 
-/// Returns whether already written space can be overwritten when the disk is full. Copy-on-write file systems need new space to do that.
+/// Returns whether already written space can be overwritten when the disk is full. Copy-on-write file systems need new
+/// space to do that.
 ///
 /// # Errors
 /// Fails if the directory's file system cannot be determined.
@@ -46,7 +48,8 @@ pub fn disk_space(path: &Path) -> Result<DiskSpace> {
     Ok(DiskSpace { size_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
 }
 
-/// Returns the total size of the files in a directory, excluding holes in sparse files. Files deleted during the scan are skipped.
+/// Returns the total size of the files in a directory, excluding holes in sparse files. Files deleted during the scan
+/// are skipped.
 pub fn directory_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
@@ -71,7 +74,8 @@ fn file_system(_: &Path) -> Result<Option<u32>> {
     Ok(None)
 }
 
-/// Asks the operating system to drop the cached pages covering `len` bytes at `offset`, so that the next read hits the device. Failures are ignored, since the read then just comes from the cache.
+/// Asks the operating system to drop the cached pages covering `len` bytes at `offset`, so that the next read hits the
+/// device. Failures are ignored, since the read then just comes from the cache.
 pub fn evict_pages(file: &fs::File, offset: u64, len: u64) {
     #[cfg(target_os = "linux")]
     {
@@ -84,7 +88,8 @@ pub fn evict_pages(file: &fs::File, offset: u64, len: u64) {
     let _ = (file, offset, len);
 }
 
-/// Returns whether a read failed because the device could not return the data (EIO), due to a bad sector or a file system checksum error. Such data is treated as damaged, just as if it had failed Coracle's own checksum.
+/// Returns whether a read failed because the device could not return the data (EIO), due to a bad sector or a file
+/// system checksum error. Such data is treated as damaged, just as if it had failed Coracle's own checksum.
 pub fn is_unreadable(error: &io::Error) -> bool {
     /// This number is the same on all Unix systems.
     const EIO: i32 = 5;

@@ -1,4 +1,5 @@
-//! File utilities for adapters that keep their data in a directory: atomic replacement, the identity file, locking, snapshots, and record encoding.
+//! File utilities for adapters that keep their data in a directory: atomic replacement, the identity file, locking,
+//! snapshots, and record encoding.
 
 pub mod codec;
 mod device;
@@ -25,12 +26,14 @@ use crate::{
     lock_file::{self, Holder},
 };
 
-/// Maximum time to wait until this process itself has closed a directory. A node that was dropped closes its store in the background.
+/// Maximum time to wait until this process itself has closed a directory. A node that was dropped closes its store in
+/// the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between attempts to lock a directory.
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Durably creates an owner-only directory and any missing parents. An existing directory is synced too, because a killed process may have left directory entries that are not yet durable.
+/// Durably creates an owner-only directory and any missing parents. An existing directory is synced too, because a
+/// killed process may have left directory entries that are not yet durable.
 ///
 /// # Errors
 /// Fails if a directory cannot be created or synced.
@@ -95,7 +98,8 @@ pub fn exists(path: &Path) -> Result<bool> {
 /// Reads a file. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// Fails with [`StorageError::Damaged`] if the device cannot read the file, and with [`StorageError::Io`] if the file cannot be opened.
+/// Fails with [`StorageError::Damaged`] if the device cannot read the file, and with [`StorageError::Io`] if the file
+/// cannot be opened.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Ok(content) => Ok(Some(content)),
@@ -118,10 +122,12 @@ pub fn remove(path: &Path) -> Result<()> {
 
 /// Locks a directory against other processes for as long as the returned file is open.
 ///
-/// If this process already has the directory open, waits up to 5 seconds for it to be closed, since a dropped node may still be writing in the background. Call this only where blocking is allowed.
+/// If this process already has the directory open, waits up to 5 seconds for it to be closed, since a dropped node may
+/// still be writing in the background. Call this only where blocking is allowed.
 ///
 /// # Errors
-/// Fails with [`StorageError::Locked`] if another process holds the lock, or if this process does not close the directory in time.
+/// Fails with [`StorageError::Locked`] if another process holds the lock, or if this process does not close the
+/// directory in time.
 pub fn lock(dir: &Path) -> Result<File> {
     let name = lock_file::path(dir);
     let file = private_file().open(&name);

@@ -42,7 +42,8 @@ pub fn make_private(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a store's root directory like [`ensure_dir`](super::ensure_dir), or makes an existing empty one private. A non-empty directory keeps its permissions, and a warning is logged if other users can access it.
+/// Creates a store's root directory like [`ensure_dir`](super::ensure_dir), or makes an existing empty one private. A
+/// non-empty directory keeps its permissions, and a warning is logged if other users can access it.
 ///
 /// # Errors
 /// Fails if the directory cannot be created or synced.

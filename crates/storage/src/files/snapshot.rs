@@ -32,7 +32,8 @@ use crate::files::{self, codec};
 /// With a single sync at the end, the log's syncs would wait until the whole snapshot is on disk.
 const SYNC_BYTES: u64 = 4 << 20;
 
-/// Time after which a partly received snapshot is deleted at a start. The leader has most likely replaced that snapshot, or the node no longer needs one.
+/// Time after which a partly received snapshot is deleted at a start. The leader has most likely replaced that
+/// snapshot, or the node no longer needs one.
 const PART_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 const META_NAME: &[u8] = b"snapshot";
@@ -60,7 +61,8 @@ struct Dir {
 }
 
 impl FileSnapshots {
-    /// Opens the directory, creating it if necessary. Deletes incomplete files left by a crash, except for snapshots partially received within the last day.
+    /// Opens the directory, creating it if necessary. Deletes incomplete files left by a crash, except for snapshots
+    /// partially received within the last day.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or listed, or if an incomplete file cannot be deleted.
@@ -68,7 +70,8 @@ impl FileSnapshots {
         FileSnapshots::open_in(path, None)
     }
 
-    /// Opens the snapshots of a store whose directory is locked. The lock is held until the last snapshot is written and closed.
+    /// Opens the snapshots of a store whose directory is locked. The lock is held until the last snapshot is written
+    /// and closed.
     ///
     /// # Errors
     /// Fails like [`FileSnapshots::open`].
@@ -149,7 +152,8 @@ impl Dir {
         self.list(DAMAGED)?.iter().try_for_each(|path| files::remove(path))
     }
 
-    /// Deletes the snapshots that a new one replaces. The newest of the others stays: it may be in transfer to a peer (C8).
+    /// Deletes the snapshots that a new one replaces. The newest of the others stays: it may be in transfer to a peer
+    /// (C8).
     fn prune(&self, new: u64) -> Result<()> {
         let _unchanged = self.lock();
         self.delete_all_but(new, 1)
@@ -164,7 +168,8 @@ struct Listing {
     damaged: Vec<(StorageError, PathBuf)>,
 }
 
-/// Deletes the snapshot whose metadata is at `meta`. The metadata is deleted first: without it, the data does not count as a snapshot.
+/// Deletes the snapshot whose metadata is at `meta`. The metadata is deleted first: without it, the data does not count
+/// as a snapshot.
 fn delete(meta: &Path) -> Result<()> {
     files::remove(meta)?;
     files::remove(&meta.with_extension(DATA))
@@ -264,7 +269,8 @@ impl SnapshotStore for FileSnapshots {
         let _unchanged = self.dir.lock();
         let found = self.dir.scan()?.damaged.into_iter().map(|(error, _)| error);
         let aside = self.dir.list(DAMAGED)?;
-        // A snapshot is reported once, by its data file. If a crash came between the two renames, only its metadata was set aside, and is reported instead.
+        // A snapshot is reported once, by its data file. If a crash came between the two renames, only its metadata was
+        // set aside, and is reported instead.
         let is_reported = |path: &&PathBuf| {
             let path = path.with_extension("");
             path.extension().is_some_and(|kind| kind == DATA)
@@ -411,7 +417,8 @@ impl SnapshotWriter for Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        // The system reports a failed sync only once. If the file were resumed, a later sync would succeed although data is missing.
+        // The system reports a failed sync only once. If the file were resumed, a later sync would succeed although
+        // data is missing.
         self.is_kept &= self.wait_for_sync().is_ok();
         if !self.is_kept
             && let Err(error) = files::remove(&self.path)

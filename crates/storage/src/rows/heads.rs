@@ -1,11 +1,13 @@
 //! Search in ordered keys that reads few cache lines.
 //!
-//! The head of a key is its first four bytes after the prefix that all keys share. The heads are next to each other in memory.
-//! A search compares heads, and then mostly one key. A binary search in the keys would wait for the memory at each step.
+//! The head of a key is its first four bytes after the prefix that all keys share. The heads are next to each other in
+//! memory. A search compares heads, and then mostly one key. A binary search in the keys would wait for the memory at
+//! each step.
 
 use std::cmp::Ordering;
 
-/// Maximum number of heads that a search compares without halving their range. The processor loads these at the same time.
+/// Maximum number of heads that a search compares without halving their range. The processor loads these at the same
+/// time.
 const SCANNED_MAX: usize = 64;
 /// Number of further heads for which memory is reserved at once.
 const ROOM_HEADS: usize = 8;
@@ -101,7 +103,8 @@ fn head(key: &[u8], prefix_len: usize) -> u32 {
     }
 }
 
-/// Compares two keys. Most keys differ within a few words, and comparing those here is faster than a call of the standard comparison.
+/// Compares two keys. Most keys differ within a few words, and comparing those here is faster than a call of the
+/// standard comparison.
 pub(super) fn compare(mut one: &[u8], mut other: &[u8]) -> Ordering {
     while let (Some((left, one_rest)), Some((right, other_rest))) = (one.split_first_chunk(), other.split_first_chunk())
     {

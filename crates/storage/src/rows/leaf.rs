@@ -165,7 +165,8 @@ impl Leaf {
         }
     }
 
-    /// Returns the position of the row that starts near the middle of the bytes. If the leaf has two rows or more, neither part is empty.
+    /// Returns the position of the row that starts near the middle of the bytes. If the leaf has two rows or more,
+    /// neither part is empty.
     fn middle(&self) -> usize {
         let (rows, half) = (self.extents.len(), self.bytes.len() / 2);
         self.extents.partition_point(|extent| extent.end as usize <= half).clamp(rows.min(2) - 1, rows - 1)

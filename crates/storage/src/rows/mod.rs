@@ -1,8 +1,8 @@
 //! An ordered map of bytes that stores neighbouring rows in one block of memory.
 //!
-//! A block is called a leaf. A row takes its own bytes and a few more, and a scan reads memory in order.
-//! The standard library's map, which allocates each value separately, needs more memory for small rows.
-//! Leaves are in groups, so that inserting a leaf moves few others. The list of groups is short, so that inserting a group is cheap, too.
+//! A block is called a leaf. A row takes its own bytes and a few more, and a scan reads memory in order. The standard
+//! library's map, which allocates each value separately, needs more memory for small rows. Leaves are in groups, so
+//! that inserting a leaf moves few others. The list of groups is short, so that inserting a group is cheap, too.
 
 mod heads;
 mod leaf;
@@ -56,7 +56,8 @@ impl Rows {
         self.change(key, |_| Some(value));
     }
 
-    /// Sets a key to the value that `make` computes from the current value. Returns `false` and changes nothing if `make` returns `None`.
+    /// Sets a key to the value that `make` computes from the current value. Returns `false` and changes nothing if
+    /// `make` returns `None`.
     pub fn change<'a>(&mut self, key: &[u8], make: impl FnOnce(Option<&[u8]>) -> Option<&'a [u8]>) -> bool {
         let group = self.groups.find(key);
         let leaves = &mut self.groups[group];
@@ -76,7 +77,8 @@ impl Rows {
         true
     }
 
-    /// Like [`put`](Rows::put), but skips the search if the key sorts after all others, as it does when loading a snapshot.
+    /// Like [`put`](Rows::put), but skips the search if the key sorts after all others, as it does when loading a
+    /// snapshot.
     pub fn push(&mut self, key: &[u8], value: &[u8]) {
         let group = self.groups.len() - 1;
         let leaves = &mut self.groups[group];
@@ -134,7 +136,8 @@ impl Rows {
         }
     }
 
-    /// Merges the next leaf into a small one if both fit. An empty leaf at the end of its group is removed, unless it is the first leaf of the map.
+    /// Merges the next leaf into a small one if both fit. An empty leaf at the end of its group is removed, unless it
+    /// is the first leaf of the map.
     fn merge(&mut self, group: usize, leaf_at: usize) {
         let leaves = &mut self.groups[group];
         let (is_empty, is_last) = (leaves[leaf_at].len() == 0, leaf_at + 1 == leaves.len());

@@ -39,7 +39,8 @@ pub(super) fn encode_membership(membership: Membership) -> pb::Membership {
     }
 }
 
-/// Converts a membership. `coracle_transport::check_message` checks its order and its voters, as it does for every transport.
+/// Converts a membership. `coracle_transport::check_message` checks its order and its voters, as it does for every
+/// transport.
 pub(super) fn decode_membership(membership: pb::Membership) -> Result<Membership, Malformed> {
     Ok(Membership {
         cluster: ClusterId(membership.cluster),

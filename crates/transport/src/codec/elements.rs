@@ -1,4 +1,5 @@
-//! Counts the elements of a packet from its bytes: an element of one byte can take fifty bytes of memory once it is decoded.
+//! Counts the elements of a packet from its bytes: an element of one byte can take fifty bytes of memory once it is
+//! decoded.
 
 use crate::session::SessionError;
 

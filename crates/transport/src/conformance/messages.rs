@@ -6,7 +6,8 @@ use coracle_core::{
     InstallSnapshot, MemberRole as Role, Membership, NodeId, NodeRecord, SnapshotMeta, Term,
 };
 
-/// Returns messages of every kind. Their fields have different values, and their lists have no item, one item and several items.
+/// Returns messages of every kind. Their fields have different values, and their lists have no item, one item and
+/// several items.
 pub(super) fn every_kind() -> Vec<Body> {
     let mut all = elections();
     all.extend(replication());

@@ -15,7 +15,8 @@ use crate::Sent;
 /// Maximum bytes that this process may hold for a peer that does not read, in its own queue and those of the system.
 const BYTES_MAX: usize = 512 << 20;
 
-/// Sends frames until the queue is full. Runs in a thread of its own, because a transport that blocks would block the suite.
+/// Sends frames until the queue is full. Runs in a thread of its own, because a transport that blocks would block the
+/// suite.
 async fn fill(factory: &dyn Factory, a: &Process, b: &Process) {
     let (transport, from, to) = (a.transport.clone(), a.node, b.node);
     let bytes = factory.frame_bytes_max().unwrap_or(1 << 20).min(2 << 20) / 2;

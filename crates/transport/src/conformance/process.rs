@@ -156,7 +156,8 @@ impl Process {
         self.transport.send(frame(GROUP, self.node, to, body))
     }
 
-    /// Sends a small frame over an open connection, and returns its round. Only a reliable transport must have room for it.
+    /// Sends a small frame over an open connection, and returns its round. Only a reliable transport must have room for
+    /// it.
     pub(super) fn send_next(&self, factory: &dyn Factory, group: GroupId, from: NodeId, to: NodeId) -> u64 {
         let round = next_round();
         let sent = self.transport.send(frame(group, from, to, Body::HeartbeatResponse { round, promise: 0 }));
@@ -165,7 +166,8 @@ impl Process {
         round
     }
 
-    /// Waits until the last frames of a node, which have these rounds, have arrived at `other`. Checks that none was repeated or reordered, and that a reliable transport has lost none.
+    /// Waits until the last frames of a node, which have these rounds, have arrived at `other`. Checks that none was
+    /// repeated or reordered, and that a reliable transport has lost none.
     pub(super) async fn ends_burst(
         &self,
         factory: &dyn Factory,
@@ -262,7 +264,8 @@ pub(super) fn frame(group: GroupId, from: NodeId, to: NodeId, body: Body) -> Fra
     Frame { group, message: Message { from, to, term: Term(9), body } }
 }
 
-/// Returns a number that increases with each frame of any process. It reveals reordered and repeated frames, even after restarts.
+/// Returns a number that increases with each frame of any process. It reveals reordered and repeated frames, even after
+/// restarts.
 pub(super) fn next_round() -> u64 {
     static ROUND: AtomicU64 = AtomicU64::new(1 << 32);
     ROUND.fetch_add(1, Ordering::Relaxed)

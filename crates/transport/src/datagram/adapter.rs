@@ -40,7 +40,8 @@ impl<D: Datagrams> DatagramAdapter<D> {
         self.open().as_ref().map(|open| open.socket.clone()).ok_or(SessionError::Closed)
     }
 
-    /// Waits until the last frames were sent, and informs the other processes that this one closes. Then drops the program's object, which frees its address.
+    /// Waits until the last frames were sent, and informs the other processes that this one closes. Then drops the
+    /// program's object, which frees its address.
     async fn close(&self) {
         let Some(Open { socket, mut receiving }) = self.open().take() else { return };
         // A session may send its frames for this long. Questions in flight must not take longer.

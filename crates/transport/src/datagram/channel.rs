@@ -45,7 +45,8 @@ impl Channel {
         self.streaming.notify_one();
     }
 
-    /// Sends datagrams until the connection has ended. `start` is the time 0 of the end. A datagram that takes longer than `send_timeout` counts as lost.
+    /// Sends datagrams until the connection has ended. `start` is the time 0 of the end. A datagram that takes longer
+    /// than `send_timeout` counts as lost.
     pub(super) async fn send(&self, datagrams: &impl Datagrams, start: Instant, send_timeout: Duration) {
         loop {
             let step = self.end().poll(start.elapsed());

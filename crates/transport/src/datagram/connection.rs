@@ -11,7 +11,8 @@ use crate::{
     session::{Connection, Greeting, Received, SessionError},
 };
 
-/// Maximum bytes of a greeting, a question and an answer. A process that is not admitted can make this one hold this much.
+/// Maximum bytes of a greeting, a question and an answer. A process that is not admitted can make this one hold this
+/// much.
 const OTHER_BYTES_MAX: usize = 1 << 20;
 /// Capacity above which the buffer for a write is freed, after a large frame.
 const KEEP_BYTES_MAX: usize = 1 << 20;

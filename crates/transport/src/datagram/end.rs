@@ -1,4 +1,5 @@
-//! One end of a connection over datagrams, without I/O: it gets the time and the received datagrams, and returns those to send.
+//! One end of a connection over datagrams, without I/O: it gets the time and the received datagrams, and returns those
+//! to send.
 
 use std::{io, time::Duration};
 
@@ -7,8 +8,8 @@ use bytes::BytesMut;
 use super::{format::Datagram, inbox::Inbox, outbox::Outbox};
 use crate::session::SessionError;
 
-/// Number of probes without any datagram from the other end after which the connection is lost.
-/// Probes are counted instead of the time alone, because a process that was paused has to read the waiting datagrams first.
+/// Number of probes without any datagram from the other end after which the connection is lost. Probes are counted
+/// instead of the time alone, because a process that was paused has to read the waiting datagrams first.
 const PROBES: u32 = 4;
 /// Time after which a request for a connection is repeated.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,7 +59,8 @@ pub(super) struct End {
 }
 
 impl End {
-    /// Creates an end. `other` is the number of the other end, or 0 to request a connection. The connection is lost if the other end sends nothing for `timeout`.
+    /// Creates an end. `other` is the number of the other end, or 0 to request a connection. The connection is lost if
+    /// the other end sends nothing for `timeout`.
     pub(super) fn new(number: u64, other: u64, now: Duration, timeout: Duration, segment_bytes_max: usize) -> End {
         let probe_interval = timeout / PROBES;
         End {

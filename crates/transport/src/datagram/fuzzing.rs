@@ -13,7 +13,8 @@ const PACKET_BYTES_MAX: usize = 1 << 16;
 const NEAR: u64 = 1;
 const FAR: u64 = 2;
 
-/// Checks that an end of a connection takes any datagrams, and that the packets in them decode or are rejected. Each datagram follows its length in two bytes.
+/// Checks that an end of a connection takes any datagrams, and that the packets in them decode or are rejected. Each
+/// datagram follows its length in two bytes.
 pub fn datagrams(data: &[u8]) {
     let mut end = End::new(NEAR, FAR, Duration::ZERO, Duration::from_secs(3600), 50);
     // The input may acknowledge these bytes.

@@ -1,8 +1,8 @@
 //! Builds a transport from two functions: send a datagram and receive a datagram.
 //!
-//! Implement [`Datagrams`], and [`DatagramTransport`] turns it into a [`Transport`].
-//! It performs the handshake, fragments frames of any size, and reassembles them despite lost, duplicated or reordered datagrams.
-//! Its addresses have the form `custom:TEXT`, where the text is up to you; see [`Address::custom`].
+//! Implement [`Datagrams`], and [`DatagramTransport`] turns it into a [`Transport`]. It performs the handshake,
+//! fragments frames of any size, and reassembles them despite lost, duplicated or reordered datagrams. Its addresses
+//! have the form `custom:TEXT`, where the text is up to you; see [`Address::custom`].
 //!
 //! ```
 //! use std::io;
@@ -84,10 +84,12 @@ pub trait Datagrams: Send + Sync + 'static {
     /// Calls may run concurrently. A call that exceeds [`DatagramOptions::timeout`] is cancelled.
     fn send(&self, to: &str, datagram: &[u8]) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Waits for the next datagram and returns it with its sender's address, in a form that [`send`](Datagrams::send) accepts. Never called concurrently.
+    /// Waits for the next datagram and returns it with its sender's address, in a form that [`send`](Datagrams::send)
+    /// accepts. Never called concurrently.
     fn receive(&self) -> impl Future<Output = io::Result<(String, Vec<u8>)>> + Send;
 
-    /// Starts listening and returns the address that other processes should use. The default assumes that the socket is already bound.
+    /// Starts listening and returns the address that other processes should use. The default assumes that the socket is
+    /// already bound.
     fn listen(&self, address: &str) -> impl Future<Output = io::Result<String>> + Send {
         async move { Ok(address.to_owned()) }
     }
@@ -106,7 +108,8 @@ pub struct DatagramOptions {
 
 impl Default for DatagramOptions {
     fn default() -> DatagramOptions {
-        // A large frame can take this long over a distant network that loses datagrams. A process that does not answer is unreachable earlier.
+        // A large frame can take this long over a distant network that loses datagrams. A process that does not answer
+        // is unreachable earlier.
         let write_timeout = Duration::from_secs(50);
         let session = SessionOptions { write_timeout, ..SessionOptions::default() };
         DatagramOptions { datagram_bytes_max: 1200, timeout: Duration::from_secs(3), session }

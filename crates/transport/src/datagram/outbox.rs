@@ -4,7 +4,8 @@ use std::{collections::VecDeque, mem, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 
-/// Maximum number of segments in flight. Linux has room for so many datagrams of the default size in the receive buffer of a UDP socket.
+/// Maximum number of segments in flight. Linux has room for so many datagrams of the default size in the receive buffer
+/// of a UDP socket.
 pub(super) const IN_FLIGHT_MAX: usize = 64;
 /// Segments in flight at the beginning, as for TCP (RFC 6928).
 const WINDOW_FIRST: f64 = 10.0;
@@ -23,7 +24,8 @@ pub(super) struct Outbox {
     pub(super) is_paused: bool,
     /// Bytes that were never sent.
     waiting: BytesMut,
-    /// Sent segments, beginning with the first one that is not acknowledged. `None` is a segment that arrived before an earlier one.
+    /// Sent segments, beginning with the first one that is not acknowledged. `None` is a segment that arrived before an
+    /// earlier one.
     in_flight: VecDeque<Option<Sent>>,
     /// Number of the first segment in `in_flight`.
     first: u64,
@@ -39,7 +41,8 @@ pub(super) struct Outbox {
     shrunk_at: u64,
     /// Mean and mean deviation of the time until an acknowledgement.
     round_trip: Option<(Duration, Duration)>,
-    /// Number of timeouts since the last measured round trip. Each doubles the next timeout: no round trip that is longer than the timeout can be measured.
+    /// Number of timeouts since the last measured round trip. Each doubles the next timeout: no round trip that is
+    /// longer than the timeout can be measured.
     doublings: u32,
 }
 
@@ -117,7 +120,8 @@ impl Outbox {
         Some((self.first + at as u64, data))
     }
 
-    /// Takes an acknowledgement: the other end has received all segments before `missing`, and those after it whose bits are set in `received`.
+    /// Takes an acknowledgement: the other end has received all segments before `missing`, and those after it whose
+    /// bits are set in `received`.
     pub(super) fn acknowledge(&mut self, now: Duration, missing: u64, received: u64) {
         if missing > self.first + self.in_flight.len() as u64 {
             // No correct process acknowledges a segment that was never sent.
@@ -161,7 +165,8 @@ impl Outbox {
         (measured.unwrap_or(TIMEOUT_FIRST) * (1_u32 << self.doublings.min(5))).min(TIMEOUT_MAX)
     }
 
-    /// Returns the time at which a segment counts as lost. That is earlier if a later one has arrived, but not at once: the network may have reordered them.
+    /// Returns the time at which a segment counts as lost. That is earlier if a later one has arrived, but not at once:
+    /// the network may have reordered them.
     fn lost_at(&self, sent: &Sent) -> Duration {
         let overtaken = self.round_trip.filter(|_| sent.transmission < self.arrived);
         let wait = overtaken.map_or(Duration::MAX, |(mean, _)| mean * 5 / 4);

@@ -74,7 +74,8 @@ impl<D: Datagrams> Socket<D> {
         Socket { datagrams: Arc::new(datagrams), shared: Arc::new(shared) }
     }
 
-    /// Listens at an address. Returns the address at which other processes reach this one, and the connections that they make.
+    /// Listens at an address. Returns the address at which other processes reach this one, and the connections that
+    /// they make.
     pub(super) async fn listen(&self, address: &str) -> io::Result<(String, mpsc::Receiver<DatagramConnection>)> {
         let bound = self.datagrams.listen(address).await?;
         let (sender, accepted) = mpsc::channel(ACCEPTED_MAX);
@@ -167,7 +168,8 @@ impl<D: Datagrams> Socket<D> {
     }
 }
 
-/// Returns a random number for an end. It also proves that a datagram does not come from a third process, and 0 has another meaning.
+/// Returns a random number for an end. It also proves that a datagram does not come from a third process, and 0 has
+/// another meaning.
 fn random() -> io::Result<u64> {
     getrandom::u64().map(|number| number.max(1)).map_err(|error| io::Error::other(error.to_string()))
 }

@@ -21,7 +21,8 @@ impl Backoff {
         self.next = self.min;
     }
 
-    /// Returns the next delay, randomized between half and all of the current step so that processes do not retry in lockstep.
+    /// Returns the next delay, randomized between half and all of the current step so that processes do not retry in
+    /// lockstep.
     pub fn next_wait(&mut self) -> Duration {
         let whole = self.next.min(self.max);
         self.next = (whole * 2).min(self.max);

@@ -10,7 +10,8 @@ pub struct Closing {
 }
 
 impl Closing {
-    /// Tasks must exit when `signal` becomes true or its sender is dropped. The receiver for `alive` closes once the last task has exited.
+    /// Tasks must exit when `signal` becomes true or its sender is dropped. The receiver for `alive` closes once the
+    /// last task has exited.
     pub fn new(signal: watch::Receiver<bool>, alive: mpsc::Sender<()>) -> Closing {
         Closing { signal, _alive: alive }
     }

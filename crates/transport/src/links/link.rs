@@ -287,7 +287,8 @@ fn frame_size(message: &Message) -> usize {
     const FIXED: usize = 128;
     /// Bytes of the length or the outcome before each item of a list.
     const ITEM: usize = 16;
-    /// Bytes that a node's record rarely exceeds. A message with a membership is far below the limits, so this is exact enough.
+    /// Bytes that a node's record rarely exceeds. A message with a membership is far below the limits, so this is exact
+    /// enough.
     const NODE: usize = 256;
     FIXED
         + match &message.body {

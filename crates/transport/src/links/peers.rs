@@ -105,7 +105,8 @@ impl Peers {
 
     /// Delivers a connection's frames to the host and counts them. Each frame comes with its size in bytes.
     ///
-    /// Drops a frame if a newer connection has already delivered frames from the same sender, since a broken connection's task may still hold some.
+    /// Drops a frame if a newer connection has already delivered frames from the same sender, since a broken
+    /// connection's task may still hold some.
     pub fn deliver(&self, connection: u64, mut frames: Vec<(Frame, usize)>, host: &dyn Host) {
         if self.is_later(connection, &frames) {
             // Waits until earlier connections have passed on the frames that they selected below.
@@ -233,7 +234,8 @@ mod tests {
         };
         deliver(7, &[(2, 1), (3, 2)]);
         deliver(8, &[(2, 3)]);
-        // Node 3 still uses the earlier connection. Node 4 is not a peer, so its frame is passed on without being counted.
+        // Node 3 still uses the earlier connection. Node 4 is not a peer, so its frame is passed on without being
+        // counted.
         deliver(7, &[(2, 4), (3, 5), (4, 6)]);
         deliver(8, &[(2, 7)]);
         assert_eq!(*host.0.lock(), [1, 2, 3, 5, 6, 7]);

@@ -48,7 +48,8 @@ impl Spoken {
         }
     }
 
-    /// Returns an error message saying that `address` uses this protocol rather than `expected`, with the correct address for each.
+    /// Returns an error message saying that `address` uses this protocol rather than `expected`, with the correct
+    /// address for each.
     pub fn instead_of(self, expected: Spoken, address: &str) -> String {
         let place = address.strip_suffix("/http").unwrap_or(address);
         format!(

@@ -22,7 +22,8 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
-/// Connects to `host` and `port`. A host name is resolved on every call, and each IP address is tried for up to `connect_timeout`.
+/// Connects to `host` and `port`. A host name is resolved on every call, and each IP address is tried for up to
+/// `connect_timeout`.
 ///
 /// # Errors
 /// Returns the last attempt's error.
@@ -104,10 +105,12 @@ async fn resolve_by_system(host: &str, port: u16) -> io::Result<Vec<SocketAddr>>
     Ok(lookup_host((host, port)).await?.collect())
 }
 
-/// Listens on every local IP address that `resolve` returns for `host`. Returns the bound address, including the assigned port.
+/// Listens on every local IP address that `resolve` returns for `host`. Returns the bound address, including the
+/// assigned port.
 ///
-/// Resolution is retried until it succeeds, because some systems publish a process's DNS name only after it starts.
-/// If the name resolves to 127.0.1.1, as the local host name does on Debian, other machines could not connect, so it listens on all IPv4 addresses instead.
+/// Resolution is retried until it succeeds, because some systems publish a process's DNS name only after it starts. If
+/// the name resolves to 127.0.1.1, as the local host name does on Debian, other machines could not connect, so it
+/// listens on all IPv4 addresses instead.
 ///
 /// # Errors
 /// Fails if none of the IP addresses can be bound.
@@ -166,7 +169,8 @@ where
     }
 }
 
-/// Replaces the IPv4 addresses of a name by all of this machine if the name has Debian's address for a machine's own name.
+/// Replaces the IPv4 addresses of a name by all of this machine if the name has Debian's address for a machine's own
+/// name.
 fn reachable_addresses(mut resolved: Vec<SocketAddr>) -> Vec<SocketAddr> {
     const DEBIAN: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
     if resolved.iter().any(|socket| socket.ip() == DEBIAN) {
@@ -182,7 +186,8 @@ fn reachable_addresses(mut resolved: Vec<SocketAddr>) -> Vec<SocketAddr> {
 /// Fails if a socket option cannot be set.
 pub fn prepare_tcp(stream: &TcpStream, write_timeout: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    // Without this timeout, the pauses between retransmissions grow during a partition, and the connection stays blocked for minutes after it.
+    // Without this timeout, the pauses between retransmissions grow during a partition, and the connection stays
+    // blocked for minutes after it.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     socket2::SockRef::from(stream).set_tcp_user_timeout(Some(write_timeout))?;
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
@@ -190,7 +195,8 @@ pub fn prepare_tcp(stream: &TcpStream, write_timeout: Duration) -> io::Result<()
     Ok(())
 }
 
-/// Writes `last`, then waits briefly for the remote side to close. Closing with unread data would reset the connection and could discard `last`.
+/// Writes `last`, then waits briefly for the remote side to close. Closing with unread data would reset the connection
+/// and could discard `last`.
 pub async fn part(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
     const DISCARDED_BYTES_MAX: usize = 64 << 10;
     if stream.write_all(last).await.is_err() || stream.shutdown().await.is_err() {

@@ -40,8 +40,8 @@ impl Server {
         self.closing.closed().await;
     }
 
-    /// Waits for the next connection from `accept`, which also returns the remote address. Returns `None` when the transport closes.
-    /// Connections over the limits are closed, and `accept` errors are retried.
+    /// Waits for the next connection from `accept`, which also returns the remote address. Returns `None` when the
+    /// transport closes. Connections over the limits are closed, and `accept` errors are retried.
     pub async fn accept<T, F>(&mut self, mut accept: impl FnMut() -> F) -> Option<(T, Visitor)>
     where
         F: Future<Output = io::Result<(T, String)>>,
@@ -89,7 +89,8 @@ impl Server {
         self.shared.incoming_ended(from, error);
     }
 
-    /// Performs the handshake on a new connection. `host` is [`Server::host`], or a wrapper that also checks the remote certificate. The caller applies the timeout.
+    /// Performs the handshake on a new connection. `host` is [`Server::host`], or a wrapper that also checks the remote
+    /// certificate. The caller applies the timeout.
     ///
     /// # Errors
     /// Fails if either side refuses the other, or on an I/O error.
@@ -122,7 +123,8 @@ pub struct Incoming<C> {
     host: Arc<dyn Host>,
     connection: C,
     inbound: Inbound,
-    /// Groups that this process does not host although frames came for them, since the last hello of the other process. The first frame for each is answered with a hello.
+    /// Groups that this process does not host although frames came for them, since the last hello of the other process.
+    /// The first frame for each is answered with a hello.
     absent: HashSet<GroupId>,
 }
 
@@ -154,7 +156,8 @@ impl<C: Connection> Incoming<C> {
         }
     }
 
-    /// Passes the valid frames to the host, all in one call. Frames after an invalid one that ends the session are dropped.
+    /// Passes the valid frames to the host, all in one call. Frames after an invalid one that ends the session are
+    /// dropped.
     async fn deliver(&mut self, mut frames: Vec<(Frame, usize)>) -> Result<(), SessionError> {
         let mut fatal = None;
         let mut dropped = Vec::new();

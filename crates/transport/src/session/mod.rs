@@ -1,7 +1,7 @@
 //! Peer sessions for connection-oriented adapters.
 //!
-//! The adapter only does I/O: an [`Adapter`] connects and listens, and its [`Connection`] sends and receives [`Greeting`]s and frames.
-//! [`Endpoint`] turns it into a [`Transport`](crate::Transport) and handles the rest:
+//! The adapter only does I/O: an [`Adapter`] connects and listens, and its [`Connection`] sends and receives
+//! [`Greeting`]s and frames. [`Endpoint`] turns it into a [`Transport`](crate::Transport) and handles the rest:
 //!
 //! - It keeps a send queue per remote process, connects on demand, tries each address and backs off after failures.
 //! - It runs the handshake, and repeats it whenever either side opens or closes a group.
@@ -52,7 +52,8 @@ pub trait Adapter: Send + Sync + 'static {
     /// Binds a listener and returns it with the bound address, including the assigned port.
     fn bind(&self, address: &Address) -> impl Future<Output = Result<(Self::Listener, Address), SessionError>> + Send;
 
-    /// Accepts connections with [`Server::accept`] until the transport closes, and starts a session on each with [`Server::introduce`].
+    /// Accepts connections with [`Server::accept`] until the transport closes, and starts a session on each with
+    /// [`Server::introduce`].
     fn serve(self: Arc<Self>, listener: Self::Listener, server: Server) -> impl Future<Output = ()> + Send;
 
     /// Sends a request outside any group, on a dedicated connection. Must apply a timeout.
@@ -81,13 +82,15 @@ pub trait Connection: Send {
 
     /// Waits for a greeting, and fails if a frame comes instead. Must be cancel safe after the first greeting.
     ///
-    /// The remote process may not be admitted yet, so the adapter must reject messages that are too large for a greeting.
+    /// The remote process may not be admitted yet, so the adapter must reject messages that are too large for a
+    /// greeting.
     fn read_greeting(&mut self) -> impl Future<Output = Result<Greeting, SessionError>> + Send;
 
     /// Waits for frames or a greeting. An error is returned only after all preceding frames.
     fn read(&mut self) -> impl Future<Output = Result<Received, SessionError>> + Send;
 
-    /// Writes a refusal just before the connection is dropped. An adapter that may have unread data should wait until the remote process has read the refusal.
+    /// Writes a refusal just before the connection is dropped. An adapter that may have unread data should wait until
+    /// the remote process has read the refusal.
     fn refuse(&mut self, refusal: Refusal) -> impl Future<Output = ()> + Send {
         async {
             if self.add_greeting(Greeting::Refused(refusal)).is_ok() {

@@ -183,7 +183,8 @@ impl<'a, C: Connection> Session<'a, C> {
         end
     }
 
-    /// Updates the members of the link: marks those that the other process hosts as connected, and reports the others to the host.
+    /// Updates the members of the link: marks those that the other process hosts as connected, and reports the others
+    /// to the host.
     fn update_members(&self) {
         for member in self.link.members() {
             let expected = self.expect(&member);
@@ -208,7 +209,8 @@ impl<'a, C: Connection> Session<'a, C> {
         self.host.unreachable(member.group, member.id);
     }
 
-    /// Introduces this process again if the link has a node that the other one did not host at the last hello. Both then know the node's group before its first frame.
+    /// Introduces this process again if the link has a node that the other one did not host at the last hello. Both
+    /// then know the node's group before its first frame.
     async fn introduce_members(&mut self) -> Result<(), SessionError> {
         if self.link.members().iter().all(|member| self.expect(member).is_ok()) {
             return Ok(());

@@ -48,7 +48,8 @@ impl Security {
         }
     }
 
-    /// Secures a stream accepted on `address`, if the address requires TLS. The returned host also checks the remote certificate.
+    /// Secures a stream accepted on `address`, if the address requires TLS. The returned host also checks the remote
+    /// certificate.
     ///
     /// # Errors
     /// Fails if certificates are missing or the TLS handshake fails.

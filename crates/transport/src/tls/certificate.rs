@@ -25,7 +25,8 @@ impl PeerCertificate {
         PeerCertificate(chain.first().map_or_else(|| Vec::new().into(), |first| first.clone().into_owned()))
     }
 
-    /// Returns the remote certificate, or `None` if there is none, which [`Tls`](crate::tls::Tls) does not allow between nodes.
+    /// Returns the remote certificate, or `None` if there is none, which [`Tls`](crate::tls::Tls) does not allow
+    /// between nodes.
     pub fn of<S>(stream: &TlsStream<S>) -> Option<PeerCertificate> {
         stream.get_ref().1.peer_certificates().map(PeerCertificate::new)
     }

@@ -8,9 +8,11 @@ use coracle_core::{GroupId, NodeId};
 use super::{PeerCertificate, names_fit};
 use crate::{Address, Frame, GroupHello, Hello, Host, Refusal};
 
-/// A [`Host`] wrapper for one remote process. It admits a member only if the process's certificate is valid for a host in that member's addresses.
+/// A [`Host`] wrapper for one remote process. It admits a member only if the process's certificate is valid for a host
+/// in that member's addresses.
 ///
-/// Any certificate signed by the CA is accepted for non-members, as during bootstrap or a join, and for members whose addresses have no host.
+/// Any certificate signed by the CA is accepted for non-members, as during bootstrap or a join, and for members whose
+/// addresses have no host.
 pub struct Certified {
     host: Arc<dyn Host>,
     certificate: PeerCertificate,

@@ -18,14 +18,17 @@ use super::{PeerCertificate, Tls, TlsError, accept, certificate::is_for_servers,
 pub struct SecuredClient<S> {
     /// The connection.
     pub stream: TlsStream<S>,
-    /// The client certificate if it is signed by the CA and currently valid, `None` if there is none, or why it is invalid.
+    /// The client certificate if it is signed by the CA and currently valid, `None` if there is none, or why it is
+    /// invalid.
     pub certificate: Result<Option<PeerCertificate>, TlsError>,
 }
 
 impl Tls {
-    /// Performs the TLS handshake with a client, even if its certificate is missing or invalid. The caller applies the timeout.
+    /// Performs the TLS handshake with a client, even if its certificate is missing or invalid. The caller applies the
+    /// timeout.
     ///
-    /// The client can then authenticate in another way, or receive an application-level error, which is more informative than a TLS alert.
+    /// The client can then authenticate in another way, or receive an application-level error, which is more
+    /// informative than a TLS alert.
     ///
     /// # Errors
     /// Returns the handshake error, which was also sent to the client.
@@ -53,7 +56,8 @@ impl Tls {
 #[derive(Debug)]
 pub(super) struct DiallingSide {
     pub(super) verifier: Arc<dyn ClientCertVerifier>,
-    /// Whether it must be a node. Otherwise the handshake accepts every certificate, because [`Tls::accept_client`] verifies it afterwards. The client still proves that it has the key.
+    /// Whether it must be a node. Otherwise the handshake accepts every certificate, because [`Tls::accept_client`]
+    /// verifies it afterwards. The client still proves that it has the key.
     pub(super) is_node: bool,
 }
 

@@ -87,7 +87,8 @@ impl TlsError {
         }
     }
 
-    /// Extracts the TLS error from a read or write error, if there is one. The peer's rejection can arrive with the first read after the handshake.
+    /// Extracts the TLS error from a read or write error, if there is one. The peer's rejection can arrive with the
+    /// first read after the handshake.
     pub fn within(error: &io::Error) -> Option<TlsError> {
         error.get_ref()?.downcast_ref::<Error>().map(from_rustls)
     }

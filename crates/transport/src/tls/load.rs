@@ -134,7 +134,8 @@ pub(super) fn read(files: &TlsFiles) -> Result<Identity, TlsFileError> {
     Ok(Identity { anchors, chain, key, expiries: vec![expiry, ca_expiry] })
 }
 
-/// Reads the CA's certificates that are valid now, and the last expiry of them. While the CA is replaced, the old certificate may have expired.
+/// Reads the CA's certificates that are valid now, and the last expiry of them. While the CA is replaced, the old
+/// certificate may have expired.
 fn read_ca(file: &Path) -> Result<(Vec<TrustAnchor<'static>>, Expiry), TlsFileError> {
     let mut found = Vec::new();
     let mut latest: Option<Expiry> = None;

@@ -1,8 +1,8 @@
 //! Mutual TLS with certificates signed by the cluster's CA.
 //!
-//! [`Tls::load`] reads the certificate files and reloads them when they change.
-//! [`Tls::accept`] and [`Tls::connect`] secure peer connections, where both sides need a certificate. [`Tls::accept_client`] also accepts clients without one.
-//! [`Certified`] checks that a process's certificate is valid for the nodes it hosts.
+//! [`Tls::load`] reads the certificate files and reloads them when they change. [`Tls::accept`] and [`Tls::connect`]
+//! secure peer connections, where both sides need a certificate. [`Tls::accept_client`] also accepts clients without
+//! one. [`Certified`] checks that a process's certificate is valid for the nodes it hosts.
 
 mod certificate;
 mod certified;
@@ -44,7 +44,8 @@ use verifier::NamingVerifier;
 ///
 /// Only TLS 1.3 is supported. Sessions are never resumed, so every connection checks certificate expiry.
 ///
-/// New connections pick up replaced files within a second. If the new files are invalid, the error is logged and the previous certificates stay in use.
+/// New connections pick up replaced files within a second. If the new files are invalid, the error is logged and the
+/// previous certificates stay in use.
 #[derive(Clone)]
 pub struct Tls {
     server: Arc<ServerConfig>,
@@ -105,7 +106,8 @@ impl Tls {
         self.latest().expiries.iter().filter(|expiry| expiry.is_within(within)).cloned().collect()
     }
 
-    /// Performs the server handshake. The peer must present a certificate signed by the CA. The caller applies the timeout.
+    /// Performs the server handshake. The peer must present a certificate signed by the CA. The caller applies the
+    /// timeout.
     ///
     /// # Errors
     /// Returns the handshake error, which was also sent to the peer.
@@ -116,9 +118,11 @@ impl Tls {
         accept(self.latest().server, stream).await
     }
 
-    /// Performs the client handshake with `host`, an IP address or DNS name. The peer must present a certificate for that host, signed by the CA. The caller applies the timeout.
+    /// Performs the client handshake with `host`, an IP address or DNS name. The peer must present a certificate for
+    /// that host, signed by the CA. The caller applies the timeout.
     ///
-    /// The peer verifies this node's certificate last, so its rejection arrives with the first read; see [`TlsError::within`].
+    /// The peer verifies this node's certificate last, so its rejection arrives with the first read; see
+    /// [`TlsError::within`].
     ///
     /// # Errors
     /// Returns the handshake error, which was also sent to the peer.
@@ -199,7 +203,8 @@ where
     }
 }
 
-/// Waits, within limits, until the other side closes the connection. Closing it at once, with unread bytes, could discard the alert before the other side reads it.
+/// Waits, within limits, until the other side closes the connection. Closing it at once, with unread bytes, could
+/// discard the alert before the other side reads it.
 async fn await_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
     const TIMEOUT: Duration = Duration::from_secs(1);
     const DISCARDED_BYTES_MAX: usize = 64 << 10;

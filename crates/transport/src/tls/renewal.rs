@@ -39,7 +39,8 @@ impl Renewal {
         Renewal { files: files.clone(), state: Mutex::new(state) }
     }
 
-    /// Returns the content of the files, if they have changed since the beginning. Content that cannot be used is ignored.
+    /// Returns the content of the files, if they have changed since the beginning. Content that cannot be used is
+    /// ignored.
     ///
     /// This waits for the file system, but reads little, and rarely.
     pub(super) fn latest(&self) -> Option<Tls> {

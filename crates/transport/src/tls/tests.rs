@@ -301,7 +301,8 @@ async fn a_client_without_a_certificate_gets_the_reason() {
     both(&met, ("presented no certificate", "the peer requires a certificate"));
 }
 
-/// Connects a client to a node. Returns the node's view of the client's certificate, and the names in the node's certificate.
+/// Connects a client to a node. Returns the node's view of the client's certificate, and the names in the node's
+/// certificate.
 async fn connect_client(node: &Tls, client: &Tls) -> (Result<Option<PeerCertificate>, TlsError>, Vec<String>) {
     let (near, far) = tokio::io::duplex(1 << 16);
     let (accepted, connected) = tokio::join!(node.accept_client(near), client.connect("a.example", far));

@@ -1,6 +1,7 @@
 //! The part of the conformance suite that needs a socket transport's options and fault counters.
 //!
-//! The TCP and gRPC transports both include this module. Their test crates define `Subject` and `Options`, the bind addresses `PLAIN` and `TLS`, and a few functions for what differs.
+//! The TCP and gRPC transports both include this module. Their test crates define `Subject` and `Options`, the bind
+//! addresses `PLAIN` and `TLS`, and a few functions for what differs.
 #![allow(unreachable_pub, reason = "the including crate's tests use the harness too")]
 
 mod handshake;

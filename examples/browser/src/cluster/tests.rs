@@ -66,7 +66,8 @@ fn write_without_a_majority_is_not_committed() {
     assert!(state["news"].to_string().contains("boat = coracle has an unknown outcome"), "{state:#}");
     cluster.write("boat", "canoe");
     assert!(cluster.show()["news"].to_string().contains("there is no leader"));
-    // The entry was only on the disk of the former leader. Its log is the longest, so it leads again and commits the entry.
+    // The entry was only on the disk of the former leader. Its log is the longest, so it leads again and commits the
+    // entry.
     cluster.start(others[0]);
     wait_for_values(&mut cluster, 2, &json!({ "boat": "coracle" }));
 }

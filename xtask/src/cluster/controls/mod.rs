@@ -1,6 +1,7 @@
 //! The dashboard with controls: buttons that change the cluster, and a tour.
 //!
-//! Nodes never have such functions. This process serves the controls on a port of its own on loopback, with a secret in the address.
+//! Nodes never have such functions. This process serves the controls on a port of its own on loopback, with a secret in
+//! the address.
 
 mod server;
 mod stream;
@@ -117,7 +118,8 @@ impl Board {
         self.lock().nodes.iter().find(|node| node.responds()).cloned()
     }
 
-    /// Returns the endpoints of the nodes in the format of `--endpoints`, except for paused ones, which would delay each command.
+    /// Returns the endpoints of the nodes in the format of `--endpoints`, except for paused ones, which would delay
+    /// each command.
     pub(super) fn endpoints(&self) -> String {
         let state = self.lock();
         let all: Vec<&str> = state.nodes.iter().filter(|node| !node.is_paused).map(|node| &node.endpoint[..]).collect();

@@ -109,7 +109,8 @@ pub(super) fn forward_key(mut browser: impl Write, board: &Board, query: &str) -
     }
 }
 
-/// Sends a request to a node, and returns the connection. The response ends with it, because the request has version 1.0.
+/// Sends a request to a node, and returns the connection. The response ends with it, because the request has version
+/// 1.0.
 fn request(node: SocketAddr, path: &str) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&node, SILENCE_MAX)?;
     stream.set_read_timeout(Some(SILENCE_MAX))?;

@@ -59,14 +59,16 @@ pub(crate) async fn get(db: &Level, key: &str) -> Option<String> {
     value.map(|value| String::from_utf8(value.to_vec()).unwrap())
 }
 
-/// Returns loopback addresses with ports that were free a moment ago: the nodes need each other's addresses before they listen.
+/// Returns loopback addresses with ports that were free a moment ago: the nodes need each other's addresses before they
+/// listen.
 pub(crate) fn reserve(count: usize) -> Vec<String> {
     let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let ports = listeners.iter().map(|listener| listener.local_addr().unwrap().port());
     ports.map(|port| format!("/ip4/127.0.0.1/tcp/{port}")).collect()
 }
 
-/// Unpacks a directory of the first release: `file`, `file-killed` (by SIGKILL), `file-memory` (with `state=memory`) or `sled`.
+/// Unpacks a directory of the first release: `file`, `file-killed` (by SIGKILL), `file-memory` (with `state=memory`) or
+/// `sled`.
 #[cfg(feature = "file-redb")]
 pub(crate) fn unpack(name: &str) -> (tempfile::TempDir, std::path::PathBuf) {
     let folder = tempfile::tempdir().unwrap();

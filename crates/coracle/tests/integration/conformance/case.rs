@@ -135,7 +135,8 @@ macro_rules! functions {
 }
 pub(super) use functions;
 
-/// Runs all cases at the same time, and panics with the names of those that fail. `open` returns the handles for each attempt.
+/// Runs all cases at the same time, and panics with the names of those that fail. `open` returns the handles for each
+/// attempt.
 ///
 /// With `are_nodes_killed`, a case begins again after an error that a killed node may cause.
 pub(super) async fn run_all(cases: &[Arc<Case>], are_nodes_killed: bool, open: impl Fn() -> Handles) {

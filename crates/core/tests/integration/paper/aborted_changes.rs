@@ -32,7 +32,8 @@ fn role_of(cluster: &Cluster, leader: NodeId, n: NodeId) -> Option<MemberRole> {
     cluster.raft(leader).status().membership.node(n).map(|node| node.role)
 }
 
-/// Thesis §4.2.1: an unreachable learner does not block a change forever. No voter leaves if its replacement does not join.
+/// Thesis §4.2.1: an unreachable learner does not block a change forever. No voter leaves if its replacement does not
+/// join.
 #[test]
 fn c16_change_is_aborted_if_a_learner_is_unreachable() {
     let mut cluster = group(3, 4);
@@ -89,7 +90,8 @@ fn c16_change_is_aborted_if_a_learner_never_catches_up() {
     assert_eq!(aborted(&cluster, leader), [(CallOff::TooSlow { node: id(2) }, vec![id(2)])]);
 }
 
-/// Thesis §4.2.1: earlier slow rounds no longer count once a learner has caught up, because it may have to wait for another learner.
+/// Thesis §4.2.1: earlier slow rounds no longer count once a learner has caught up, because it may have to wait for
+/// another learner.
 #[test]
 fn c16_occasional_slow_rounds_do_not_abort_a_change() {
     let mut cluster = group(1, 3);
@@ -116,7 +118,8 @@ fn c16_occasional_slow_rounds_do_not_abort_a_change() {
     }
 }
 
-/// Returns a group of three and its leader. Node 4 is a learner that will be promoted: it responds, but its disk no longer writes.
+/// Returns a group of three and its leader. Node 4 is a learner that will be promoted: it responds, but its disk no
+/// longer writes.
 fn group_with_stalled_learner() -> (Cluster, NodeId) {
     let mut cluster = group(3, 4);
     let leader = elect(&mut cluster);

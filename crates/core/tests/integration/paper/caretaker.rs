@@ -23,7 +23,8 @@ fn longest_log_without_state() -> Cluster {
     cluster
 }
 
-/// C7, C19: if a node without a state has the only log that can win, it is elected, brings a node with a state up to date, and transfers leadership to it. Meanwhile it answers no requests.
+/// C7, C19: if a node without a state has the only log that can win, it is elected, brings a node with a state up to
+/// date, and transfers leadership to it. Meanwhile it answers no requests.
 #[test]
 fn c19_node_without_a_state_leads_only_to_transfer_leadership() {
     let mut cluster = longest_log_without_state();

@@ -288,7 +288,8 @@ fn h14_a_leader_with_a_hung_disk_steps_down() {
     cluster.elect();
 }
 
-/// C18: a leader without space rejects proposals and answers reads. It steps down after a while, and campaigns again only when it has space.
+/// C18: a leader without space rejects proposals and answers reads. It steps down after a while, and campaigns again
+/// only when it has space.
 #[test]
 fn c18_a_leader_without_space_refuses_proposals_and_answers_reads() {
     let mut cluster = Cluster::new(3);
@@ -327,7 +328,8 @@ fn c18_a_leader_without_space_refuses_proposals_and_answers_reads() {
     cluster.elect();
 }
 
-/// C18: a single voter without space stays the leader, because no other node could take over. It answers reads, and continues by itself.
+/// C18: a single voter without space stays the leader, because no other node could take over. It answers reads, and
+/// continues by itself.
 #[test]
 fn c18_single_voter_without_space_still_answers_reads() {
     let mut cluster = Cluster::new(1);
@@ -529,7 +531,8 @@ fn i14_unapplied_entries_leave_memory_and_are_read_again() {
     assert!(matches!(next[..], [Output::ReadEntries { .. }]), "{next:?}");
 }
 
-/// Heartbeats are due at multiples of the interval on the process's clock. So the heartbeats of all groups that a process leads are sent in one write, whenever the leaders were elected.
+/// Heartbeats are due at multiples of the interval on the process's clock. So the heartbeats of all groups that a
+/// process leads are sent in one write, whenever the leaders were elected.
 #[test]
 fn heartbeats_of_all_groups_are_sent_together() {
     for offset in [0, 37, 61].map(Duration::from_millis) {

@@ -32,7 +32,8 @@ fn is_true_on(message: &Message, disk: &Disk) -> bool {
     is_term_written && is_claim_written
 }
 
-/// Checks that the disk is consistent: its term is at least that of the last entry, it has everything that sent messages claim, and after a restart the node rejects leaders of earlier terms.
+/// Checks that the disk is consistent: its term is at least that of the last entry, it has everything that sent
+/// messages claim, and after a restart the node rejects leaders of earlier terms.
 fn check_disk(cluster: &mut Cluster) {
     let disk = cluster.node(id(1)).disk.clone();
     let last_term = disk.term_at(disk.last_index()).unwrap();

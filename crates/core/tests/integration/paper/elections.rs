@@ -305,7 +305,8 @@ fn settle(cluster: &mut Cluster) {
     panic!("the logs never become equal");
 }
 
-/// Cuts links of a cluster with equal logs, and checks that there is soon a stable leader that commits, exactly if a node can exchange messages with a majority. Then heals the cluster. Returns whether there was a leader.
+/// Cuts links of a cluster with equal logs, and checks that there is soon a stable leader that commits, exactly if a
+/// node can exchange messages with a majority. Then heals the cluster. Returns whether there was a leader.
 fn converges(cluster: &mut Cluster, cut: Vec<(NodeId, NodeId)>) -> bool {
     cluster.cut = cut;
     let is_led = can_be_led(cluster);
@@ -350,7 +351,8 @@ fn chosen(links: &[(NodeId, NodeId)], pattern: u64) -> Vec<(NodeId, NodeId)> {
     links.iter().enumerate().filter(|(bit, _)| pattern >> bit & 1 == 1).map(|(_, link)| *link).collect()
 }
 
-/// h13 (Cloudflare, 2020): after a cut between two of three nodes, the third one can still reach the leader. All 64 patterns.
+/// h13 (Cloudflare, 2020): after a cut between two of three nodes, the third one can still reach the leader. All 64
+/// patterns.
 #[test]
 fn p05_h13_three_nodes_recover_from_each_pattern_of_cut_links() {
     let links = links(3);
@@ -381,7 +383,8 @@ fn h13_five_nodes_recover_from_random_patterns_of_cut_links() {
     assert!((125..375).contains(&led), "{led} of 500 patterns allow a leader: the test needs both kinds");
 }
 
-/// A leader that restarts in its term without all its entries cannot be elected. Its old messages do not delay the other nodes.
+/// A leader that restarts in its term without all its entries cannot be elected. Its old messages do not delay the
+/// other nodes.
 #[test]
 fn late_messages_of_a_former_leader_do_not_delay_elections() {
     let mut cluster = Cluster::new(3);

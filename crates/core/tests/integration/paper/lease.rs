@@ -165,7 +165,8 @@ fn h59_restarted_voter_respects_its_earlier_vote_hold() {
     assert_eq!(cluster.between(voter, asker), [&Body::RequestVoteResponse { granted: true }]);
 }
 
-/// h59: a node that is the only voter after a restart may have given a vote hold to the old leader, which does not yet know of its own removal.
+/// h59: a node that is the only voter after a restart may have given a vote hold to the old leader, which does not yet
+/// know of its own removal.
 #[test]
 fn h59_last_voter_respects_its_earlier_vote_hold() {
     let (last, leaving) = (id(1), id(2));
@@ -228,7 +229,8 @@ fn c13_vote_hold_continues_in_the_next_term() {
     assert_eq!(cluster.between(voter, leader), [&Body::RequestVoteResponse { granted: true }]);
 }
 
-/// C14, h15, h59: after the request to campaign, there is no lease for the rest of the term, because the target may campaign late.
+/// C14, h15, h59: after the request to campaign, there is no lease for the rest of the term, because the target may
+/// campaign late.
 #[test]
 fn h15_no_lease_after_a_failed_transfer() {
     let mut cluster = cluster();
@@ -254,7 +256,8 @@ fn h10_lease_needs_both_halves_of_a_joint_configuration() {
     assert_eq!(lease_with_half_of_a_joint_group(others), None, "only the new half responds");
 }
 
-/// Returns the result of a lease read during a change from 1, 2 and 3 to the leader, 4 and 5, while two nodes are silent.
+/// Returns the result of a lease read during a change from 1, 2 and 3 to the leader, 4 and 5, while two nodes are
+/// silent.
 fn lease_with_half_of_a_joint_group(silent: impl Fn(NodeId) -> [NodeId; 2]) -> Option<Index> {
     let membership = Membership::of_voters((1..=3).map(id));
     let mut cluster = Cluster::with_disks([]);

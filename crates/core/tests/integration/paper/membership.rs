@@ -83,7 +83,8 @@ fn c16_several_voters_are_replaced_at_once() {
     );
 }
 
-/// C16, h7: a removed leader continues until the change is committed, without counting itself, and then transfers leadership.
+/// C16, h7: a removed leader continues until the change is committed, without counting itself, and then transfers
+/// leadership.
 #[test]
 fn h07_removed_leader_transfers_leadership() {
     let mut cluster = group(3, 3);

@@ -52,7 +52,8 @@ fn respond(cluster: &mut Cluster, from: u64, first: u64, entries: Vec<EntryBatch
     cluster.handle(id(1), input);
 }
 
-/// h36: an entry that nodes 1 and 2 committed survives, although the copy of node 2 is damaged and node 1 is down. Node 2 keeps the position of the entry, and so node 3 is not elected without it.
+/// h36: an entry that nodes 1 and 2 committed survives, although the copy of node 2 is damaged and node 1 is down. Node
+/// 2 keeps the position of the entry, and so node 3 is not elected without it.
 #[test]
 fn h36_damaged_copy_of_a_committed_entry_prevents_elections_without_it() {
     let mut cluster = Cluster::with_disks([]);
@@ -71,7 +72,8 @@ fn h36_damaged_copy_of_a_committed_entry_prevents_elections_without_it() {
     assert!(cluster.nodes.values().all(|node| node.applied[2].2 == "3@1"));
 }
 
-/// h60: after a power loss on all nodes, two of them have different damaged entries. They repair each other without a leader, and then elect one.
+/// h60: after a power loss on all nodes, two of them have different damaged entries. They repair each other without a
+/// leader, and then elect one.
 #[test]
 fn h60_two_nodes_with_damage_at_different_entries_repair_each_other() {
     let mut cluster = Cluster::with_disks([]);
@@ -142,7 +144,8 @@ fn c19_damaged_and_later_entries_are_not_acknowledged_or_applied() {
     assert!(!cluster.nodes[&id(1)].disk.hard_state.is_repairing, "the write with the last repair also records its end");
 }
 
-/// C19: consecutive entries of one term are requested together, from one peer after the other. Entries that no peer has do not block the others.
+/// C19: consecutive entries of one term are requested together, from one peer after the other. Entries that no peer has
+/// do not block the others.
 #[test]
 fn c19_peers_are_asked_in_turn() {
     let mut cluster = Cluster::with_disks([]);
@@ -193,7 +196,8 @@ fn c19_response_has_only_undamaged_entries_of_the_requested_term() {
     assert_eq!(cluster.raft(id(1)).term(), Term(2));
 }
 
-/// C19, C20: impossible responses change nothing. (Wrong data with the right index and term cannot be detected: peers are trusted.)
+/// C19, C20: impossible responses change nothing. (Wrong data with the right index and term cannot be detected: peers
+/// are trusted.)
 #[test]
 fn c19_entries_of_a_wrong_term_or_index_are_ignored() {
     let mut cluster = Cluster::with_disks([]);
@@ -308,7 +312,8 @@ fn c19_single_voter_stops_at_unflushed_damage() {
     }
 }
 
-/// C19: a peer that has compacted the entry sends the start of its log. If the state machine has flushed everything before that, no data is needed.
+/// C19: a peer that has compacted the entry sends the start of its log. If the state machine has flushed everything
+/// before that, no data is needed.
 #[test]
 fn c19_log_start_of_a_peer_replaces_flushed_damage() {
     let mut disk = damaged(&[1, 1, 1, 1], &[2]);
@@ -325,7 +330,8 @@ fn c19_log_start_of_a_peer_replaces_flushed_damage() {
     assert_eq!(status.membership, three());
 }
 
-/// C19, C7: if all peers have compacted an entry that this node has not flushed, its log begins where theirs does. The node then votes, and gets a snapshot.
+/// C19, C7: if all peers have compacted an entry that this node has not flushed, its log begins where theirs does. The
+/// node then votes, and gets a snapshot.
 #[test]
 fn c19_snapshot_replaces_entries_that_all_peers_compacted() {
     let mut cluster = Cluster::with_disks([(id(1), damaged(&[1, 1, 1, 1], &[2]))]);
@@ -350,7 +356,8 @@ fn c19_snapshot_replaces_entries_that_all_peers_compacted() {
     assert_eq!(cluster.raft(id(1)).status().applied_index, cluster.raft(id(2)).status().last_index);
 }
 
-/// C19: an entry that no other member has, and that no leader can replace, is reported. The report ends when the entry appears after all.
+/// C19: an entry that no other member has, and that no leader can replace, is reported. The report ends when the entry
+/// appears after all.
 #[test]
 fn c19_irreparable_entry_is_reported() {
     let two = Membership::of_voters([id(1), id(2)]);
@@ -384,7 +391,8 @@ fn c19_majority_replaces_an_entry_with_only_a_damaged_copy() {
     assert_eq!(cluster.raft(id(1)).term_at(Index(5)), Some(cluster.raft(leader).term()));
 }
 
-/// C19: a membership in a damaged entry is in force as soon as the entry is repaired. Until then, the last known membership determines the peers to ask.
+/// C19: a membership in a damaged entry is in force as soon as the entry is repaired. Until then, the last known
+/// membership determines the peers to ask.
 #[test]
 fn c19_repaired_membership_is_in_force_again() {
     let five = Membership::of_voters((1..=5).map(id));
@@ -424,7 +432,8 @@ pub(super) fn leader_that_reads_from_disk() -> (Cluster, NodeId, NodeId) {
     (cluster, leader, far)
 }
 
-/// C19, C9: a leader that reads a damaged entry steps down. Its peers repair the entry, and it continues to apply entries.
+/// C19, C9: a leader that reads a damaged entry steps down. Its peers repair the entry, and it continues to apply
+/// entries.
 #[test]
 fn c19_a_leader_that_finds_damage_steps_down_and_is_repaired() {
     let (mut cluster, leader, _) = leader_that_reads_from_disk();
@@ -442,7 +451,8 @@ fn c19_a_leader_that_finds_damage_steps_down_and_is_repaired() {
     assert!(cluster.nodes.values().all(|node| node.raft.status().applied_index == last));
 }
 
-/// C19: a leader compacts a damaged entry that it has flushed, and stays the leader. A peer that needs the entry gets a snapshot.
+/// C19: a leader compacts a damaged entry that it has flushed, and stays the leader. A peer that needs the entry gets a
+/// snapshot.
 #[test]
 fn c19_leader_compacts_flushed_damage() {
     let (mut cluster, leader, far) = leader_that_reads_from_disk();

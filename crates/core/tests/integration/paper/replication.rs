@@ -39,7 +39,8 @@ fn receive(cluster: &mut Cluster, term: u64, body: Body) -> Option<Body> {
     cluster.network.pop_back().map(|message| message.body)
 }
 
-/// §5.3: the leader appends an entry, replicates it, and commits it when a majority holds it. The followers then apply it.
+/// §5.3: the leader appends an entry, replicates it, and commits it when a majority holds it. The followers then apply
+/// it.
 #[test]
 fn an_entry_is_committed_once_a_majority_holds_it() {
     let mut cluster = Cluster::new(5);
@@ -64,7 +65,8 @@ fn follower_rejects_append_with_gap() {
     assert_eq!(answer, Some(Body::AppendEntriesResponse { result: expected, needs_snapshot: false }));
 }
 
-/// §5.3, Figure 7: each follower ends up with the leader's log within a few steps, whether it lacks entries or has others.
+/// §5.3, Figure 7: each follower ends up with the leader's log within a few steps, whether it lacks entries or has
+/// others.
 #[test]
 fn figure_7_every_follower_is_brought_to_the_leaders_log() {
     let membership = Membership::of_voters((1..=7).map(id));
@@ -366,7 +368,8 @@ fn lagging_peer_gets_entries_from_disk() {
     assert_eq!(cluster.nodes[&peer].applied, cluster.nodes[&leader].applied);
 }
 
-/// C9, h61: entries that were requested from disk in an earlier term are not sent, because they may have been replaced since.
+/// C9, h61: entries that were requested from disk in an earlier term are not sent, because they may have been replaced
+/// since.
 #[test]
 fn c09_entries_read_in_an_earlier_leadership_are_not_sent() {
     let membership = Membership::of_voters([id(1), id(2), id(3)]);

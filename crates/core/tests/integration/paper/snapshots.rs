@@ -172,7 +172,8 @@ fn c07_node_with_an_old_state_votes_and_does_not_campaign() {
     assert!(cluster.between(id(1), id(2)).iter().any(requests));
 }
 
-/// C7: such a node also requests a snapshot if there are no new entries. The leader does not consider its log sufficient.
+/// C7: such a node also requests a snapshot if there are no new entries. The leader does not consider its log
+/// sufficient.
 #[test]
 fn c07_node_with_an_old_state_requests_a_snapshot_at_a_heartbeat() {
     let (mut cluster, leader, behind) = compacted();

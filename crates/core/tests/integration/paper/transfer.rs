@@ -10,7 +10,8 @@ fn followers(leader: NodeId) -> Vec<NodeId> {
     (1..=3).map(id).filter(|n| *n != leader).collect()
 }
 
-/// The target becomes the leader of the next term after one round trip, although all nodes are still in contact with the old leader.
+/// The target becomes the leader of the next term after one round trip, although all nodes are still in contact with
+/// the old leader.
 #[test]
 fn c14_leadership_moves_to_the_target_at_once() {
     let mut cluster = Cluster::new(3);

@@ -1,4 +1,5 @@
-//! Invariants that are checked after each step of each script: I1, I2, I4, I5, I16 and H42 of `docs/internals/hazards.md`.
+//! Invariants that are checked after each step of each script: I1, I2, I4, I5, I16 and H42 of
+//! `docs/internals/hazards.md`.
 
 use std::collections::BTreeMap;
 
@@ -82,7 +83,8 @@ impl Invariants {
     }
 }
 
-/// Compares the log in the core with the one on disk: first and last index, terms and membership. They are equal if no write is pending (H42).
+/// Compares the log in the core with the one on disk: first and last index, terms and membership. They are equal if no
+/// write is pending (H42).
 fn compare_with_disk(node: &Node) -> Result<(), &'static str> {
     let status = node.raft.status();
     if status.base_index != node.disk.base.index || status.last_index != node.disk.last_index() {

@@ -1,4 +1,5 @@
-//! Scripted scenarios of whole clusters. The scripts are the `*.txt` files in this folder; `README.md` describes their language.
+//! Scripted scenarios of whole clusters. The scripts are the `*.txt` files in this folder; `README.md` describes their
+//! language.
 
 mod expect;
 mod invariants;

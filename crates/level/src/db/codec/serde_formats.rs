@@ -50,6 +50,7 @@ serde_format!(
 
 #[cfg(feature = "msgpack")]
 serde_format!(
-    /// Stores values as MessagePack, which is more compact than JSON and supports byte strings. Structs are encoded as maps keyed by field name.
+    /// Stores values as MessagePack, which is more compact than JSON and supports byte strings. Structs are encoded as
+    /// maps keyed by field name.
     Msgpack, "MessagePack", rmp_serde::encode::write_named, rmp_serde::from_slice
 );

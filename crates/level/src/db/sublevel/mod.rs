@@ -198,7 +198,8 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
         self.level.put_if_absent(self.encode_key(key)?, self.encode_value(value)?).await
     }
 
-    /// Sets a key only if its stored bytes equal the encoding of `expected`. Returns the write's revision, or `None` if they differ.
+    /// Sets a key only if its stored bytes equal the encoding of `expected`. Returns the write's revision, or `None` if
+    /// they differ.
     ///
     /// # Errors
     /// Same as [`Level::write`].
@@ -243,10 +244,11 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
         Ok(SublevelWatch::new(watch, self.prefix.clone()))
     }
 
-    /// Returns a handle that runs `hook` before each write to a key in the sublevel. The hook can modify the write, add more writes to the same transaction, or reject it with an error.
+    /// Returns a handle that runs `hook` before each write to a key in the sublevel. The hook can modify the write, add
+    /// more writes to the same transaction, or reject it with an error.
     ///
-    /// The hook applies to this handle, its clones, and sublevels opened from it, and runs before the [`Level`]'s hooks.
-    /// It does not run for [`Sublevel::clear`], whose keys are not known in advance.
+    /// The hook applies to this handle, its clones, and sublevels opened from it, and runs before the [`Level`]'s
+    /// hooks. It does not run for [`Sublevel::clear`], whose keys are not known in advance.
     #[must_use = "the hook applies only to the returned handle"]
     pub fn before_write(
         self,

@@ -1,4 +1,5 @@
-//! Names of sublevels, and the prefixes that they make. Both are those of abstract-level, so that it can read the same data.
+//! Names of sublevels, and the prefixes that they make. Both are those of abstract-level, so that it can read the same
+//! data.
 
 use crate::api::{Error, Result};
 
@@ -18,7 +19,8 @@ impl SublevelPath {
         SublevelPath { names: names.into_iter().map(Into::into).collect(), separator: '!' }
     }
 
-    /// Overrides the `!` separator, for data that abstract-level wrote with a different one. The lowest character allowed in a name is then two code points above the separator.
+    /// Overrides the `!` separator, for data that abstract-level wrote with a different one. The lowest character
+    /// allowed in a name is then two code points above the separator.
     #[must_use]
     pub fn separator(self, separator: char) -> SublevelPath {
         SublevelPath { separator, ..self }

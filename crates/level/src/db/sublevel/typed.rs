@@ -13,7 +13,8 @@ use crate::{
     },
 };
 
-/// A typed view of a [`Sublevel`] through a [`Snapshot`], [`WriteBatch`] or [`TransactionAttempt`]. Created by their `sublevel` methods.
+/// A typed view of a [`Sublevel`] through a [`Snapshot`], [`WriteBatch`] or [`TransactionAttempt`]. Created by their
+/// `sublevel` methods.
 #[derive(Clone, Debug)]
 pub struct Typed<T, K = Bytes, V = Bytes> {
     inner: T,

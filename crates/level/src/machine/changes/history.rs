@@ -24,7 +24,8 @@ const NEAR: usize = 4;
 pub(super) enum Effect {
     #[default]
     None,
-    /// The entry is a transaction of a single put, and has the key and the value. These are the other fields of the new value.
+    /// The entry is a transaction of a single put, and has the key and the value. These are the other fields of the new
+    /// value.
     Put { created: Revision, version: u64 },
     /// All other changes.
     List(Arc<[Change]>),
@@ -53,7 +54,8 @@ pub(super) struct Block {
     first: u64,
     /// Effect of each entry. There is at least one.
     effects: EffectList,
-    /// The entries, if any effect refers to them. They are shared with the log in memory, so keeping them copies nothing.
+    /// The entries, if any effect refers to them. They are shared with the log in memory, so keeping them copies
+    /// nothing.
     run: Option<EntryBatch>,
     bytes: usize,
     /// Time of the log at the last entry. Reading a clock for each run would cost more.
@@ -116,7 +118,8 @@ impl Block {
     }
 }
 
-/// Returns the change of an entry with a single put, if the key is in `range`. Key and value share the memory of the entry.
+/// Returns the change of an entry with a single put, if the key is in `range`. Key and value share the memory of the
+/// entry.
 fn put_change(data: &Bytes, revision: u64, created: Revision, version: u64, range: &KeyRange) -> Option<Change> {
     let (key, value, _) = read_put(split_user(split_previous(data).1).1).filter(|(key, ..)| range.contains(key))?;
     let value = Value { value: data.slice_ref(value), created, modified: Revision(revision), version };
@@ -159,7 +162,8 @@ impl History {
 
     /// Returns the first block with a revision after `revision`.
     pub(super) fn after(&self, revision: u64) -> Option<&Block> {
-        // Most watchers need one of the last blocks. A binary search would read many others, which are not in the processor's cache.
+        // Most watchers need one of the last blocks. A binary search would read many others, which are not in the
+        // processor's cache.
         let near = self.blocks.iter().rev().take(NEAR).take_while(|block| block.last() > revision).count();
         let first = if near < NEAR {
             self.blocks.len() - near

@@ -27,8 +27,8 @@ const EXACT_KEYS_MAX: usize = 32;
 
 /// All watchers, in groups with the same range.
 ///
-/// The group of a single key is found by hash. So are the groups of prefixes, once for each length that a watched prefix has.
-/// All other ranges are compared with each changed key.
+/// The group of a single key is found by hash. So are the groups of prefixes, once for each length that a watched
+/// prefix has. All other ranges are compared with each changed key.
 #[derive(Debug, Default)]
 pub(super) struct WatcherIndex {
     keys: HashMap<Bytes, Group>,
@@ -81,7 +81,8 @@ impl WatcherIndex {
         self.keys.is_empty() && self.prefixes.is_empty() && self.ranges.is_empty()
     }
 
-    /// Adds a watcher, and returns the number of wake-ups of its group. The group of a new range has all changes after `newest`.
+    /// Adds a watcher, and returns the number of wake-ups of its group. The group of a new range has all changes after
+    /// `newest`.
     pub(super) fn add(&mut self, place: &Place, newest: u64) -> Arc<AtomicU64> {
         let (waiting, wakeups, hits) = (HashMap::new(), Arc::default(), VecDeque::new());
         let group = Group { watchers: 0, waiting, wakeups, hits, complete_after: newest };
@@ -129,7 +130,8 @@ impl WatcherIndex {
 
     /// Notes the changes in `blocks`, and moves the wakers of the affected watchers to `woken`.
     ///
-    /// Clients control both the number of keys and the number of ranges, and the caller holds the feed's lock, so the work must not grow with their product.
+    /// Clients control both the number of keys and the number of ranges, and the caller holds the feed's lock, so the
+    /// work must not grow with their product.
     pub(super) fn blocks_changed(&mut self, blocks: &[Block], woken: &mut Vec<Waker>) {
         let lookups = self.ranges.len() + self.prefix_lengths.len();
         let mut budget = Some(COMPARISONS_MAX);
@@ -148,7 +150,8 @@ impl WatcherIndex {
         }
     }
 
-    /// Notes many changes, given in revision order. A group may get revisions that do not affect it, which its watchers skip.
+    /// Notes many changes, given in revision order. A group may get revisions that do not affect it, which its watchers
+    /// skip.
     fn keys_changed(&mut self, mut changes: Vec<(Vec<u8>, u64)>, woken: &mut Vec<Waker>) {
         for (key, revision) in &changes {
             if let Some(group) = self.keys.get_mut(&key[..]) {
@@ -226,7 +229,8 @@ impl Group {
         }
     }
 
-    /// Forgets the revisions up to the position of a watcher that is alone in the group, because nothing needs them any more.
+    /// Forgets the revisions up to the position of a watcher that is alone in the group, because nothing needs them any
+    /// more.
     pub(super) fn forget_read(&mut self, position: u64) {
         if self.watchers == 1 && position > self.complete_after {
             self.hits.drain(..self.hits.partition_point(|hit| *hit <= position));
@@ -234,7 +238,8 @@ impl Group {
         }
     }
 
-    /// Returns the revisions after `revision` that changed a key in the range, or `None` if the group no longer has all of them.
+    /// Returns the revisions after `revision` that changed a key in the range, or `None` if the group no longer has all
+    /// of them.
     pub(super) fn hits_after(&self, revision: u64) -> Option<impl Iterator<Item = u64>> {
         let first = self.hits.partition_point(|hit| *hit <= revision);
         (revision >= self.complete_after).then(|| self.hits.range(first..).copied())

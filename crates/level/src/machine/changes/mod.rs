@@ -1,6 +1,7 @@
 //! Watches on a [`LevelMachine`](crate::machine::LevelMachine): the last changes, and the streams that read them.
 //!
-//! The machine publishes the effects of entries after it has written them. All watchers of a node share one history, in which each has a position.
+//! The machine publishes the effects of entries after it has written them. All watchers of a node share one history, in
+//! which each has a position.
 
 mod history;
 mod index;
@@ -20,9 +21,11 @@ use self::{
 };
 use crate::api::{Change, ChangeStream, Error, Revision, WatchSpec, ended_watch};
 
-/// The changes applied by a [`LevelMachine`](crate::machine::LevelMachine). Any thread can watch them while the machine runs on another.
+/// The changes applied by a [`LevelMachine`](crate::machine::LevelMachine). Any thread can watch them while the machine
+/// runs on another.
 ///
-/// The history holds up to 16 MiB or 10 minutes of changes, in log time. It is reset when the machine is opened or installs a snapshot.
+/// The history holds up to 16 MiB or 10 minutes of changes, in log time. It is reset when the machine is opened or
+/// installs a snapshot.
 #[derive(Clone)]
 pub struct ChangeFeed {
     state: Arc<Mutex<State>>,
@@ -58,14 +61,16 @@ fn rebuilding() -> Error {
 impl ChangeFeed {
     /// Watches a key range, as described for [`Kv::watch`](crate::store::Kv::watch).
     ///
-    /// While only other keys change, the stream sends a progress notification every few seconds. This requires a tokio runtime with timers enabled.
+    /// While only other keys change, the stream sends a progress notification every few seconds. This requires a tokio
+    /// runtime with timers enabled.
     pub fn watch(&self, spec: WatchSpec) -> ChangeStream {
         self.open(spec, None)
     }
 
     /// Like [`ChangeFeed::watch`], for a node that may lose its leader.
     ///
-    /// A node without a leader receives no changes, so the stream fails with [`Error::Unavailable`] once `has_leader` has returned `false` for a few seconds. The client can then resume on another node.
+    /// A node without a leader receives no changes, so the stream fails with [`Error::Unavailable`] once `has_leader`
+    /// has returned `false` for a few seconds. The client can then resume on another node.
     pub fn watch_with_leader(&self, spec: WatchSpec, has_leader: impl Fn() -> bool + Send + 'static) -> ChangeStream {
         self.open(spec, Some(Box::new(has_leader)))
     }
@@ -145,7 +150,8 @@ impl ChangeRecorder {
         self.feed.clone()
     }
 
-    /// Returns whether changes are recorded. That differs between replicas, so the effect of an entry must not depend on it.
+    /// Returns whether changes are recorded. That differs between replicas, so the effect of an entry must not depend
+    /// on it.
     pub(crate) fn is_on(&self) -> bool {
         self.is_on
     }
@@ -178,7 +184,8 @@ impl ChangeRecorder {
         woken.into_iter().for_each(Waker::wake);
     }
 
-    /// Ends a pause at `revision`, or with `None` in a format without watches. The history can only be kept if it ends there.
+    /// Ends a pause at `revision`, or with `None` in a format without watches. The history can only be kept if it ends
+    /// there.
     pub(crate) fn resume(&mut self, revision: Option<u64>, keeps_history: bool) {
         let mut state = self.feed.lock();
         state.condition = if revision.is_some() { Condition::Running } else { Condition::Unsupported };

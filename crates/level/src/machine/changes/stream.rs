@@ -62,7 +62,8 @@ struct Unread {
 }
 
 enum Revisions {
-    /// Consecutive revisions: all of a block for a watcher that has fallen behind, or the only one that affects the range.
+    /// Consecutive revisions: all of a block for a watcher that has fallen behind, or the only one that affects the
+    /// range.
     Range(RangeInclusive<u64>),
     /// The revisions that affect the range.
     Hits(vec::IntoIter<u64>),

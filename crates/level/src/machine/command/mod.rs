@@ -1,4 +1,5 @@
-//! Commands and queries of the replicated state machine, and their encodings. The module `update` has those that came later.
+//! Commands and queries of the replicated state machine, and their encodings. The module `update` has those that came
+//! later.
 //!
 //! Each encoding is a version byte, then bincode with fixed-size little-endian integers, and nothing after it.
 
@@ -129,7 +130,8 @@ pub fn encode_command(command: &Command) -> Bytes {
     encode_command_of(None, command)
 }
 
-/// Encodes a command, for the log. Replicas execute the command of a user only if the user may do that, from cluster format 3 on.
+/// Encodes a command, for the log. Replicas execute the command of a user only if the user may do that, from cluster
+/// format 3 on.
 pub fn encode_command_of(user: Option<UserId>, command: &Command) -> Bytes {
     append(user::begin(user, command_bytes(command)), VERSION, command)
 }

@@ -1,6 +1,7 @@
 //! Encoding of a command that must follow an earlier write of its session, which a cluster supports from format 4 on.
 //!
-//! The encoding is the byte 5, the session's ID (u64), the sequence number of the earlier write (u64), and any other command.
+//! The encoding is the byte 5, the session's ID (u64), the sequence number of the earlier write (u64), and any other
+//! command.
 
 use bytes::Bytes;
 
@@ -9,7 +10,8 @@ use crate::api::SessionId;
 /// First byte of such a command.
 const AFTER: u8 = 5;
 
-/// Wraps an encoded command, so that replicas execute it only if they hold the reply to the write `previous` of `session`.
+/// Wraps an encoded command, so that replicas execute it only if they hold the reply to the write `previous` of
+/// `session`.
 pub fn encode_ordered(session: SessionId, previous: u64, command: &[u8]) -> Bytes {
     [&[AFTER][..], &session.0.to_le_bytes(), &previous.to_le_bytes(), command].concat().into()
 }

@@ -15,7 +15,8 @@ const QUOTA: u8 = 7;
 /// Maximum length of a value that counts as bookkeeping for a removal, such as a collection's new length.
 const BOOKKEEPING_BYTES_MAX: usize = 32;
 
-/// Encodes a command that sets the quota on the data size, or removes it. [`decode_administered`](crate::wire::decode_administered) decodes the reply.
+/// Encodes a command that sets the quota on the data size, or removes it.
+/// [`decode_administered`](crate::wire::decode_administered) decodes the reply.
 pub fn encode_quota(bytes: Option<u64>) -> Bytes {
     encode(QUOTA, &bytes, BUFFER_BYTES)
 }
@@ -28,9 +29,11 @@ pub(crate) fn decode_quota(bytes: &[u8]) -> Result<Option<u64>> {
     decode(QUOTA, "quota command", bytes)
 }
 
-/// Returns whether an encoded command may grow the data, judging by the command alone. A leader refuses such commands while disks are low on space.
+/// Returns whether an encoded command may grow the data, judging by the command alone. A leader refuses such commands
+/// while disks are low on space.
 ///
-/// Any put counts, since only the state shows whether it overwrites a key. Deletes, sessions, leases, pins and administration do not.
+/// Any put counts, since only the state shows whether it overwrites a key. Deletes, sessions, leases, pins and
+/// administration do not.
 pub fn may_grow(command: &[u8]) -> bool {
     let (_, command) = split_user(split_previous(command).1);
     if read_put(command).is_some() {

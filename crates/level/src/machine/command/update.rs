@@ -38,7 +38,8 @@ pub fn encode_update(update: &WriteRequest, once: Option<IdempotencyKey>) -> Byt
     encode_update_of(None, update, once)
 }
 
-/// Encodes an update and its idempotency key, for the log. Replicas execute the update of a user only if the user may do that, from cluster format 3 on.
+/// Encodes an update and its idempotency key, for the log. Replicas execute the update of a user only if the user may
+/// do that, from cluster format 3 on.
 pub fn encode_update_of(user: Option<UserId>, update: &WriteRequest, once: Option<IdempotencyKey>) -> Bytes {
     let bytes = if let WriteRequest::Transaction(transaction) = update { transaction_bytes(transaction) } else { 0 };
     append(user::begin(user, BUFFER_BYTES + bytes), VERSION, &(update, once))

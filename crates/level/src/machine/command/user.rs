@@ -66,7 +66,8 @@ pub(super) fn begin(user: Option<UserId>, bytes: usize) -> Vec<u8> {
     out
 }
 
-/// Encodes a query on behalf of a user, who then holds the revision that the query pins or releases. A query without a user acts for [`UserId::PROGRAM`].
+/// Encodes a query on behalf of a user, who then holds the revision that the query pins or releases. A query without a
+/// user acts for [`UserId::PROGRAM`].
 pub fn encode_query_of(user: UserId, query: &Query) -> Bytes {
     with_user(user, &encode_query(query))
 }

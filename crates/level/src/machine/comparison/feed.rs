@@ -21,7 +21,8 @@ use super::{
 /// Hashes the next piece of a pinned state. Returns the hash after the last piece.
 pub(crate) type Hashing = Box<dyn FnMut() -> Result<Option<StateHash>> + Send>;
 
-/// Access to the comparisons of a [`LevelMachine`](crate::machine::LevelMachine) that a replica owns. Clones share their state.
+/// Access to the comparisons of a [`LevelMachine`](crate::machine::LevelMachine) that a replica owns. Clones share
+/// their state.
 #[derive(Clone, Default)]
 pub struct ComparisonFeed(Arc<Shared>);
 
@@ -64,7 +65,8 @@ pub enum Pace {
 impl ComparisonFeed {
     /// Makes the state machine take part in comparisons as `node`. Until then, it neither hashes nor obeys a verdict.
     ///
-    /// Call this before the first entry is applied, and run a [`Comparer`](crate::internal::Comparer). `nonce` must be random.
+    /// Call this before the first entry is applied, and run a [`Comparer`](crate::internal::Comparer). `nonce` must be
+    /// random.
     pub fn attach(&self, node: NodeId, nonce: u64) {
         self.state().attached = Some((node, nonce));
     }

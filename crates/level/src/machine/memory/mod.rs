@@ -28,7 +28,8 @@ use crate::{
 /// Cluster format of the store, which is the one that supports all operations.
 const FORMAT: u32 = coracle_core::FORMAT_MAX;
 
-/// An in-memory [`Kv`], for tests and applications without a cluster. It runs the same state machine as a replica, without replication.
+/// An in-memory [`Kv`], for tests and applications without a cluster. It runs the same state machine as a replica,
+/// without replication.
 ///
 /// Keys expire according to tokio's clock, which tests can pause.
 pub struct MemoryKv {

@@ -312,7 +312,8 @@ impl World {
         self.snapshot = Some(PartialSnapshot { source, bytes: Vec::new(), index: self.machine.applied, hash });
     }
 
-    /// Reads the next piece of the snapshot. A complete snapshot is installed in another machine, which must then agree.
+    /// Reads the next piece of the snapshot. A complete snapshot is installed in another machine, which must then
+    /// agree.
     fn read_snapshot(&mut self, piece: usize) {
         let Some(partial) = &mut self.snapshot else { return };
         if let Some(bytes) = partial.source.read(piece).unwrap() {

@@ -191,7 +191,8 @@ impl World {
         }
     }
 
-    /// Reads the next piece of the snapshot. A complete snapshot is installed in another machine, which must then agree.
+    /// Reads the next piece of the snapshot. A complete snapshot is installed in another machine, which must then
+    /// agree.
     fn read_snapshot(&mut self, piece: usize) {
         let Some(partial) = &mut self.snapshot else { return };
         if let Some(next) = partial.source.read(piece).unwrap() {

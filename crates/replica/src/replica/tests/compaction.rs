@@ -149,7 +149,8 @@ fn policy_of_the_application_decides_about_compaction() {
     }
 }
 
-/// A policy returns a higher index with each entry. A snapshot for each of them would make a slow transfer start again and again.
+/// A policy returns a higher index with each entry. A snapshot for each of them would make a slow transfer start again
+/// and again.
 #[test]
 fn policy_of_the_application_does_not_replace_a_snapshot_in_transfer() {
     let follow_policy = |options: &mut ReplicaOptions| {

@@ -107,7 +107,8 @@ fn unreachable_leader_ends_forwards_and_gets_no_more() {
     assert!(cluster.reply(next).unwrap().is_ok());
 }
 
-/// Two nodes that take each other for the leader must not forward a command in circles. A forwarded command is answered, and never forwarded again.
+/// Two nodes that take each other for the leader must not forward a command in circles. A forwarded command is
+/// answered, and never forwarded again.
 #[test]
 fn h51_forwarded_command_is_not_forwarded_again() {
     let mut cluster = Cluster::new(3, false, 22, defaults);
@@ -127,7 +128,8 @@ fn h51_forwarded_command_is_not_forwarded_again() {
     assert_eq!(forwards.count(), 1);
 }
 
-/// A command that a leader accepted before it lost leadership is not sent to its successor. Its outcome is unknown, whether or not any node has it.
+/// A command that a leader accepted before it lost leadership is not sent to its successor. Its outcome is unknown,
+/// whether or not any node has it.
 #[test]
 fn h50_command_of_a_deposed_leader_is_not_forwarded_to_the_next() {
     let answers_lost: fn(&Message) -> bool = |message| matches!(message.body, Body::ProposeResponse { .. });

@@ -88,7 +88,8 @@ fn state_behind_the_log_answers_no_queries() {
     assert_eq!(crate::testing::list_of(&reply.data).len(), 100);
 }
 
-/// A follower asks the leader only if its last confirmation is too old. It rejects the query rather than return an older state.
+/// A follower asks the leader only if its last confirmation is too old. It rejects the query rather than return an
+/// older state.
 #[test]
 fn c12_bounded_query_needs_a_recent_confirmation() {
     let mut cluster = Cluster::new(3, false, 33, defaults);

@@ -74,7 +74,8 @@ fn h69_command_that_a_snapshot_replaces_has_an_unknown_outcome() {
     let mut cluster = Cluster::new(3, false, 18, small_log);
     let leader = cluster.elect();
     cluster.isolate(leader);
-    // Only this leader appends these commands. The other nodes then commit and compact other entries at the same indexes.
+    // Only this leader appends these commands. The other nodes then commit and compact other entries at the same
+    // indexes.
     let replaced = cluster.propose_many(leader, 3);
     cluster.run_until(Duration::ZERO, |_| false);
     let other = cluster.elect();
@@ -96,7 +97,8 @@ fn snapshot_from_before_the_receivers_log_is_followed_by_a_newer_one() {
     write_one_by_one(&mut cluster, leader, 50);
     cluster.start(behind);
     assert!(cluster.run_until(60 * SECOND, |cluster| cluster.list(behind).len() == 50));
-    // The follower's log grows and is compacted beyond the leader's stored snapshot. The leader's own log still continues that snapshot.
+    // The follower's log grows and is compacted beyond the leader's stored snapshot. The leader's own log still
+    // continues that snapshot.
     write_one_by_one(&mut cluster, leader, 10);
     cluster.run_for(SECOND);
     cluster.stop(behind);
@@ -149,7 +151,8 @@ fn c08_interrupted_transfer_continues_with_the_same_snapshot() {
     }
 }
 
-/// A received snapshot is useful only while the leader's log continues it. A follower that is unreachable right after the transfer must not need another snapshot (C7, H70).
+/// A received snapshot is useful only while the leader's log continues it. A follower that is unreachable right after
+/// the transfer must not need another snapshot (C7, H70).
 #[test]
 fn h70_log_after_a_received_snapshot_is_kept_for_a_while() {
     for is_durable in [false, true] {

@@ -17,7 +17,8 @@ use crate::common::{
 pub(super) const FILE_NAME: &str = "ca";
 pub(super) const CERTIFICATE: &str = "ca.pem";
 pub(super) const KEY: &str = "ca.key";
-/// Minimum validity. The replacement of a CA affects all nodes, and so is more work than that of one node's certificate.
+/// Minimum validity. The replacement of a CA affects all nodes, and so is more work than that of one node's
+/// certificate.
 const DAYS: u32 = 3650;
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -29,7 +30,8 @@ pub(super) struct Ca {
 }
 
 impl Ca {
-    /// Loads the CA in this directory, or creates one if there is none. An existing CA is never replaced: nodes with certificates of different CAs reject each other.
+    /// Loads the CA in this directory, or creates one if there is none. An existing CA is never replaced: nodes with
+    /// certificates of different CAs reject each other.
     pub(super) fn load_or_create(folder: &Path, days: u32, staged: &mut StagedFiles) -> Outcome<Ca> {
         let certificate = input::text_if_exists(&folder.join(CERTIFICATE))?;
         let key = input::text_if_exists(&folder.join(KEY))?;

@@ -65,7 +65,8 @@ pub(crate) struct CertsArgs {
 pub(crate) struct Hosts(Vec<String>);
 
 impl Hosts {
-    /// Returns the name of the certificate's files without an extension. Some systems do not allow colons in file names.
+    /// Returns the name of the certificate's files without an extension. Some systems do not allow colons in file
+    /// names.
     fn file_name(&self) -> String {
         self.0.first().map(|host| host.replace(':', "-")).unwrap_or_default()
     }

@@ -1,6 +1,8 @@
-//! `coracle demo words`: counts words with one replicated increment per word, and compares the result with a local count.
+//! `coracle demo words`: counts words with one replicated increment per word, and compares the result with a local
+//! count.
 //!
-//! The comparison shows that each acknowledged increment took effect exactly once, even if nodes stop and restart in the meantime.
+//! The comparison shows that each acknowledged increment took effect exactly once, even if nodes stop and restart in
+//! the meantime.
 
 mod report;
 mod watch;
@@ -66,7 +68,8 @@ pub(crate) async fn words(cluster: &ClusterArgs, args: WordsArgs) -> Outcome {
     let closed = watch_input()?;
     tokio::select! {
         outcome = count_and_compare(cluster, &args) => outcome,
-        // The process that started the demo has ended, so that the result would have no reader. The counts remain in the cluster.
+        // The process that started the demo has ended, so that the result would have no reader. The counts remain in
+        // the cluster.
         _ = closed => Err(Failure::new(Code::Io, "standard input closed before the demo finished")),
     }
 }

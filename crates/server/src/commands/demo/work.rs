@@ -69,7 +69,8 @@ impl Work {
         &self.words
     }
 
-    /// Returns the longest time without an acknowledged increment, including the time since the last one while there are words left.
+    /// Returns the longest time without an acknowledged increment, including the time since the last one while there
+    /// are words left.
     pub(crate) fn longest_gap(&self) -> Duration {
         let times = self.acknowledgements();
         if self.done() < self.total() { times.longest_gap.max(times.last.elapsed()) } else { times.longest_gap }
@@ -91,7 +92,8 @@ impl Work {
         Ok(measured)
     }
 
-    /// Increments the count of a word. Retries attempts that had no effect until there was no acknowledgement for [`GAP_MAX`].
+    /// Increments the count of a word. Retries attempts that had no effect until there was no acknowledgement for
+    /// [`GAP_MAX`].
     async fn increment(&self, level: &Level, word: &str) -> Result<(), Error> {
         let key = format!("{}{word}", self.prefix);
         let mut backoff = Backoff::new(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);

@@ -76,7 +76,8 @@ pub(crate) async fn bootstrap(cluster: &ClusterArgs, args: BootstrapArgs) -> Out
     }
 }
 
-/// Returns the nodes that wait for others. Fails if one of the nodes already belongs to a cluster, because a second one would begin beside it.
+/// Returns the nodes that wait for others. Fails if one of the nodes already belongs to a cluster, because a second one
+/// would begin beside it.
 async fn find_waiting(client: &Client) -> Outcome<Vec<Waiting>> {
     let mut waiting = Vec::new();
     for NodeView { endpoint, is_waiting, status } in client.statuses().await {

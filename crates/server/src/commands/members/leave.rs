@@ -51,7 +51,8 @@ pub(crate) async fn leave(cluster: &ClusterArgs, args: LeaveArgs) -> Outcome {
     }
 }
 
-/// Adds a hint to a failure if the node is the last voter. Such a removal would end the cluster, and is always rejected.
+/// Adds a hint to a failure if the node is the last voter. Such a removal would end the cluster, and is always
+/// rejected.
 fn with_hint(failure: Failure, node: u64, members: &[pb::Member]) -> Failure {
     let is_last = !members.iter().any(|member| member.node_id != node && member.role() == Some(pb::MemberRole::Voter));
     if failure.code != Code::Refused || !is_last {
@@ -110,7 +111,8 @@ async fn watch(client: &Client, node: u64) -> End {
 
 /// Returns the end of the change, if the response shows one. Updates `seen`.
 ///
-/// A new membership takes effect before it is committed. Until then the cluster may still need the removed node, which must not be stopped.
+/// A new membership takes effect before it is committed. Until then the cluster may still need the removed node, which
+/// must not be stopped.
 fn end_of_change(members: &pb::MembersResponse, node: u64, seen: &mut Seen) -> Option<End> {
     let Some(member) = members.members.iter().find(|member| member.node_id == node) else {
         let since = seen.absent.filter(|(term, _)| *term == members.term);

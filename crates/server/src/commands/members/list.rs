@@ -38,7 +38,8 @@ async fn metadata(client: &Client) -> Metadata {
     members.into_iter().map(|member| (member.node_id, member.metadata)).collect()
 }
 
-/// Asks all members at once. Each member knows only its own store, and the settings of a Redis server may have changed since it was opened.
+/// Asks all members at once. Each member knows only its own store, and the settings of a Redis server may have changed
+/// since it was opened.
 async fn durabilities(client: &Client, members: &pb::MembersResponse) -> Durabilities {
     let requests = members.members.iter().filter(|member| !member.client_address.is_empty()).map(|member| async move {
         let status = client.status(&member.client_address).await.ok()?;

@@ -1,4 +1,5 @@
-//! Commands for the members of a cluster: `coracle bootstrap`, `members`, `join`, `leave`, `transfer`, `weaken`, `snapshot` and `log-level`.
+//! Commands for the members of a cluster: `coracle bootstrap`, `members`, `join`, `leave`, `transfer`, `weaken`,
+//! `snapshot` and `log-level`.
 
 mod aborted;
 mod bootstrap;

@@ -139,10 +139,12 @@ pub(crate) async fn dump(cluster: &ClusterArgs, args: DumpArgs) -> Outcome {
     out::result(cluster, summary, format_args!("wrote {keys} to {file} at revision {revision}"))
 }
 
-/// View of the cluster's data at one revision. It is kept until this is released, and for a while after an interruption.
+/// View of the cluster's data at one revision. It is kept until this is released, and for a while after an
+/// interruption.
 struct View {
     snapshot: Snapshot,
-    /// Task that renews the pin of the revision on all nodes. `None` if the cluster has format 1, in which only one node keeps the revision.
+    /// Task that renews the pin of the revision on all nodes. `None` if the cluster has format 1, in which only one
+    /// node keeps the revision.
     renewals: Option<JoinHandle<()>>,
 }
 
@@ -182,7 +184,8 @@ impl View {
 
 /// Pins the newest revision on all nodes, or renews the pin of this one.
 ///
-/// [`Level::pin`] would open a session, which users without the right to write cannot do. A repeated request does no harm: a second pin ends by itself.
+/// [`Level::pin`] would open a session, which users without the right to write cannot do. A repeated request does no
+/// harm: a second pin ends by itself.
 async fn pin(kv: &Arc<dyn Kv>, revision: Option<Revision>) -> Result<Revision, Error> {
     let update = WriteRequest::Pin { hold: HOLD, revision };
     let mut pinned = kv.update(update.clone(), None).await;

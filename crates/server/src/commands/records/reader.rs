@@ -259,7 +259,8 @@ impl Layout {
                 return match [key, value].into_iter().find(|at| is_repeated(*at)) {
                     Some(at) => Err(format!("duplicate column \"{}\"", names[at])),
                     None => {
-                        // People and programs also write this name as words. Without its column, the keys would never expire.
+                        // People and programs also write this name as words. Without its column, the keys would never
+                        // expire.
                         let ttl = names.iter().position(|name| name.replace([' ', '-'], "_") == TTL);
                         Ok(Some(Layout { separator, rows_above, columns: Some(names.len()), key, value, ttl }))
                     }

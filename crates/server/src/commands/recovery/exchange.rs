@@ -40,7 +40,8 @@ pub(super) fn replace(
     new: &Path,
     revision: Option<Revision>,
 ) -> Outcome<RestoredCluster> {
-    // With this name for the new data, the exchange is the last step. An interruption leaves either all of the old or all of the new data at `path`.
+    // With this name for the new data, the exchange is the last step. An interruption leaves either all of the old or
+    // all of the new data at `path`.
     let storage = match url {
         StorageUrl::Sled { .. } => StorageUrl::Sled { path: old.to_owned() },
         _ => directory(old)?,
@@ -80,14 +81,16 @@ fn exchange(_: &Path, _: &Path) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Exchanges the directories `path` and `old` in several steps. After an interruption before the last one, [`finish`] completes them.
+/// Exchanges the directories `path` and `old` in several steps. After an interruption before the last one, [`finish`]
+/// completes them.
 fn rename_both(path: &Path, old: &Path, new: &Path) -> io::Result<()> {
     fs::rename(old, new)?;
     fs::rename(path, old)?;
     fs::rename(new, path)
 }
 
-/// Gives the new data its place, after an interruption between the last two steps of an exchange. Returns the IDs of the new cluster and its node, and the contents.
+/// Gives the new data its place, after an interruption between the last two steps of an exchange. Returns the IDs of
+/// the new cluster and its node, and the contents.
 pub(super) fn finish(path: &Path) -> Outcome<(ClusterId, NodeId, BackupSummary)> {
     let (_, new) = names(path);
     let mut node = open(&directory(&new)?)?;

@@ -16,7 +16,8 @@ use crate::{
     },
 };
 
-/// Rejects the start of a new node in a directory whose data an interrupted command was writing. The node would begin with an empty cluster.
+/// Rejects the start of a new node in a directory whose data an interrupted command was writing. The node would begin
+/// with an empty cluster.
 pub(crate) fn check_start(directory: &Path) -> Outcome {
     let Some(path) = without_node(directory) else { return Ok(()) };
     let place = path.display().to_string();
@@ -38,7 +39,8 @@ pub(crate) fn check_start(directory: &Path) -> Outcome {
         .steps("Run the restore again. To start without the backup's data instead, check that this path holds nothing else and delete it:", [delete]))
 }
 
-/// Returns the path of a node's directory if `coracle recover` was interrupted between its last two steps: the old data has another name already, and the new data has its final name not yet.
+/// Returns the path of a node's directory if `coracle recover` was interrupted between its last two steps: the old data
+/// has another name already, and the new data has its final name not yet.
 pub(super) fn half_recovered(directory: &Path) -> Option<PathBuf> {
     without_node(directory).filter(|path| is_half_recovered(path))
 }

@@ -89,7 +89,8 @@ struct Batch {
 
 /// Reads the keys of a backup, and sends them in batches. Returns the Redis collections.
 fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outcome<Spool> {
-    // The first pass checks the whole backup before anything is stored. It also finds the time to which the deadlines refer.
+    // The first pass checks the whole backup before anything is stored. It also finds the time to which the deadlines
+    // refer.
     let summary = Source::open(backup)?.read(|_| Ok(()))?;
     let send = |batch: Batch| -> Result<()> {
         batches

@@ -45,7 +45,8 @@ const PIECE_BYTES: usize = 1 << 20;
 /// Starting revision of a restored or recovered cluster.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct RevisionArgs {
-    /// Starting revision of the new cluster; should be higher than any that clients have seen. Default: the data's revision plus 10^9, or the Unix time in microseconds if that is larger
+    /// Starting revision of the new cluster; should be higher than any that clients have seen. Default: the data's
+    /// revision plus 10^9, or the Unix time in microseconds if that is larger
     #[arg(long, value_name = "N")]
     revision: Option<u64>,
 }
@@ -72,7 +73,8 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Outcome<T> + Send + 
     done.unwrap_or_else(|error| Err(Failure::new(Code::Internal, error.to_string())))
 }
 
-/// Opens the data of a stopped node. Files that this creates belong to the owner of the directory, so that the node can use them.
+/// Opens the data of a stopped node. Files that this creates belong to the owner of the directory, so that the node can
+/// use them.
 fn open(url: &StorageUrl) -> Result<StoppedNode, RecoveryError> {
     let opened = StoppedNode::open(url, &StoreOptions::default());
     if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = url {
@@ -82,7 +84,8 @@ fn open(url: &StorageUrl) -> Result<StoppedNode, RecoveryError> {
     opened
 }
 
-/// Gives the contents of a directory that belong to root to the owner of `existing`. An administrator often runs these commands, and a user with fewer rights the node.
+/// Gives the contents of a directory that belong to root to the owner of `existing`. An administrator often runs these
+/// commands, and a user with fewer rights the node.
 fn give_to_owner(new: &Path, existing: &Path) -> io::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());

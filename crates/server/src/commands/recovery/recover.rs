@@ -121,7 +121,8 @@ struct Survey {
     members: Membership,
 }
 
-/// Checks that the cluster cannot continue, and that no other node is a better source. Returns the ends of the other members' logs.
+/// Checks that the cluster cannot continue, and that no other node is a better source. Returns the ends of the other
+/// members' logs.
 async fn check_others(
     cluster: &ClusterArgs,
     options: &ClientOptions,
@@ -181,7 +182,8 @@ async fn ask_others(
 }
 
 impl Survey {
-    /// Checks that the node at a member's address does not belong to another cluster by now. A recovery of each remaining node would create as many clusters.
+    /// Checks that the node at a member's address does not belong to another cluster by now. A recovery of each
+    /// remaining node would create as many clusters.
     fn check_address(&self, endpoint: &str, other: ClusterId) -> Outcome {
         if self.members.nodes.iter().all(|node| node.client_address != endpoint) {
             return Ok(());

@@ -15,16 +15,19 @@ use crate::{
     },
 };
 
-/// New token in a file with a temporary name. An earlier token at `path` stays there until the cluster has accepted the new one.
+/// New token in a file with a temporary name. An earlier token at `path` stays there until the cluster has accepted the
+/// new one.
 ///
-/// The temporary file also stays if the process ends before the response of the cluster, because its token may be the only valid one.
+/// The temporary file also stays if the process ends before the response of the cluster, because its token may be the
+/// only valid one.
 pub(super) struct TokenFile {
     pub(super) path: PathBuf,
     pub(super) new: PathBuf,
 }
 
 impl TokenFile {
-    /// Writes the token to a file that only its owner can read. Never replaces the temporary file of an earlier command.
+    /// Writes the token to a file that only its owner can read. Never replaces the temporary file of an earlier
+    /// command.
     pub(super) fn create(path: &Path, token: &str) -> Outcome<TokenFile> {
         check_destination(path)?;
         let new = with_suffix(path, ".new");

@@ -6,9 +6,11 @@ use tonic::codegen::http;
 
 use super::{Activity, InFlight, Reservation};
 
-/// Bytes of the changes that a stream has taken from the store, until they are sent. Also marks the connection as busy while the stream waits for changes.
+/// Bytes of the changes that a stream has taken from the store, until they are sent. Also marks the connection as busy
+/// while the stream waits for changes.
 ///
-/// While a message waits for its client, the connection is idle, so that a client that reads nothing is disconnected at some time.
+/// While a message waits for its client, the connection is idle, so that a client that reads nothing is disconnected at
+/// some time.
 pub(crate) struct WatchQuota {
     reservation: Option<Arc<Reservation>>,
     activity: Option<Activity>,
@@ -17,7 +19,8 @@ pub(crate) struct WatchQuota {
 }
 
 impl WatchQuota {
-    /// Creates the quota of a new stream. The request's extensions contain its reservation and its connection's activity.
+    /// Creates the quota of a new stream. The request's extensions contain its reservation and its connection's
+    /// activity.
     pub(crate) fn open(extensions: &http::Extensions) -> WatchQuota {
         let reservation = extensions.get::<Arc<Reservation>>().cloned();
         WatchQuota { reservation, activity: extensions.get().cloned(), waiting: None, bytes: 0 }

@@ -2,7 +2,8 @@
 
 use super::{ENTRY_HEADER, Fields, Record, RecordRef, decode, encode_head, encode_run, entry_checksum, put_count};
 
-/// Decodes the records at the start of the bytes, and checks that they are the same after encoding and decoding them again.
+/// Decodes the records at the start of the bytes, and checks that they are the same after encoding and decoding them
+/// again.
 ///
 /// # Panics
 /// If they differ.

@@ -12,7 +12,8 @@ use std::{
     thread,
 };
 
-/// Forwards all data. It can close connections instead of forwarding replies, hold back all data, and change the server's version.
+/// Forwards all data. It can close connections instead of forwarding replies, hold back all data, and change the
+/// server's version.
 pub(crate) struct Proxy {
     socket: PathBuf,
     plan: Arc<Plan>,
@@ -34,7 +35,8 @@ struct Plan {
 }
 
 impl Proxy {
-    /// Starts a proxy that listens at `socket` and connects to the server at `server`. Its threads end with the test process.
+    /// Starts a proxy that listens at `socket` and connects to the server at `server`. Its threads end with the test
+    /// process.
     pub(crate) fn start(socket: &Path, server: &Path) -> Proxy {
         let listener = UnixListener::bind(socket).unwrap();
         let plan = Arc::new(Plan::default());

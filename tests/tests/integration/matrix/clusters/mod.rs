@@ -30,7 +30,8 @@ pub(crate) enum Storage {
 
 /// Storage of each node, in the order of their crashes.
 ///
-/// Redis is the first one: after a crash of a process, the next one waits 10 s for its namespace, and the other nodes crash in the meantime.
+/// Redis is the first one: after a crash of a process, the next one waits 10 s for its namespace, and the other nodes
+/// crash in the meantime.
 pub(crate) const STORAGES: [Storage; 5] =
     [Storage::Redis, Storage::Sled, Storage::File, Storage::FileAndMemory, Storage::Memory];
 
