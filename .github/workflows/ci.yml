@@ -42,6 +42,7 @@ jobs:
       - uses: actions/checkout@v6
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - run: cargo xtask check-alone --exact
+      - run: cargo test --locked --package coracle --no-default-features --features file-redb,memory --test integration without_sled
 
   upgrade:
     name: Upgrade from released versions
