@@ -7876,7 +7876,8 @@ pub struct DataUsage {
     /// Total length of all keys and values.
     #[prost(uint64, tag = "1")]
     pub bytes: u64,
-    /// Whether data from before the upgrade to cluster format 5 is still being counted. `bytes` is a lower bound until then.
+    /// Whether data from before the upgrade to cluster format 5 is still being counted. `bytes` is a lower bound until
+    /// then.
     #[prost(bool, tag = "2")]
     pub is_counting: bool,
     /// The quota, if one is set.
