@@ -31,12 +31,15 @@ const RUSTDOC_FLAGS: &str =
 const INDEX: &str = "libraries.json";
 
 /// Findings that break no program: the lint, and part of the reported item.
-const ACCEPTED: [(&str, &str); 7] = [
+const ACCEPTED: [(&str, &str); 9] = [
     // These moved to `coracle-proto`, and the tool does not follow re-exports into other crates.
     ("_missing", "crates/client/src/pb/"),
+    ("module_missing", "mod coracle_client::pb,"),
     ("function_missing", "coracle_client::wire::decode"),
     // The tool mixes up the methods of two impls. Both are unchanged.
     ("method_receiver_ref_became_mut", "coracle_level::Typed::"),
+    // Its methods take types that also have hidden paths. `tests/released` shows that it can still be implemented.
+    ("trait_newly_sealed", "trait coracle_level::Kv "),
     // Version 0.1.1 inserted variants, so no order matches both releases. Only `Invariant` can be cast to a number.
     ("enum_no_repr_variant_discriminant_changed", "variant ConnectError::Unreachable 3 -> 4"),
     ("enum_no_repr_variant_discriminant_changed", "variant ConfigError::Recovered 3 -> 4"),

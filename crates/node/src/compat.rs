@@ -46,5 +46,7 @@ impl std::panic::UnwindSafe for crate::NodeOptions {}
 impl std::panic::RefUnwindSafe for crate::NodeOptions {}
 impl std::panic::UnwindSafe for crate::GroupOptions {}
 impl std::panic::RefUnwindSafe for crate::GroupOptions {}
+impl std::panic::UnwindSafe for crate::StartOptions {}
+impl std::panic::RefUnwindSafe for crate::StartOptions {}
 impl<S: std::panic::UnwindSafe> std::panic::UnwindSafe for crate::External<S> {}
 impl<S: std::panic::RefUnwindSafe> std::panic::RefUnwindSafe for crate::External<S> {}

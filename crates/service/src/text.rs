@@ -14,7 +14,7 @@ use icu_properties::{
 
 const ESCAPE_LEN: usize = r"\xNN".len();
 
-/// Returns the notation of these bytes in a single line. It escapes line ends, tabs, other [hidden](is_hidden)
+/// Returns the notation of these bytes in a single line. It escapes line ends, tabs, other hidden
 /// characters, and all bytes that are not UTF-8.
 pub fn line(bytes: &[u8]) -> String {
     escaped(bytes, is_hidden)

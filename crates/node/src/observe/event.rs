@@ -41,7 +41,7 @@ pub enum NodeEvent {
     Stopped(StopReason),
 }
 
-/// A failed [`ExternalState`] call that is being retried.
+/// A failed [`ExternalState`](crate::ExternalState) call that is being retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StateFailure {
