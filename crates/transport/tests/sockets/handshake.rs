@@ -13,7 +13,7 @@ async fn a_process_of_another_cluster_is_refused_on_both_sides() {
     let (a, b) = pair().await;
     *a.host.cluster.lock().unwrap() = "other".to_owned();
     fails_with(&a, Fault::RefusedThere).await;
-    assert!(b.transport.faults().of(Fault::Refused) > 0);
+    eventually("the refusing process counts the fault", || b.transport.faults().of(Fault::Refused) > 0).await;
     assert!(b.rounds().is_empty());
     *a.host.cluster.lock().unwrap() = "test".to_owned();
     a.reaches(&b).await;
