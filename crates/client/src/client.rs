@@ -58,7 +58,7 @@ pub enum ConnectError {
     Address {
         /// The endpoint as given.
         address: String,
-        /// What is wrong with it.
+        /// The reason it is invalid.
         reason: String,
     },
     /// The endpoints are split evenly between clusters. Pass endpoints from one cluster only.
@@ -73,7 +73,7 @@ pub enum ConnectError {
     Misconfigured {
         /// One of the endpoints.
         endpoint: String,
-        /// What is wrong with it.
+        /// The reason it is invalid.
         reason: String,
     },
     /// No node responded before the deadline. Check that the nodes are running and that the endpoints are their client
@@ -82,7 +82,7 @@ pub enum ConnectError {
     Unreachable {
         /// The endpoints, separated by commas.
         endpoints: String,
-        /// How long the client waited.
+        /// Time that the client waited.
         waited: Duration,
     },
     /// A node rejected the client's credentials.
@@ -99,7 +99,7 @@ pub enum ConnectError {
     /// The TLS certificates or key are invalid.
     #[error("invalid TLS certificates: {reason}")]
     Certificates {
-        /// What is wrong with them.
+        /// The reason they are invalid.
         reason: String,
     },
 }

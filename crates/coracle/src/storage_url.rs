@@ -11,7 +11,7 @@ use coracle_storage::{StorageError, files::identity};
 /// Directory of nodes without a storage URL.
 const DEFAULT_DIRECTORY: &str = "./coracle-data";
 
-/// Where a node stores its data: `file:./directory`, `sled:./directory`, `memory:` or
+/// A node's storage location: `file:./directory`, `sled:./directory`, `memory:` or
 /// `redis://host:port/0?namespace=n1`. A leading `~` expands to the home directory, as in `file:~/data`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -27,7 +27,7 @@ pub enum StorageUrl {
     File {
         /// The data directory.
         path: PathBuf,
-        /// Where the key-value data is kept.
+        /// The engine for the key-value data.
         state: StateEngine,
     },
     /// A Redis server.
@@ -35,7 +35,7 @@ pub enum StorageUrl {
     Redis(coracle_storage_redis::RedisUrl),
 }
 
-/// Where `file:` storage keeps the key-value data: [`Disk`](StateEngine::Disk), the default, or
+/// The key-value engine for `file:` storage: [`Disk`](StateEngine::Disk), the default, or
 /// [`Memory`](StateEngine::Memory), as in `file:./directory?state=memory`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateEngine {
@@ -66,7 +66,7 @@ impl Default for StateEngine {
 pub struct StorageUrlError {
     /// Identifies the URL. It is quoted only if it cannot contain a password.
     pub what: String,
-    /// Which part is invalid, and why.
+    /// The invalid part and the reason.
     pub reason: String,
 }
 

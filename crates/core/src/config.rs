@@ -32,8 +32,8 @@ pub struct Config {
     /// A voter change is aborted if, for this long, a new voter is unreachable or makes no progress, or the new voters
     /// lack a quorum. Default 30 s.
     pub promotion_timeout: Duration,
-    /// How long a leader may delay a new commit index in order to piggyback it on the next entries. Followers lag by up
-    /// to this much. Default 10 ms.
+    /// Maximum time that a leader may delay a new commit index in order to piggyback it on the next entries. Followers
+    /// lag by up to this much. Default 10 ms.
     pub commit_news_delay: Duration,
     /// Log write timeout. A leader steps down if a write takes longer. Default 2 s.
     pub disk_write_max: Duration,

@@ -84,7 +84,7 @@ pub enum Input {
     /// Makes this node avoid leadership for a while: it hands leadership over, declines transfers, and lets other nodes
     /// campaign first. It still votes, and campaigns if no other node is elected. A zero duration cancels this.
     Weaken {
-        /// How long to avoid leadership.
+        /// Duration for which to avoid leadership.
         duration: Duration,
     },
     /// Transfers leadership to a voter. Proposals are rejected during the transfer.

@@ -187,7 +187,7 @@ pub enum RejectReason {
     /// The requested membership is invalid.
     #[error("invalid membership change: {why}")]
     Membership {
-        /// Why it is invalid.
+        /// The reason it is invalid.
         why: &'static str,
     },
 }
@@ -204,7 +204,7 @@ pub struct CalledOff {
     pub nodes: Vec<NodeId>,
 }
 
-/// Why a voter change was aborted (thesis §4.2.1).
+/// The reason a voter change was aborted (thesis §4.2.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -335,8 +335,8 @@ pub enum Event {
     },
 }
 
-/// Why a group stopped permanently. A group only ever stops because of its own disk or log, never because of a peer's
-/// state.
+/// The reason a group stopped permanently. A group only ever stops because of its own disk or log, never because of a
+/// peer's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fatal {

@@ -1,6 +1,6 @@
 //! Discovery errors.
 
-/// Why discovery failed to start.
+/// The reason discovery failed to start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

@@ -46,7 +46,7 @@ pub struct Report {
     pub depth: usize,
     /// Duration of the check.
     pub time: Duration,
-    /// How much of the scope was checked.
+    /// The coverage that the check reached.
     pub extent: Extent,
     /// Invariants, and whether each of them holds.
     pub invariants: BTreeMap<&'static str, bool>,
@@ -56,7 +56,7 @@ pub struct Report {
     pub counterexample: Vec<String>,
 }
 
-/// How much of a scope was checked.
+/// The coverage that a check reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
     /// The whole scope.

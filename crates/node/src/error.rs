@@ -27,7 +27,7 @@ pub enum StartError {
         timeout: Duration,
         /// Addresses of the nodes that did not respond.
         missing: Vec<String>,
-        /// What the node was waiting for.
+        /// The condition that the node was waiting for.
         reason: String,
     },
     /// The store failed.
@@ -156,7 +156,7 @@ fn machine_fix(found: &MachineId, expected: &MachineId) -> &'static str {
     }
 }
 
-/// Why a node stopped.
+/// The reason a node stopped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StopReason {

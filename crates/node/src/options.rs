@@ -21,8 +21,8 @@ pub(crate) const SIDE_LOGS: u64 = 1 << 63;
 /// Maximum length of a state machine's name in bytes.
 const MACHINE_NAME_BYTES_MAX: usize = 128;
 
-/// How a node with an empty store becomes part of a cluster. A node that already belongs to a cluster ignores this, and
-/// logs a warning if it conflicts with the store.
+/// The way a node with an empty store becomes part of a cluster. A node that already belongs to a cluster ignores this,
+/// and logs a warning if it conflicts with the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BootstrapMode {
@@ -102,7 +102,7 @@ pub struct GroupOptions {
     pub group: GroupId,
     /// The address that clients use to reach this node, included in leader redirects. May be empty.
     pub client_address: String,
-    /// How a new group bootstraps or joins its cluster.
+    /// The way a new group bootstraps or joins its cluster.
     pub founding: BootstrapMode,
     /// The role to request with [`BootstrapMode::Join`]. Default: voter.
     pub join_role: JoinRole,
@@ -112,7 +112,7 @@ pub struct GroupOptions {
     pub inbox_messages_max: usize,
     /// Maximum total size of queued peer messages. Default: 64 MiB.
     pub inbox_bytes_max: usize,
-    /// How long a shutdown waits for in-flight requests. Default: 2 s.
+    /// Shutdown timeout for in-flight requests. Default: 2 s.
     pub shutdown_grace: Duration,
     /// Maximum number of events buffered for each observer. A slower observer loses the oldest. Default: 1,024.
     pub events_max: usize,
@@ -152,7 +152,7 @@ pub struct NodeOptions {
     pub bind: Vec<Address>,
     /// The address that clients use to reach this node, included in leader redirects. May be empty.
     pub client_address: String,
-    /// How a node with an empty store bootstraps or joins its cluster.
+    /// The way a node with an empty store bootstraps or joins its cluster.
     pub founding: BootstrapMode,
     /// The role to request with [`BootstrapMode::Join`]. Default: voter.
     pub join_role: JoinRole,
@@ -164,7 +164,7 @@ pub struct NodeOptions {
     pub inbox_messages_max: usize,
     /// Maximum total size of queued peer messages. Default: 64 MiB.
     pub inbox_bytes_max: usize,
-    /// How long a shutdown waits for in-flight requests. Default: 2 s.
+    /// Shutdown timeout for in-flight requests. Default: 2 s.
     pub shutdown_grace: Duration,
     /// Maximum number of events buffered for each observer. A slower observer loses the oldest. Default: 1,024.
     pub events_max: usize,

@@ -30,7 +30,7 @@ pub struct Options {
     pub heartbeat_interval: Duration,
     /// Maximum interval between polls for changes and deaths, capped at a quarter of the timeout. Default: 500 ms.
     pub poll_interval: Duration,
-    /// How long a process may miss heartbeats before it is declared dead. Must be at least twice the other intervals.
+    /// Time that a process may miss heartbeats before it is declared dead. Must be at least twice the other intervals.
     /// Default: 1 s.
     pub timeout: Duration,
 }

@@ -110,7 +110,7 @@ pub enum Step {
     },
 }
 
-/// Why a node cannot bootstrap a cluster with its peers.
+/// The reason a node cannot bootstrap a cluster with its peers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FoundingRefusal {
@@ -180,7 +180,7 @@ pub enum FoundingRefusal {
     },
 }
 
-/// Why a peer cannot be left out of a bootstrap.
+/// The reason a peer cannot be left out of a bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LeaveOutError {

@@ -71,7 +71,7 @@ pub enum Input {
     },
     /// Avoid leadership for this long, handing it over if this node is the leader.
     Weaken {
-        /// How long to avoid leadership. Zero cancels it.
+        /// Duration for which to avoid leadership. Zero cancels it.
         duration: Duration,
     },
     /// Take a snapshot now, and compact the log up to the durable state. The reply carries the last index that the

@@ -28,7 +28,7 @@ pub enum StateAnswer {
 
 impl Wire for StateAnswer {}
 
-/// Why a leader refuses a loaded state.
+/// The reason a leader refuses a loaded state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum StateRefusal {

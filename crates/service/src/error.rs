@@ -67,7 +67,7 @@ pub enum Error {
     Stopped {
         /// The port that stopped.
         port: Port,
-        /// Why its task ended.
+        /// The reason its task ended.
         reason: String,
     },
 }

@@ -18,7 +18,7 @@ pub struct Report {
     pub events: u64,
     /// Faults that were injected, by kind.
     pub faults: Counts,
-    /// How often each milestone was reached. The simulator must reach every milestone over many runs.
+    /// Number of times each milestone was reached. The simulator must reach every milestone over many runs.
     pub milestones: Counts,
     /// Node crashes. A power cut counts once per node.
     pub crashes: u64,

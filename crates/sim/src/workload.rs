@@ -95,7 +95,7 @@ pub enum Request {
     Query(Bytes, Consistency),
 }
 
-/// What happens to an operation after a response.
+/// An operation's next step after a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// The operation has completed.

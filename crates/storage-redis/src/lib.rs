@@ -121,7 +121,7 @@ pub struct RedisOptions {
     /// Response timeout, after which the request is retried on another connection. A request may also keep running for
     /// this long after the store is closed.
     pub response_timeout: Duration,
-    /// How long opening waits for a server that is unreachable or not ready: loading its data, out of connections, or
+    /// Time that opening waits for a server that is unreachable or not ready: loading its data, out of connections, or
     /// still writing its initial append-only file.
     pub open_timeout: Duration,
     /// Certificates for `rediss`.

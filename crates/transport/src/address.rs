@@ -86,7 +86,7 @@ pub(crate) enum Family {
 pub struct AddressError {
     /// The rejected input.
     pub text: String,
-    /// What is wrong with it.
+    /// The reason it is invalid.
     pub reason: String,
 }
 

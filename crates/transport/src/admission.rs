@@ -102,7 +102,7 @@ fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> Result<(), 
     host.admit_format(theirs, process.format_max)
 }
 
-/// Why a frame from an admitted process was not delivered. [`FrameError::is_fatal`] tells whether to close the
+/// The reason a frame from an admitted process was not delivered. [`FrameError::is_fatal`] tells whether to close the
 /// connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

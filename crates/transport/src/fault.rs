@@ -7,7 +7,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// Why a transport closed or refused a connection, or dropped a frame.
+/// The reason a transport closed or refused a connection, or dropped a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 #[repr(usize)]

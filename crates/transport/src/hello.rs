@@ -119,7 +119,8 @@ impl Refusal {
     }
 }
 
-/// Why one process refuses another. `ours` is always the refusing process's value, and `theirs` the refused one's.
+/// The reason one process refuses another. `ours` is always the refusing process's value, and `theirs` the refused
+/// one's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {

@@ -4,7 +4,7 @@ use coracle_core::{
     AppendResult, Body, EntryBatch, EntryKind, Forwarded, Index, InstallSnapshot, Membership, Message, Term,
 };
 
-/// Why a message cannot have come from a correct replica, and so is forged or corrupt.
+/// The reason a message cannot have come from a correct replica, and so is forged or corrupt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Impossible {

@@ -15,7 +15,7 @@ pub struct HandleOptions {
     pub backoff_min: Duration,
     /// Upper bound on any retry delay, unless a busy node asks for longer. Default: 1 s.
     pub backoff_max: Duration,
-    /// How long a snapshot or multi-page scan outlives a client that disappears without releasing it, up to one hour.
+    /// Time that a snapshot or multi-page scan outlives a client that disappears without releasing it, up to one hour.
     /// Default: 60 s.
     pub hold: Duration,
     /// Maximum number of entries that a scan fetches per request. Default: 1,000.

@@ -132,7 +132,7 @@ pub struct MessageSummary {
     pub entries: usize,
     /// Whether the message rejects a request.
     pub is_rejection: bool,
-    /// Why the request was rejected, or why the message was not sent.
+    /// The reason the request was rejected or the message was not sent.
     pub error: Option<&'static str>,
     /// For a response, the time since the latest request it answers. `None` for requests, or if that request was not
     /// observed.

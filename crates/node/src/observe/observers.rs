@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use crate::observe::observation::Observation;
 
-/// Which observations an [`Observer`] receives.
+/// The observations that an [`Observer`] receives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Detail {

@@ -55,9 +55,9 @@ pub struct NodeStatus {
     pub commit_index: Index,
     /// The highest index applied to the state machine.
     pub applied_index: Index,
-    /// Which failures an acknowledged write survives, given the store's current settings.
+    /// The failures that an acknowledged write survives, given the store's current settings.
     pub durability: Durability,
-    /// Why durability may be weaker than stated.
+    /// The reason durability may be weaker than stated.
     pub durability_doubt: Option<&'static str>,
     /// The storage engine.
     pub engine: String,
@@ -67,7 +67,7 @@ pub struct NodeStatus {
     pub members: Vec<MemberStatus>,
     /// Recent membership changes that this node aborted while it was the leader.
     pub called_off: Vec<CalledOff>,
-    /// Why the node stopped, if it has.
+    /// The reason the node stopped, if it has.
     pub stopped: Option<String>,
 }
 
@@ -202,7 +202,7 @@ pub struct PeerStatistics {
     pub round_trip: Option<Duration>,
     /// The highest index known to be durably replicated on the peer. `None` unless this node is the leader.
     pub match_index: Option<Index>,
-    /// How many entries the peer is behind. `None` unless this node is the leader.
+    /// The peer's lag in entries. `None` unless this node is the leader.
     pub lag: Option<u64>,
 }
 

@@ -2,7 +2,7 @@
 
 use coracle::client::Refusal;
 
-/// How a node reports that something other than a peer port answered its connection attempt.
+/// The phrases with which a node reports that something other than a peer port answered its connection attempt.
 const WRONG_PORT: [&str; 2] = ["does not speak", "speaks another protocol"];
 
 /// Returns whether a join was refused because the address is not a peer port, so that retrying is pointless.

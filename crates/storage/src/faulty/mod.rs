@@ -28,7 +28,7 @@ pub struct FaultyStore {
     faults: Faults,
 }
 
-/// Which cached writes survive a power cut.
+/// The cached writes that survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kept {
     /// None of them.

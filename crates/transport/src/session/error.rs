@@ -6,7 +6,7 @@ use std::io;
 use crate::tls::TlsError;
 use crate::{Fault, FrameError, Refusal};
 
-/// Why a session failed to start or was closed.
+/// The reason a session failed to start or was closed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {

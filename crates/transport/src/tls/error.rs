@@ -6,7 +6,7 @@ use rustls::{AlertDescription, CertificateError, Error, InvalidMessage, PeerInco
 
 use super::{certificate::date, load::UNSUPPORTED_SIGNATURE};
 
-/// Why a TLS handshake failed.
+/// The reason a TLS handshake failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {

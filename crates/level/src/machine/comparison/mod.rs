@@ -73,11 +73,11 @@ pub struct ComparedReplica {
     pub is_voter: bool,
     /// The reported hash, if any.
     pub hash: Option<StateHash>,
-    /// How the hash compares with the majority's.
+    /// The result of comparing the hash with the majority's.
     pub standing: Standing,
 }
 
-/// How a replica's hash compares with the majority's.
+/// The result of comparing a replica's hash with the majority's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Standing {
