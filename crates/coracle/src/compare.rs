@@ -135,7 +135,7 @@ impl Node {
 
     /// Returns the latest comparison that this replica has applied, whether periodic or requested.
     pub fn last_comparison(&self) -> Option<Comparison> {
-        self.comparisons.as_ref()?.latest()
+        self.parts.comparisons.as_ref()?.latest()
     }
 
     pub(crate) fn comparison_metrics(&self) -> [Metric; 2] {
@@ -152,7 +152,7 @@ impl Node {
 
     fn comparison_feed(&self) -> Result<&ComparisonFeed> {
         let unsupported = || Error::Unsupported("comparing replicas requires the key-value store".to_owned());
-        self.comparisons.as_ref().ok_or_else(unsupported)
+        self.parts.comparisons.as_ref().ok_or_else(unsupported)
     }
 
     async fn require_leader(&self) -> Result<()> {

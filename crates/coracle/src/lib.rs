@@ -103,6 +103,9 @@ mod storage_url;
 mod stored_machine;
 
 pub mod prelude;
+#[cfg(feature = "memory")]
+pub mod testing;
+pub mod typed;
 
 pub use builder::Builder;
 pub use compat::*;
@@ -116,7 +119,7 @@ pub use metrics::{Labels, Metric, Metrics, Samples};
 pub use node::Node;
 pub use open::{StoreOptions, TransportOptions, open_store, open_store_with, open_transport};
 pub use prepared::PreparedNode;
-pub use recovery::{BackupReader, RecoveryError, RestoredCluster, StoppedNode, restore, restore_at};
+pub use recovery::*;
 pub use space::{Defragmented, DiskUsage};
 pub use storage_url::{StateEngine, StorageUrl, StorageUrlError};
 

@@ -18,6 +18,11 @@ use crate::{Builder, LocalKv, compare, machine::MachineChanges, no_kv::NoKv, spa
 /// Cloning is cheap. The node shuts down when its last clone and its last [`db`](Node::db) handle are dropped.
 #[derive(Clone)]
 pub struct Node {
+    pub(crate) parts: Arc<NodeParts>,
+}
+
+/// State that all clones of a [`Node`] share.
+pub(crate) struct NodeParts {
     node: coracle_node::Node,
     kv: Arc<dyn Kv>,
     /// The same store as `kv`, unless the node has a custom state machine.
@@ -89,7 +94,8 @@ impl Node {
             Some(local) => local.clone(),
             None => Arc::new(NoKv),
         };
-        Node { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle, comparisons }
+        let parts = NodeParts { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle, comparisons };
+        Node { parts: Arc::new(parts) }
     }
 
     /// Returns a handle to the replicated key-value store, configured by [`Builder::handle_options`]. All handles on a
@@ -98,12 +104,12 @@ impl Node {
     /// With a custom state machine, every operation fails with
     /// [`Error::Unsupported`](coracle_level::Error::Unsupported).
     pub fn db(&self) -> Level {
-        Level::with_sessions(&self.sessions, self.handle.clone())
+        Level::with_sessions(&self.parts.sessions, self.parts.handle.clone())
     }
 
     /// Returns the store as the object-safe trait underlying [`Level`], for building your own servers and wrappers.
     pub fn kv(&self) -> Arc<dyn Kv> {
-        self.kv.clone()
+        self.parts.kv.clone()
     }
 }
 
@@ -111,12 +117,12 @@ impl Deref for Node {
     type Target = coracle_node::Node;
 
     fn deref(&self) -> &coracle_node::Node {
-        &self.node
+        &self.parts.node
     }
 }
 
 impl fmt::Debug for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.node.fmt(f)
+        self.parts.node.fmt(f)
     }
 }

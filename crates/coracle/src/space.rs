@@ -163,19 +163,19 @@ impl DiskUsage {
 impl Node {
     /// Returns the node's data directory, or `None` if its store has none.
     pub fn data_dir(&self) -> Option<&Path> {
-        self.space.directory.as_deref()
+        self.parts.space.directory.as_deref()
     }
 
     /// Returns this node's data size and the quota. Returns `None` before cluster format 5, or with a custom state
     /// machine.
     pub fn data_size(&self) -> Option<DataSize> {
-        self.space.data_size()
+        self.parts.space.data_size()
     }
 
     /// Returns the latest disk measurement, taken about once a second. Returns `None` unless the node keeps a key-value
     /// store in a directory.
     pub fn disk_usage(&self) -> Option<DiskUsage> {
-        *self.space.latest.lock()
+        *self.parts.space.latest.lock()
     }
 
     /// Sets or removes the cluster-wide quota on the total size of all keys and values. Works on any node.
@@ -188,7 +188,7 @@ impl Node {
     /// write.
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<()> {
         let unsupported = |why: &str| Error::Unsupported(format!("a quota needs {why}"));
-        let kv = self.local.as_ref().ok_or_else(|| unsupported("the key-value store"))?;
+        let kv = self.parts.local.as_ref().ok_or_else(|| unsupported("the key-value store"))?;
         // A linearizable read waits until this node has applied a format switch that is already committed.
         kv.get_many(ReadAt::Linearizable, Vec::new()).await?;
         while self.data_size().is_none() {
@@ -206,15 +206,15 @@ impl Node {
     /// Returns [`Error::Unavailable`] if another call is still running, or if the store fails, for example because the
     /// disk is full.
     pub async fn defragment(&self) -> Result<Defragmented> {
-        let running = self.space.defragmenting.clone().try_lock_owned();
+        let running = self.parts.space.defragmenting.clone().try_lock_owned();
         let running = running.map_err(|_| Error::Unavailable("the node is already defragmenting".to_owned()))?;
-        let space = self.space.clone();
+        let space = self.parts.space.clone();
         let before_bytes = blocking(move || Ok(space.directory_bytes())).await?;
         // The log may be impossible to compact, for example without space for a snapshot. The data can shrink anyway.
         if let Err(RequestError::Rejected(RejectReason::Stopped)) = self.shrink_log().await {
             return Err(Error::Closed);
         }
-        let space = self.space.clone();
+        let space = self.parts.space.clone();
         let after_bytes = blocking(move || {
             let _running = running;
             space.defragment()

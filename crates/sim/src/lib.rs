@@ -54,6 +54,7 @@ mod run;
 mod schedule;
 mod simple;
 mod trace;
+pub mod typed;
 mod workload;
 mod world;
 

@@ -2,12 +2,16 @@
 #![cfg(feature = "memory")]
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod admin;
+mod any_backup;
+mod committed;
 mod common;
 mod conformance;
 mod damaged_state;
 mod examples;
 mod groups;
 mod join;
+mod locks;
 mod machines;
 mod memory;
 mod migrating;
@@ -18,7 +22,10 @@ mod pins;
 mod reads;
 mod recovery;
 mod released;
+mod slow_state;
 mod tcp;
+mod test_cluster;
+mod typed;
 mod udp;
 mod updates;
 mod verify;

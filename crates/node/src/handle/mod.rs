@@ -28,13 +28,16 @@ use tokio::{
 use crate::{
     cluster::shared_state::SharedNodeState,
     error::{Configuration, StopReason},
-    handle::pipeline::Pipeline,
     inbox::{Inbox, Item, Lifecycle},
     io::resources::StoreInfo,
     observe::{event::NodeEvent, status::Leadership},
     options::GroupOptions,
     request::{Request, Waiter},
 };
+
+pub use admin::TransferError;
+pub use members::{AppliedError, MemberRequestError};
+pub use pipeline::Pipeline;
 
 /// A handle to a running node. Cloning is cheap, and dropping the last clone shuts the node down.
 ///

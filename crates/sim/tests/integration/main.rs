@@ -7,3 +7,4 @@ mod histories;
 mod own_machine;
 mod seeds;
 mod simple;
+mod typed;

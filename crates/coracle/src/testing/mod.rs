@@ -1,0 +1,1 @@
+//! In-process clusters for testing applications.

@@ -1,0 +1,1 @@
+//! Cluster administration from any node.

@@ -1,0 +1,1 @@
+//! Typed state machines with exactly-once commands.
