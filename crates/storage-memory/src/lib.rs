@@ -18,8 +18,8 @@ mod snapshot;
 
 use std::{collections::HashMap, sync::Arc};
 
-use coracle_core::GroupId;
-use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, Store};
+use coracle_core::{ClusterId, GroupId};
+use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store};
 use parking_lot::Mutex;
 
 use crate::{kv::MemoryKvStore, log::MemoryLog, snapshot::MemorySnapshots};
@@ -68,6 +68,11 @@ impl Store for MemoryStore {
         Ok(())
     }
 
+    fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
+        self.shared.identity.lock().as_mut().ok_or_else(StorageError::no_identity)?.clusters.insert(group, cluster);
+        Ok(())
+    }
+
     fn log(&self) -> Arc<dyn LogStore> {
         self.shared.log.clone()
     }
@@ -78,5 +83,17 @@ impl Store for MemoryStore {
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         Ok(self.shared.groups.lock().entry(group).or_default().kv.clone())
+    }
+
+    fn can_delete_groups(&self) -> bool {
+        true
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        self.shared.log.delete(group);
+        let deleted = self.shared.groups.lock().remove(&group);
+        // Freeing a large group takes a while, so the lock is released first.
+        drop(deleted);
+        Ok(())
     }
 }

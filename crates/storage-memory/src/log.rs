@@ -22,6 +22,14 @@ struct GroupLog {
     runs: VecDeque<EntryBatch>,
 }
 
+impl MemoryLog {
+    pub(crate) fn delete(&self, group: GroupId) {
+        let deleted = self.groups.write().remove(&group);
+        // Freeing a long log takes a while, so the lock is released first.
+        drop(deleted);
+    }
+}
+
 impl LogStore for MemoryLog {
     fn recover(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog> {
         let groups = self.groups.read();
@@ -38,17 +46,17 @@ impl LogStore for MemoryLog {
             return Ok(());
         }
         // All batches are checked before the first one is written. A group may have several batches.
-        let mut shapes: Vec<(GroupId, LogShape)> = Vec::with_capacity(batches.len());
+        let mut shapes: Vec<LogShape> = Vec::with_capacity(batches.len());
+        let mut latest: BTreeMap<GroupId, usize> = BTreeMap::new();
         for batch in batches {
-            let earlier = shapes.iter().rev().find(|(group, _)| *group == batch.group).map(|(_, shape)| shape);
-            let shape = match (earlier, groups.get(&batch.group)) {
-                (Some(shape), _) => shape.after(batch)?,
+            let shape = match (latest.insert(batch.group, shapes.len()), groups.get(&batch.group)) {
+                (Some(earlier), _) => shapes[earlier].after(batch)?,
                 (None, Some(log)) => log.shape.after(batch)?,
                 (None, None) => LogShape::default().after(batch)?,
             };
-            shapes.push((batch.group, shape));
+            shapes.push(shape);
         }
-        for (batch, (_, shape)) in batches.iter().zip(shapes) {
+        for (batch, shape) in batches.iter().zip(shapes) {
             groups.entry(batch.group).or_default().write(batch, shape);
         }
         Ok(())

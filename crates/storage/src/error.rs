@@ -84,6 +84,11 @@ impl StorageError {
         StorageError::Io { operation: operation.into(), source }
     }
 
+    /// Creates the error that [`Store::set_cluster`](crate::Store::set_cluster) returns if the store has no identity.
+    pub fn no_identity() -> StorageError {
+        StorageError::Invalid("cannot record a cluster ID: the store has no identity yet".into())
+    }
+
     /// Creates an error for damaged data.
     pub fn damaged(place: impl Into<String>, what: impl Into<String>) -> StorageError {
         StorageError::Damaged { place: place.into(), what: what.into() }

@@ -5,7 +5,7 @@ use std::{ops::Bound, sync::Arc};
 use bytes::Bytes;
 use coracle_core::{GroupId, Index};
 
-use crate::{Durability, Result};
+use crate::{Durability, Result, StorageError};
 
 /// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,6 +68,21 @@ pub trait KvEngine: Send + Sync {
     /// Fails if the data cannot be opened.
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
 
+    /// Returns whether the engine implements [`KvEngine::delete_group`]. Must not block.
+    fn can_delete_groups(&self) -> bool {
+        false
+    }
+
+    /// Durably deletes a group's data, as part of [`Store::delete_group`](crate::Store::delete_group).
+    ///
+    /// # Errors
+    /// Fails if the data cannot be deleted. The default always fails with [`StorageError::Invalid`].
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        Err(StorageError::Invalid(format!(
+            "cannot delete group {group}: deleting groups is not supported by the key-value engine"
+        )))
+    }
+
     /// Returns the durability of flushed data. An engine that is not open yet returns the durability it will have once
     /// open.
     fn durability(&self) -> Durability;
@@ -75,7 +90,7 @@ pub trait KvEngine: Send + Sync {
     /// Checks that the engine is not waiting for space. While it is, the log must not grow.
     ///
     /// # Errors
-    /// Fails with [`StorageError::Full`](crate::StorageError::Full) while the engine waits for space.
+    /// Fails with [`StorageError::Full`] while the engine waits for space.
     fn check_space(&self) -> Result<()> {
         Ok(())
     }
@@ -219,7 +234,7 @@ pub trait KvStore: Send + Sync {
     /// in-memory store may drop the data instead.
     ///
     /// Groups that share a damaged file all lose their data: each of the others fails with
-    /// [`StorageError::Damaged`](crate::StorageError::Damaged) until it also calls this method. A flush job that spans
+    /// [`StorageError::Damaged`] until it also calls this method. A flush job that spans
     /// this call returns index 0.
     ///
     /// # Errors

@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, fmt, path::Path, sync::Arc};
 
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::{KvStore, LogStore, Result, SnapshotStore};
+use crate::{KvStore, LogStore, Result, SnapshotStore, StorageError};
 
 /// The kinds of failure that an acknowledged write survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -63,6 +64,12 @@ impl Identity {
         if format > self.format() {
             self.clusters.insert(FORMAT_KEY, ClusterId(u64::from(format)));
         }
+    }
+
+    /// Returns each bootstrapped group with its cluster ID, in ascending order and without the entry that encodes the
+    /// cluster format.
+    pub fn groups(&self) -> impl Iterator<Item = (GroupId, ClusterId)> + '_ {
+        self.clusters.range(..FORMAT_KEY).map(|(group, cluster)| (*group, *cluster))
     }
 }
 
@@ -128,6 +135,23 @@ pub trait Store: Send + Sync {
     /// Fails if the identity cannot be written.
     fn set_identity(&self, identity: &Identity) -> Result<()>;
 
+    /// Adds or replaces one entry of [`Identity::clusters`]. It is durable when this method returns.
+    ///
+    /// Calls may run concurrently. A concurrent [`Store::set_identity`] takes effect before or after this call, and
+    /// replaces all entries. The default rewrites the whole identity and must not overlap with `set_identity`, so a
+    /// store that hosts many groups should implement this method.
+    ///
+    /// # Errors
+    /// Fails if the store has no identity yet, or if the entry cannot be written.
+    fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
+        // A provided method has no state, so all stores that use it share one lock.
+        static REWRITING: Mutex<()> = Mutex::new(());
+        let _rewriting = REWRITING.lock();
+        let mut identity = self.identity()?.ok_or_else(StorageError::no_identity)?;
+        identity.clusters.insert(group, cluster);
+        self.set_identity(&identity)
+    }
+
     /// Returns the logs for all groups.
     fn log(&self) -> Arc<dyn LogStore>;
 
@@ -153,6 +177,31 @@ pub trait Store: Send + Sync {
     /// Fails if the data cannot be opened.
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>>;
 
+    /// Returns whether the store implements [`Store::delete_group`]. Must not block.
+    fn can_delete_groups(&self) -> bool {
+        false
+    }
+
+    /// Deletes a group's log, snapshots and key-value data, and releases their space. Afterwards the group reads as
+    /// never written, even after a crash, and can be written again from scratch. The identity and all other logs are
+    /// unchanged, and other groups may be in use during the call.
+    ///
+    /// The caller must not use the group during the call, nor any of its earlier snapshot or key-value handles
+    /// afterwards. If a crash or an error interrupts the call, any part of the data may remain until the call is
+    /// repeated. Deleting a group that has no data is not an error.
+    ///
+    /// Raise the [cluster format](Identity::raise_format) to 6 first: older versions may be unable to read a store
+    /// from which a group was deleted.
+    ///
+    /// # Errors
+    /// Fails if the data cannot be deleted. The default always fails with [`StorageError::Invalid`].
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        let engine = self.engine();
+        Err(StorageError::Invalid(format!(
+            "cannot delete group {group}: deleting groups is not supported by {engine} storage"
+        )))
+    }
+
     /// Returns the local directory that holds the store, if any. The node keeps a free space reserve on that disk.
     fn directory(&self) -> Option<&Path> {
         None
@@ -175,7 +224,7 @@ pub trait Store: Send + Sync {
     }
 
     /// Closes the store. Calls that are waiting for a server or device return
-    /// [`StorageError::Stopped`](crate::StorageError::Stopped), as do all later calls. A node calls this once, after
+    /// [`StorageError::Stopped`], as do all later calls. A node calls this once, after
     /// shutting down. Stores whose calls never block for long need not implement it.
     fn close(&self) {}
 }

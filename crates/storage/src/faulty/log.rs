@@ -37,6 +37,11 @@ impl FaultyLog {
         self.state.lock().has_failed = false;
     }
 
+    /// Makes all acknowledged writes durable.
+    pub(super) fn write_cache(&self) -> Result<()> {
+        self.sync(&mut self.state.lock())
+    }
+
     pub(super) fn power_cut(&self, kept: Kept) -> Result<()> {
         let state = &mut *self.state.lock();
         state.has_failed = false;
@@ -104,7 +109,7 @@ impl FaultyLog {
 impl LogStore for FaultyLog {
     fn recover(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog> {
         self.faults.operate(Op::LogRead, 0, || {
-            self.sync(&mut self.state.lock())?;
+            self.write_cache()?;
             self.inner.recover(group, tail_bytes_max)
         })
     }

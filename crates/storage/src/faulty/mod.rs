@@ -14,7 +14,7 @@ mod snapshot;
 
 use std::sync::Arc;
 
-use coracle_core::GroupId;
+use coracle_core::{ClusterId, GroupId};
 
 pub use self::faults::{Fault, Faults, Op};
 use self::{kv::FaultyKv, log::FaultyLog, snapshot::FaultySnapshots};
@@ -96,6 +96,20 @@ impl Store for FaultyStore {
 
     fn set_identity(&self, identity: &Identity) -> Result<()> {
         self.inner.set_identity(identity)
+    }
+
+    fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
+        self.inner.set_cluster(group, cluster)
+    }
+
+    fn can_delete_groups(&self) -> bool {
+        self.inner.can_delete_groups()
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        // Cached writes would otherwise reach the inner store after the deletion.
+        self.log.write_cache()?;
+        self.inner.delete_group(group)
     }
 
     fn log(&self) -> Arc<dyn LogStore> {
