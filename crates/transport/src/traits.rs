@@ -11,22 +11,40 @@ use crate::{Address, Frame, GroupHello, Hello, Peer, Refusal};
 /// The process that a transport serves. It introduces itself, admits remote processes and receives their frames.
 /// A transport calls these methods from its own tasks, so they must not block.
 pub trait Host: Send + Sync + 'static {
-    /// Returns this process's current hello.
+    /// Returns this process's current hello, with all of its groups.
     fn hello(&self) -> Hello;
+
+    /// Returns a hello with only these groups, omitting any that the process does not host. `groups` is sorted and has
+    /// no duplicates.
+    ///
+    /// The default filters [`hello`](Host::hello). A host with many groups should look them up instead.
+    fn hello_for(&self, groups: &[GroupId]) -> Hello {
+        let mut hello = self.hello();
+        hello.groups.retain(|hosted| groups.binary_search(&hosted.group).is_ok());
+        hello
+    }
 
     /// Returns the advertised addresses, which are sent in each [`Introduction`](crate::Introduction).
     fn advertised(&self) -> Vec<Address> {
         Vec::new()
     }
 
-    /// Returns the local node for the group, if any. Called for every received frame.
+    /// Returns the local node for the group, if any.
     fn hosts(&self, group: GroupId) -> Option<NodeId>;
+
+    /// Returns the local node for the group and its generation. Called for frames in both directions.
+    ///
+    /// The generation must take a new value whenever the group restarts or its [`GroupHello`] changes, as it does when
+    /// the group receives its cluster ID. Both processes then check each other again. The default never changes it.
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        self.hosts(group).map(|node| (node, 0))
+    }
 
     /// Decides whether a remote group may exchange messages with the same local group. Groups are checked separately,
     /// so a process can be admitted for one and refused for another.
     ///
     /// # Errors
-    /// Returns the refusal. It is logged, and sent to the remote process if none of its groups is admitted.
+    /// Returns the refusal. It is logged, and sent to the remote process.
     fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal>;
 
     /// Checks whether the remote process is a copy of a member, or a member that has moved. `boot_nonce` is generated
@@ -70,9 +88,14 @@ pub trait Host: Send + Sync + 'static {
     /// Reports that a connection to a node was lost or could not be established.
     fn unreachable(&self, group: GroupId, peer: NodeId);
 
-    /// Reports that `peer`'s process refused this one. [`unreachable`](Host::unreachable) is called as well.
+    /// Reports that `peer`'s process refused this one as a whole, so the reason may concern another group.
     fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
         let _ = (group, peer, refusal);
+    }
+
+    /// Reports that `peer` refused the local node of this very group. The default calls [`refused`](Host::refused).
+    fn refused_group(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
+        self.refused(group, peer, refusal);
     }
 
     /// Answers a request outside any group, as used to bootstrap or join a cluster. The host defines the encoding.
@@ -162,7 +185,8 @@ pub trait Transport: Send + Sync {
     /// Sets or replaces a node's addresses. The transport connects when it has a frame to send.
     fn set_peer(&self, peer: Peer);
 
-    /// Removes a node.
+    /// Removes a node. A group that stops must remove its peers, so that its queued frames are not attributed to a
+    /// later replica.
     fn remove_peer(&self, group: GroupId, id: NodeId);
 
     /// Connects to a node even though no frame is queued, so that it receives this process's introduction. The default
@@ -175,7 +199,7 @@ pub trait Transport: Send + Sync {
     fn send(&self, frame: Frame) -> Sent;
 
     /// Sends a request outside any group to the process at `address`, waiting a few seconds at most. Requests and
-    /// responses are limited to 1 MiB.
+    /// responses are limited to 1 MiB. A request can arrive twice if its connection breaks.
     ///
     /// # Errors
     /// Fails if there is no response, the address is unsupported, or the transport is shut down.

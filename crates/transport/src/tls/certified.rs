@@ -30,12 +30,20 @@ impl Host for Certified {
         self.host.hello()
     }
 
+    fn hello_for(&self, groups: &[GroupId]) -> Hello {
+        self.host.hello_for(groups)
+    }
+
     fn advertised(&self) -> Vec<Address> {
         self.host.advertised()
     }
 
     fn hosts(&self, group: GroupId) -> Option<NodeId> {
         self.host.hosts(group)
+    }
+
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        self.host.replica(group)
     }
 
     fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {
@@ -75,6 +83,10 @@ impl Host for Certified {
 
     fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
         self.host.refused(group, peer, refusal);
+    }
+
+    fn refused_group(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
+        self.host.refused_group(group, peer, refusal);
     }
 
     fn answer(&self, question: Bytes) -> Bytes {
