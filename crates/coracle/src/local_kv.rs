@@ -7,7 +7,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use coracle_node::{Node, Reply};
 use coracle_replica::{Consistency, RequestError};
 use coracle_storage::SnapshotSource;
 use futures_util::FutureExt;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
 use crate::pinned_revisions::{self, PinnedRevisions};
 

@@ -49,13 +49,13 @@ impl PinnedRevisions {
 
     /// Adds a revision that the state machine has pinned for a user. It expires if it is not read for `duration`.
     pub(crate) fn add(&self, user: UserId, revision: Revision, duration: Duration) {
-        self.shared.lock().hold_of(user, revision, duration, Instant::now());
+        self.shared.lock().hold_of(user, revision, duration, now());
         self.shared.added.notify_one();
     }
 
     /// Restarts the time until a user's pins of the revision expire. Returns whether anyone has pinned the revision.
     pub(crate) fn extend(&self, user: UserId, revision: Revision) -> bool {
-        self.shared.lock().touch_of(user, revision, Instant::now())
+        self.shared.lock().touch_of(user, revision, now())
     }
 
     /// Removes a pin on behalf of a user. If there was one, returns its holder, for whom the caller has to release it
@@ -76,6 +76,11 @@ impl Drop for PinnedRevisions {
     }
 }
 
+/// Returns tokio's time, which tests can pause.
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
 async fn release_expired(shared: Arc<Shared>, node: Node) {
     loop {
         let next = shared.lock().next();
@@ -90,7 +95,7 @@ async fn release_expired(shared: Arc<Shared>, node: Node) {
             () = shared.added.notified() => continue,
             _ = node.stopped() => return,
         }
-        let expired = shared.lock().expired_with_holders(Instant::now());
+        let expired = shared.lock().expired_with_holders(now());
         for (revision, holder) in expired {
             // This fails only if the node has stopped, which has released all revisions.
             let _ = release(&node, holder, revision).await;

@@ -4,7 +4,7 @@ use std::{future::poll_fn, pin::pin, sync::Arc};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::error::StartError;
+use crate::{clock, error::StartError};
 
 /// The tokio runtime that runs nodes' event loops, timers and connections. Cloning is cheap.
 ///
@@ -45,9 +45,13 @@ impl NodeRuntime {
     /// Returns whether the current runtime belongs to a test with a paused clock.
     #[doc(hidden)]
     pub fn is_clock_paused() -> bool {
-        let (tokio_start, start) = (tokio::time::Instant::now(), std::time::Instant::now());
-        while start.elapsed().is_zero() {}
-        tokio_start.elapsed().is_zero()
+        clock::is_paused()
+    }
+
+    /// Blocks a storage thread until `future` completes. A paused clock keeps advancing in the meantime.
+    #[doc(hidden)]
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        clock::block_on(&self.handle, future)
     }
 
     /// Returns whether the runtime has its own threads.
