@@ -39,7 +39,7 @@ use crate::{
 /// ```
 #[derive(Clone)]
 pub struct Groups {
-    groups: coracle_node::Groups,
+    pub(crate) groups: coracle_node::Groups,
     /// Bound addresses, and the options of their transport. `None` with a transport of the caller.
     binds: Option<Arc<(Vec<Address>, TransportOptions)>>,
 }

@@ -91,7 +91,9 @@ pub enum Configuration {
     #[error("incomplete restore: restoring a backup into this store failed or was interrupted")]
     RestoreIncomplete,
     /// The store's identity and its log belong to different clusters.
-    #[error("cluster ID mismatch: the store's identity has {identity}, but its log has {log}")]
+    #[error(
+        "cluster ID mismatch: the store's identity has {identity}, but its log has {log}; if a recovery was interrupted, run it again"
+    )]
     ClusterId {
         /// The cluster ID in the identity.
         identity: String,

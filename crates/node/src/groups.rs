@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use coracle_core::{GroupId, NodeId};
+use coracle_core::{ClusterId, GroupId, NodeId};
 use coracle_storage::{StateMachine, Store};
 use coracle_transport::{Address, Transport};
 use tracing::Instrument;
@@ -12,6 +12,7 @@ use crate::{
     handle::Node,
     host::Reservation,
     inbox::Lifecycle,
+    io::resources::Resources,
     options::{GroupOptions, ProcessOptions, StartOptions},
     process::Process,
     runtime::NodeRuntime,
@@ -119,6 +120,17 @@ impl Groups {
     /// Returns [`StartError::Closed`] after shutdown.
     pub fn store(&self) -> Result<Arc<dyn Store>, StartError> {
         self.process.resources().map(|resources| resources.store)
+    }
+
+    /// Durably sets a stopped group's cluster ID, and raises the store's cluster format to `format`. Blocks.
+    ///
+    /// # Errors
+    /// Fails if the identity cannot be written, or after shutdown.
+    #[doc(hidden)]
+    pub fn record_cluster(&self, group: GroupId, cluster: ClusterId, format: u32) -> Result<(), StartError> {
+        let Resources { store, identity, .. } = self.process.resources()?;
+        identity.raise_format(&*store, format)?;
+        Ok(identity.set_cluster(&*store, group, cluster)?)
     }
 
     /// Returns the number of frames dropped because this process does not host their group.

@@ -31,8 +31,8 @@ use crate::{
     inbox::{Control, Inbox},
 };
 
-/// Maximum number of groups in a process: one hello has to hold all of them.
-pub(crate) const GROUPS_MAX: usize = 1024;
+/// Maximum number of groups that a process hosts at a time.
+pub(crate) const GROUPS_MAX: usize = 100_000;
 
 /// See the module. The transport's tasks call it, so it never blocks.
 pub(crate) struct GroupHost {
@@ -49,6 +49,8 @@ struct State {
     /// Groups that have ended before their storage work was finished. It may still be carried out.
     unfinished: BTreeSet<GroupId>,
     reserved: BTreeSet<GroupId>,
+    /// Number of registrations so far.
+    registrations: u64,
 }
 
 impl State {
@@ -68,6 +70,8 @@ struct HostedGroup {
     state: Arc<SharedNodeState>,
     inbox: Arc<Inbox>,
     join_requests: Arc<JoinRequests>,
+    /// Distinguishes this start of the group from earlier ones.
+    registration: u64,
 }
 
 impl GroupHost {
@@ -100,7 +104,9 @@ impl GroupHost {
             return Err(Configuration::TooManyGroups { max: GROUPS_MAX });
         }
         let join_requests = Arc::new(JoinRequests::new());
-        state.groups.insert(group, HostedGroup { state: node, inbox, join_requests });
+        state.registrations += 1;
+        let registration = state.registrations;
+        state.groups.insert(group, HostedGroup { state: node, inbox, join_requests, registration });
         self.group_count.send_replace(state.groups.len());
         drop(state);
         Ok(Registration { host: self, group, is_unfinished: false })
@@ -200,7 +206,11 @@ impl Drop for Registration {
 
 impl Host for GroupHost {
     fn hello(&self) -> Hello {
-        let groups: Vec<HostedGroup> = self.state.read().groups.values().cloned().collect();
+        self.hello_for(&self.groups())
+    }
+
+    fn hello_for(&self, groups: &[GroupId]) -> Hello {
+        let groups: Vec<HostedGroup> = groups.iter().filter_map(|group| self.hosted(*group)).collect();
         let format_max = groups.iter().map(|hosted| hosted.state.bootstrap.format_max).min().unwrap_or(FORMAT_MAX);
         let groups = groups.iter().map(|hosted| hosted.state.hello()).collect();
         Hello { version: PROTOCOL_VERSION, features: u64::from(format_max), boot_nonce: self.boot_nonce, groups }
@@ -218,6 +228,12 @@ impl Host for GroupHost {
             self.misdirected.fetch_add(1, Ordering::Relaxed);
         }
         node
+    }
+
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        let state = self.state.read();
+        let HostedGroup { state, registration, .. } = state.groups.get(&group)?;
+        Some((state.own().id, 2 * registration + u64::from(state.bootstrap.has_cluster())))
     }
 
     fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
@@ -267,18 +283,25 @@ impl Host for GroupHost {
     }
 
     fn refused(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
-        if let Refusal::Copied { node } = refusal
-            && let Some(hosted) = self.hosted(group).filter(|hosted| hosted.state.own().id == *node)
-            && let Some(suppressed) = hosted.state.moved_log.permit()
-        {
-            tracing::error!(%peer, suppressed, "rejected by a peer: another process has this node's identity, so one data directory is a copy of the other");
-            hosted.inbox.push_control(Control::Copied);
+        // This refusal does not name its group, so being a stranger is ambiguous if there are several.
+        if !matches!(refusal, Refusal::Stranger { .. }) || self.state.read().groups.len() == 1 {
+            self.refused_group(group, peer, refusal);
         }
-        // The refusal does not name its group, so it is ambiguous if there are several.
-        let is_only_one = self.state.read().groups.len() == 1;
-        let Some(hosted) = self.hosted(group).filter(|_| is_only_one) else { return };
-        if *refusal == (Refusal::Stranger { node: hosted.state.own().id }) && hosted.state.add_rejection(peer) {
-            hosted.inbox.push_control(Control::Rejected);
+    }
+
+    fn refused_group(&self, group: GroupId, peer: NodeId, refusal: &Refusal) {
+        let Some(HostedGroup { state, inbox, .. }) = self.hosted(group) else { return };
+        match refusal {
+            Refusal::Copied { node } if *node == state.own().id => {
+                if let Some(suppressed) = state.moved_log.permit() {
+                    tracing::error!(%peer, suppressed, "rejected by a peer: another process has this node's identity, so one data directory is a copy of the other");
+                    inbox.push_control(Control::Copied);
+                }
+            }
+            Refusal::Stranger { node } if *node == state.own().id && state.add_rejection(peer) => {
+                inbox.push_control(Control::Rejected);
+            }
+            _ => {}
         }
     }
 

@@ -14,7 +14,7 @@ use crate::{
     error::{Configuration, StartError},
     host::GroupHost,
     io::{
-        identity::{self, IdGenerator},
+        identity::{self, IdGenerator, SharedIdentity},
         resources::{Resources, StoreInfo, blocking},
         storage::{CLOSE_DEADLINE, StorageThreads},
     },
@@ -78,11 +78,10 @@ impl Process {
             }
         };
         let store_info = Arc::new(StoreInfo::new(&store));
-        let shared_identity = Arc::new(Mutex::new(identity.clone()));
+        let shared_identity = SharedIdentity::new(identity.clone());
         let (threads, tracker) = StorageThreads::new(identity::format_log(&store, &shared_identity))
             .map_err(|source| StartError::Environment { what: "cannot start a thread", source })?;
-        let (threads, original) = (Arc::new(threads), Arc::default());
-        let resources = Resources { store, identity: shared_identity, threads, original };
+        let resources = Resources::new(store, shared_identity, threads);
         (guard.store, guard.transport) = (None, None);
         Ok(Arc::new(Process {
             transport,

@@ -24,11 +24,7 @@ use crate::{
     handle::{Node, Shared},
     host::Registration,
     inbox::{Inbox, InboxLimits, Lifecycle},
-    io::{
-        identity,
-        resources::{Resources, blocking},
-        storage::Storage,
-    },
+    io::{identity, resources::Resources, storage::Storage},
     observe::{
         event::NodeEvent,
         observation::Observation,
@@ -124,14 +120,7 @@ pub(crate) async fn start_group(
     check(&options, &start)?;
     let resources = process.resources()?;
     let (group, supported) = (options.group, options.replica.format_max);
-    let (format, cluster) = {
-        let resources = resources.clone();
-        blocking(move || {
-            let identity = resources.identity();
-            Ok((identity.format(), identity.clusters.get(&group).copied()))
-        })
-        .await?
-    };
+    let (format, cluster) = (resources.identity.format(), resources.identity.cluster(group));
     if format > supported {
         return Err(Configuration::from(ConfigError::Format { format, supported }).into());
     }
@@ -317,8 +306,8 @@ async fn recover_replica(
     resources: &Resources,
     mut machine: Box<dyn StateMachine>,
 ) -> Result<(Box<dyn StateMachine>, Start), StartError> {
-    let (group, tail_bytes_max, resources) = (options.group, options.replica.raft.tail_bytes_max, resources.clone());
-    blocking(move || {
+    let (group, tail_bytes_max) = (options.group, options.replica.raft.tail_bytes_max);
+    let recovering = resources.blocking(move |resources| {
         let snapshots = resources.store.snapshots(group)?;
         let log = identity::format_log(&resources.store, &resources.identity);
         let start = recover(&*log, &*snapshots, &mut *machine, group, tail_bytes_max)?;
@@ -331,8 +320,8 @@ async fn recover_replica(
             tracing::warn!(%base_index, "the state is older than the first log entry; not serving requests until the leader sends a snapshot");
         }
         Ok((machine, start))
-    })
-    .await
+    });
+    recovering.await
 }
 
 /// Starts a node on `runtime`. If the runtime has threads of its own, the node also ends with the caller's runtime: a

@@ -53,10 +53,7 @@ use crate::{
         shared_state::{MembershipState, SharedNodeState},
     },
     error::{Configuration, StartError},
-    io::{
-        disk_reserve::DiskReserve,
-        resources::{Resources, blocking},
-    },
+    io::{disk_reserve::DiskReserve, resources::Resources},
     options::{BootstrapMode, DiscoveredNodes, GroupOptions},
 };
 
@@ -77,8 +74,10 @@ pub(crate) async fn bootstrap(
     transport: &Arc<dyn Transport>,
 ) -> Result<(), StartError> {
     let restored = {
-        let (resources, state) = (resources.clone(), state.clone());
-        blocking(move || persist::restore(&resources, state.own(), &state.bootstrap.machine, inferred)).await?
+        let state = state.clone();
+        resources
+            .blocking(move |resources| persist::restore(resources, state.own(), &state.bootstrap.machine, inferred))
+            .await?
     };
     if let Some(restored) = restored {
         let (own, latest) = (state.own(), &restored.latest);
@@ -145,9 +144,11 @@ async fn complete_formation(
     first: Bytes,
     membership: &Membership,
 ) -> Result<(), StartError> {
-    let (cluster, resources, data) = (membership.cluster, resources.clone(), first.clone());
+    let (cluster, data) = (membership.cluster, first.clone());
     let machine = state.bootstrap.machine.clone();
-    blocking(move || Ok(persist::persist_first_entry(&resources, group, &data, cluster, machine)?)).await?;
+    resources
+        .blocking(move |resources| Ok(persist::persist_first_entry(resources, group, &data, cluster, machine)?))
+        .await?;
     state.set_peers(records(membership));
     state.bootstrap.complete(cluster, Some(first));
     Ok(())
@@ -187,8 +188,8 @@ async fn complete_join(
     state: &SharedNodeState,
     cluster: ClusterId,
 ) -> Result<(), StartError> {
-    let (resources, machine) = (resources.clone(), state.bootstrap.machine.clone());
-    blocking(move || Ok(persist::persist_join(&resources, group, cluster, machine)?)).await?;
+    let machine = state.bootstrap.machine.clone();
+    resources.blocking(move |resources| Ok(persist::persist_join(resources, group, cluster, machine)?)).await?;
     tracing::info!(%cluster, "joining the cluster");
     state.set_membership(MembershipState::Joining);
     state.set_peers(BTreeMap::new());

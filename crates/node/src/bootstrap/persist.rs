@@ -73,7 +73,7 @@ pub(super) fn persist_first_entry(
     machine: MachineId,
 ) -> Result<(), StorageError> {
     let log = format_log(&resources.store, &resources.identity);
-    let side = SideLog { first: Some(first.clone()), machine: Some(machine) };
+    let side = SideLog { first: Some(first.clone()), machine: Some(machine), deletion: None };
     let entry = Entry { kind: EntryKind::Membership, data: first.clone() };
     log.write(&[side.batch(group), replacing_batch(group, vec![entry])])?;
     persist_cluster(resources, group, cluster)
@@ -88,27 +88,21 @@ pub(super) fn persist_join(
 ) -> Result<(), StorageError> {
     let Recovered { base, hard_state, .. } = Recovered::joining(cluster);
     let batch = LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) };
-    let side = SideLog { first: None, machine: Some(machine) };
+    let side = SideLog { first: None, machine: Some(machine), deletion: None };
     resources.store.log().write(&[side.batch(group), batch])?;
     persist_cluster(resources, group, cluster)
 }
 
 /// Writes the cluster's ID to the store's identity, which all groups of the process share.
 fn persist_cluster(resources: &Resources, group: GroupId, cluster: ClusterId) -> Result<(), StorageError> {
-    let mut identity = resources.identity();
-    let mut next = identity.clone();
-    next.clusters.insert(group, cluster);
-    resources.store.set_identity(&next)?;
-    *identity = next;
-    Ok(())
+    resources.identity.set_cluster(&*resources.store, group, cluster)
 }
 
 /// Returns the cluster's ID from the log. Adds it to the identity if a crash kept it from being written there.
 fn restore_cluster(resources: &Resources, own: &Founder, recovered: &RecoveredLog) -> Result<ClusterId, StartError> {
     let base = recovered.base.membership.as_ref();
     let first = recovered.memberships.first().map(|(_, membership)| membership).or(base).ok_or_else(no_membership)?;
-    let cluster = resources.identity().clusters.get(&own.group).copied();
-    match cluster {
+    match resources.identity.cluster(own.group) {
         Some(cluster) if cluster == first.cluster => {}
         Some(cluster) => {
             let (identity, log) = (cluster.to_string(), first.cluster.to_string());
@@ -134,7 +128,7 @@ fn complete_side_log(
     stored: &SideLog,
     machine: Option<MachineId>,
 ) -> Result<Option<Bytes>, StorageError> {
-    let mut side = SideLog { first: stored.first.clone(), machine };
+    let mut side = SideLog { first: stored.first.clone(), machine, deletion: stored.deletion.clone() };
     if side.first.is_none() && recovered.base.index == Index::ZERO && recovered.last_index > Index::ZERO {
         let first = read_entry(log, group, Index(1))?;
         side.first = first.filter(|entry| entry.kind == EntryKind::Membership).map(|entry| entry.data);

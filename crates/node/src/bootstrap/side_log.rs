@@ -19,21 +19,38 @@ pub fn recorded_machine(log: &dyn LogStore, group: GroupId) -> Result<Option<Mac
     Ok(SideLog::read(log, group)?.machine)
 }
 
+/// Returns the write that resets a group's side log for a new cluster, and records `machine` as the owner.
+#[doc(hidden)]
+pub fn machine_record(group: GroupId, machine: MachineId) -> LogBatch {
+    SideLog { machine: Some(machine), ..SideLog::default() }.batch(group)
+}
+
+/// Returns whether a replica of the group was ever deleted from the store.
+///
+/// # Errors
+/// Fails if the log cannot be read.
+#[doc(hidden)]
+pub fn has_tombstone(log: &dyn LogStore, group: GroupId) -> Result<bool, StorageError> {
+    Ok(SideLog::read(log, group)?.deletion.is_some())
+}
+
 /// Contents of a side log.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SideLog {
     /// Data of the cluster's first entry. Peers may ask for it after the group's log is compacted.
     pub(super) first: Option<Bytes>,
     pub(super) machine: Option<MachineId>,
+    pub(super) deletion: Option<Bytes>,
 }
 
 impl SideLog {
     /// Reads the side log of a group, without its damaged entries.
     pub(super) fn read(log: &dyn LogStore, group: GroupId) -> Result<SideLog, StorageError> {
         let (side, mut found) = (GroupId(group.0 | SIDE_LOGS), SideLog::default());
-        for index in 1..=log.recover(side, 0)?.last_index.0.min(2) {
+        for index in 1..=log.recover(side, 0)?.last_index.0.min(3) {
             match read_entry(log, side, Index(index))? {
                 Some(Entry { kind: EntryKind::Membership, data }) => found.first = Some(data),
+                Some(Entry { kind: EntryKind::Noop, data }) => found.deletion = Some(data),
                 Some(Entry { data, .. }) => found.machine = MachineId::decode(&data).ok(),
                 None => {}
             }

@@ -1,6 +1,9 @@
 //! Progress of a node's bootstrap, and the answers that other nodes get meanwhile.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use bytes::Bytes;
 use coracle_core::{ClusterId, MemberRole, NodeRecord, Time};
@@ -23,6 +26,8 @@ pub(crate) struct BootstrapState {
     /// Highest cluster format that this node supports.
     pub(crate) format_max: u32,
     state: Mutex<State>,
+    /// Copy of `State::cluster.is_some()`, which is read for every frame.
+    has_cluster: AtomicBool,
     /// Notified when the node accepts an invitation.
     invited: Notify,
 }
@@ -51,12 +56,17 @@ enum Phase {
 impl BootstrapState {
     pub(crate) fn new(own: Founder, machine: MachineId, cluster: Option<ClusterId>, format_max: u32) -> BootstrapState {
         let state = Mutex::new(State { phase: Phase::Storing, cluster, hint: None });
-        BootstrapState { own, machine, format_max, state, invited: Notify::new() }
+        let has_cluster = AtomicBool::new(cluster.is_some());
+        BootstrapState { own, machine, format_max, state, has_cluster, invited: Notify::new() }
     }
 
     /// Returns the ID of the node's cluster, once the store has it.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.state.lock().cluster
+    }
+
+    pub(crate) fn has_cluster(&self) -> bool {
+        self.has_cluster.load(Ordering::Acquire)
     }
 
     /// Returns this node's record for a membership.
@@ -158,6 +168,7 @@ impl BootstrapState {
         let mut state = self.state.lock();
         state.cluster = Some(cluster);
         state.phase = Phase::Done { first };
+        self.has_cluster.store(true, Ordering::Release);
     }
 
     /// Keeps a membership from outside of the log for the event loop. Returns whether none was waiting.

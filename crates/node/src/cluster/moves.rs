@@ -6,12 +6,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use coracle_core::{MemberRole, Membership, MembershipChange, NodeId, NodeRecord};
 use coracle_transport::{Address, Refusal};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// Time after which a copy is checked again: the other process may have stopped.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -44,6 +44,8 @@ pub(crate) struct SharedNodeState {
     /// Limits log lines about members that have moved, and about copies.
     pub(crate) moved_log: LogLimit,
     pub(crate) state_questions: StateQuestions,
+    /// Last applied index, for subscriptions to committed commands. Updated only while there is one.
+    pub(crate) applied: watch::Sender<Index>,
     /// The Raft error that stopped the node.
     pub(crate) fatal: OnceLock<Fatal>,
     /// Connection to the state machine if its state is outside of the store.
@@ -112,6 +114,7 @@ impl SharedNodeState {
             moves: Moves::default(),
             moved_log: LogLimit::new(1, LOG_INTERVAL),
             state_questions: StateQuestions::default(),
+            applied: watch::Sender::new(Index::ZERO),
             fatal: OnceLock::new(),
             external: OnceLock::new(),
             state: Mutex::new(state),

@@ -332,6 +332,9 @@ impl EventLoop {
         match &completion {
             Completion::Applied { applied, .. } => {
                 let index = applied.applied;
+                if self.state.applied.receiver_count() > 0 {
+                    self.state.applied.send_replace(index);
+                }
                 self.state.observers.publish(Detail::Traffic, || Observation::Applied { index });
             }
             Completion::Failed { what, is_damage, .. } if !self.replica.survives(&completion) => {

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use coracle_core::{GroupId, Incarnation, NodeId};
+use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 use coracle_replica::{FormatLog, FormatSnapshots};
 use coracle_storage::{Identity, LogStore, SnapshotStore, StorageError, Store};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use crate::error::{Configuration, StartError};
 
@@ -60,9 +60,68 @@ pub(crate) fn establish(
     Ok(identity)
 }
 
+/// The identity of an open store, which all groups of a process read and extend.
+pub(crate) struct SharedIdentity {
+    /// Never locked during a write, so async tasks may read it.
+    copy: Mutex<Identity>,
+    /// Groups record their clusters concurrently and share syncs, but rewriting the whole identity excludes them.
+    writes: RwLock<()>,
+}
+
+impl SharedIdentity {
+    pub(crate) fn new(identity: Identity) -> Arc<SharedIdentity> {
+        Arc::new(SharedIdentity { copy: Mutex::new(identity), writes: RwLock::new(()) })
+    }
+
+    pub(crate) fn format(&self) -> u32 {
+        self.copy.lock().format()
+    }
+
+    pub(crate) fn cluster(&self, group: GroupId) -> Option<ClusterId> {
+        self.copy.lock().clusters.get(&group).copied()
+    }
+
+    /// Returns the groups that have ever had a replica in the store.
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
+        self.copy.lock().groups().map(|(group, _)| group).collect()
+    }
+
+    /// Durably records a group's cluster.
+    pub(crate) fn set_cluster(
+        &self,
+        store: &dyn Store,
+        group: GroupId,
+        cluster: ClusterId,
+    ) -> Result<(), StorageError> {
+        let _shared = self.writes.read();
+        store.set_cluster(group, cluster)?;
+        self.copy.lock().clusters.insert(group, cluster);
+        Ok(())
+    }
+
+    /// Durably locks out versions that do not support `format` (C26).
+    pub(crate) fn raise_format(&self, store: &dyn Store, format: u32) -> Result<(), StorageError> {
+        if self.format() >= format {
+            return Ok(());
+        }
+        let _exclusive = self.writes.write();
+        let mut next = self.copy.lock().clone();
+        if next.format() < format {
+            next.raise_format(format);
+            store.set_identity(&next)?;
+            tracing::info!(
+                format,
+                "upgraded the store's cluster format; versions that do not support it can no longer open this store"
+            );
+            *self.copy.lock() = next;
+        }
+        Ok(())
+    }
+}
+
 /// Returns the store's log. Before it writes an entry that older versions do not support, it makes the store refuse
 /// them (C26).
-pub(crate) fn format_log(store: &Arc<dyn Store>, identity: &Arc<Mutex<Identity>>) -> Arc<dyn LogStore> {
+pub(crate) fn format_log(store: &Arc<dyn Store>, identity: &Arc<SharedIdentity>) -> Arc<dyn LogStore> {
     Arc::new(FormatLog::new(store.log(), raise_format(store, identity)))
 }
 
@@ -70,7 +129,7 @@ pub(crate) fn format_log(store: &Arc<dyn Store>, identity: &Arc<Mutex<Identity>>
 /// (C26).
 pub(crate) fn format_snapshots(
     store: &Arc<dyn Store>,
-    identity: &Arc<Mutex<Identity>>,
+    identity: &Arc<SharedIdentity>,
     group: GroupId,
 ) -> Result<Arc<dyn SnapshotStore>, StorageError> {
     Ok(Arc::new(FormatSnapshots::new(store.snapshots(group)?, raise_format(store, identity))))
@@ -80,24 +139,15 @@ pub(crate) fn format_snapshots(
 /// open.
 fn raise_format(
     store: &Arc<dyn Store>,
-    identity: &Arc<Mutex<Identity>>,
+    identity: &Arc<SharedIdentity>,
 ) -> impl Fn(u32) -> Result<(), StorageError> + Send + Sync + 'static {
     let (store, identity) = (Arc::downgrade(store), identity.clone());
     move |format| {
-        let mut identity = identity.lock();
         if identity.format() >= format {
             return Ok(());
         }
-        let mut next = identity.clone();
-        next.raise_format(format);
         let store = store.upgrade().ok_or_else(|| StorageError::Stopped("it is closed".into()))?;
-        store.set_identity(&next)?;
-        tracing::info!(
-            format,
-            "upgraded the store's cluster format; versions that do not support it can no longer open this store"
-        );
-        *identity = next;
-        Ok(())
+        identity.raise_format(&*store, format)
     }
 }
 

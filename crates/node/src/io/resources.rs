@@ -5,27 +5,43 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use coracle_storage::{Durability, Identity, Store};
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::OnceCell;
+use coracle_storage::{Durability, Store};
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, Semaphore};
 
-use crate::{error::StartError, io::storage::StorageThreads};
+use crate::{
+    error::StartError,
+    io::{identity::SharedIdentity, storage::StorageThreads},
+};
+
+/// Maximum number of threads on which groups start or are deleted. More than one lets them share syncs, while a limit
+/// keeps thousands of groups from taking a thread each.
+const BLOCKING_THREADS_MAX: usize = 16;
 
 /// The store and the threads, for the groups.
 #[derive(Clone)]
 pub(crate) struct Resources {
     pub(crate) store: Arc<dyn Store>,
-    /// Copy of the store's identity. It is locked during writes to the store, so async tasks must not lock it.
-    pub(crate) identity: Arc<Mutex<Identity>>,
+    pub(crate) identity: Arc<SharedIdentity>,
     pub(crate) threads: Arc<StorageThreads>,
     /// Address of another process that runs as this node, if there is one. The first group to start looks for it.
     pub(crate) original: Arc<OnceCell<Option<String>>>,
+    blocking_threads: Arc<Semaphore>,
 }
 
 impl Resources {
-    pub(crate) fn identity(&self) -> MutexGuard<'_, Identity> {
-        // After a panic, the copy lacks at most one write to the store, which the next bootstrap repeats.
-        self.identity.lock()
+    pub(crate) fn new(store: Arc<dyn Store>, identity: Arc<SharedIdentity>, threads: StorageThreads) -> Resources {
+        let blocking_threads = Arc::new(Semaphore::new(BLOCKING_THREADS_MAX));
+        Resources { store, identity, threads: Arc::new(threads), original: Arc::default(), blocking_threads }
+    }
+
+    /// Runs a group's work on the store, once one of the process's threads for blocking calls is free.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Resources) -> Result<T, StartError> + Send + 'static,
+    ) -> Result<T, StartError> {
+        let (resources, _turn) = (self.clone(), self.blocking_threads.acquire().await);
+        blocking(move || work(&resources)).await
     }
 }
 
@@ -55,10 +71,15 @@ impl StoreInfo {
         StoreInfo { engine: store.engine(), store: Arc::downgrade(store), durability }
     }
 
+    /// Returns the store, unless it has been released.
+    pub(crate) fn store(&self) -> Option<Arc<dyn Store>> {
+        self.store.upgrade()
+    }
+
     /// Returns the current durability: the settings of a storage server may change while the node runs.
     pub(crate) fn durability(&self) -> (Durability, Option<&'static str>) {
         let mut durability = self.durability.lock();
-        if let Some(store) = self.store.upgrade() {
+        if let Some(store) = self.store() {
             *durability = (store.durability(), store.durability_doubt());
         }
         *durability

@@ -99,6 +99,18 @@ impl Store for DiskStore {
         Durability::Volatile
     }
 
+    fn set_cluster(&self, group: GroupId, cluster: coracle_core::ClusterId) -> Result<()> {
+        self.memory.set_cluster(group, cluster)
+    }
+
+    fn can_delete_groups(&self) -> bool {
+        self.memory.can_delete_groups()
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        self.memory.delete_group(group)
+    }
+
     fn identity(&self) -> Result<Option<Identity>> {
         self.memory.identity()
     }
