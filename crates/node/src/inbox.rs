@@ -91,6 +91,7 @@ struct State {
     requests: usize,
     request_bytes: usize,
     messages_dropped: u64,
+    has_crashed: bool,
     /// Whether anything has changed since the last [`Inbox::take`].
     is_ready: bool,
     /// The event loop's waker while the loop waits.
@@ -214,6 +215,17 @@ impl Inbox {
     /// Returns the number of messages that found no room.
     pub(crate) fn messages_dropped(&self) -> u64 {
         self.state.lock().messages_dropped
+    }
+
+    /// Stops the node as if its process had been killed: without a leadership transfer, and without a flush.
+    pub(crate) fn crash(&self) {
+        self.state.lock().has_crashed = true;
+        let what = "the test crashed this node".to_owned();
+        self.push_input(Input::Done(Completion::Failed { what, is_log: false, is_damage: false }));
+    }
+
+    pub(crate) fn has_crashed(&self) -> bool {
+        self.state.lock().has_crashed
     }
 
     /// Ends the node's last phase, and rejects the waiting requests: the replica has not seen them, so they surely have

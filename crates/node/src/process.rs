@@ -10,7 +10,7 @@ use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::{
-    clock::Clock,
+    clock::{Clock, PausedClock},
     error::{Configuration, StartError},
     host::GroupHost,
     io::{
@@ -132,6 +132,8 @@ impl Process {
             store.close();
         }
         let deadline = if is_clean { CLOSE_DEADLINE } else { CLOSED_DEADLINE };
+        // A test's paused clock would jump to the deadline while the threads exit.
+        let _hold = is_clean.then(|| PausedClock::current().hold());
         tracker.close();
         let has_ended = timeout(deadline, tracker.wait()).await.is_ok();
         store.close();

@@ -78,6 +78,13 @@ impl Node {
         let starting = start_single(options, start, Some(runtime.clone()), store, transport, machine);
         run_on(runtime, starting).await
     }
+
+    /// Stops the node without a leadership transfer or a flush. `TestCluster::crash` also cuts off its disk and
+    /// network.
+    #[doc(hidden)]
+    pub fn crash(&self) {
+        self.shared.inbox.crash();
+    }
 }
 
 /// Starts a node in a process of its own. Closes the process if the start fails or is aborted.
