@@ -1,0 +1,383 @@
+//! Starting, stopping and waiting for the nodes of a test cluster.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use coracle_core::{MemberRole, Role, Status};
+use coracle_storage_memory::MemoryStore;
+use coracle_transport::Transport;
+use futures_util::future::try_join_all;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    BuildError, Builder, Node,
+    testing::{
+        disk::Disk,
+        network::{Network, address, id},
+    },
+};
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+type Configure = Arc<dyn Fn(usize, Builder) -> Builder + Send + Sync>;
+
+/// A cluster of in-process nodes for tests. See the [module](crate::testing) for an example.
+///
+/// Nodes are identified by index, starting at 0; the node at index `i` has the ID `i + 1`. Each cluster has its own
+/// network and disks, so tests can run in parallel. Dropping the cluster crashes its nodes.
+///
+/// # Panics
+/// Like assertions, the methods panic instead of returning errors: if an index does not exist, if a node is not in the
+/// required state, or if a wait [times out](TestCluster::set_timeout). A timeout's message describes every node.
+pub struct TestCluster {
+    network: Network,
+    /// Number of nodes that bootstrapped the cluster. Later ones join it.
+    founders: usize,
+    state: Mutex<State>,
+}
+
+struct State {
+    configure: Configure,
+    timeout: Duration,
+    slots: Vec<Slot>,
+}
+
+/// A node's data, and its process unless the test has stopped it.
+#[derive(Default)]
+struct Slot {
+    synced: MemoryStore,
+    process: Option<Process>,
+}
+
+#[derive(Clone)]
+struct Process {
+    node: Node,
+    disk: Arc<Disk>,
+    transport: Arc<dyn Transport>,
+    format_max: u32,
+}
+
+impl TestCluster {
+    /// Starts `nodes` voters with the key-value store, and waits until they have elected a leader and converged.
+    pub async fn start(nodes: usize) -> TestCluster {
+        TestCluster::start_with(nodes, |_, builder| builder).await
+    }
+
+    /// Like [`start`](TestCluster::start), but passes each node's index and builder to `configure`, for example to set
+    /// a state machine. `configure` runs again at every restart.
+    ///
+    /// The cluster supplies each node's ID, address, peers, storage and transport, so `configure` must not set those.
+    pub async fn start_with(
+        nodes: usize,
+        configure: impl Fn(usize, Builder) -> Builder + Send + Sync + 'static,
+    ) -> TestCluster {
+        assert!(nodes > 0, "a test cluster needs at least one node");
+        let slots = (0..nodes).map(|_| Slot::default()).collect();
+        let state = Mutex::new(State { configure: Arc::new(configure), timeout: DEFAULT_TIMEOUT, slots });
+        let cluster = TestCluster { network: Network::default(), founders: nodes, state };
+        if let Err(error) = try_join_all((0..nodes).map(|index| cluster.boot(index))).await {
+            panic!("cannot start the test cluster: {error}");
+        }
+        // The switch needs every member, so a test that stopped one too early would lack the newer features.
+        let format = (0..nodes).map(|index| cluster.process(index).format_max).min().unwrap_or(1);
+        let has_switched = || cluster.nodes().iter().all(|node| node.format() >= format).then_some(());
+        cluster.poll("the new cluster to switch to its format", has_switched).await;
+        cluster.converge().await;
+        cluster
+    }
+
+    /// Replaces the function that configures nodes from now on. Restart them one by one for a rolling upgrade.
+    pub fn reconfigure(&self, configure: impl Fn(usize, Builder) -> Builder + Send + Sync + 'static) {
+        self.state.lock().configure = Arc::new(configure);
+    }
+
+    /// Sets how long each wait may take on tokio's clock before it panics. Default: 60 s.
+    pub fn set_timeout(&self, timeout: Duration) {
+        self.state.lock().timeout = timeout;
+    }
+
+    /// Returns a handle to a node that is up. The handle does not follow restarts: once the node is down, its requests
+    /// fail.
+    #[track_caller]
+    pub fn node(&self, index: usize) -> Node {
+        self.process(index).node
+    }
+
+    /// Returns the running nodes, ordered by index.
+    pub fn nodes(&self) -> Vec<Node> {
+        self.running().into_iter().map(|(_, node)| node).collect()
+    }
+
+    /// Waits for a leader that a majority follows, and returns its index. A leader that has been cut off from the
+    /// majority does not count, even before it steps down.
+    pub async fn leader(&self) -> usize {
+        self.poll("a leader", || Some(self.find_leader()?.0)).await
+    }
+
+    /// Waits for a voter that follows the [leader](TestCluster::leader), and returns its index.
+    pub async fn follower(&self) -> usize {
+        self.poll("a follower", || {
+            let (leader, status) = self.find_leader()?;
+            self.supporters(leader, &status).into_iter().find(|index| *index != leader)
+        })
+        .await
+    }
+
+    /// Waits until every write acknowledged so far has been applied by all running members that can reach the leader,
+    /// and until no membership change is in progress among them.
+    pub async fn converge(&self) {
+        let converged = async {
+            // The published status lags behind, whereas a barrier covers every acknowledged write.
+            let (mut barrier, mut is_converged) = (None, false);
+            while !is_converged {
+                sleep(POLL_INTERVAL).await;
+                let Some((leader, status)) = self.find_leader() else { continue };
+                if barrier.is_none() {
+                    let Some(process) = self.slot(leader, |slot| slot.process.clone()) else { continue };
+                    barrier = process.node.read_barrier().await.ok();
+                }
+                let Some(index) = barrier.map(|index| index.max(status.membership_index)) else { continue };
+                is_converged = !status.membership.is_joint()
+                    && self.reachable(leader).iter().all(|(_, theirs)| {
+                        status.membership.node(theirs.id).is_none_or(|member| {
+                            matches!(member.role, MemberRole::Voter | MemberRole::Learner)
+                                && theirs.leader == status.leader
+                                && theirs.applied_index >= index
+                        })
+                    });
+            }
+        };
+        self.within_timeout("the nodes to converge", converged).await;
+    }
+
+    /// Polls `condition` until it returns true. `what` completes the message "timed out waiting for …".
+    pub async fn wait_until(&self, what: &str, mut condition: impl AsyncFnMut() -> bool) {
+        let holds = async {
+            while !condition().await {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        self.within_timeout(what, holds).await;
+    }
+
+    /// Kills a node as a power failure would. It neither transfers leadership nor flushes its state, and it loses its
+    /// unflushed state and the log writes in flight. Its pending requests fail.
+    pub async fn crash(&self, index: usize) {
+        let Process { node, disk, transport, .. } = self.process(index);
+        transport.shutdown().await;
+        node.crash();
+        disk.cut_power();
+        self.within_timeout(&format!("node {index} to crash"), node.stopped()).await;
+        self.slot(index, |slot| slot.process = None);
+    }
+
+    /// Shuts a node down gracefully: it transfers leadership and flushes its state.
+    pub async fn stop(&self, index: usize) {
+        let Process { node, disk, .. } = self.process(index);
+        disk.set_stalled(false);
+        self.within_timeout(&format!("node {index} to stop"), node.shutdown()).await;
+        self.slot(index, |slot| slot.process = None);
+    }
+
+    /// Starts a node again from its synced data, and returns its new handle. A node that is still up is
+    /// [stopped](TestCluster::stop) first. Call [`converge`](TestCluster::converge) to wait until it has caught up.
+    pub async fn restart(&self, index: usize) -> Node {
+        self.try_restart(index).await.unwrap_or_else(|error| panic!("cannot restart node {index}: {error}"))
+    }
+
+    /// Like [`restart`](TestCluster::restart), for tests that expect the node to refuse to start.
+    ///
+    /// # Errors
+    /// See [`Builder::build`]. The node stays down, and can be restarted again.
+    pub async fn try_restart(&self, index: usize) -> Result<Node, BuildError> {
+        if self.slot(index, |slot| slot.process.is_some()) {
+            self.stop(index).await;
+        }
+        self.boot(index).await
+    }
+
+    /// Starts a new node, waits until it has joined and caught up, and returns its index. It becomes a voter unless
+    /// its builder has another [`join_role`](Builder::join_role).
+    pub async fn add_node(&self) -> usize {
+        let index = {
+            let slots = &mut self.state.lock().slots;
+            slots.push(Slot::default());
+            slots.len() - 1
+        };
+        if let Err(error) = self.boot(index).await {
+            panic!("cannot add node {index}: {error}");
+        }
+        let is_member = || self.find_leader()?.1.membership.node(id(index)).map(drop);
+        self.poll(&format!("node {index} to join"), is_member).await;
+        self.converge().await;
+        index
+    }
+
+    /// Cuts the nodes in `side` off from all others, in both directions. Partitions add up, and last across restarts
+    /// until [`heal`](TestCluster::heal).
+    #[track_caller]
+    pub fn partition(&self, side: &[usize]) {
+        for index in side {
+            self.slot(*index, |_| ());
+        }
+        let len = self.state.lock().slots.len();
+        self.network.partition(side.iter().copied().collect(), len);
+    }
+
+    /// Cuts one node off from all others.
+    #[track_caller]
+    pub fn isolate(&self, index: usize) {
+        self.partition(&[index]);
+    }
+
+    /// Delays each message to or from a node by `delay`, without reordering any. Between two delayed nodes, the longer
+    /// delay applies.
+    #[track_caller]
+    pub fn delay(&self, index: usize, delay: Duration) {
+        self.slot(index, |_| ());
+        self.network.delay(index, delay);
+    }
+
+    /// Keeps a node's log writes in flight until [`heal`](TestCluster::heal). A [`crash`](TestCluster::crash) in the
+    /// meantime loses them.
+    #[track_caller]
+    pub fn stall_disk(&self, index: usize) {
+        self.process(index).disk.set_stalled(true);
+    }
+
+    /// Removes all partitions, delays and disk stalls. Nodes that are down stay down.
+    pub fn heal(&self) {
+        self.network.heal();
+        self.processes().iter().flatten().for_each(|process| process.disk.set_stalled(false));
+    }
+
+    async fn boot(&self, index: usize) -> Result<Node, BuildError> {
+        let disk = Arc::new(self.slot(index, |slot| Disk::open(&slot.synced)));
+        let (transport, configure) = (self.network.transport(index), self.state.lock().configure.clone());
+        let builder = configure(index, Node::builder()).id_generator(move || id(index)).address(address(index));
+        let builder = builder.store(disk.clone()).transport(transport.clone());
+        let builder = if index < self.founders {
+            builder.peers((0..self.founders).map(address))
+        } else {
+            builder.join((0..index).map(address))
+        };
+        let starting = async {
+            let prepared = builder.prepare().await?;
+            let format_max = prepared.options.replica.format_max;
+            Ok::<_, BuildError>(Process { node: prepared.listen().await?, disk, transport, format_max })
+        };
+        let process = self.within_timeout(&format!("node {index} to start"), Box::pin(starting)).await?;
+        self.slot(index, |slot| slot.process = Some(process.clone()));
+        Ok(process.node)
+    }
+
+    #[track_caller]
+    fn slot<T>(&self, index: usize, access: impl FnOnce(&mut Slot) -> T) -> T {
+        let slots = &mut self.state.lock().slots;
+        assert!(index < slots.len(), "no node {index}: the test cluster has nodes 0 to {}", slots.len() - 1);
+        access(&mut slots[index])
+    }
+
+    #[track_caller]
+    fn process(&self, index: usize) -> Process {
+        match self.slot(index, |slot| slot.process.clone()) {
+            Some(process) => process,
+            None => panic!("node {index} is down; restart it first"),
+        }
+    }
+
+    fn processes(&self) -> Vec<Option<Process>> {
+        self.state.lock().slots.iter().map(|slot| slot.process.clone()).collect()
+    }
+
+    /// Returns the nodes that are up and have not failed, with their indexes.
+    fn running(&self) -> Vec<(usize, Node)> {
+        let nodes = self.processes().into_iter().enumerate().filter_map(|(index, it)| Some((index, it?.node)));
+        nodes.filter(|(_, node)| node.is_running()).collect()
+    }
+
+    /// Returns the status of each running node that `from` can reach, including its own.
+    fn reachable(&self, from: usize) -> Vec<(usize, Arc<Status>)> {
+        let nodes = self.running().into_iter().filter(|(index, _)| self.network.is_connected(from, *index));
+        nodes.map(|(index, node)| (index, node.raft_status())).collect()
+    }
+
+    /// Returns the reachable voters that accept `leader` in its current term, including itself.
+    fn supporters(&self, leader: usize, status: &Status) -> Vec<usize> {
+        let supports = |theirs: &Status| {
+            (theirs.term, theirs.leader) == (status.term, Some(status.id)) && status.membership.is_voter(theirs.id)
+        };
+        self.reachable(leader).into_iter().filter(|(_, theirs)| supports(theirs)).map(|(index, _)| index).collect()
+    }
+
+    fn find_leader(&self) -> Option<(usize, Arc<Status>)> {
+        self.running().into_iter().map(|(index, node)| (index, node.raft_status())).find(|(index, status)| {
+            status.role == Role::Leader
+                && 2 * self.supporters(*index, status).len() > status.membership.voters().count()
+        })
+    }
+
+    async fn poll<T>(&self, what: &str, find: impl Fn() -> Option<T>) -> T {
+        let found = async {
+            loop {
+                if let Some(found) = find() {
+                    return found;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        self.within_timeout(what, found).await
+    }
+
+    async fn within_timeout<T>(&self, what: &str, work: impl Future<Output = T>) -> T {
+        let limit = self.state.lock().timeout;
+        match timeout(limit, work).await {
+            Ok(done) => done,
+            Err(_) => panic!("timed out after {} s waiting for {what}\n{self}", limit.as_secs_f64()),
+        }
+    }
+}
+
+/// Describes each node on its own line.
+impl fmt::Display for TestCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let processes = self.processes();
+        for (index, process) in processes.iter().enumerate() {
+            write!(f, "node {index}: ")?;
+            match process.as_ref().map(|process| process.node.status()) {
+                None => write!(f, "down")?,
+                Some(status) => match status.stopped {
+                    Some(reason) => write!(f, "stopped by itself: {reason}")?,
+                    None => write!(
+                        f,
+                        "{} in term {}, last index {}, committed {}, applied {}",
+                        status.role, status.term, status.last_index, status.commit_index, status.applied_index
+                    )?,
+                },
+            }
+            let cut_off = (0..processes.len()).filter(|other| !self.network.is_connected(index, *other));
+            let cut_off: Vec<String> = cut_off.map(|other| other.to_string()).collect();
+            if !cut_off.is_empty() {
+                write!(f, "; cut off from {}", cut_off.join(", "))?;
+            }
+            writeln!(f)?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for TestCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestCluster").field("running", &self.nodes()).finish_non_exhaustive()
+    }
+}
+
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        for Process { node, disk, .. } in self.processes().into_iter().flatten() {
+            node.crash();
+            disk.cut_power();
+        }
+    }
+}
