@@ -1,6 +1,7 @@
 //! Outputs that a driver takes from the core.
 
 use alloc::{boxed::Box, vec::Vec};
+use core::fmt;
 
 use crate::{
     EntryBatches, Index, InstallSnapshot, Membership, Message, NodeId, ProposalId, ReadId, Role, SnapshotMeta, Term,
@@ -164,7 +165,7 @@ pub enum Outcome {
 #[non_exhaustive]
 pub enum RejectReason {
     /// This node is not the leader.
-    #[error("this node is not the leader")]
+    #[error("this node is not the leader{}", LeaderHint(*leader))]
     NotLeader {
         /// Leader, if known.
         leader: Option<NodeId>,
@@ -190,6 +191,15 @@ pub enum RejectReason {
         /// The reason it is invalid.
         why: &'static str,
     },
+}
+
+/// Displays the leader, if it is known, as the end of an error message.
+struct LeaderHint(Option<NodeId>);
+
+impl fmt::Display for LeaderHint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.map_or(Ok(()), |leader| write!(f, "; the leader is node {leader}"))
+    }
 }
 
 /// An aborted voter change.

@@ -328,3 +328,42 @@ pub enum RequestError {
     #[error("low disk space: too many nodes have only their disk reserve left")]
     LowSpace,
 }
+
+impl RequestError {
+    /// Returns whether the request had no effect and failed for a transient reason, such as an election or a full
+    /// queue. Sending it again, after a short delay, may succeed and cannot apply a command twice.
+    ///
+    /// [`Unknown`](RequestError::Unknown) is not retryable, because the command may already have been applied. Retry it
+    /// only if the command is idempotent or belongs to a session.
+    ///
+    /// Errors that need an operator or a different request are not retryable either: a stopped node, a full disk, an
+    /// oversized command or an invalid membership change.
+    pub fn is_retryable(&self) -> bool {
+        use RejectReason::{Busy, ChangeInProgress, NoQuorum, NotLeader};
+        matches!(self, RequestError::Rejected(NotLeader { .. } | Busy | NoQuorum | ChangeInProgress))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_transient_rejections_are_retryable() {
+        let rejected = |reason| RequestError::Rejected(reason).is_retryable();
+        assert!(rejected(RejectReason::NotLeader { leader: None }) && rejected(RejectReason::NoQuorum));
+        assert!(rejected(RejectReason::Busy) && rejected(RejectReason::ChangeInProgress));
+        assert!(!rejected(RejectReason::Stopped) && !rejected(RejectReason::NoSpace));
+        assert!(!rejected(RejectReason::Membership { why: "at least one voter must remain" }));
+        let others = [RequestError::Unknown, RequestError::LowSpace, RequestError::TooLarge { max: 1, got: 2 }];
+        assert!(!others.iter().any(RequestError::is_retryable));
+    }
+
+    #[test]
+    fn rejection_names_the_leader() {
+        let text = |leader| RequestError::Rejected(RejectReason::NotLeader { leader }).to_string();
+        assert_eq!(text(None), "request rejected: this node is not the leader");
+        let named = "request rejected: this node is not the leader; the leader is node 000000000000002a";
+        assert_eq!(text(Some(NodeId(42))), named);
+    }
+}
