@@ -12,6 +12,8 @@ pub enum MachineKind {
     KeyValue,
     /// An application's own state machine.
     Custom,
+    /// An application's typed state machine, whose commands carry sessions and versions.
+    Typed,
 }
 
 /// Identifies a state machine. Nodes store it with each group's data, and check it at startup, bootstrap and join.
@@ -49,6 +51,8 @@ impl fmt::Display for MachineId {
             (MachineKind::KeyValue, Some(name)) => write!(f, "the key-value store {name:?}"),
             (MachineKind::Custom, None) => f.write_str("a custom state machine"),
             (MachineKind::Custom, Some(name)) => write!(f, "the custom state machine {name:?}"),
+            (MachineKind::Typed, None) => f.write_str("a typed state machine"),
+            (MachineKind::Typed, Some(name)) => write!(f, "the typed state machine {name:?}"),
         }
     }
 }
