@@ -27,14 +27,16 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use coracle_storage::Store;
+//! use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
+//! use coracle_storage::{LogBatch, Store};
 //! use coracle_storage_file::{FileOptions, FileStore};
 //! use coracle_storage_memory::MemoryStore;
 //!
-//! let directory = tempfile::tempdir()?;
-//! let options = FileOptions { segment_bytes: 1024 * 1024 };
+//! let (directory, options) = (tempfile::tempdir()?, FileOptions { segment_bytes: 1024 * 1024 });
 //! let store = FileStore::open(directory.path(), options, Arc::new(MemoryStore::new()))?;
-//! assert_eq!(store.engine(), "file");
+//! let entries = EntryBatch::new(Index(1), Term(1), [Entry::command("coracle")]);
+//! store.log().write(&[LogBatch::append(GroupId(0), vec![entries])])?;
+//! assert_eq!(store.log().recover(GroupId(0), 0)?.last_index, Index(1));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 

@@ -3,12 +3,15 @@
 //! [`MemoryStore`] never blocks. Its data is lost when the last clone is dropped.
 //!
 //! ```
-//! use coracle_storage::{Durability, Store};
+//! use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
+//! use coracle_storage::{LogBatch, Store};
 //! use coracle_storage_memory::MemoryStore;
 //!
 //! let store = MemoryStore::new();
-//! assert_eq!(store.durability(), Durability::Volatile);
-//! assert!(store.log().never_blocks());
+//! let entries = EntryBatch::new(Index(1), Term(1), [Entry::command("coracle")]);
+//! store.log().write(&[LogBatch::append(GroupId(0), vec![entries])])?;
+//! assert_eq!(store.log().recover(GroupId(0), 0)?.last_index, Index(1));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 mod compat;

@@ -24,12 +24,15 @@
 //! - A full disk is an I/O error and stops the store, because sled cannot reserve space.
 //!
 //! ```
-//! use coracle_storage::Store;
+//! use coracle_core::{Entry, EntryBatch, GroupId, Index, Term};
+//! use coracle_storage::{LogBatch, Store};
 //! use coracle_storage_sled::{SledOptions, SledStore};
 //!
 //! let directory = tempfile::tempdir()?;
 //! let store = SledStore::open(directory.path(), SledOptions::default())?;
-//! assert_eq!(store.engine(), "sled");
+//! let entries = EntryBatch::new(Index(1), Term(1), [Entry::command("coracle")]);
+//! store.log().write(&[LogBatch::append(GroupId(0), vec![entries])])?;
+//! assert_eq!(store.log().recover(GroupId(0), 0)?.last_index, Index(1));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 

@@ -7,6 +7,40 @@
 //! wrap it in [`InMemory`]. For state kept in your own file or database, implement `ExternalState` from `coracle-node`.
 //!
 //! All traits are synchronous and object-safe, so the caller chooses which thread they run on.
+//!
+//! A state machine needs no cluster to apply entries:
+//!
+//! ```
+//! use bytes::Bytes;
+//! use coracle_core::{Entry, EntryBatch, Index, Term};
+//! use coracle_storage::{InMemory, Machine, StateMachine};
+//!
+//! /// Remembers the last command, and replies with the previous one.
+//! struct Register(Bytes);
+//!
+//! impl Machine for Register {
+//!     fn apply(&mut self, command: &[u8]) -> Bytes {
+//!         std::mem::replace(&mut self.0, Bytes::copy_from_slice(command))
+//!     }
+//!     fn query(&self, _: &[u8]) -> Bytes {
+//!         self.0.clone()
+//!     }
+//!     fn save(&self) -> Bytes {
+//!         self.0.clone()
+//!     }
+//!     fn load(&mut self, state: &[u8]) -> Result<(), String> {
+//!         self.0 = Bytes::copy_from_slice(state);
+//!         Ok(())
+//!     }
+//! }
+//!
+//! let mut machine = InMemory::new(Register("raft".into()));
+//! let (entries, mut replies) = (EntryBatch::new(Index(1), Term(1), [Entry::command("coracle")]), Vec::new());
+//! machine.apply(&[entries], &mut replies)?;
+//! assert_eq!(replies, ["raft"]);
+//! assert_eq!(machine.query(b"")?, "coracle");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod compat;
 mod error;
