@@ -1,13 +1,19 @@
 //! Invitations of nodes, sent by the leader: to a node that an operator adds, and to members that are silent.
+//! The leader also answers the administrative calls that other members forward to it here.
 
-use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use coracle_core::{CallOff, Incarnation, Index, MemberRole, MembershipChange, NodeId, RejectReason, Status};
 use coracle_replica::{
-    Inquiry, Invite, InviteAnswer, JoinRefusal, JoinRole, RequestError, conflict, is_member, proposed, unsupported,
+    Inquiry, Invite, InviteAnswer, JoinRefusal, JoinRole, Wire, conflict, is_member, proposed, unsupported,
 };
-use coracle_transport::{Address, Introduction, links::Backoff};
-use tokio::{task::JoinSet, time::Instant};
+use coracle_transport::{Address, AddressError, Introduction, links::Backoff};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout},
+};
 
 use crate::{
     bootstrap::{
@@ -15,20 +21,30 @@ use crate::{
         moved::{MovedMembers, find_copy},
         reach,
     },
-    cluster::{background::Background, shared_state::SharedNodeState},
-    handle::Node,
+    cluster::{
+        background::Background,
+        member_requests::{ANSWER_TIMEOUT, Answering, Recipient},
+        shared_state::SharedNodeState,
+    },
+    handle::{
+        Node,
+        forward::{Answer, Attempts, Failure, Operation, describe_not_leader},
+    },
 };
 
 /// Delay before the first invitation to an inactive member, and the upper bound of the backoff after it.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(8);
+/// Backoff bounds for asking the leader about a promotion.
+const PROMOTION_POLL_MIN: Duration = Duration::from_millis(5);
+const PROMOTION_POLL_MAX: Duration = Duration::from_millis(500);
 
 /// Error from [`Node::join`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// This node is not the leader, so it cannot change the membership.
-    #[error("this node is not the leader")]
+    /// The request could not be forwarded: there is no leader, or the leader runs version 0.1.1 or older.
+    #[error("{}", describe_not_leader(*leader))]
     NotLeader {
         /// The leader, if known.
         leader: Option<NodeId>,
@@ -51,7 +67,7 @@ pub enum JoinError {
         /// The reason.
         refusal: JoinRefusal,
     },
-    /// Another membership change is in progress, or the leader was only just elected. Retry later.
+    /// Another membership change is still in progress. Retry later.
     #[error("another membership change is in progress: try again later")]
     ChangeInProgress,
     /// The leader rejected the change, and the membership is unchanged.
@@ -87,101 +103,168 @@ pub enum PromotionError {
 }
 
 impl Node {
-    /// Adds the node at `address` to the cluster and waits for the membership change to commit. Must be called on the
-    /// leader. A new voter starts as a learner and is promoted once it has caught up; see [`Node::wait_until_voter`].
+    /// Adds the node at `address` to the cluster and waits for the membership change to commit. A new voter starts as a
+    /// learner and is promoted once it has caught up; see [`Node::wait_until_voter`].
+    /// Works on any member, like [`Node::change_membership`].
     ///
     /// Adding an existing member updates its addresses and can promote a learner. It never demotes a voter.
     ///
     /// # Errors
-    /// Fails if this node is not the leader, if the other node is unreachable or refuses, or if the change fails.
+    /// Fails if there is no leader, if the leader cannot reach the other node, if that node refuses, or if the change
+    /// fails.
     pub async fn join(&self, address: &Address, role: JoinRole) -> Result<NodeId, JoinError> {
-        let status = self.leader_status()?;
-        let invite = invite(&self.shared.state, &status, None);
+        let (operation, mut attempts) = (Operation::Join { address: address.to_string(), role }, Attempts::new(self));
+        let (id, index) = loop {
+            match self.on_leader(&operation, self.join_as_leader(address, role)).await {
+                Ok(joined) => break joined,
+                Err(failure) => attempts.retry(self, failure).await.map_err(|it| self.join_error(address, it))?,
+            }
+        };
+        self.await_change(index).await;
+        Ok(id)
+    }
+
+    async fn join_as_leader(&self, address: &Address, role: JoinRole) -> Result<(NodeId, Index), Failure> {
+        let invite = invite(&self.shared.state, &*self.leader_status()?, None);
         let answer = inquire_as(&self.shared.state.bootstrap.machine, &*self.shared.transport, address, &invite).await;
-        let (answer, _) = answer.map_err(|reason| JoinError::Unreachable { address: address.to_string(), reason })?;
-        let refused = |refusal| JoinError::Refused { address: address.to_string(), refusal };
-        let record = match answer {
+        let record = match answer.map_err(Failure::Unreachable)?.0 {
             InviteAnswer::Accepted { record } => record,
-            InviteAnswer::Refused(refusal) => return Err(refused(refusal)),
+            InviteAnswer::Refused(refusal) => return Err(Failure::Refused(refusal)),
         };
         let status = self.leader_status()?;
         let refusal = conflict(&status.membership, &record).or_else(|| unsupported(&status.membership, &record));
         if let Some(refusal) = refusal.or_else(|| reach::conflict(&status.membership, &record)) {
-            return Err(refused(refusal));
+            return Err(Failure::Refused(refusal));
         }
         let id = record.id;
         if let Some(known) = status.membership.node(id)
             && known.addresses != record.addresses
             && let Some(refusal) = find_copy(&self.shared.state, &self.shared.transport, known, &record, address).await
         {
-            return Err(refused(refusal));
+            return Err(Failure::Refused(refusal));
         }
         if is_member(&status.membership, &record, role) && status.membership_index <= status.commit_index {
-            return Ok(id);
+            return Ok((id, status.membership_index));
         }
         let set = vec![proposed(&status.membership, record, role)];
-        match self.change_membership(MembershipChange { set, remove: Vec::new() }).await {
-            Ok(_) => Ok(id),
-            Err(RequestError::Rejected(reason)) => Err(match reason {
-                RejectReason::NotLeader { leader } => self.not_leader(leader),
-                RejectReason::ChangeInProgress => JoinError::ChangeInProgress,
-                RejectReason::Membership { why } => refused(JoinRefusal::Membership { why: why.to_owned() }),
-                reason => JoinError::Rejected(reason),
-            }),
-            Err(_) => Err(JoinError::Unknown),
+        match self.change_as_leader(MembershipChange { set, remove: Vec::new() }, false).await {
+            Err(Failure::Rejected(RejectReason::Membership { why })) => {
+                Err(Failure::Refused(JoinRefusal::Membership { why: why.to_owned() }))
+            }
+            changed => Ok((id, changed?)),
         }
     }
 
-    /// Returns the status if this node is the leader.
-    fn leader_status(&self) -> Result<Arc<Status>, JoinError> {
-        let status = self.shared.status.borrow().clone();
-        if status.leader == Some(status.id) { Ok(status) } else { Err(self.not_leader(status.leader)) }
+    fn join_error(&self, address: &Address, failure: Failure) -> JoinError {
+        let address = address.to_string();
+        match failure {
+            Failure::Rejected(RejectReason::NotLeader { leader }) => {
+                JoinError::NotLeader { leader, client_address: leader.and_then(|_| self.leader_client_address()) }
+            }
+            Failure::Rejected(RejectReason::ChangeInProgress) => JoinError::ChangeInProgress,
+            Failure::Rejected(reason) => JoinError::Rejected(reason),
+            Failure::Unreachable(reason) => JoinError::Unreachable { address, reason },
+            Failure::Refused(refusal) => JoinError::Refused { address, refusal },
+            _ => JoinError::Unknown,
+        }
     }
 
-    fn not_leader(&self, leader: Option<NodeId>) -> JoinError {
-        JoinError::NotLeader { leader, client_address: self.leader_client_address() }
-    }
-
-    /// Waits up to `deadline` for a member's promotion to voter to commit. Call it on the leader, because other nodes
-    /// may have a stale membership.
+    /// Waits up to `deadline` for a member's promotion to voter to commit. Works on any member, including the one being
+    /// promoted: a follower confirms its own view with the leader.
     ///
     /// # Errors
     /// Fails if the member remains a learner or `deadline` passes.
     pub async fn wait_until_voter(&self, id: NodeId, deadline: Duration) -> Result<Index, PromotionError> {
-        let mut status = self.shared.status.clone();
-        let mut stopped = self.shared.stopped.clone();
+        let (mut status, mut was_member) = (self.shared.status.clone(), false);
+        let mut backoff = Backoff::new(PROMOTION_POLL_MIN, PROMOTION_POLL_MAX);
         let promoted = async {
-            let mut was_member = false;
             loop {
-                if let Some(result) = promotion_result(&status.borrow_and_update(), id, &mut was_member) {
-                    return result;
-                }
-                tokio::select! {
-                    changed = status.changed() => changed.map_err(|_| PromotionError::Stopped)?,
-                    _ = stopped.wait_for(Option::is_some) => return Err(PromotionError::Stopped),
+                let own_view = {
+                    let status = status.wait_for(|status| {
+                        was_member |= status.membership.node(id).is_some();
+                        was_member && promotion(status, id).is_some()
+                    });
+                    let status = status.await.map_err(|_| PromotionError::Stopped)?;
+                    promotion(&status, id)
+                };
+                let confirmed = match self.on_leader(&Operation::Promotion { id }, async { Ok(own_view) }).await {
+                    Ok(confirmed) => confirmed,
+                    // The leader runs an older version.
+                    Err(Failure::Rejected(RejectReason::NotLeader { leader: Some(_) })) => own_view,
+                    Err(_) if !self.is_running() || self.is_removed() => own_view,
+                    Err(_) => None,
+                };
+                match confirmed {
+                    Some(Promotion::Voter(index)) => {
+                        self.await_change(index).await;
+                        return Ok(index);
+                    }
+                    Some(Promotion::CalledOff(reason)) => return Err(PromotionError::CalledOff { reason }),
+                    Some(Promotion::Learner) => return Err(PromotionError::Learner),
+                    Some(Promotion::NotMember) => return Err(PromotionError::NotMember),
+                    None => sleep(backoff.next_wait()).await,
                 }
             }
         };
-        tokio::time::timeout(deadline, promoted).await.unwrap_or(Err(PromotionError::TimedOut))
+        timeout(deadline, promoted).await.unwrap_or(Err(PromotionError::TimedOut))
+    }
+
+    /// Starts to answer the administrative calls that other members forward to this node.
+    pub(crate) fn answer_forwarded(&self) {
+        // The node owns the handler, so a strong reference would keep it running.
+        let node = self.downgrade();
+        let handler = move |request: Bytes| -> Answering {
+            let node = node.upgrade();
+            Box::pin(async move {
+                let failed = |failure| Answer::<()>(Err(failure)).encode();
+                let Some(node) = node else { return failed(Failure::Rejected(RejectReason::Stopped)) };
+                // An empty answer tells a later version that this one lacks the operation.
+                let Ok(operation) = Operation::decode(&request) else { return Bytes::new() };
+                timeout(ANSWER_TIMEOUT, node.perform(operation)).await.unwrap_or_else(|_| failed(Failure::Unknown))
+            })
+        };
+        self.shared.state.member_requests.set_handler(Recipient::Node, Arc::new(handler), self.runtime().clone());
+    }
+
+    /// Performs a forwarded operation, without forwarding it again.
+    async fn perform(&self, operation: Operation) -> Bytes {
+        match operation {
+            Operation::Join { address, role } => Answer(match address.parse() {
+                Ok(address) => self.join_as_leader(&address, role).await,
+                Err::<_, AddressError>(error) => Err(Failure::Unreachable(error.to_string())),
+            })
+            .encode(),
+            Operation::Change { change, is_repeat } => Answer(self.change_as_leader(change, is_repeat).await).encode(),
+            Operation::Transfer { to, from } => Answer(self.transfer_as_leader(to, from).await).encode(),
+            Operation::Promotion { id } => Answer(self.leader_status().map(|status| promotion(&status, id))).encode(),
+        }
     }
 }
 
+/// The result of a promotion. New variants go last, because their position is their tag on the wire.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Promotion {
+    Voter(Index),
+    CalledOff(CallOff),
+    Learner,
+    NotMember,
+}
+
 /// Returns the result of the promotion of `id`, once a committed membership shows it.
-fn promotion_result(status: &Status, id: NodeId, was_member: &mut bool) -> Option<Result<Index, PromotionError>> {
-    let role = status.membership.node(id).map(|node| node.role);
-    let was = mem::replace(was_member, *was_member || role.is_some());
+fn promotion(status: &Status, id: NodeId) -> Option<Promotion> {
     if status.membership_index > status.commit_index || status.membership.is_joint() {
         return None;
     }
-    match role {
-        Some(MemberRole::Voter | MemberRole::Retiring | MemberRole::Demoting) => Some(Ok(status.membership_index)),
-        Some(MemberRole::Learner) => {
-            let aborted = status.called_off.iter().rev().find(|change| change.nodes.contains(&id));
-            let error = |change: &coracle_core::CalledOff| PromotionError::CalledOff { reason: change.reason };
-            Some(Err(aborted.map_or(PromotionError::Learner, error)))
+    let Some(node) = status.membership.node(id) else { return Some(Promotion::NotMember) };
+    match node.role {
+        MemberRole::Voter | MemberRole::Retiring | MemberRole::Demoting => {
+            Some(Promotion::Voter(status.membership_index))
         }
-        Some(MemberRole::Promotable) => None,
-        None => was.then_some(Err(PromotionError::NotMember)),
+        MemberRole::Learner => {
+            let aborted = status.called_off.iter().rev().find(|change| change.nodes.contains(&id));
+            Some(aborted.map_or(Promotion::Learner, |change| Promotion::CalledOff(change.reason)))
+        }
+        MemberRole::Promotable => None,
     }
 }
 

@@ -1,19 +1,14 @@
-//! Requests between the programs of members, such as an operator's request that a follower forwards to the leader.
+//! Requests between members: those of applications, and administrative calls that a follower forwards to the leader.
 //!
 //! A process answers the question of another one at once.
 //! The first question therefore only starts the work. The sender repeats it until it gets the result.
 
-use std::{
-    collections::BTreeMap,
-    pin::Pin,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, time::Instant};
 
 use crate::cluster::shared_state::SharedNodeState;
 
@@ -33,13 +28,23 @@ pub(crate) type Handler = Arc<dyn Fn(Bytes) -> Answering + Send + Sync>;
 /// Sender of a request, its boot nonce, and its number for the request.
 type RequestKey = (NodeId, u64, u64);
 
-/// Requests that this node has received, and the function that answers them.
+/// The part of a member that answers a request. The value is the request's first byte, which distinguishes it from
+/// other questions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Recipient {
+    Application = 0xa4,
+    /// Versions up to 0.1.1 do not know this recipient.
+    Node = 0xa6,
+}
+
+/// Requests that this node has received, and the functions that answer them.
 #[derive(Default)]
 pub(crate) struct MemberRequests(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    handler: Option<(Handler, Handle)>,
+    application: Option<(Handler, Handle)>,
+    node: Option<(Handler, Handle)>,
     received: BTreeMap<RequestKey, Received>,
 }
 
@@ -50,6 +55,13 @@ struct Received {
 }
 
 impl State {
+    fn handler(&mut self, recipient: Recipient) -> &mut Option<(Handler, Handle)> {
+        match recipient {
+            Recipient::Application => &mut self.application,
+            Recipient::Node => &mut self.node,
+        }
+    }
+
     /// Returns whether the limits permit another request. An answer is never removed to make room, because its request
     /// could then be processed twice.
     fn has_room(&self) -> bool {
@@ -65,26 +77,30 @@ impl State {
 }
 
 impl MemberRequests {
-    pub(crate) fn set_handler(&self, handler: Handler, runtime: Handle) {
-        self.0.lock().handler = Some((handler, runtime));
+    pub(crate) fn set_handler(&self, recipient: Recipient, handler: Handler, runtime: Handle) {
+        *self.0.lock().handler(recipient) = Some((handler, runtime));
     }
 }
 
 impl SharedNodeState {
     /// Starts to process a member's request, or returns its answer if that is ready.
     pub(crate) fn answer_member(self: &Arc<SharedNodeState>, request: MemberRequest) -> Bytes {
-        let MemberRequest { group: _, cluster, member, sender, incarnation, boot_nonce, number, request } = request;
-        let is_from_member = self.peer(sender).is_some_and(|record| record.incarnation == incarnation);
-        if member != self.own().id || Some(cluster) != self.bootstrap.cluster() || !is_from_member {
+        let MemberRequest { recipient, cluster, member, sender, incarnation, boot_nonce, number, request, .. } =
+            request;
+        if member != self.own().id || Some(cluster) != self.bootstrap.cluster() {
             return Progress::Unsupported.encode();
         }
+        let is_from_member = self.peer(sender).is_some_and(|record| record.incarnation == incarnation);
         let (key, now) = ((sender, boot_nonce, number), Instant::now());
         let mut state = self.member_requests.0.lock();
-        let Some((handler, runtime)) = state.handler.clone() else { return Progress::Unsupported.encode() };
         state.received.retain(|_, received| received.forget_at > now);
+        // This comes before the membership check, because the request may have removed its sender.
         if let Some(received) = state.received.get(&key) {
             return received.answer.clone().map_or(Progress::Working, Progress::Answered).encode();
         }
+        let Some((handler, runtime)) = state.handler(recipient).clone().filter(|_| is_from_member) else {
+            return Progress::Unsupported.encode();
+        };
         // The sender repeats a request beyond a limit, like one that is in progress.
         if state.has_room() {
             state.received.insert(key, Received { answer: None, forget_at: now + 2 * ANSWER_TIMEOUT });
@@ -101,9 +117,10 @@ impl SharedNodeState {
     }
 }
 
-/// Request to the program of another member. Its first byte distinguishes it from other questions.
+/// Request to another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MemberRequest {
+    pub(crate) recipient: Recipient,
     pub(crate) group: GroupId,
     pub(crate) cluster: ClusterId,
     /// Member that answers.
@@ -119,13 +136,13 @@ pub(crate) struct MemberRequest {
 }
 
 impl MemberRequest {
-    const MARK: u8 = 0xa4;
     const HEAD_LEN: usize = 57;
 
     pub(crate) fn encode(self) -> Bytes {
-        let MemberRequest { group, cluster, member, sender, incarnation, boot_nonce, number, request } = self;
+        let MemberRequest { recipient, group, cluster, member, sender, incarnation, boot_nonce, number, request } =
+            self;
         let mut out = BytesMut::with_capacity(Self::HEAD_LEN + request.len());
-        out.put_u8(Self::MARK);
+        out.put_u8(recipient as u8);
         let numbers = [group.0, cluster.0, member.0, sender.0, incarnation.0, boot_nonce, number];
         numbers.into_iter().for_each(|number| out.put_u64_le(number));
         out.put_slice(&request);
@@ -133,10 +150,12 @@ impl MemberRequest {
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> Option<MemberRequest> {
-        if bytes.len() < Self::HEAD_LEN || bytes.get_u8() != Self::MARK {
+        if bytes.len() < Self::HEAD_LEN {
             return None;
         }
+        let mark = bytes.get_u8();
         Some(MemberRequest {
+            recipient: [Recipient::Application, Recipient::Node].into_iter().find(|it| *it as u8 == mark)?,
             group: GroupId(bytes.get_u64_le()),
             cluster: ClusterId(bytes.get_u64_le()),
             member: NodeId(bytes.get_u64_le()),
@@ -203,6 +222,7 @@ mod tests {
     /// Returns a request of node 2 to node 1.
     fn request(number: u64) -> MemberRequest {
         MemberRequest {
+            recipient: Recipient::Application,
             group: GroupId(1),
             cluster: ClusterId(5),
             member: NodeId(1),
@@ -224,7 +244,7 @@ mod tests {
             let answer = count.fetch_add(1, Ordering::SeqCst) + 1;
             Box::pin(async move { Bytes::from(answer.to_string()) })
         });
-        state.member_requests.0.lock().handler = Some((handler, Handle::current()));
+        state.member_requests.set_handler(Recipient::Application, handler, Handle::current());
         state
     }
 
@@ -269,6 +289,7 @@ mod tests {
             MemberRequest { incarnation: Incarnation(9), ..request(1) },
             MemberRequest { cluster: ClusterId(6), ..request(1) },
             MemberRequest { member: NodeId(2), ..request(1) },
+            MemberRequest { recipient: Recipient::Node, ..request(1) },
         ] {
             assert_eq!(answer(&state, &refused).await, Progress::Unsupported);
         }
@@ -292,7 +313,7 @@ mod tests {
         let state = counting_node();
         let handler: Handler =
             Arc::new(|_: Bytes| -> Answering { Box::pin(async { Bytes::from(vec![0; ANSWERS_BYTES_MAX]) }) });
-        state.member_requests.0.lock().handler = Some((handler, Handle::current()));
+        state.member_requests.set_handler(Recipient::Application, handler, Handle::current());
         answer(&state, &request(1)).await;
         assert_eq!(state.answer_member(request(2)), Progress::Working.encode());
         assert_eq!(state.member_requests.0.lock().received.len(), 1, "the second request does not wait");

@@ -2,46 +2,112 @@
 
 use std::time::Duration;
 
-use coracle_core::{Event, Index, MembershipChange, NodeId};
+use coracle_core::{Event, Index, MemberRole, MembershipChange, NodeId, RejectReason, Status};
 use coracle_replica::{Input, RequestError};
-use tokio::sync::broadcast::error::RecvError;
 
-use crate::{handle::Node, inbox::Item, observe::event::NodeEvent};
-
-/// Longest wait for the next leader. A transfer gives each voter that it asks the maximum election timeout.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(30);
+use crate::{
+    handle::{
+        Node,
+        forward::{Attempts, Failure, Operation, describe_not_leader, no_leader},
+    },
+    inbox::Item,
+    observe::{event::NodeEvent, observation::Observation, observers::Detail, status::member_role_name},
+};
 
 /// Error from a leadership transfer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// This node is not the leader.
-    #[error("this node is not the leader")]
+    /// The request could not be forwarded: there is no leader, or the leader runs version 0.1.1 or older.
+    #[error("{}", describe_not_leader(*leader))]
     NotLeader {
         /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// There is no other voter, or the target is not a voter or does not respond.
+    /// There is no other voter, or none responds.
     #[error("no eligible voter to transfer leadership to")]
     Nobody,
-    /// The target did not take over in time. Either this node is still the leader, or another node was elected.
+    /// The target did not take over in time. Either the leader is unchanged, or another node was elected.
     #[error("leadership transfer timed out")]
     TimedOut,
+    /// The target is not a member.
+    #[error("node {node} is not a member of the cluster")]
+    NotMember {
+        /// The target.
+        node: NodeId,
+    },
+    /// The target is not a voter.
+    #[error("node {node} is a {role}; only voters can become leader")]
+    NotVoter {
+        /// The target.
+        node: NodeId,
+        /// Its role, as in [`MemberStatus`](crate::MemberStatus).
+        role: String,
+    },
+    /// This node has stopped.
+    #[error("this node has stopped")]
+    Stopped,
 }
 
 impl Node {
-    /// Changes the group's membership and waits for the change to commit. Must be called on the leader. New voters are
-    /// promoted once they have caught up, which you can follow with [`Node::observe`] or [`Node::status`].
+    /// Changes the group's membership and waits for the change to commit. New voters are promoted once they have caught
+    /// up; see [`Node::wait_until_voter`].
+    ///
+    /// Works on any member, which forwards the request to the leader. The call retries across elections for ten
+    /// election timeouts, and at least 10 s. It also waits a few seconds for another change to finish.
     ///
     /// # Errors
-    /// Returns `Rejected` if the change definitely had no effect: this node is not the leader, another change is in
-    /// progress, or the new membership is invalid. Returns `Unknown` if it may have taken effect.
+    /// Returns `Rejected` if the change definitely had no effect: there is no leader, the leader runs version 0.1.1 or
+    /// older and is another node, another change is still in progress, or the new membership is invalid.
+    /// Returns `Unknown` if it may have taken effect.
     pub async fn change_membership(&self, change: MembershipChange) -> Result<Index, RequestError> {
-        let reply = self.submit(|request| Input::ChangeMembership { request, change }).await?;
-        Ok(reply.index)
+        let (mut attempts, before) = (Attempts::new(self), self.raft_status());
+        let removes_members = change.remove.iter().all(|id| before.membership.node(*id).is_some());
+        let is_own_removal = removes_members && change.set.is_empty() && change.remove == [self.id()];
+        let index = loop {
+            let is_repeat = attempts.may_have_effect && removes_members;
+            let operation = Operation::Change { change: change.clone(), is_repeat };
+            let failure = match self.on_leader(&operation, self.change_as_leader(change.clone(), is_repeat)).await {
+                Ok(index) => break index,
+                Err(failure) => failure,
+            };
+            match attempts.retry(self, failure).await {
+                Ok(()) => {}
+                // The next leader does not respond to a removed node.
+                Err(Failure::Unknown) if is_own_removal && self.is_removed() => {
+                    return Ok(self.raft_status().membership_index);
+                }
+                Err(Failure::Rejected(reason)) => return Err(RequestError::Rejected(reason)),
+                Err(_) => return Err(RequestError::Unknown),
+            }
+        };
+        self.await_change(index).await;
+        Ok(index)
     }
 
-    /// Removes a member. Must be called on the leader. A leader that removes itself transfers leadership.
+    pub(crate) async fn change_as_leader(
+        &self,
+        mut change: MembershipChange,
+        is_repeat: bool,
+    ) -> Result<Index, Failure> {
+        if is_repeat {
+            // Even an empty change is proposed, because only its commit proves that the earlier one is committed.
+            let status = self.leader_status()?;
+            change.remove.retain(|id| status.membership.node(*id).is_some());
+        }
+        Ok(self.submit(|request| Input::ChangeMembership { request, change }).await?.index)
+    }
+
+    /// Gives a committed membership time to reach this node, so that the caller sees it in the status.
+    pub(crate) async fn await_change(&self, index: Index) {
+        self.await_status(|status| status.membership_index >= index).await;
+    }
+
+    /// Removes a member, which may be this node or the leader. A leader transfers leadership before it leaves.
+    /// Works on any member, like [`Node::change_membership`].
+    ///
+    /// Returns once the request is committed. A voter is listed as `retiring` until the remaining voters have completed
+    /// the change.
     ///
     /// # Errors
     /// See [`Node::change_membership`].
@@ -75,33 +141,76 @@ impl Node {
         self.shared.inbox.push_input(Input::Weaken { duration });
     }
 
-    /// Transfers leadership to the voter `to`, or to the most up-to-date voter, and returns the new leader.
+    /// Transfers leadership to the voter `to`, or to the most up-to-date voter, and returns the new leader. Succeeds
+    /// immediately if `to` is already the leader.
+    ///
+    /// Works on any member, like [`Node::change_membership`], so `node.transfer(Some(node.id()))` makes `node` the
+    /// leader.
     ///
     /// # Errors
-    /// Fails if this node is not the leader, or if no voter takes over.
+    /// Fails if there is no leader, if `to` is not a voter, or if no voter takes over.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        let (own, mut events) = (self.id(), self.shared.events.subscribe());
-        let status = self.shared.status.borrow().clone();
-        if status.leader != Some(own) {
-            return Err(TransferError::NotLeader { leader: status.leader });
-        }
-        if status.membership.voters().all(|voter| voter == own) || to == Some(own) {
-            return Err(TransferError::Nobody);
-        }
-        self.shared.inbox.push_input(Input::Transfer { to });
-        let taken_over = async {
-            loop {
-                match events.recv().await {
-                    Ok(NodeEvent::Replica(Event::TransferAborted { to: None })) => return Err(TransferError::Nobody),
-                    Ok(NodeEvent::Replica(Event::TransferAborted { .. })) => return Err(TransferError::TimedOut),
-                    Ok(NodeEvent::Replica(Event::Role { leader: Some(leader), .. })) if leader != own => {
-                        return Ok(leader);
-                    }
-                    Ok(NodeEvent::Stopped(_)) | Err(RecvError::Closed) => return Err(TransferError::TimedOut),
-                    Ok(_) | Err(RecvError::Lagged(_)) => {}
+        let (mut attempts, mut deposed) = (Attempts::new(self), None);
+        let leader = loop {
+            // A retry must not transfer leadership a second time.
+            deposed = deposed.or(self.raft_status().leader);
+            let attempt = match deposed {
+                Some(from) => {
+                    self.on_leader(&Operation::Transfer { to, from }, self.transfer_as_leader(to, from)).await
                 }
-            }
+                None => Err(no_leader()),
+            };
+            let failure = match attempt {
+                Ok(leader) => break leader,
+                Err(failure) => failure,
+            };
+            attempts.retry(self, failure).await.map_err(|failure| match failure {
+                Failure::Rejected(RejectReason::NotLeader { leader }) => TransferError::NotLeader { leader },
+                Failure::Nobody => TransferError::Nobody,
+                Failure::NotMember(node) => TransferError::NotMember { node },
+                Failure::NotVoter(node, role) => TransferError::NotVoter { node, role },
+                _ if !self.is_running() => TransferError::Stopped,
+                _ => TransferError::TimedOut,
+            })?;
         };
-        tokio::time::timeout(TRANSFER_DEADLINE, taken_over).await.unwrap_or(Err(TransferError::TimedOut))
+        self.await_status(|status| status.leader == Some(leader)).await;
+        Ok(leader)
+    }
+
+    pub(crate) async fn transfer_as_leader(&self, to: Option<NodeId>, from: NodeId) -> Result<NodeId, Failure> {
+        let (own, status) = (self.id(), self.leader_status()?);
+        if to.map_or(from != own, |to| to == own) {
+            return Ok(own);
+        }
+        match to.map(|to| (to, status.membership.node(to).map(|node| node.role))) {
+            Some((to, None)) => return Err(Failure::NotMember(to)),
+            Some((to, Some(role))) if role != MemberRole::Voter => {
+                return Err(Failure::NotVoter(to, member_role_name(role).to_owned()));
+            }
+            None if status.membership.voters().all(|voter| voter == own) => return Err(Failure::Nobody),
+            _ => {}
+        }
+        // A new leader rejects targets that have not responded to it yet.
+        let has_target = |status: &Status| {
+            let mut ready = status.peers.iter().filter(|peer| peer.is_active && peer.match_index > Index::ZERO);
+            ready.any(|peer| to.map_or(status.membership.is_voter(peer.id), |to| to == peer.id))
+        };
+        self.await_status(|status| status.leader != Some(own) || has_target(status)).await;
+        let mut observer = self.observe(Detail::Changes);
+        self.leader_status()?;
+        self.shared.inbox.push_input(Input::Transfer { to });
+        while let Some(observation) = observer.next().await {
+            match (&observation, observation.event()) {
+                (&Observation::LeaderChanged { leader: Some(leader), .. }, _) => {
+                    let is_wanted = to.map_or(leader != own, |to| to == leader);
+                    return if is_wanted { Ok(leader) } else { Err(Failure::OtherLeader) };
+                }
+                (_, Some(NodeEvent::Replica(Event::TransferAborted { to }))) => {
+                    return Err(if to.is_some() { Failure::NotTakenOver } else { Failure::Nobody });
+                }
+                _ => {}
+            }
+        }
+        Err(Failure::Unknown)
     }
 }

@@ -14,7 +14,7 @@ use tokio::{
 use crate::{
     cluster::{
         applied::{AppliedQuestion, decode_answer},
-        member_requests::{ANSWER_TIMEOUT, Answering, Handler, MemberRequest, Progress},
+        member_requests::{ANSWER_TIMEOUT, Answering, Handler, MemberRequest, Progress, Recipient},
         metadata::{MetadataError, check},
     },
     handle::Node,
@@ -164,7 +164,7 @@ impl Node {
         F: Future<Output = Bytes> + Send + 'static,
     {
         let handler: Handler = Arc::new(move |request: Bytes| -> Answering { Box::pin(answer(request)) });
-        self.shared.state.member_requests.set_handler(handler, Handle::current());
+        self.shared.state.member_requests.set_handler(Recipient::Application, handler, Handle::current());
     }
 
     /// Sends a request to the application on another member and returns its response. Waits up to `deadline`, capped at
@@ -181,10 +181,22 @@ impl Node {
         request: impl Into<Bytes>,
         deadline: Duration,
     ) -> Result<Bytes, MemberRequestError> {
+        self.ask(member, Recipient::Application, request.into(), deadline).await
+    }
+
+    /// Sends a request to another member, and polls for the response.
+    pub(crate) async fn ask(
+        &self,
+        member: NodeId,
+        recipient: Recipient,
+        request: Bytes,
+        deadline: Duration,
+    ) -> Result<Bytes, MemberRequestError> {
         let (state, transport) = (&self.shared.state, &self.shared.transport);
         let own = state.own();
         let Some(cluster) = state.bootstrap.cluster() else { return Err(MemberRequestError::Unsupported { member }) };
         let question = MemberRequest {
+            recipient,
             group: own.group,
             cluster,
             member,
@@ -192,7 +204,7 @@ impl Node {
             incarnation: own.incarnation,
             boot_nonce: own.boot_nonce,
             number: self.next_request().0,
-            request: request.into(),
+            request,
         };
         let question = question.encode();
         let mut reason = "its address is unknown".to_owned();

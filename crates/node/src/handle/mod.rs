@@ -1,9 +1,11 @@
 //! The public handle to a running node.
 
 pub(crate) mod admin;
+pub(crate) mod forward;
 mod inspect;
 pub(crate) mod members;
 pub(crate) mod pipeline;
+mod subscription;
 
 use std::{
     fmt,
@@ -38,6 +40,7 @@ use crate::{
 pub use admin::TransferError;
 pub use members::{AppliedError, MemberRequestError};
 pub use pipeline::Pipeline;
+pub use subscription::{CommittedCommand, Subscription, SubscriptionError};
 
 /// A handle to a running node. Cloning is cheap, and dropping the last clone shuts the node down.
 ///

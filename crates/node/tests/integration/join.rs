@@ -50,16 +50,12 @@ pub(crate) async fn leader(nodes: &[Node]) -> Node {
     leader.unwrap()
 }
 
-/// Adds the node at `/memory/AT` to the cluster. Repeats the call after temporary errors, as an operator would.
+/// Adds the node at `/memory/AT` to the cluster. Retries until that node listens.
 pub(crate) async fn join(nodes: &[Node], at: u64, role: JoinRole) -> Result<NodeId, JoinError> {
     let start = Instant::now();
     loop {
         let result = leader(nodes).await.join(&Address::memory(at), role).await;
-        let is_temporary = matches!(
-            result,
-            Err(JoinError::NotLeader { .. } | JoinError::ChangeInProgress | JoinError::Unreachable { .. })
-        );
-        if !is_temporary {
+        if !matches!(result, Err(JoinError::Unreachable { .. })) {
             return result;
         }
         assert!(start.elapsed() < DEADLINE, "deadline missed: {result:?}");
@@ -71,21 +67,12 @@ pub(crate) async fn leave(nodes: &[Node], id: NodeId) {
     remove(nodes, |_| id).await;
 }
 
-/// Removes the member that `select` returns for the current leader. Repeats the call after temporary errors: a new
-/// leader accepts no change before it has committed an entry.
+/// Removes the member that `select` returns for the current leader.
 async fn remove(nodes: &[Node], select: impl Fn(&Node) -> NodeId) -> NodeId {
-    let start = Instant::now();
-    loop {
-        let leading = leader(nodes).await;
-        let id = select(&leading);
-        match leading.leave(id).await {
-            Ok(_) => return id,
-            Err(RequestError::Rejected(RejectReason::NotLeader { .. } | RejectReason::ChangeInProgress)) => {}
-            Err(error) => panic!("{error}"),
-        }
-        assert!(start.elapsed() < DEADLINE, "deadline missed: the request is still rejected");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let leading = leader(nodes).await;
+    let id = select(&leading);
+    leading.leave(id).await.unwrap();
+    id
 }
 
 async fn wait_for_roles(node: &Node, expected: &[&str]) {
@@ -258,14 +245,14 @@ async fn c02_nodes_of_other_clusters_cannot_join() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_cannot_add_nodes_and_a_node_that_bootstraps_cannot_be_added() {
+async fn a_node_that_is_unreachable_or_bootstraps_cannot_be_added() {
     let (network, stores) = (MemoryNetwork::new(), stores(4));
     let nodes = cluster(&network, &stores[..3]).await;
     let leading = leader(&nodes).await;
     let follower = nodes.iter().find(|node| node.id() != leading.id()).unwrap();
     follower.wait_for_leader(DEADLINE).await.unwrap();
     let refused = follower.join(&Address::memory(4), JoinRole::Voter).await.unwrap_err();
-    assert!(matches!(refused, JoinError::NotLeader { .. }), "{refused}");
+    assert!(matches!(refused, JoinError::Unreachable { .. }), "{refused}");
     let refused = leading.join(&Address::memory(9), JoinRole::Voter).await.unwrap_err();
     assert!(matches!(refused, JoinError::Unreachable { .. }), "{refused}");
     let bootstrapping = options_with(4, BootstrapMode::Peers(vec![Address::memory(9)]));
@@ -477,8 +464,6 @@ async fn an_empty_list_of_members_and_the_removal_of_a_non_member_are_refused() 
     let error = start(&MemoryNetwork::new(), &stores(1)[0], joiner(1, &[])).await.unwrap_err();
     assert!(matches!(error, StartError::Configuration(_)), "{error}");
     let nodes = cluster(&MemoryNetwork::new(), &stores(1)).await;
-    // A new leader accepts no change before it has committed an entry.
-    propose(&nodes[0], 1).await;
     let unknown = nodes[0].change_membership(MembershipChange { set: vec![], remove: vec![NodeId(9)] }).await;
     assert!(matches!(unknown, Err(RequestError::Rejected(RejectReason::Membership { .. }))), "{unknown:?}");
 }

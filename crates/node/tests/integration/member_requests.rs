@@ -1,16 +1,21 @@
-//! Requests between the programs of members.
+//! Requests between members: those of applications, and administrative calls that are forwarded to the leader.
 
 use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_core::{GroupId, NodeId};
-use coracle_node::{MemberRequestError, Node};
+use coracle_core::{GroupId, MembershipChange, NodeId, NodeRecord, RejectReason};
+use coracle_node::{
+    JoinError, JoinRole, MemberRequestError, Node, NodeRole, PromotionError, RequestError, TransferError,
+};
 use coracle_storage::InMemory;
 use coracle_transport::{Address, Frame, Host, Peer, PeerStats, Sent, Transport, TransportError};
 use coracle_transport_memory::{MemoryNetwork, MemoryTransport};
 
-use crate::common::{Count, DEADLINE, cluster, options, start, stores};
+use crate::{
+    common::{Count, DEADLINE, cluster, options, start, stores, wait_until},
+    join::{spawn_start, standby},
+};
 
 /// Further address of the second node, at which no process listens.
 const ALIAS: u64 = 12;
@@ -70,24 +75,166 @@ async fn dead_address_of_a_member_does_not_leave_the_outcome_unknown() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_request_may_have_had_an_effect_after_a_lost_response_at_another_address() {
     let network = MemoryNetwork::new();
-    let (first, second) = with_alias(&network, LosingResponses(network.transport())).await;
+    let (first, second) = with_alias(&network, Meddling::LosesResponses.on(&network)).await;
     let outcome = first.ask_member(second.id(), "x", Duration::from_millis(200)).await;
     assert!(matches!(outcome, Err(MemberRequestError::TimedOut { .. })), "{outcome:?}");
 }
 
-/// Transport that reaches the second node at [`ALIAS`] too, and loses the responses to all questions with content
-/// there.
-struct LosingResponses(MemoryTransport);
+/// Returns the leader and the followers, once all of them agree on the leader.
+async fn roles(nodes: &[Node]) -> (Node, Vec<Node>) {
+    let leads = |leader: &Node| nodes.iter().all(|node| node.status().leader == Some(leader.id()));
+    let mut leader = None;
+    wait_until("all nodes know the leader", || {
+        leader = nodes.iter().find(|node| leads(node)).cloned();
+        leader.is_some()
+    })
+    .await;
+    let leader = leader.unwrap();
+    let followers = nodes.iter().filter(|node| node.id() != leader.id()).cloned().collect();
+    (leader, followers)
+}
+
+fn isolate(network: &MemoryNetwork, nodes: &[Node], node: &Node) {
+    network.isolate(nodes.iter().position(|other| other.id() == node.id()).unwrap() as u64 + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_adds_promotes_and_removes_a_node() {
+    let (network, stores) = (MemoryNetwork::new(), stores(4));
+    let nodes = cluster(&network, &stores[..3]).await;
+    let follower = &roles(&nodes).await.1[0];
+    let waiting = spawn_start(&network, &stores[3], standby(4));
+    let id = loop {
+        match follower.join(&Address::memory(4), JoinRole::Learner).await {
+            Err(JoinError::Unreachable { .. }) => tokio::task::yield_now().await,
+            joined => break joined.unwrap(),
+        }
+    };
+    let learner = waiting.await.unwrap().unwrap();
+    assert_eq!(follower.wait_until_voter(id, DEADLINE).await, Err(PromotionError::Learner));
+    let refused = follower.transfer(Some(id)).await.unwrap_err();
+    assert_eq!(refused.to_string(), format!("node {id} is a learner; only voters can become leader"));
+    assert_eq!(learner.join(&Address::memory(4), JoinRole::Voter).await, Ok(id), "a learner promotes itself");
+    for node in [follower, &learner] {
+        node.wait_until_voter(id, DEADLINE).await.unwrap();
+    }
+    follower.leave(id).await.unwrap();
+    wait_until("the node is removed", || learner.status().role() == Some(NodeRole::Removed)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_takes_leadership_removes_the_leader_and_leaves() {
+    let nodes = cluster(&MemoryNetwork::new(), &stores(4)).await;
+    let (old, followers) = roles(&nodes).await;
+    let new = followers[0].id();
+    for _ in 0..2 {
+        assert_eq!(followers[0].transfer(Some(new)).await, Ok(new));
+    }
+    roles(&nodes).await;
+    assert_ne!(old.transfer(None).await.unwrap(), new);
+    let (leader, followers) = roles(&nodes).await;
+    followers[0].leave(leader.id()).await.unwrap();
+    wait_until("the leader is removed", || leader.status().role() == Some(NodeRole::Removed)).await;
+    let (leader, followers) = roles(&followers).await;
+    for follower in followers {
+        follower.leave(follower.id()).await.unwrap();
+    }
+    wait_until("one member remains", || leader.status().members.len() == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forwarded_calls_survive_the_loss_of_the_leader() {
+    let network = MemoryNetwork::new();
+    let nodes = cluster(&network, &stores(3)).await;
+    let (leader, followers) = roles(&nodes).await;
+    isolate(&network, &nodes, &leader);
+    let (node, id) = (&followers[0], followers[0].id());
+    let (left, transferred) = tokio::join!(followers[1].leave(leader.id()), node.transfer(Some(id)));
+    assert_eq!((left.map(drop), transferred), (Ok(()), Ok(id)));
+    wait_until("two members remain", || node.status().members.len() == 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_gets_the_same_errors_as_the_leader() {
+    let nodes = cluster(&MemoryNetwork::new(), &stores(2)).await;
+    let (leader, followers) = roles(&nodes).await;
+    let (ids, record) = (vec![nodes[0].id(), nodes[1].id()], leader.raft_status().membership.nodes[0].clone());
+    let mut impostor = record.clone();
+    impostor.incarnation.0 ^= 1;
+    for (set, remove) in [
+        (vec![], vec![NodeId(9)]),
+        (vec![], vec![ids[0], ids[0]]),
+        (vec![], ids),
+        (vec![impostor], vec![]),
+        (vec![NodeRecord { role: coracle_core::MemberRole::Retiring, ..record.clone() }], vec![]),
+        (vec![NodeRecord { metadata: vec![0; 300 << 10].into(), ..record }], vec![]),
+    ] {
+        let change = MembershipChange { set, remove };
+        let expected = leader.change_membership(change.clone()).await;
+        assert!(matches!(expected, Err(RequestError::Rejected(RejectReason::Membership { .. }))), "{expected:?}");
+        assert_eq!(followers[0].change_membership(change).await, expected);
+    }
+    assert_eq!(followers[0].transfer(Some(NodeId(9))).await, Err(TransferError::NotMember { node: NodeId(9) }));
+    followers[0].shutdown().await;
+    assert_eq!(followers[0].transfer(None).await, Err(TransferError::Stopped));
+    assert_eq!(followers[0].leave(leader.id()).await, Err(RequestError::Rejected(RejectReason::Stopped)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_without_a_leader_fail_in_bounded_time() {
+    let network = MemoryNetwork::new();
+    let nodes = cluster(&network, &stores(3)).await;
+    let node = &roles(&nodes).await.1[0];
+    isolate(&network, &nodes, node);
+    wait_until("the leader is lost", || node.status().leader.is_none()).await;
+    let address = Address::memory(9);
+    let (joined, left, transferred) =
+        tokio::join!(node.join(&address, JoinRole::Voter), node.leave(node.id()), node.transfer(None));
+    assert_eq!(joined, Err(JoinError::NotLeader { leader: None, client_address: None }));
+    assert_eq!(left, Err(RequestError::Rejected(RejectReason::NotLeader { leader: None })));
+    assert!(transferred.unwrap_err().to_string().starts_with("no leader is available"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_of_a_released_version_is_named_in_the_error() {
+    let (network, stores) = (MemoryNetwork::new(), stores(2));
+    let (transport, machine) = (Arc::new(Meddling::OlderPeers.on(&network)), Box::new(InMemory::new(Count::default())));
+    let first = Node::start(options(1, 2), stores[0].clone(), transport, machine);
+    let (first, second) = tokio::try_join!(first, start(&network, &stores[1], options(2, 2))).unwrap();
+    let leader = second.transfer(Some(second.id())).await.ok();
+    wait_until("the follower knows the leader", || first.status().leader == leader).await;
+    assert_eq!(first.transfer(None).await, Err(TransferError::NotLeader { leader }));
+    assert_eq!(first.leave(first.id()).await, Err(RequestError::Rejected(RejectReason::NotLeader { leader })));
+    first.wait_until_voter(first.id(), DEADLINE).await.unwrap();
+}
+
+enum Meddling {
+    /// Reaches the second node at [`ALIAS`] too, and loses the responses to all questions with content there.
+    LosesResponses,
+    /// Answers forwarded calls as version 0.1.1 does.
+    OlderPeers,
+}
+
+impl Meddling {
+    fn on(self, network: &MemoryNetwork) -> MeddlingTransport {
+        MeddlingTransport(network.transport(), self)
+    }
+}
+
+struct MeddlingTransport(MemoryTransport, Meddling);
 
 #[async_trait]
-impl Transport for LosingResponses {
+impl Transport for MeddlingTransport {
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, TransportError> {
-        if *address != Address::memory(ALIAS) {
-            return self.0.ask(address, question).await;
+        match self.1 {
+            Meddling::OlderPeers if question.first() == Some(&0xa6) => Ok(Bytes::new()),
+            Meddling::LosesResponses if *address == Address::memory(ALIAS) => {
+                let response = self.0.ask(&Address::memory(2), question.clone()).await;
+                let lost = TransportError::Unanswered { address: address.to_string(), reason: "lost".to_owned() };
+                if question.is_empty() { response } else { Err(lost) }
+            }
+            _ => self.0.ask(address, question).await,
         }
-        let response = self.0.ask(&Address::memory(2), question.clone()).await;
-        let lost = TransportError::Unanswered { address: address.to_string(), reason: "lost".to_owned() };
-        if question.is_empty() { response } else { Err(lost) }
     }
 
     async fn listen(&self, bind: &Address, host: Arc<dyn Host>) -> Result<Address, TransportError> {
