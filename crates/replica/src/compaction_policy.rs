@@ -14,6 +14,8 @@ use coracle_core::Index;
 /// // Keeps between 1,000 and 5,000 applied entries.
 /// let policy = CompactionPolicy::new(|log| (log.entries > 5000).then(|| Index(log.applied_index.0 - 1000)));
 /// ```
+///
+/// The policy runs on the task that sends heartbeats, so it must not block.
 #[derive(Clone)]
 pub struct CompactionPolicy(Arc<Decide>);
 

@@ -30,6 +30,7 @@
 //! | `queue.rs`, `clock.rs`, `network.rs`, `disk.rs` | Simulated time, network and disks |
 //! | `check.rs`, `overlap.rs`, `world/lease.rs`, `world/limits.rs`, `world/format.rs`, `world/compare.rs` | Invariant checkers |
 //! | `workload.rs`, `simple.rs`, `level.rs` | Clients and response checks |
+//! | `typed/` | Workload for typed state machines |
 //! | `level/model.rs`, `level/audit.rs`, `level/watchers.rs` | A reference model of the key-value store, which all replicas and watches are compared against |
 //! | `linearizability.rs` | General-purpose linearizability checker |
 //! | `coverage.rs`, `bugs.rs` | Milestones and injected bugs, which show that the simulator is effective |

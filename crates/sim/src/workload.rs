@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_core::{Rng, Time};
+use coracle_core::{NodeId, Rng, Time};
 use coracle_level::internal::ComparisonFeed;
 use coracle_replica::{Consistency, Reply};
 use coracle_storage::{KvStore, StateMachine};
@@ -17,6 +17,15 @@ pub trait Workload {
     /// # Errors
     /// Returns an error if the data cannot be read. The run then fails.
     fn open(&self, kv: Arc<dyn KvStore>) -> coracle_storage::Result<Box<dyn StateMachine>>;
+
+    /// Opens the state machine of the node `id`. Override it if nodes differ, as in a rolling upgrade.
+    ///
+    /// # Errors
+    /// See [`Workload::open`].
+    fn open_on(&self, id: NodeId, kv: Arc<dyn KvStore>) -> coracle_storage::Result<Box<dyn StateMachine>> {
+        let _ = id;
+        self.open(kv)
+    }
 
     /// Returns the replica comparison feed from the most recently opened state machine, if it is the key-value store.
     fn comparisons(&self) -> Option<ComparisonFeed> {

@@ -155,7 +155,8 @@ impl World {
 
     fn open(&self, node: usize) -> Result<(Box<dyn StateMachine>, Start), StorageError> {
         let disk = &self.nodes[node].disk;
-        let opened = self.clients.workload.open(bugs::wrap_store(disk.kv_store(GROUP), self.bug))?;
+        let opened =
+            self.clients.workload.open_on(self.nodes[node].id, bugs::wrap_store(disk.kv_store(GROUP), self.bug))?;
         let mut machine = bugs::wrap_machine(opened, self.bug, node);
         let snapshots = disk.snapshot_store(GROUP);
         let log = disk.format_log();
