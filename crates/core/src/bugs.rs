@@ -98,6 +98,12 @@ pub enum Bug {
     ChangeDuringTransfer,
     /// A new leader writes its own clock reading to the log instead of continuing from the log time.
     TimeOfOwnClock,
+    /// A hibernating follower ignores that its leader's process is down.
+    SleepUnderDeadLeader,
+    /// A group hibernates although its state machine has a deadline.
+    SleepWithDeadline,
+    /// A leader hands over to a voter whose priority equals its own.
+    TransferToEqualPriority,
 }
 
 impl Config {

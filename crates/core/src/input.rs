@@ -195,6 +195,17 @@ impl Recovered {
         }
     }
 
+    /// Returns the initial state for a node that is joining `cluster` under the ID of a replica that was removed and
+    /// deleted in `last_term`. The hard state and the base must be durable before the replica starts.
+    ///
+    /// The node starts in the next term, so that peers ignore delayed messages from its former self. It neither votes
+    /// nor campaigns until it has caught up as a learner.
+    pub fn rejoining(cluster: ClusterId, last_term: Term) -> Recovered {
+        let term = last_term.min(Term::MAX).next();
+        let hard_state = HardState { term, voted_for: HardState::ABSTAINED, ..HardState::default() };
+        Recovered { hard_state, ..Recovered::joining(cluster) }
+    }
+
     /// Returns the initial state for a newly bootstrapped node: a log that begins with `membership` at index 1, term 1.
     pub fn founded(membership: Membership) -> Recovered {
         let entry = Entry { kind: EntryKind::Membership, data: membership.encode() };

@@ -51,6 +51,7 @@ mod quorum;
 mod raft;
 mod rng;
 mod runs;
+mod signal;
 mod types;
 
 #[doc(hidden)]

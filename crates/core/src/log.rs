@@ -296,6 +296,12 @@ impl Log {
         }
     }
 
+    /// Removes all entries up to `limit` from memory, and frees their space. They have to be on disk.
+    pub(crate) fn release(&mut self, limit: Index) {
+        self.drop_tail(limit, 0);
+        self.tail.shrink_to_fit();
+    }
+
     fn drop_tail(&mut self, limit: Index, bytes_max: usize) {
         while self.tail_bytes > bytes_max
             && let Some(run) = self.tail.front()

@@ -101,7 +101,9 @@ const VERSION: u8 = 1;
 ///
 /// Format 5 adds replica comparison and a size quota to the key-value store, lifts its limit on expiring keys, and lets
 /// stores add page checksums.
-pub const FORMAT_MAX: u32 = 5;
+///
+/// Format 6 adds the messages for hibernation and leader priorities, and replicas that rejoin after a deletion.
+pub const FORMAT_MAX: u32 = 6;
 
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them
 /// continues after this ID.

@@ -132,6 +132,17 @@ pub struct HardState {
     pub is_repairing: bool,
 }
 
+impl HardState {
+    /// The value of `voted_for` in every term while a replica is rejoining. No node has this ID.
+    pub(crate) const ABSTAINED: Option<NodeId> = Some(NodeId(u64::MAX));
+
+    /// Returns whether the replica is [rejoining](crate::Raft::is_rejoining). `voted_for` then holds a marker instead
+    /// of a vote, which must be kept when the term changes.
+    pub fn is_rejoining(&self) -> bool {
+        self.voted_for == HardState::ABSTAINED
+    }
+}
+
 /// The base of a log: the position and membership at the last compacted entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -165,7 +176,7 @@ pub enum Outcome {
 #[non_exhaustive]
 pub enum RejectReason {
     /// This node is not the leader.
-    #[error("this node is not the leader{}", LeaderHint(*leader))]
+    #[error("{}", LeaderHint(*leader))]
     NotLeader {
         /// Leader, if known.
         leader: Option<NodeId>,
@@ -193,12 +204,15 @@ pub enum RejectReason {
     },
 }
 
-/// Displays the leader, if it is known, as the end of an error message.
+/// Text of [`RejectReason::NotLeader`].
 struct LeaderHint(Option<NodeId>);
 
 impl fmt::Display for LeaderHint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.map_or(Ok(()), |leader| write!(f, "; the leader is node {leader}"))
+        match self.0 {
+            Some(leader) => write!(f, "this node is not the leader; the leader is node {leader}"),
+            None => f.write_str("no leader is available; retry later"),
+        }
     }
 }
 

@@ -362,7 +362,7 @@ mod tests {
     #[test]
     fn rejection_names_the_leader() {
         let text = |leader| RequestError::Rejected(RejectReason::NotLeader { leader }).to_string();
-        assert_eq!(text(None), "request rejected: this node is not the leader");
+        assert_eq!(text(None), "request rejected: no leader is available; retry later");
         let named = "request rejected: this node is not the leader; the leader is node 000000000000002a";
         assert_eq!(text(Some(NodeId(42))), named);
     }

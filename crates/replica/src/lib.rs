@@ -7,6 +7,7 @@
 //!
 //! Start with [`Input`] and [`Effect`], then see [`Replica`].
 
+mod balancer;
 mod clock_reading;
 mod compaction_policy;
 mod compat;
@@ -37,7 +38,9 @@ mod state_worker;
 mod store_format;
 #[cfg(test)]
 mod testing;
+mod tombstone;
 
+pub use balancer::Balancer;
 pub use compaction_policy::{CompactionPolicy, LogUse};
 pub use envelope::Envelope;
 pub use format_log::FormatLog;
@@ -64,3 +67,4 @@ pub use snapshot_worker::SnapshotWorker;
 pub use state_health::StateHealth;
 pub use state_time::StateTime;
 pub use state_worker::{StateWorker, Work};
+pub use tombstone::{Tombstone, TombstoneError};

@@ -51,6 +51,10 @@ impl<T> NumberedQueue<T> {
         value
     }
 
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.places.shrink_to_fit();
+    }
+
     fn drop_empty(&mut self) {
         while self.places.front().is_some_and(Option::is_none) {
             self.places.pop_front();

@@ -84,6 +84,10 @@ impl PendingRequests {
         self.live.remove(&request);
     }
 
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.live.shrink_to_fit();
+    }
+
     pub(crate) fn is_live(&self, request: RequestId) -> bool {
         self.live.contains(&request)
     }

@@ -154,7 +154,7 @@ fn restart_log_after(
     let HardState { term, voted_for, .. } = found.hard_state;
     // The term that brought the snapshot may not be durable yet. Adopting it without a vote is always safe.
     let raised = term.max(meta.last_included_term);
-    let voted_for = if raised == term { voted_for } else { None };
+    let voted_for = if raised == term || found.hard_state.is_rejoining() { voted_for } else { None };
     // The log's own commit index is lower, because the log does not have the entry at the snapshot's index.
     let commit_index = meta.last_included_index;
     log.write(&[LogBatch {

@@ -13,9 +13,11 @@ use super::{
     caretaker::{self, CaretakerLeader},
     election::Campaign,
     follower::Following,
+    hibernation::Hibernation,
     leader::Leader,
     lease::{Lease, VoteHold},
     persist::{Persistence, Write},
+    priority::{Backoff, Candidacy, Preference, Report},
     promotion::{Learner, Promotion, ROUNDS_MAX},
     proposals::ProposalBatch,
     reads::{FollowerReads, LeaderReads, ReadRequest},
@@ -97,6 +99,9 @@ impl Raft {
             following,
             vote_hold,
             weakened_until,
+            preference,
+            hibernation,
+            is_rejoining,
             // For events only.
             reported_membership: _,
             reported_format: _,
@@ -117,21 +122,22 @@ impl Raft {
             RoleState::Candidate(campaign) => (2, Some(campaign), None),
             RoleState::Leader(leader) => (3, None, Some(leader)),
         };
-        let is_armed = leader.is_none() && clock.is_armed(*election_deadline);
+        let is_armed = leader.is_none() && !self.is_hibernating() && clock.is_armed(*election_deadline);
         let role = (
             role_number,
             campaign.map(|campaign| campaign.canonical()),
             leader.map(|leader| leader.canonical(clock, *last_log_request)),
         );
         let timers = (is_armed, vote_hold.canonical(clock), clock.is_armed(*weakened_until));
-        let vote = (config.id, *term, *voted_for, *commit_index, *fatal);
+        let vote = (config.id, *term, *voted_for, *commit_index, *fatal, *is_rejoining);
+        let idle = (preference.canonical(clock), hibernation.canonical(clock));
         let repair = repair.canonical(clock, *last_log_request);
         let parts = (following.canonical(clock), persistence.canonical(clock), repair, reads.canonical(clock));
         // The time without a leader matters only if the state is behind the start of the log.
         let leaderless =
             self.is_state_behind().then(|| (caretaker.canonical(clock), clock.age(following.last_contact)));
         let state = (leaderless, applying.canonical(*last_log_request), installing.as_ref().map(|it| it.canonical()));
-        (vote, log.canonical(), role, timers, parts, state, outputs.canonical())
+        (vote, log.canonical(), role, timers, idle, parts, state, outputs.canonical())
     }
 
     /// Returns whether this leader has pending reads that need a response to `round` in `term`. Other responses have no
@@ -261,6 +267,8 @@ impl Peer {
             vote_held_until,
             member_status,
             log_request,
+            is_asleep,
+            candidacy,
         } = self;
         let state = match state {
             PeerState::Probe { sent_at } => (0, sent_at.map(|at| clock.age(at)), None),
@@ -278,7 +286,41 @@ impl Peer {
         let waits_to_read = (read_index > commit_sent.min(match_index)).then_some(*read_index);
         let sent = (*next_index, inflight, *inflight_bytes, (*commit_sent, waits_to_read), request);
         let responses = (*match_index, clock.age(*last_contact), has_echoed, clock.is_armed(*vote_held_until));
-        ((*id, *incarnation), state, sent, responses, member_status)
+        ((*id, *incarnation), state, sent, responses, member_status, (*is_asleep, candidacy.canonical(clock)))
+    }
+}
+
+impl Hibernation {
+    fn canonical(&self, clock: Clock) -> impl Form {
+        let Hibernation { idle_timeout, phase, active_at, down, trusted_until } = self;
+        // Without hibernation, the time of the last request has no effect.
+        let is_busy = idle_timeout.map(|timeout| active_at.is_some_and(|at| clock.is_armed(at.plus(timeout))));
+        (is_busy, *phase, down, clock.is_armed(*trusted_until))
+    }
+}
+
+impl Preference {
+    fn canonical(&self, clock: Clock) -> impl Form {
+        let Preference { priority, report_at, backoff } = self;
+        (*priority, report_at.map(|at| clock.is_armed(at)), backoff.canonical(clock))
+    }
+}
+
+impl Candidacy {
+    fn canonical(&self, clock: Clock) -> impl Form + use<> {
+        let Candidacy { report, backoff } = self;
+        let report = report.map(|Report { priority, settled_at, ready_at, received_at }| {
+            (priority, clock.is_armed(settled_at), clock.is_armed(ready_at), clock.age(received_at))
+        });
+        (report, backoff.canonical(clock))
+    }
+}
+
+impl Backoff {
+    fn canonical(self, clock: Clock) -> bool {
+        // The doublings only determine the time of the timer.
+        let Backoff { until, doublings: _ } = self;
+        clock.is_armed(until)
     }
 }
 

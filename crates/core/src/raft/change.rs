@@ -156,6 +156,7 @@ impl Membership {
 
 impl Raft {
     pub(super) fn on_change_membership(&mut self, id: ProposalId, change: MembershipChange) {
+        self.note_request();
         let RoleState::Leader(leader) = &self.role else {
             let leader = self.leader();
             return self.reject_proposals(id, 1, RejectReason::NotLeader { leader });

@@ -52,6 +52,11 @@ impl Timeouts {
     pub(super) fn random_deadline(self, rng: &mut Rng, now: Time) -> Time {
         Time(now.0.saturating_add(self.min).saturating_add(rng.below(self.span)))
     }
+
+    /// Returns a deadline with only the random part of a timeout.
+    pub(super) fn random_delay(self, rng: &mut Rng, from: Time) -> Time {
+        Time(from.0.saturating_add(rng.below(self.span)))
+    }
 }
 
 impl Raft {
@@ -97,7 +102,7 @@ impl Raft {
         self.following.leader = None;
         if !self.may_campaign() && !self.should_be_caretaker() {
             self.role = RoleState::Follower;
-            return;
+            return self.seek_leader();
         }
         let next_term = self.pre_vote_term();
         let mut campaign = Campaign::default();
@@ -113,12 +118,17 @@ impl Raft {
         self.count_pre_votes();
     }
 
+    /// Returns whether the log still holds what this node has acknowledged. Otherwise it must not vote (C19, C32).
+    pub(super) fn has_whole_log(&self) -> bool {
+        !self.is_repairing() && !self.is_rejoining
+    }
+
     /// Answers a pre-vote without any change of the state.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, next_term: Term, last_log_index: Index, last_log_term: Term) {
         let granted = next_term > self.term
             && !self.has_other_leader(from)
             && !self.has_vote_hold_against(from)
-            && !self.is_repairing()
+            && self.has_whole_log()
             && self.is_up_to_date(last_log_index, last_log_term);
         let body = Body::PreVoteResponse { next_term, granted };
         if granted {
@@ -167,7 +177,7 @@ impl Raft {
             // A leader that requests a campaign has given up its lease.
             None => self.leader().is_none() && (is_transfer || !self.has_vote_hold_against(from)),
         };
-        let granted = is_free && !self.is_repairing() && self.is_up_to_date(last_log_index, last_log_term);
+        let granted = is_free && self.has_whole_log() && self.is_up_to_date(last_log_index, last_log_term);
         if granted {
             if self.voted_for.is_none() {
                 self.voted_for = Some(from);

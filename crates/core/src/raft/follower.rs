@@ -1,6 +1,6 @@
 //! Requests from a leader (Raft §5.3).
 
-use super::{Raft, RoleState};
+use super::{Raft, RoleState, hibernation::Phase};
 use crate::{AppendResult, Body, EntryBatch, EntryBatches, Event, Fatal, Index, NodeId, Term, Time};
 
 /// State of a follower for the current term.
@@ -68,6 +68,7 @@ impl Raft {
         }
         self.following.leader = Some(from);
         self.following.last_contact = self.now;
+        self.hibernation.phase = Phase::Awake;
         self.reset_election_timer();
         true
     }
@@ -207,6 +208,7 @@ impl Raft {
         if round > 0 {
             let promise = self.hold_vote(from);
             self.send(from, Body::HeartbeatResponse { round, promise });
+            self.report_standing(from);
             if self.needs_snapshot() {
                 self.request_ack();
             }

@@ -5,6 +5,7 @@ use core::time::Duration;
 
 use super::{
     Progress, Raft, RoleState,
+    hibernation::Phase,
     lease::Lease,
     promotion::Promotion,
     proposals::ProposalBatch,
@@ -64,7 +65,7 @@ impl Leader {
             id: peer.id,
             match_index: peer.match_index,
             next_index: peer.next_index,
-            is_active: now.since(peer.last_contact) < active_for,
+            is_active: peer.is_asleep || now.since(peer.last_contact) < active_for,
             is_installing: peer.is_installing(),
         };
         self.peers.iter().map(view).collect()
@@ -169,6 +170,7 @@ impl Raft {
                 self.following.last_contact = self.now;
             }
             self.fail_leadership(reason);
+            self.hibernation.phase = Phase::Awake;
             self.reset_election_timer();
         }
         self.role = RoleState::Follower;
@@ -208,7 +210,8 @@ impl Raft {
             peer.retry_when_stalled(self.now, timeout);
         }
         self.drop_removed_peers();
-        self.send_round(&[]);
+        self.expire_reports();
+        if self.may_leader_sleep() { self.doze() } else { self.send_round(&[]) }
     }
 
     /// Steps down if no majority has responded for the maximum election timeout (thesis §6.2).

@@ -16,8 +16,11 @@
 //! | `reads.rs` | Linearizable reads in rounds |
 //! | `lease.rs` | Linearizable reads without a round |
 //! | `transfer.rs` | Leadership transfer (thesis §3.10) |
+//! | `priority.rs` | Leader priorities |
+//! | `hibernation.rs` | Idle groups without timers |
 //! | `change.rs` | Membership changes (Raft §6; thesis §4) |
 //! | `promotion.rs` | Progress of new voters; reasons to abort a change |
+//! | `rejoin.rs` | A deleted replica that joins again |
 //! | `snapshot.rs` | Snapshots from a leader |
 //! | `repair.rs` | Damaged entries, and their repair from peers |
 //! | `rebuild.rs` | Replacing a damaged state |
@@ -36,15 +39,18 @@ mod change;
 mod checks;
 mod election;
 mod follower;
+mod hibernation;
 mod leader;
 mod lease;
 mod outputs;
 mod persist;
+mod priority;
 mod promotion;
 mod proposals;
 mod queue;
 mod reads;
 mod rebuild;
+mod rejoin;
 mod repair;
 mod replication;
 mod rules;
@@ -62,17 +68,19 @@ use self::{
     caretaker::CaretakerLeader,
     election::{Campaign, Timeouts},
     follower::Following,
+    hibernation::{Hibernation, Phase},
     leader::Leader,
     lease::VoteHold,
     outputs::{Dirty, Outputs},
     persist::Persistence,
+    priority::Preference,
     reads::FollowerReads,
     repair::Repair,
     snapshot::Installing,
 };
 use crate::{
     Body, Config, ConfigError, Event, Fatal, Index, Input, Membership, Message, NodeId, Outcome, Output, Recovered,
-    RejectReason, Rng, Term, Time, log::Log, quorum::Quorum,
+    RejectReason, Rng, Term, Time, log::Log, quorum::Quorum, signal::Signal,
 };
 
 /// Maximum distance between a message's term and the receiver's (C20). At a thousand elections a second, this many
@@ -105,6 +113,10 @@ pub struct Raft {
     vote_hold: VoteHold,
     /// Time until which this node prefers other leaders.
     weakened_until: Time,
+    preference: Preference,
+    hibernation: Hibernation,
+    /// Whether this replica abstains from elections because it replaces a deleted one (C32).
+    is_rejoining: bool,
     /// Index of the last membership that was reported as committed.
     reported_membership: Index,
     /// Last cluster format that was reported as committed.
@@ -163,11 +175,14 @@ impl Raft {
             timeouts,
             now,
             term: hard_state.term,
-            voted_for: hard_state.voted_for,
+            voted_for: hard_state.voted_for.filter(|_| !hard_state.is_rejoining()),
             commit_index,
             quorum,
             vote_hold: VoteHold::after_start(held_until),
             weakened_until: Time::ZERO,
+            preference: Preference::default(),
+            hibernation: Hibernation::default(),
+            is_rejoining: hard_state.is_rejoining(),
             reported_membership: log.membership_at(commit_index).0,
             reported_format: log.membership_at(commit_index).1.format(),
             role: RoleState::Follower,
@@ -264,7 +279,9 @@ impl Raft {
         self.check_disk();
         self.check_repair();
         match &self.role {
-            RoleState::Leader(_) => self.on_leader_time(),
+            RoleState::Leader(_) if self.hibernation.phase == Phase::Awake => self.on_leader_time(),
+            RoleState::Leader(_) => self.on_dozing_time(),
+            _ if self.is_hibernating() => {}
             _ if self.now >= self.election_deadline => self.on_election_timeout(),
             _ => {}
         }
@@ -306,6 +323,10 @@ impl Raft {
     #[inline(never)]
     fn handle_other_message(&mut self, mut message: Message) {
         self.outputs.dirty = Dirty::Everything;
+        if let Some(signal) = Signal::from_body(&message.body) {
+            return self.on_signal(message.from, message.term, signal);
+        }
+        self.note_campaign(&message);
         match &message.body {
             Body::PreVote { next_term, last_log_index, last_log_term } => {
                 self.note_resignation(message.from, message.term);
@@ -333,12 +354,22 @@ impl Raft {
             _ => {}
         }
         if message.term > self.term {
+            let is_unopposed = self.is_learner_response(&message);
             self.become_follower(message.term);
+            if is_unopposed {
+                // The followers grant their votes to their own leader at once (C15).
+                self.election_deadline = self.now;
+            }
         } else if self.is_stale(&message) {
             return self.on_stale_message(message);
         }
         // The message now counts for the current term.
         message.term = self.term;
+        self.handle_current_message(message);
+    }
+
+    /// Handles a rare message of the current term.
+    fn handle_current_message(&mut self, message: Message) {
         let Message { from, term, .. } = message;
         match message.body {
             Body::RequestVote { last_log_index, last_log_term, is_transfer } => {
@@ -435,6 +466,7 @@ impl Raft {
         self.fail_leadership(RejectReason::Stopped);
         self.fail_follower_reads(RejectReason::Stopped);
         self.role = RoleState::Follower;
+        self.hibernation.phase = Phase::Awake;
         self.fatal = Some(reason);
         self.outputs.dirty = Dirty::Everything;
         self.outputs.ready.retain(|output| !matches!(output, Output::Send(_)));

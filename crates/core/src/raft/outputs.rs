@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use super::{Raft, Role, RoleState, queue::Queue};
+use super::{Raft, Role, RoleState, hibernation::Phase, queue::Queue};
 use crate::{Event, NodeId, Output, Term, Time};
 
 /// Outputs that the driver has not taken yet.
@@ -59,8 +59,12 @@ impl Raft {
     /// entries.
     pub(super) fn compute_outputs(&mut self, everything: bool) {
         if self.fatal.is_none() {
+            if self.hibernation.phase != Phase::Awake {
+                self.review_hibernation();
+            }
             if everything {
                 self.report_damage();
+                self.advance_rejoin();
                 self.advance_campaign();
                 self.delay_quorum();
             }
@@ -124,6 +128,7 @@ impl Raft {
         has_role_work
             || is_changing
             || self.fatal.is_some()
+            || self.is_rejoining
             || self.is_state_behind()
             || self.installing.is_some()
             || !self.repair.is_idle
@@ -165,13 +170,15 @@ impl Raft {
             return None;
         }
         let role = match &self.role {
+            _ if self.hibernation.phase != Phase::Awake => self.hibernation_deadline(),
             RoleState::Leader(leader) => {
                 let transfer = leader.transfer.as_ref().map_or(leader.quorum_deadline, |transfer| transfer.deadline);
                 let role = leader.heartbeat_deadline.min(leader.quorum_deadline).min(transfer);
-                [self.commit_notice_deadline(), leader.reads.resend_at()].into_iter().flatten().fold(role, Time::min)
+                let others = [self.commit_notice_deadline(), leader.reads.resend_at()];
+                Some(others.into_iter().flatten().fold(role, Time::min))
             }
-            _ => self.election_deadline,
+            _ => Some(self.election_deadline),
         };
-        [Some(role), self.disk_deadline(), self.read_deadline(), self.repair.deadline].into_iter().flatten().min()
+        [role, self.disk_deadline(), self.read_deadline(), self.repair.deadline].into_iter().flatten().min()
     }
 }

@@ -160,7 +160,7 @@ impl Raft {
         let repaired = self.repair.issue(p.last_ticket);
         let hard_state = HardState {
             term: self.term,
-            voted_for: self.voted_for,
+            voted_for: if self.is_rejoining { HardState::ABSTAINED } else { self.voted_for },
             commit_index: self.commit_index.min(last_index),
             is_repairing: self.repair.is_data_missing(),
         };
@@ -281,7 +281,7 @@ impl Raft {
         !self.persistence.is_slow
             && !self.persistence.is_full
             && self.installing.is_none()
-            && !self.is_repairing()
+            && self.has_whole_log()
             && self.log.may_vote(self.config.id, self.commit_index)
     }
 

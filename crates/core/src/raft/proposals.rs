@@ -31,6 +31,7 @@ impl Raft {
         if count == 0 {
             return;
         }
+        self.note_request();
         let is_transferring = self.is_transferring() || self.is_standing_in();
         let RoleState::Leader(leader) = &mut self.role else {
             let leader = self.leader();

@@ -40,6 +40,11 @@ impl Queue {
         is_empty
     }
 
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.restart_when_empty();
+        self.outputs.shrink_to_fit();
+    }
+
     pub(super) fn len(&self) -> usize {
         self.outputs.len() - self.next
     }

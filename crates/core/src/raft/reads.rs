@@ -125,6 +125,7 @@ impl Raft {
         if count == 0 {
             return;
         }
+        self.note_request();
         if self.is_standing_in() {
             let reason = RejectReason::NotLeader { leader: None };
             return self.outputs.results.push(Output::ReadFailed { first, count, reason });
@@ -150,6 +151,7 @@ impl Raft {
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, nonce: u64, sequence: u64) {
+        self.note_request();
         let (reads_max, is_standing_in) = (self.config.reads_max, self.is_standing_in());
         match &mut self.role {
             RoleState::Leader(leader) if leader.reads.count < reads_max && !is_standing_in => {

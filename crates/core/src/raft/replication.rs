@@ -3,7 +3,7 @@
 use alloc::collections::VecDeque;
 use core::time::Duration;
 
-use super::{Raft, RoleState, rules};
+use super::{Raft, RoleState, priority::Candidacy, rules};
 use crate::{AppendResult, Body, EntryBatch, EntryBatches, Incarnation, Index, LogRead, NodeId, Output, Term, Time};
 
 /// State of a peer as its leader sees it.
@@ -33,6 +33,9 @@ pub(super) struct Peer {
     pub(super) member_status: MemberStatus,
     /// Number of the pending request for entries from the log that are for this peer.
     pub(super) log_request: Option<u64>,
+    /// Whether the peer has confirmed that it hibernates, and its process has been up since (C17).
+    pub(super) is_asleep: bool,
+    pub(super) candidacy: Candidacy,
 }
 
 /// Whether a peer is in the membership in force.
@@ -86,6 +89,8 @@ impl Peer {
             vote_held_until: Time::ZERO,
             member_status: MemberStatus::Member,
             log_request: None,
+            is_asleep: false,
+            candidacy: Candidacy::default(),
         }
     }
 
@@ -431,7 +436,8 @@ impl Raft {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let is_needed = leader.reads.needs(id);
         let Some(peer) = leader.peer(id) else { return };
-        if peer.state == PeerState::Replicate {
+        // Nothing is in flight to a peer that hibernates.
+        if peer.state == PeerState::Replicate && !peer.is_asleep {
             peer.probe();
             // Waits with the next probe until a heartbeat finds the peer.
             peer.state = PeerState::Probe { sent_at: Some(now) };

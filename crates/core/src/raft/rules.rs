@@ -34,8 +34,11 @@ impl Raft {
         match self.role {
             RoleState::Leader(_) => true,
             _ => {
+                let is_alive = self.now.since(self.following.last_contact) < self.config.election_timeout_min
+                    || self.is_hibernating()
+                    || self.now < self.hibernation.trusted_until;
                 self.following.leader.is_some_and(|leader| leader != candidate)
-                    && self.now.since(self.following.last_contact) < self.config.election_timeout_min
+                    && is_alive
                     && !self.config.has_bug(Bug::BrokenPromise)
             }
         }

@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::{Raft, RoleState};
+use super::{Raft, RoleState, priority::Backoff};
 use crate::{Body, Event, Index, MemberRole, NodeId, RejectReason, Time};
 
 /// Leadership transfer in progress.
@@ -36,6 +36,7 @@ impl Raft {
         if !self.is_leader() {
             return;
         }
+        self.rouse();
         match self.transfer_target(to, &[]) {
             Some(target) => self.begin_transfer(target, to.is_none().then(Vec::new)),
             None => self.outputs.events.push(Event::TransferAborted { to }),
@@ -78,6 +79,9 @@ impl Raft {
             transfer.is_sent = true;
             leader.lease.make_void();
             self.send(to, Body::TimeoutNow);
+            if !self.is_standing_in() {
+                self.preference.backoff = Backoff::default();
+            }
         }
     }
 
@@ -88,6 +92,9 @@ impl Raft {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let overdue = leader.transfer.take_if(|transfer| self.now >= transfer.deadline);
         let Some(Transfer { to, passed_over, .. }) = overdue else { return };
+        if let Some(peer) = leader.peer(to) {
+            peer.candidacy.backoff.extend(self.now, self.config.election_timeout_max);
+        }
         if let Some(mut passed_over) = passed_over {
             passed_over.push(to);
             if let Some(next) = self.transfer_target(None, &passed_over) {
@@ -104,6 +111,7 @@ impl Raft {
     /// Campaigns for the leader of the current term. Requests of other nodes are ignored (C14).
     pub(super) fn on_timeout_now(&mut self, from: NodeId) {
         if self.following.leader == Some(from) && self.may_campaign() && !self.is_weakened() {
+            self.preference.backoff.extend(self.now, self.config.election_timeout_max);
             self.start_requested_campaign();
         }
     }
@@ -112,6 +120,9 @@ impl Raft {
     pub(super) fn on_weaken(&mut self, duration: Duration) {
         let now = self.now;
         self.weakened_until = if duration.is_zero() { Time::ZERO } else { now.plus(duration) };
+        // The leader must not hand over to this node on the strength of an earlier report.
+        self.preference.report_at = self.preference.report_at.map(|_| now);
+        self.rouse();
         if self.is_leader() {
             if self.is_weakened() {
                 self.on_transfer(None);

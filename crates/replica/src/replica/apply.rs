@@ -24,6 +24,10 @@ impl Applying {
     pub(super) fn new(applied: Applied) -> Applying {
         Applying { applied, submitted: applied.applied, entries: VecDeque::new() }
     }
+
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.entries.shrink_to_fit();
+    }
 }
 
 impl Replica {

@@ -71,6 +71,10 @@ impl Forwarding {
         self.sent.front().map(|sent| sent.expires)
     }
 
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.sent.shrink_to_fit();
+    }
+
     fn is_blocked(&self, leader: NodeId, term: Term) -> bool {
         self.blocked.as_ref().is_some_and(|it| it.leader == leader && it.term == term)
     }

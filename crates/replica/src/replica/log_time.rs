@@ -89,6 +89,11 @@ impl Replica {
         self.times.state = time;
     }
 
+    /// Returns whether the state will change by itself.
+    pub(super) fn has_deadline(&self) -> bool {
+        self.times.state.deadline().is_some()
+    }
+
     /// Returns the state machine's estimate of its size.
     pub(super) fn state_size(&self) -> Option<u64> {
         self.times.state.size()

@@ -19,6 +19,7 @@
 //! | `change.rs` | Requests of operators: membership changes, and snapshots |
 //! | `format.rs` | Upgrade of the group to a later cluster format |
 //! | `log_time.rs` | Time entries and clock readings |
+//! | `hibernation.rs` | Idle groups, and leader priorities |
 //! | `time.rs` | Timers |
 //!
 //! One folder up are `pending_requests.rs` (limits on requests), `forwarded.rs` (commands that peers forward to this
@@ -30,6 +31,7 @@ mod compact;
 mod delay;
 mod format;
 mod forward;
+mod hibernation;
 mod log_time;
 mod proposals;
 mod reads;
@@ -100,6 +102,7 @@ pub struct Replica {
     reserve: reserve::Reserve,
     rebuilding: Rebuilding,
     scrub: Scrub,
+    rest: hibernation::Rest,
 }
 
 /// State of a core without outputs.
@@ -166,6 +169,7 @@ impl Replica {
             reserve: reserve::Reserve::default(),
             rebuilding: Rebuilding::default(),
             scrub: Scrub::default(),
+            rest: hibernation::Rest::default(),
             options,
         })
     }
@@ -220,7 +224,12 @@ impl Replica {
         }
         match self.effects.late.pop_front() {
             Some(effect) => effect,
-            None => Effect::Wake { at: self.wake() },
+            None => {
+                if self.rest.is_asleep {
+                    self.shrink_to_fit();
+                }
+                Effect::Wake { at: self.next_timer() }
+            }
         }
     }
 
@@ -345,6 +354,7 @@ impl Replica {
         if self.is_stopped {
             return;
         }
+        self.track_hibernation();
         self.detect_leader_change();
         self.advance_rebuild();
         self.start_log_clock();

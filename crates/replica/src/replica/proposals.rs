@@ -79,6 +79,13 @@ impl Proposals {
     pub(super) fn count(&self) -> usize {
         self.waiting.len() + self.forwarded.len()
     }
+
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.waiting.shrink_to_fit();
+        self.forwarded.shrink_to_fit();
+        self.proposed.shrink_to_fit();
+        self.committed.shrink_to_fit();
+    }
 }
 
 impl Replica {

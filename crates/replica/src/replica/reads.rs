@@ -63,6 +63,12 @@ impl Reads {
     pub(super) fn retry_now(&mut self) {
         self.retry_at = None;
     }
+
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.waiting.shrink_to_fit();
+        self.in_core.shrink_to_fit();
+        self.running.shrink_to_fit();
+    }
 }
 
 impl Replica {

@@ -78,7 +78,7 @@ impl Replica {
     /// Records how many bytes this node can still write before it reaches its disk reserve. All entries up to `applied`
     /// must be accounted for.
     ///
-    /// Call this every second, or more often when space is low.
+    /// Call this every second, or more often when space is low. A hibernating replica needs it only once it wakes.
     pub fn set_disk_room(&mut self, now: Time, bytes: u64, applied: Index) {
         self.now = self.now.max(now);
         self.is_drained = false;
@@ -107,6 +107,12 @@ impl Replica {
         reserve.awaited_until = self.now.plus(self.options.raft.election_timeout_max);
     }
 
+    /// Starts over after hibernation, during which no reports were sent. This node's last room still counts.
+    pub(super) fn renew_rooms(&mut self) {
+        self.reset_rooms();
+        self.reserve.rooms.values_mut().for_each(|(_, at)| *at = self.now);
+    }
+
     /// Sends the first report to a new leader.
     pub(super) fn consider_room_report(&mut self) {
         if self.reserve.reported.is_none() {
@@ -116,7 +122,7 @@ impl Replica {
 
     fn report_room(&mut self) {
         let (own, term) = (self.options.raft.id, self.raft.term());
-        let Some((bytes, applied)) = self.reserve.own else { return };
+        let Some((bytes, applied)) = self.reserve.own.filter(|_| !self.raft.is_hibernating()) else { return };
         // A message may leave only after its term is durable (C5).
         let leader = self.raft.leader().filter(|leader| *leader != own && self.durable_term.term == term);
         let (Some(leader), Some(&(room, _))) = (leader, self.reserve.rooms.get(&own)) else { return };

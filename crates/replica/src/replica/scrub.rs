@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_core::{EntryBatch, Index, LogRead, NodeId, Time};
+use coracle_core::{EntryBatch, Index, LogRead, NodeId, Rng, Time};
 
 use super::Replica;
 use crate::{Completion, Effect};
@@ -20,12 +20,15 @@ const STEP_PAUSE: Duration = Duration::from_millis(250);
 const PASS_PAUSE_MIN: Duration = Duration::from_secs(60);
 /// The pause after a pass is this many times as long as the pass, which limits the average rate.
 const PASS_PAUSE_FACTOR: u32 = 19;
+/// Minimum time by which hibernation postpones a pass. Each group adds a random share of it, so that the groups of a
+/// process do not all read at once.
+const HIBERNATION_PAUSE: Duration = Duration::from_secs(6 * 3600);
 
 /// Progress of the scrub.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
     /// Time of the next read. `None` while a read is in flight, or if the scrub is off.
-    pub(super) next_at: Option<Time>,
+    next_at: Option<Time>,
     position: Position,
     started_at: Time,
 }
@@ -55,11 +58,25 @@ impl Replica {
         }
     }
 
+    /// Returns the time of the next read.
+    pub(super) fn scrub_deadline(&self) -> Option<Time> {
+        let planned = self.scrub.next_at?;
+        let resumed = match (self.scrub.position, self.rest.woke_at) {
+            (Position::BetweenPasses, _) if self.rest.is_asleep => Time(u64::MAX),
+            // A failover wakes many groups briefly, and must not start all of their passes.
+            (Position::BetweenPasses, Some(woke_at)) => woke_at.plus(PASS_PAUSE_MIN),
+            _ => return Some(planned),
+        };
+        let pause = Rng::new(self.options.raft.seed).duration(HIBERNATION_PAUSE, 2 * HIBERNATION_PAUSE);
+        Some(resumed.clamp(planned, planned.plus(pause)))
+    }
+
     /// Starts the next read if it is due.
     pub(super) fn advance_scrub(&mut self) {
-        if self.scrub.next_at.take_if(|at| *at <= self.now).is_none() {
+        if self.scrub_deadline().is_none_or(|at| self.now < at) {
             return;
         }
+        self.scrub.next_at = None;
         let first = self.raft.base_index().next();
         if matches!(self.scrub.position, Position::BetweenPasses) {
             // Only committed entries are read: they are never truncated, so a result cannot be outdated (C9).

@@ -6,7 +6,9 @@ use super::Replica;
 
 impl Replica {
     pub(super) fn on_time(&mut self) {
+        self.stay_awake_for_deadline();
         self.step_core(RaftInput::Time);
+        self.follow_priorities();
         self.expire_forwards();
         self.expire_waiting();
         self.expire_reads();
@@ -19,7 +21,7 @@ impl Replica {
     }
 
     /// Returns the next time at which the core or the replica has something to do.
-    pub(super) fn wake(&self) -> Option<Time> {
+    pub(super) fn next_timer(&self) -> Option<Time> {
         if self.is_stopped {
             return None;
         }
@@ -36,7 +38,7 @@ impl Replica {
             self.compaction.shrink_at,
             self.next_log_timer(),
             self.rebuild_deadline(),
-            self.scrub.next_at,
+            self.scrub_deadline(),
         ]
         .into_iter()
         .flatten()
