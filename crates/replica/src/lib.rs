@@ -6,6 +6,46 @@
 //! virtual time.
 //!
 //! Start with [`Input`] and [`Effect`], then see [`Replica`].
+//!
+//! This driver runs a single replica in virtual time until one command is applied. It only pretends to write the log.
+//!
+//! ```
+//! use coracle_core::{Config, EntryKind, Membership, NodeId, Recovered, Time};
+//! use coracle_replica::{Completion, Effect, Input, Replica, ReplicaOptions, RequestId, Start, StateEffect};
+//! use coracle_storage::Applied;
+//!
+//! let (id, mut now) = (NodeId(1), Time::ZERO);
+//! let recovered = Recovered::founded(Membership::of_voters([id]));
+//! let applied = Applied::default();
+//! let start = Start { recovered, applied, snapshot: None, is_durable: false, damaged_snapshots: Vec::new() };
+//! let mut replica = Replica::new(ReplicaOptions::new(Config::new(id, 7), 1), start, now)?;
+//! let mut command = Some("coracle".into());
+//! let reply = loop {
+//!     let input = match replica.poll() {
+//!         Effect::Write(persist) => Input::Done(Completion::Written { ticket: persist.ticket }),
+//!         // This state machine replies with the command in upper case.
+//!         Effect::State(StateEffect::Apply { entries }) => {
+//!             let all = entries.iter().flat_map(|batch| batch.iter());
+//!             let commands = all.filter(|(_, entry)| entry.kind == EntryKind::Command);
+//!             let replies = commands.map(|(_, entry)| entry.data.to_ascii_uppercase().into()).collect();
+//!             let last = entries.iter().last().ok_or("no entries")?.last();
+//!             Input::Done(Completion::Applied { applied: Applied { applied: last, ..applied }, replies })
+//!         }
+//!         Effect::Reply { result, .. } => break result?,
+//!         Effect::Wake { at } => match command.take_if(|_| replica.raft().is_leader()) {
+//!             Some(command) => Input::Propose { request: RequestId(1), command },
+//!             None => {
+//!                 now = at.ok_or("nothing left to do")?;
+//!                 Input::Time
+//!             }
+//!         },
+//!         _ => continue,
+//!     };
+//!     replica.handle(now, input);
+//! };
+//! assert_eq!(reply.data, "CORACLE");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod balancer;
 mod clock_reading;
