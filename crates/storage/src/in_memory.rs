@@ -53,18 +53,30 @@ pub trait Machine: Send + 'static {
 }
 
 /// Turns a [`Machine`] into a [`StateMachine`].
+///
+/// The machine runs on a worker thread, so a slow call delays later commands and queries, but never a heartbeat.
 #[derive(Debug)]
 pub struct InMemory<M> {
     machine: M,
     time: LogTime,
     applied: Index,
     saved: Index,
+    is_inline: bool,
 }
 
 impl<M: Machine> InMemory<M> {
     /// Creates a state machine with `machine` as its initial state.
     pub fn new(machine: M) -> InMemory<M> {
-        InMemory { machine, time: LogTime::ZERO, applied: Index::ZERO, saved: Index::ZERO }
+        InMemory { machine, time: LogTime::ZERO, applied: Index::ZERO, saved: Index::ZERO, is_inline: false }
+    }
+
+    /// Runs the machine on the task that sends heartbeats, which saves two thread switches per batch.
+    ///
+    /// Use this only if every call, including [`save`](Machine::save), returns within a few milliseconds. A call that
+    /// outlasts the election timeout costs the leader its term.
+    #[must_use]
+    pub fn inline(self) -> InMemory<M> {
+        InMemory { is_inline: true, ..self }
     }
 
     fn apply_run(&mut self, run: &EntryBatch, replies: &mut Vec<Bytes>) {
@@ -153,7 +165,7 @@ impl<M: Machine> StateMachine for InMemory<M> {
     }
 
     fn never_blocks(&self) -> bool {
-        true
+        self.is_inline
     }
 }
 

@@ -12,15 +12,12 @@
 //! From format 5 on, a time entry deletes few keys, so that commands never wait long. If more are due, there is a
 //! backlog: the leader writes time entries back to back, and the due keys count as absent until their turn comes.
 
-use std::{
-    collections::BTreeMap,
-    ops::Bound,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, ops::Bound, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes};
 use coracle_core::{Index, LogTime, TIME_RESOLUTION};
 use coracle_storage::{KvStore, Page, Result, ScanRange};
+use tokio::time::Instant;
 
 use super::{
     LevelMachine,

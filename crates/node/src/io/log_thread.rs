@@ -14,7 +14,7 @@ use coracle_replica::{Completion, GroupWrites, Input, NoSpace};
 use coracle_storage::LogStore;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::inbox::Inbox;
+use crate::{clock::ClockHold, inbox::Inbox};
 
 /// Maximum bytes of entries in one write. The next write takes the rest.
 const WRITE_BYTES_MAX: usize = 8 << 20;
@@ -30,6 +30,8 @@ pub(crate) struct GroupWrite {
     pub(crate) inbox: Arc<Inbox>,
     /// Keeps the group from ending before the write is done.
     pub(crate) token: TaskTrackerToken,
+    /// Keeps a test's paused clock from advancing before the write is done.
+    pub(crate) hold: ClockHold,
 }
 
 /// Starts the thread, which holds `token`. The thread ends when all senders are dropped.
@@ -62,11 +64,15 @@ type Inboxes = BTreeMap<GroupId, (Arc<Inbox>, TaskTrackerToken)>;
 /// Writes all groups' writes that have queued up during the last write together. This is group commit without a timer.
 fn run(log: &dyn LogStore, queued: &mpsc::Receiver<GroupWrite>) {
     let mut writer = Writer { log, queued, arrived: Vec::new(), portions: VecDeque::new(), failure: None };
-    while let Some(writes) = writer.next() {
+    while let Some(mut writes) = writer.next() {
+        // One hold covers all writes, and the others are dropped.
+        let hold = writes.iter_mut().fold(ClockHold::default(), |_, write| mem::take(&mut write.hold));
         writer.portions.extend(portions(writes.into_iter()));
-        while let Some(portion) = writer.portions.pop_front() {
-            writer.write(portion);
-        }
+        hold.run(|| {
+            while let Some(portion) = writer.portions.pop_front() {
+                writer.write(portion);
+            }
+        });
     }
 }
 
@@ -84,7 +90,7 @@ impl Writer<'_> {
     /// Writes a portion in one call of the store. After a failure, reports that failure to each group instead (C18).
     fn write(&mut self, portion: Vec<GroupWrite>) {
         let mut inboxes = Inboxes::new();
-        let writes = portion.into_iter().map(|GroupWrite { group, persist, inbox, token }| {
+        let writes = portion.into_iter().map(|GroupWrite { group, persist, inbox, token, .. }| {
             inboxes.insert(group, (inbox, token));
             (group, persist)
         });
@@ -191,7 +197,8 @@ mod tests {
             base: None,
         };
         let inbox = Arc::new(open_inbox());
-        (GroupWrite { group: GroupId(group), persist, inbox: inbox.clone(), token: TaskTracker::new().token() }, inbox)
+        let (token, hold) = (TaskTracker::new().token(), ClockHold::default());
+        (GroupWrite { group: GroupId(group), persist, inbox: inbox.clone(), token, hold }, inbox)
     }
 
     /// Records the groups of each write. The function returns the result, given the number of the write.
@@ -330,7 +337,7 @@ mod tests {
         let ended = write_of(1, 1, 1);
         ended.1.close();
         let (mut inboxes, writes) = (Inboxes::new(), [ended, write_of(2, 1, 1)]);
-        let writes = writes.map(|(GroupWrite { group, persist, inbox, token }, _)| {
+        let writes = writes.map(|(GroupWrite { group, persist, inbox, token, .. }, _)| {
             inboxes.insert(group, (inbox, token));
             (group, persist)
         });

@@ -1,17 +1,27 @@
 //! A thread pool with serial queues: each queue's work is done in order, and the queues take turns on a few threads.
 
 use std::{
+    collections::VecDeque,
     io, mem,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, mpsc},
+    sync::Arc,
     thread,
+    time::Duration,
 };
 
 use coracle_replica::{Completion, Input, SnapshotJob};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::inbox::Inbox;
+use crate::{
+    clock::{ClockHold, PausedClock},
+    inbox::Inbox,
+};
+
+/// Time without progress after which a pool that may grow starts another thread.
+const STALL: Duration = Duration::from_millis(20);
+/// Idle time after which a thread that a stall has added exits.
+const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// Processes the items of a [`SerialQueue`].
 pub(crate) trait Worker<T>: Send {
@@ -24,41 +34,68 @@ pub(crate) trait Worker<T>: Send {
 
 /// Work that runs on any thread of the pool.
 trait Task: Send + Sync {
-    fn run(self: Arc<Self>);
+    /// Does some work. Returns whether there is more, which follows the other scheduled tasks.
+    fn run(&self) -> bool;
 }
 
-type TaskSender = mpsc::Sender<Arc<dyn Task>>;
-type TaskReceiver = Arc<Mutex<mpsc::Receiver<Arc<dyn Task>>>>;
+/// A task that waits for a thread, and keeps a test's paused clock from advancing until it is done.
+type Scheduled = (Arc<dyn Task>, ClockHold);
 
-/// A limited number of threads. They end after the pool and all its queues are dropped.
-pub(crate) struct Pool {
+/// A limited number of threads, started on demand. They end after the pool and all its queues are dropped.
+#[derive(Clone)]
+pub(crate) struct Pool(Arc<Owner>);
+
+/// Closes the pool when it is dropped. The threads do not hold it.
+struct Owner(Arc<Threads>);
+
+struct Threads {
     name: &'static str,
-    threads_max: usize,
-    tasks: TaskSender,
-    scheduled: TaskReceiver,
-    threads: Mutex<usize>,
-    token: TaskTrackerToken,
+    /// Number of threads that run while tasks make progress.
+    usual: usize,
+    /// Number of threads that run while all others are stuck in slow tasks.
+    max: usize,
+    clock: PausedClock,
+    state: Mutex<PoolState>,
+    has_tasks: Condvar,
+    _token: TaskTrackerToken,
+}
+
+#[derive(Default)]
+struct PoolState {
+    tasks: VecDeque<Scheduled>,
+    threads: usize,
+    /// Number of threads that are not running a task.
+    idle: usize,
+    /// Number of tasks that threads have taken so far.
+    taken: u64,
+    /// Whether a thread is watching for a stall.
+    is_watched: bool,
+    is_closed: bool,
 }
 
 impl Pool {
-    /// Creates a pool without threads. Each later thread holds `token`.
+    /// Creates a pool without threads. It holds `token` until its last thread has ended.
     pub(crate) fn new(name: &'static str, threads_max: usize, token: TaskTrackerToken) -> Pool {
-        let (tasks, scheduled) = mpsc::channel();
-        Pool { name, threads_max, tasks, scheduled: Arc::new(Mutex::new(scheduled)), threads: Mutex::new(0), token }
+        Pool::growing(name, threads_max, threads_max, token)
     }
 
-    /// Creates a queue for `worker`, which holds `token`. Starts another thread if the limit allows it.
+    /// Creates a pool of `usual` threads, which grows up to `max` while slow tasks occupy all of them.
+    pub(crate) fn growing(name: &'static str, usual: usize, max: usize, token: TaskTrackerToken) -> Pool {
+        let (clock, state, has_tasks) = (PausedClock::current(), Mutex::default(), Condvar::new());
+        Pool(Arc::new(Owner(Arc::new(Threads { name, usual, max, clock, state, has_tasks, _token: token }))))
+    }
+
+    /// Creates a queue for `worker`, which holds `token`. Starts the first thread.
     pub(crate) fn queue<T: Send + 'static>(
         &self,
         worker: impl Worker<T> + 'static,
         inbox: Arc<Inbox>,
         token: TaskTrackerToken,
     ) -> io::Result<SerialQueue<T>> {
-        self.add_thread()?;
+        self.start()?;
         Ok(SerialQueue(Arc::new(Queue {
-            name: self.name,
             inbox,
-            tasks: self.tasks.clone(),
+            pool: self.clone(),
             state: Mutex::new(QueueState { items: Vec::new(), is_scheduled: false, is_closed: false }),
             worker: Mutex::new(Some(TrackedWorker { worker: Box::new(worker), _token: token })),
         })))
@@ -66,44 +103,118 @@ impl Pool {
 
     /// Runs `job` in steps between other tasks. The pool must have a queue, and so a thread, already.
     pub(crate) fn run(&self, job: SnapshotJob, inbox: Arc<Inbox>, token: TaskTrackerToken) {
-        let job = Mutex::new(Some((job, token)));
-        schedule(&self.tasks, Arc::new(SnapshotTask { inbox, tasks: self.tasks.clone(), job }));
+        self.schedule(Arc::new(SnapshotTask { inbox, job: Mutex::new(Some((job, token))) }));
     }
 
-    /// Runs `work`, which must not panic, after the tasks that are already scheduled. Starts another thread if the
-    /// limit allows it.
+    /// Runs `work`, which must not panic, after the tasks that are already scheduled.
     pub(crate) fn spawn(&self, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        self.add_thread()?;
-        schedule(&self.tasks, Arc::new(OnceTask(Mutex::new(Some(work)))));
+        self.start()?;
+        self.schedule(Arc::new(OnceTask(Mutex::new(Some(work)))));
         Ok(())
     }
 
-    fn add_thread(&self) -> io::Result<()> {
-        let mut threads = self.threads.lock();
-        if *threads < self.threads_max {
-            let (scheduled, token) = (self.scheduled.clone(), self.token.clone());
-            thread::Builder::new().name(self.name.to_owned()).spawn(move || {
-                run_tasks(&scheduled);
-                drop(token);
-            })?;
-            *threads += 1;
+    /// Starts the first thread, unless it is running.
+    fn start(&self) -> io::Result<()> {
+        let threads = &self.0.0;
+        let mut state = threads.state.lock();
+        if state.threads == 0 { threads.add(&mut state) } else { Ok(()) }
+    }
+
+    fn schedule(&self, task: Arc<dyn Task>) {
+        let threads = &self.0.0;
+        let hold = threads.clock.hold();
+        let mut state = threads.state.lock();
+        state.tasks.push_back((task, hold));
+        threads.grow(&mut state);
+        drop(state);
+        threads.has_tasks.notify_one();
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        self.0.state.lock().is_closed = true;
+        self.0.has_tasks.notify_all();
+    }
+}
+
+impl Threads {
+    /// Starts a thread if more tasks are waiting than threads are idle. Beyond the usual number, the thread first
+    /// watches for a stall.
+    fn grow(self: &Arc<Self>, state: &mut PoolState) {
+        if state.tasks.len() <= state.idle || state.threads >= self.max || state.is_watched {
+            return;
         }
+        let started = if state.threads < self.usual {
+            self.add(state)
+        } else {
+            self.spawn(Threads::watch).inspect(|()| state.is_watched = true)
+        };
+        if let Err(error) = started {
+            tracing::debug!(%error, thread = self.name, "cannot start another thread; sharing the existing ones");
+        }
+    }
+
+    fn add(self: &Arc<Self>, state: &mut PoolState) -> io::Result<()> {
+        self.spawn(|threads| threads.work(threads.state.lock()))?;
+        state.threads += 1;
+        state.idle += 1;
         Ok(())
     }
-}
 
-fn run_tasks(scheduled: &Mutex<mpsc::Receiver<Arc<dyn Task>>>) {
-    loop {
-        // One thread holds the lock while it waits for a task. The others wait for the lock.
-        let next = scheduled.lock().recv();
-        let Ok(next) = next else { return };
-        next.run();
+    fn spawn(self: &Arc<Self>, run: fn(&Arc<Threads>)) -> io::Result<()> {
+        let threads = self.clone();
+        thread::Builder::new().name(self.name.to_owned()).spawn(move || run(&threads)).map(drop)
     }
-}
 
-fn schedule(tasks: &TaskSender, task: Arc<dyn Task>) {
-    // The threads keep the receiver as long as there is a sender.
-    let _ = tasks.send(task);
+    /// Joins the workers if none of them takes a waiting task in time.
+    fn watch(self: &Arc<Self>) {
+        let mut state = self.state.lock();
+        loop {
+            let taken = state.taken;
+            MutexGuard::unlocked(&mut state, || thread::sleep(STALL));
+            if state.tasks.len() <= state.idle {
+                state.is_watched = false;
+                return;
+            }
+            if state.taken == taken {
+                break;
+            }
+        }
+        state.is_watched = false;
+        state.threads += 1;
+        state.idle += 1;
+        self.grow(&mut state);
+        self.work(state);
+    }
+
+    /// Runs tasks until the pool is closed, or no longer needs this thread.
+    fn work(self: &Arc<Self>, mut state: MutexGuard<'_, PoolState>) {
+        loop {
+            if let Some((task, hold)) = state.tasks.pop_front() {
+                state.idle -= 1;
+                state.taken += 1;
+                // A finished task is dropped without the lock, because it may hold the last handle to the pool.
+                let mut unfinished = None;
+                let run = || unfinished = task.run().then(|| (task, self.clock.hold()));
+                MutexGuard::unlocked(&mut state, || hold.run(run));
+                state.idle += 1;
+                state.tasks.extend(unfinished);
+                self.grow(&mut state);
+            } else if state.is_closed {
+                break;
+            } else if state.threads <= self.usual {
+                self.has_tasks.wait(&mut state);
+            } else if self.has_tasks.wait_for(&mut state, IDLE_MAX).timed_out()
+                && state.tasks.is_empty()
+                && state.threads > self.usual
+            {
+                break;
+            }
+        }
+        state.threads -= 1;
+        state.idle -= 1;
+    }
 }
 
 /// Queue of a worker that runs on the pool's threads, on one at a time. After it is dropped, the worker processes the
@@ -111,9 +222,8 @@ fn schedule(tasks: &TaskSender, task: Arc<dyn Task>) {
 pub(crate) struct SerialQueue<T: Send + 'static>(Arc<Queue<T>>);
 
 struct Queue<T> {
-    name: &'static str,
     inbox: Arc<Inbox>,
-    tasks: TaskSender,
+    pool: Pool,
     state: Mutex<QueueState<T>>,
     /// `None` once the worker has ended.
     worker: Mutex<Option<TrackedWorker<T>>>,
@@ -135,31 +245,26 @@ struct QueueState<T> {
 impl<T: Send + 'static> SerialQueue<T> {
     /// Adds an item. The item is dropped if the worker has panicked, which the event loop knows from a completion.
     pub(crate) fn push(&self, item: T) {
-        self.0.clone().update(|state| state.items.push(item));
+        self.0.update(|state| state.items.push(item));
     }
 }
 
 impl<T: Send + 'static> Drop for SerialQueue<T> {
     fn drop(&mut self) {
-        self.0.clone().update(|state| state.is_closed = true);
+        self.0.update(|state| state.is_closed = true);
     }
 }
 
 impl<T: Send + 'static> Queue<T> {
-    fn update(self: Arc<Self>, change: impl FnOnce(&mut QueueState<T>)) {
+    fn update(self: &Arc<Self>, change: impl FnOnce(&mut QueueState<T>)) {
         let was_scheduled = {
             let mut state = self.state.lock();
             change(&mut state);
             mem::replace(&mut state.is_scheduled, true)
         };
         if !was_scheduled {
-            self.schedule();
+            self.pool.schedule(self.clone());
         }
-    }
-
-    fn schedule(self: Arc<Self>) {
-        let tasks = self.tasks.clone();
-        schedule(&tasks, self);
     }
 
     /// Lets the worker process `items`, and finish if they are the last. A panic ends the worker, and is reported as a
@@ -169,10 +274,11 @@ impl<T: Send + 'static> Queue<T> {
         let Some(TrackedWorker { worker, .. }) = &mut *slot else { return };
         let mut done = |completion| self.inbox.push_input(Input::Done(completion));
         let worked = catch_unwind(AssertUnwindSafe(|| worker.work(items, &mut done)));
+        let name = self.pool.0.0.name;
         if worked.is_err() {
-            done(panicked(self.name));
+            done(panicked(name));
         } else if is_last && catch_unwind(AssertUnwindSafe(|| worker.finish())).is_err() {
-            tracing::error!(thread = self.name, "a storage worker panicked during shutdown");
+            tracing::error!(thread = name, "a storage worker panicked during shutdown");
         }
         if is_last || worked.is_err() {
             *slot = None;
@@ -181,61 +287,53 @@ impl<T: Send + 'static> Queue<T> {
 }
 
 impl<T: Send + 'static> Task for Queue<T> {
-    fn run(self: Arc<Self>) {
+    fn run(&self) -> bool {
         let (items, is_last) = {
             let mut state = self.state.lock();
             (mem::take(&mut state.items), state.is_closed)
         };
         self.work(items, is_last);
-        let has_more = {
-            let mut state = self.state.lock();
-            state.is_scheduled = !state.items.is_empty() || state.is_closed != is_last;
-            state.is_scheduled
-        };
-        if has_more {
-            self.schedule();
-        }
+        let mut state = self.state.lock();
+        state.is_scheduled = !state.items.is_empty() || state.is_closed != is_last;
+        state.is_scheduled
     }
 }
 
 struct OnceTask<F>(Mutex<Option<F>>);
 
 impl<F: FnOnce() + Send> Task for OnceTask<F> {
-    fn run(self: Arc<Self>) {
+    fn run(&self) -> bool {
         let work = self.0.lock().take();
         if let Some(work) = work {
             work();
         }
+        false
     }
 }
 
 /// Writes a snapshot step by step.
 struct SnapshotTask {
     inbox: Arc<Inbox>,
-    tasks: TaskSender,
     /// `None` once the job has ended.
     job: Mutex<Option<(SnapshotJob, TaskTrackerToken)>>,
 }
 
 impl Task for SnapshotTask {
-    fn run(self: Arc<Self>) {
+    fn run(&self) -> bool {
         let mut slot = self.job.lock();
         if self.inbox.is_closed() {
             // The group has ended. Dropping the job deletes the incomplete snapshot.
             *slot = None;
         }
-        let Some((job, _)) = &mut *slot else { return };
+        let Some((job, _)) = &mut *slot else { return false };
         let done = match catch_unwind(AssertUnwindSafe(|| job.step())) {
             Ok(done) => done,
             Err(_) => Some(panicked("the snapshot thread")),
         };
-        match done {
-            Some(done) => {
-                self.inbox.push_input(Input::Done(done));
-                *slot = None;
-            }
-            None => schedule(&self.tasks, self.clone()),
-        }
+        let Some(done) = done else { return true };
+        self.inbox.push_input(Input::Done(done));
+        *slot = None;
+        false
     }
 }
 
@@ -245,7 +343,7 @@ pub(crate) fn panicked(what: &str) -> Completion {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::sync::mpsc;
 
     use bytes::Bytes;
     use coracle_core::{EntryBatch, GroupId, Index, Membership, NodeId, SnapshotMeta, Term};
@@ -325,6 +423,22 @@ mod tests {
         items.clear();
         inboxes[1].take(&mut items);
         assert!(items.is_empty());
+    }
+
+    #[test]
+    fn growing_pool_runs_a_task_while_slow_ones_occupy_its_usual_threads() {
+        let pool = Pool::growing("test", 1, 4, TaskTracker::new().token());
+        let gates: Vec<mpsc::Sender<()>> = (0..3)
+            .map(|_| {
+                let (gate, opened) = mpsc::channel();
+                pool.spawn(move || assert!(opened.recv().is_err())).unwrap();
+                gate
+            })
+            .collect();
+        let (sender, ran) = mpsc::channel();
+        pool.spawn(move || sender.send(()).unwrap()).unwrap();
+        ran.recv_timeout(Duration::from_secs(60)).expect("the quick task runs");
+        drop(gates);
     }
 
     /// State machine with an endless snapshot.

@@ -14,12 +14,13 @@ use std::{
 
 use coracle_core::{EntryBatch, GroupId, Persist};
 use coracle_replica::{Completion, LogWorker, SnapshotWorker, StateEffect, StateHealth, StateTime, StateWorker};
-use coracle_storage::{LogStore, SnapshotStore, StateMachine};
+use coracle_storage::{LogStore, MachineKind, SnapshotStore, StateMachine};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use crate::{
+    clock::PausedClock,
     inbox::Inbox,
     io::{
         external::ExternalLink,
@@ -28,13 +29,14 @@ use crate::{
         pool::{Pool, SerialQueue, Worker},
         workers::{LogReader, ReadRange, SnapshotAccess, SnapshotWork, StateRunner},
     },
-    runtime::NodeRuntime,
 };
 
 /// Time for the storage to finish its work at the end.
 pub(crate) const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
-/// Maximum number of threads for state machines that may block.
+/// Maximum number of threads for key-value stores, and the usual number for applications' state machines.
 const STATE_THREADS_MAX: usize = 4;
+/// Maximum number of threads for applications' state machines, while slow calls occupy all others.
+const MACHINE_THREADS_MAX: usize = 256;
 /// Maximum number of threads for long queries. They also use at most half of the cores, which leaves the rest to
 /// writes.
 const QUERY_THREADS_MAX: usize = 4;
@@ -42,15 +44,17 @@ const QUERY_THREADS_MAX: usize = 4;
 /// delay heartbeats.
 const INLINE_TIME_MAX: Duration = Duration::from_millis(25);
 
-/// The storage threads of a process: at most seven for any number of groups, and up to four more after the first long
-/// query. Stores and external states may have threads of their own.
+/// The storage threads of a process: at most seven for any number of groups with one kind of state machine, and up to
+/// four more after the first long query. Slow state machines, external states and stores may have threads of their own.
 pub(crate) struct StorageThreads {
     log: Arc<dyn LogStore>,
     /// `None` if the log never blocks.
     writes: Option<mpsc::Sender<GroupWrite>>,
     reads: Pool,
-    states: Arc<Pool>,
-    snapshots: Arc<Pool>,
+    states: Pool,
+    /// Separate from `states`, so that application code cannot delay a key-value store.
+    machines: Pool,
+    snapshots: Pool,
     queries: Arc<Pool>,
 }
 
@@ -62,10 +66,12 @@ impl StorageThreads {
         let writes = if log.never_blocks() { None } else { Some(log_thread::start(log.clone(), token.clone())?) };
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let reads = Pool::new("coracle-read", 1, token.clone());
-        let states = Arc::new(Pool::new("coracle-state", cores.min(STATE_THREADS_MAX), token.clone()));
+        let states = Pool::new("coracle-state", cores.min(STATE_THREADS_MAX), token.clone());
+        let machines =
+            Pool::growing("coracle-machine", cores.min(STATE_THREADS_MAX), MACHINE_THREADS_MAX, token.clone());
         let queries = Arc::new(Pool::new("coracle-query", (cores / 2).clamp(1, QUERY_THREADS_MAX), token.clone()));
-        let snapshots = Arc::new(Pool::new("coracle-snapshot", 1, token));
-        Ok((StorageThreads { log, writes, reads, states, snapshots, queries }, tracker))
+        let snapshots = Pool::new("coracle-snapshot", 1, token);
+        Ok((StorageThreads { log, writes, reads, states, machines, snapshots, queries }, tracker))
     }
 }
 
@@ -90,6 +96,7 @@ enum LogAccess {
         group: GroupId,
         inbox: Arc<Inbox>,
         token: TaskTrackerToken,
+        clock: PausedClock,
         writes: mpsc::Sender<GroupWrite>,
         reads: SerialQueue<ReadRange>,
     },
@@ -112,11 +119,11 @@ struct InlineState {
     first_effect_at: Option<Instant>,
     /// Queue to the thread, from the first offloaded effect on.
     queue: Option<SerialQueue<StateEffect>>,
-    states: Arc<Pool>,
+    states: Pool,
 }
 
 impl InlineState {
-    fn new(runner: StateRunner, states: Arc<Pool>) -> InlineState {
+    fn new(runner: StateRunner, states: Pool) -> InlineState {
         let runner = Arc::new(Mutex::new(runner));
         InlineState { runner, pending: Arc::default(), is_offloaded: false, first_effect_at: None, queue: None, states }
     }
@@ -128,9 +135,8 @@ impl InlineState {
         let replaces_state = matches!(effect, StateEffect::InstallSnapshot { .. }) || StateHealth::is_reset(&effect);
         if has_time && !self.is_offloaded && !replaces_state {
             let mut runner = self.runner.lock();
-            let is_clock_paused = runner.is_clock_paused;
             let machine = runner.worker.machine();
-            if machine.is_quick(entry_bytes(&effect)) && (is_clock_paused || is_cheap(machine, &effect)) {
+            if machine.is_quick(entry_bytes(&effect)) && is_cheap(machine, &effect) {
                 return runner.run(effect);
             }
         }
@@ -220,6 +226,7 @@ impl Storage {
         let worker = SnapshotAccess(SnapshotWorker::new(snapshots.clone()));
         let snapshot_queue = threads.snapshots.queue(worker, inbox.clone(), token.clone())?;
         let is_quick = machine.is_quick(0);
+        let states = if machine.kind() == MachineKind::KeyValue { &threads.states } else { &threads.machines };
         let external = ExternalLink::of(&mut *machine);
         let worker = StateWorker::new(machine, snapshots);
         let (state_time, state_health) = (worker.time(), worker.health().cloned());
@@ -229,7 +236,7 @@ impl Storage {
             inbox: inbox.clone(),
             token: token.clone(),
             has_failed: false,
-            is_clock_paused: NodeRuntime::is_clock_paused(),
+            external: external.clone(),
         };
         let long_queries = LongQueries::new(threads.queries.clone(), inbox.clone(), token.clone());
         let state = if let Some(external) = &external {
@@ -238,16 +245,16 @@ impl Storage {
             let thread = Pool::new("coracle-external", 1, token.clone());
             StateAccess::Queue(thread.queue(runner, inbox.clone(), token.clone())?)
         } else if is_quick {
-            StateAccess::Inline(InlineState::new(runner, threads.states.clone()))
+            StateAccess::Inline(InlineState::new(runner, states.clone()))
         } else {
-            StateAccess::Queue(threads.states.queue(runner, inbox.clone(), token.clone())?)
+            StateAccess::Queue(states.queue(runner, inbox.clone(), token.clone())?)
         };
         let worker = LogWorker::new(threads.log.clone(), group);
         let log = match threads.writes.clone() {
             None => LogAccess::Inline(worker),
             Some(writes) => {
                 let reads = threads.reads.queue(LogReader(worker), inbox.clone(), token.clone())?;
-                LogAccess::Threads { group, inbox, token, writes, reads }
+                LogAccess::Threads { group, inbox, token, clock: PausedClock::current(), writes, reads }
             }
         };
         Ok(Storage { log, state, snapshots: snapshot_queue, state_time, state_health, external, long_queries, tracker })
@@ -261,8 +268,9 @@ impl Storage {
     pub(crate) fn write_log(&self, persist: Persist) -> Option<Completion> {
         match &self.log {
             LogAccess::Inline(worker) => Some(worker.write(persist)),
-            LogAccess::Threads { group, inbox, token, writes, .. } => {
-                let write = GroupWrite { group: *group, persist, inbox: inbox.clone(), token: token.clone() };
+            LogAccess::Threads { group, inbox, token, clock, writes, .. } => {
+                let (inbox, token) = (inbox.clone(), token.clone());
+                let write = GroupWrite { group: *group, persist, inbox, token, hold: clock.hold() };
                 // The thread keeps the receiver as long as there is a sender.
                 let _ = writes.send(write);
                 None

@@ -11,7 +11,10 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{
     inbox::{Inbox, Item, QueryStep, RefreshStep},
-    io::pool::{Pool, Worker},
+    io::{
+        external::ExternalLink,
+        pool::{Pool, Worker},
+    },
     request::{REFRESH, is_barrier},
 };
 
@@ -38,14 +41,13 @@ impl Worker<ReadRange> for LogReader {
 pub(crate) struct StateRunner {
     pub(crate) worker: StateWorker,
     /// Threads that write snapshots, so that later work does not wait for them.
-    pub(crate) snapshots: Arc<Pool>,
+    pub(crate) snapshots: Pool,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) token: TaskTrackerToken,
     /// Whether the state machine has failed. A failed one must not be flushed (C18).
     pub(crate) has_failed: bool,
-    /// A test's paused clock jumps to the next timeout while its runtime waits for another thread, so expensive effects
-    /// do not move there.
-    pub(crate) is_clock_paused: bool,
+    /// `None` if the state is in the node's store.
+    pub(crate) external: Option<Arc<ExternalLink>>,
 }
 
 impl StateRunner {
@@ -63,20 +65,25 @@ impl StateRunner {
             return None;
         }
         if let StateEffect::Query { request, query } = &effect
-            && self.worker.machine().external().is_some()
+            && self.external.is_some()
         {
             return self.query_external(*request, query);
         }
         let work = match effect {
-            StateEffect::Query { request, query } if !self.is_clock_paused => {
-                match self.worker.begin_query(request, query) {
-                    QueryWork::Done(completion) => Work::Done(completion),
-                    QueryWork::Long(query) => {
-                        self.inbox.push([Item::LongQuery(Box::new(QueryStep::Begun(query)))]);
-                        return None;
-                    }
+            StateEffect::Query { request, query } => match self.worker.begin_query(request, query) {
+                QueryWork::Done(completion) => Work::Done(completion),
+                QueryWork::Long(query) => {
+                    self.inbox.push([Item::LongQuery(Box::new(QueryStep::Begun(query)))]);
+                    return None;
                 }
-            }
+            },
+            // An external state consumes the snapshot as a stream, so a retry has to start from the stored snapshot.
+            StateEffect::InstallSnapshot { meta } => loop {
+                let work = self.worker.run(StateEffect::InstallSnapshot { meta: meta.clone() });
+                if !self.external.as_ref().is_some_and(|external| external.take_reinstall()) {
+                    break work;
+                }
+            },
             effect => self.worker.run(effect),
         };
         match work {
@@ -123,7 +130,7 @@ impl Worker<StateEffect> for StateRunner {
 
     /// Makes the state durable, so that the next start has fewer entries to apply.
     fn finish(&mut self) {
-        let is_unusable = self.has_failed || self.is_damaged();
+        let is_unusable = self.has_failed || self.is_damaged() || self.inbox.has_crashed();
         let machine = self.worker.machine();
         if is_unusable || !machine.is_durable() {
             return;
