@@ -3,6 +3,7 @@
 use std::{
     any::Any,
     hash::{BuildHasher, RandomState},
+    sync::Arc,
 };
 
 use coracle_core::{GroupId, NodeId};
@@ -13,11 +14,17 @@ use coracle_level::{
 };
 use coracle_node::{Configuration, StartOptions};
 use coracle_storage::{MachineId, MachineKind, StateMachine, Store};
+use coracle_typed::internal::Link;
 
 use crate::{BuildError, stored_machine};
 
-/// Changes that a key-value store applies, its users, backups and comparisons; `None` for other state machines.
-pub(crate) type MachineChanges = Option<(ChangeFeed, UserFeed, BackupFeed, ComparisonFeed)>;
+/// The parts that a running state machine shares with its node.
+pub(crate) enum MachineChanges {
+    /// Changes that a key-value store applies, and its users, backups and comparisons.
+    KeyValue(ChangeFeed, UserFeed, BackupFeed, ComparisonFeed),
+    Typed(Arc<Link>),
+    Custom,
+}
 
 /// State machine that is not running yet.
 pub(crate) struct Machine {
@@ -29,13 +36,18 @@ pub(crate) struct Machine {
 impl Machine {
     pub(crate) fn new<M: StateMachine + 'static>(machine: M) -> Machine {
         let level = (&machine as &dyn Any).downcast_ref::<LevelMachine>();
-        let changes = level.map(|level| (level.changes(), level.users(), level.backups(), level.comparisons()));
+        let changes = match level {
+            Some(level) => {
+                MachineChanges::KeyValue(level.changes(), level.users(), level.backups(), level.comparisons())
+            }
+            None => Link::of(&machine).map_or(MachineChanges::Custom, MachineChanges::Typed),
+        };
         Machine { size: level.map(LevelMachine::size), machine: Box::new(machine), changes }
     }
 
     /// Makes a key-value store take part in replica comparisons as the node `id`.
     pub(crate) fn on_node(self, id: NodeId) -> Machine {
-        if let Some((.., comparisons)) = &self.changes {
+        if let MachineChanges::KeyValue(.., comparisons) = &self.changes {
             comparisons.attach(id, RandomState::new().hash_one(id));
         }
         self

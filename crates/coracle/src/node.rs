@@ -10,7 +10,13 @@ use coracle_level::{
 };
 use coracle_node::Configuration;
 
-use crate::{Builder, LocalKv, compare, machine::MachineChanges, no_kv::NoKv, space::Space};
+use crate::{
+    Builder, LocalKv, compare,
+    machine::MachineChanges,
+    no_kv::NoKv,
+    space::Space,
+    typed::{Protocol, TypedClient, TypedError, TypedHandle},
+};
 
 /// A running node with a replicated key-value store. It dereferences to [`coracle_node::Node`] for status, events and
 /// cluster administration.
@@ -32,6 +38,8 @@ pub(crate) struct NodeParts {
     sessions: Sessions,
     handle: HandleOptions,
     pub(crate) comparisons: Option<ComparisonFeed>,
+    /// `None` unless the node has a typed state machine.
+    typed: Option<Arc<TypedClient>>,
 }
 
 /// Options of the key-value store on a node.
@@ -84,17 +92,23 @@ impl Node {
         space: Arc<Space>,
     ) -> Node {
         let KvOptions { limits, session_limits, handle, comparer, .. } = options;
-        let comparisons = changes.as_ref().map(|(.., comparisons)| comparisons.clone());
-        let local = changes.map(|(changes, users, backups, comparisons)| {
-            node.runtime().spawn(compare::run(node.downgrade(), comparisons, comparer));
-            let kv = LocalKv::new(node.clone(), limits, session_limits);
-            Arc::new(kv.with_changes(changes).with_users(users).with_backups(backups))
-        });
+        let (mut local, mut comparisons, mut typed) = (None, None, None);
+        match changes {
+            MachineChanges::KeyValue(changes, users, backups, feed) => {
+                node.runtime().spawn(compare::run(node.downgrade(), feed.clone(), comparer));
+                let kv = LocalKv::new(node.clone(), limits, session_limits);
+                local = Some(Arc::new(kv.with_changes(changes).with_users(users).with_backups(backups)));
+                comparisons = Some(feed);
+            }
+            MachineChanges::Typed(link) => typed = Some(TypedClient::start(node.clone(), link, session_limits)),
+            MachineChanges::Custom => {}
+        }
         let kv: Arc<dyn Kv> = match &local {
             Some(local) => local.clone(),
             None => Arc::new(NoKv),
         };
-        let parts = NodeParts { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle, comparisons };
+        let parts =
+            NodeParts { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle, comparisons, typed };
         Node { parts: Arc::new(parts) }
     }
 
@@ -105,6 +119,26 @@ impl Node {
     /// [`Error::Unsupported`](coracle_level::Error::Unsupported).
     pub fn db(&self) -> Level {
         Level::with_sessions(&self.parts.sessions, self.parts.handle.clone())
+    }
+
+    /// Returns a handle to the node's [typed state machine](crate::typed). Its timeout and retry backoff come from
+    /// [`Builder::handle_options`]. All handles on a node share a small pool of sessions.
+    ///
+    /// `M` is your [`TypedMachine`](crate::typed::TypedMachine), or
+    /// [`TypedExternal<S>`](crate::typed::TypedExternal) for a state in a file or database.
+    ///
+    /// # Errors
+    /// Fails with [`TypedError::WrongMachine`] if the node runs a different state machine.
+    pub fn typed<M: Protocol>(&self) -> Result<TypedHandle<M>, TypedError> {
+        let found = match (&self.parts.typed, &self.parts.local) {
+            (Some(client), _) if client.link.is::<M>() => {
+                return Ok(TypedHandle::new(client.clone(), self.parts.handle.clone()));
+            }
+            (Some(client), _) => client.link.type_name(),
+            (None, Some(_)) => "the key-value store",
+            (None, None) => "an untyped state machine",
+        };
+        Err(TypedError::WrongMachine { expected: std::any::type_name::<M>(), found })
     }
 
     /// Returns the store as the object-safe trait underlying [`Level`], for building your own servers and wrappers.

@@ -3,4 +3,7 @@
 pub use coracle_level::{Level, ReadAt, store::Kv};
 pub use coracle_storage::{InMemory, Machine, StateMachine};
 
-pub use crate::{Builder, Consistency, Groups, JoinRole, Node};
+pub use crate::{
+    Builder, Consistency, Groups, JoinRole, Node,
+    typed::{ApplyContext, Typed, TypedHandle, TypedMachine},
+};

@@ -1,6 +1,6 @@
 //! State machines of applications.
 
-use std::io::Read;
+use std::{any::Any, io::Read, sync::Arc};
 
 use bytes::Bytes;
 use coracle_core::{EntryBatch, Index, LogTime};
@@ -152,8 +152,8 @@ pub trait StateMachine: Send {
     }
 
     /// Returns the state machine's kind, which the node stores with the data and compares with its peers. Only a
-    /// wrapper around the key-value store needs to override this, by forwarding the call. The kind must not change once
-    /// data exists, because a node refuses to open data recorded with a different kind.
+    /// wrapper around the key-value store or a typed state machine needs to override this, by forwarding the call. The
+    /// kind must not change once data exists, because a node refuses to open data recorded with a different kind.
     fn kind(&self) -> MachineKind {
         MachineKind::Custom
     }
@@ -217,6 +217,11 @@ pub trait StateMachine: Send {
     /// Returns the additional interface of a state machine that keeps its state outside the node's store.
     #[doc(hidden)]
     fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
+        None
+    }
+
+    /// Returns the part that a typed state machine shares with its handles. A wrapper around one forwards the call.
+    fn typed_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
         None
     }
 }

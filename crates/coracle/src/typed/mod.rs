@@ -1,1 +1,24 @@
 //! Typed state machines with exactly-once commands.
+//!
+//! Implement [`TypedMachine`] for a state in memory, or [`TypedExternalState`] for one in a file or database. Pass it
+//! to [`Builder::state_machine`](crate::Builder::state_machine), and get a [`TypedHandle`] from
+//! [`Node::typed`](crate::Node::typed). The handle works on any node, and retries across elections.
+//!
+//! ```
+#![doc = include_str!("../../examples/counter.rs")]
+//! ```
+
+mod client;
+mod error;
+mod external;
+mod handle;
+
+pub use coracle_core::{Index, LogTime};
+pub use coracle_typed::{ApplyContext, CustomSnapshot, Protocol, SnapshotError, Typed, TypedMachine};
+
+pub(crate) use self::client::TypedClient;
+pub use self::{
+    error::TypedError,
+    external::{Record, RecordChange, TypedExternal, TypedExternalState},
+    handle::TypedHandle,
+};

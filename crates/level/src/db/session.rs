@@ -11,6 +11,7 @@ use tokio::{
 use super::{
     keeper::Keeper,
     retry::{Attempts, HandleOptions},
+    write::unknown_after,
 };
 use crate::api::{Call, Error, IdempotencyKey, Kv, Result, SessionId};
 
@@ -23,6 +24,9 @@ const SESSIONS_MAX: usize = 8;
 
 /// A session that was not used for this long is checked before the next write, because replicas may have closed it.
 const IDLE: Duration = Duration::from_secs(60);
+
+/// Pause before a write is repeated whose session had no room for the reply.
+const FULL_SESSION_PAUSE: Duration = Duration::from_millis(20);
 
 /// A small session pool, shared by the handles created with [`Level::with_sessions`](crate::Level::with_sessions).
 /// Clones share the pool.
@@ -84,6 +88,61 @@ impl Sessions {
             attempts.retry(|| self.pool.kv.close_session(session.id)).await?;
         }
         Ok(())
+    }
+
+    /// Retries a write until its outcome is known or the deadline passes.
+    /// All attempts share one sequence number, so the write is applied at most once (C22).
+    ///
+    /// Sessions are opened and checked through `kv`, with the rights of the writer.
+    #[doc(hidden)]
+    pub async fn send<T, F: Future<Output = Result<T>>>(
+        &self,
+        kv: &dyn Kv,
+        options: &HandleOptions,
+        mut attempt: impl FnMut(IdempotencyKey) -> F,
+    ) -> Result<T> {
+        let mut attempts = Attempts::new(options);
+        let write = self.pool.begin(kv, 1, &mut attempts).await?;
+        let mut may_have_committed = false;
+        loop {
+            let key = write.idempotency_key();
+            let error = match attempts.call(attempt(key)).await {
+                Ok(response) => return Ok(response),
+                // The write had no effect. The replies to others are deleted when all earlier writes have ended, so the
+                // oldest one would wait in vain.
+                Err(error) if error.is_session_full() && key.floor + 1 < key.sequence => {
+                    Error::Busy { retry_after: FULL_SESSION_PAUSE }
+                }
+                Err(error) => error,
+            };
+            may_have_committed |= error.has_unknown_outcome();
+            if attempts.pause(&error).await {
+                continue;
+            }
+            return Err(match error {
+                Error::SessionExpired(_) => {
+                    self.pool.forget(&write);
+                    error
+                }
+                // The log decided these errors, and replicas return them for every attempt.
+                Error::NotAnInteger { .. }
+                | Error::QuotaExceeded { .. }
+                | Error::LeaseExpired(_)
+                | Error::SnapshotGone(_)
+                | Error::Unknown(_) => error,
+                error if may_have_committed => unknown_after(&error),
+                error => error,
+            });
+        }
+    }
+
+    /// Retries a request that needs no session, because repeating it is harmless.
+    #[doc(hidden)]
+    pub async fn retry<T, F: Future<Output = Result<T>>>(
+        options: &HandleOptions,
+        request: impl FnMut() -> F,
+    ) -> Result<T> {
+        Attempts::new(options).retry(request).await
     }
 
     pub(super) fn kv(&self) -> &Arc<dyn Kv> {

@@ -33,6 +33,8 @@ mod read;
 mod rebuild;
 mod recognize;
 mod replies;
+#[doc(hidden)]
+pub mod session_table;
 mod sessions;
 pub(crate) mod size;
 mod snapshot;

@@ -58,8 +58,9 @@ struct Session {
 }
 
 /// Decision about a write in a session.
-pub(super) enum Admission {
-    /// The write is new. Execute it, then call [`Sessions::keep_reply`].
+#[derive(Debug)]
+pub enum Admission {
+    /// The write is new. Execute it, then keep its reply.
     Execute,
     /// The write was executed before, with this reply.
     Repeated(Bytes),
@@ -279,6 +280,11 @@ impl Sessions {
             rows.extend(session.owner.map(|owner| owners::row(id, owner)));
         }
         rows
+    }
+
+    /// Returns the reply that a session keeps for a write.
+    pub(super) fn reply(&self, id: u64, sequence: u64) -> Option<&[u8]> {
+        self.table.get(&id)?.replies.get(sequence)
     }
 
     pub(super) fn len(&self) -> usize {

@@ -1,0 +1,85 @@
+//! The error of typed commands and queries.
+
+use coracle_core::NodeId;
+use coracle_level::Error;
+
+/// An error from a [`TypedHandle`](super::TypedHandle). The handle retries temporary failures, so it returns an error
+/// only if that is permanent or the timeout has expired.
+///
+/// A command had no effect, unless the error is [`Unknown`](TypedError::Unknown) or [`Reply`](TypedError::Reply).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TypedError {
+    /// The node runs a different state machine.
+    #[error("state machine mismatch: requested {expected}, but the node runs {found}")]
+    WrongMachine {
+        /// The requested type.
+        expected: &'static str,
+        /// The node's state machine.
+        found: &'static str,
+    },
+    /// No leader or quorum accepted the request before the timeout. Check that a majority of nodes is running.
+    #[error("unavailable: {0}")]
+    Unavailable(String),
+    /// The command may have taken effect, or may still do so, but at most once. Proposing it again creates a new
+    /// command, so query the state first.
+    #[error("command outcome is unknown: {0}")]
+    Unknown(String),
+    /// The command requires a version that not all members support.
+    #[error(
+        "command requires version {version}, but member {node} is only known to support version {supported}; upgrade or remove it"
+    )]
+    UnsupportedVersion {
+        /// The command's version.
+        version: u32,
+        /// The highest version that the cluster accepts.
+        supported: u32,
+        /// A member that lacks support.
+        node: NodeId,
+    },
+    /// The encoded command is too large.
+    #[error("command too large: {got} bytes, maximum {max} (command_bytes_max)")]
+    TooLarge {
+        /// Maximum size in bytes.
+        max: u64,
+        /// Size of the command in bytes.
+        got: u64,
+    },
+    /// A command, query or answer could not be serialized or deserialized.
+    #[error("{0}")]
+    Codec(String),
+    /// The command took effect, but its reply could not be serialized or deserialized.
+    #[error("the command took effect, but its reply is unavailable: {0}")]
+    Reply(String),
+    /// The [external state](super::TypedExternalState) failed the query.
+    #[error("{0}")]
+    Query(String),
+    /// The node has stopped. Use another node.
+    #[error("the node has stopped")]
+    Stopped,
+}
+
+impl TypedError {
+    /// Returns `true` if the request had no effect and may succeed when retried on this node.
+    pub fn is_retryable(&self) -> bool {
+        matches!(self, TypedError::Unavailable(_))
+    }
+
+    /// Returns `true` if the command may or may not take effect.
+    pub fn has_unknown_outcome(&self) -> bool {
+        matches!(self, TypedError::Unknown(_))
+    }
+
+    /// Converts the last error of the shared retry loop.
+    pub(super) fn from_attempt(error: Error) -> TypedError {
+        match error {
+            Error::Unknown(why) => TypedError::Unknown(why),
+            Error::SessionExpired(id) => TypedError::Unknown(format!("session {id} has expired")),
+            Error::LimitExceeded { max, got, .. } => TypedError::TooLarge { max, got },
+            Error::Closed => TypedError::Stopped,
+            Error::Rejected(why) => TypedError::Query(why),
+            Error::Unavailable(why) => TypedError::Unavailable(why),
+            error => TypedError::Unavailable(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! Typed state machines that keep their state in a file or database.
+
+use std::{
+    any::Any,
+    fmt,
+    future::ready,
+    io::{Cursor, Read},
+    ops::RangeInclusive,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::{Buf, Bytes, BytesMut};
+use coracle_core::{ClusterId, EntryBatch, Index, LogTime, Term};
+use coracle_node::{ExternalDriver, ExternalError};
+use coracle_storage::{
+    Applied, ExternalMachine, KvOp, LoadedState, MachineKind, SnapshotReader, SnapshotSource, StateMachine,
+    StatePosition, StorageError,
+};
+use coracle_typed::{
+    ApplyContext, Protocol,
+    internal::{Ledger, Link, Rows, Step, read_head, write_head},
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+/// Key of the record with the state's cluster, term and index (u64 each, big-endian). The other records are the
+/// ledger's rows.
+const POSITION: Bytes = Bytes::from_static(b"P");
+
+/// A key and value that Coracle keeps with an external state: its log position, sessions, deadlines or versions.
+/// Both are opaque.
+pub type Record = (Bytes, Bytes);
+
+/// A [`Record`]'s key and new value, or `None` if the record is deleted.
+pub type RecordChange = (Bytes, Option<Bytes>);
+
+/// A typed state in a file or database. Wrap it in [`TypedExternal`] to replicate it.
+///
+/// Besides its own data, the state stores a small table of [records](Record) for Coracle. Commands take effect exactly
+/// once because [`commit`](TypedExternalState::commit) writes both atomically. Each batch of log entries is one
+/// transaction: [`begin`](TypedExternalState::begin), any number of calls to `migrate`, `apply` and `wake`, and then
+/// `commit`. If any of them fails, the node backs off, calls [`recover`](TypedExternalState::recover), and repeats the
+/// batch unless the records show that it was committed after all.
+///
+/// The methods run one at a time on a dedicated thread, so they may block. Errors are for failures of this node's
+/// storage. Report an invalid command in its reply, identically on every replica. The rules of
+/// [`TypedMachine`](super::TypedMachine) on determinism and versions apply here too.
+pub trait TypedExternalState: Send + 'static {
+    /// A request that changes the state.
+    type Command: Serialize + DeserializeOwned;
+    /// The result of a command.
+    type Reply: Serialize + DeserializeOwned;
+    /// A request that reads the state.
+    type Query: Serialize + DeserializeOwned;
+    /// The result of a query.
+    type Answer: Serialize + DeserializeOwned;
+
+    /// See [`TypedMachine::VERSION`](super::TypedMachine::VERSION).
+    const VERSION: u32 = 1;
+
+    /// Discards any uncommitted changes, and returns all committed records, in any order. A new state has none.
+    /// Called at startup and after a failed transaction.
+    fn recover(&mut self) -> impl Future<Output = Result<Vec<Record>, ExternalError>>;
+
+    /// Starts a transaction.
+    fn begin(&mut self) -> impl Future<Output = Result<(), ExternalError>> {
+        ready(Ok(()))
+    }
+
+    /// Executes a command within the transaction. It must see the effects of earlier commands in that transaction.
+    fn apply(
+        &mut self,
+        command: Self::Command,
+        context: &mut ApplyContext,
+    ) -> impl Future<Output = Result<Self::Reply, ExternalError>>;
+
+    /// Applies `records`, and commits them atomically with the transaction. Everything must be durable before this
+    /// returns, because the commands may then be compacted out of the log.
+    fn commit(&mut self, records: &[RecordChange]) -> impl Future<Output = Result<(), ExternalError>>;
+
+    /// Answers a query, between two transactions. An error is not retried, and reaches the caller as
+    /// [`TypedError::Query`](super::TypedError::Query).
+    fn query(&mut self, query: Self::Query) -> impl Future<Output = Result<Self::Answer, ExternalError>>;
+
+    /// Returns a reader for a snapshot of the data as of this call. The snapshot need not contain the records.
+    ///
+    /// The node drains the reader on another thread while later commands are applied, and they must not change what it
+    /// yields. An error from the reader stops the node, unless it is [`StorageFull`](std::io::ErrorKind::StorageFull).
+    fn save(&mut self) -> impl Future<Output = Result<Box<dyn Read + Send>, ExternalError>>;
+
+    /// Atomically and durably replaces the data with a snapshot from [`save`](TypedExternalState::save), and all
+    /// records with `records`.
+    ///
+    /// Read `snapshot` to its end before making the replacement visible, because the last read verifies the checksum.
+    /// A retry receives the snapshot from its beginning.
+    fn load(&mut self, snapshot: &mut dyn Read, records: &[Record]) -> impl Future<Output = Result<(), ExternalError>>;
+
+    /// Handles expired deadlines within the transaction. See [`TypedMachine::wake`](super::TypedMachine::wake).
+    fn wake(&mut self, context: &mut ApplyContext) -> impl Future<Output = Result<(), ExternalError>> {
+        let _ = context;
+        ready(Ok(()))
+    }
+
+    /// See [`TypedMachine::command_version`](super::TypedMachine::command_version).
+    fn command_version(command: &Self::Command) -> u32 {
+        let _ = command;
+        Self::VERSION
+    }
+
+    /// Converts the data to `version` within the transaction. See
+    /// [`TypedMachine::migrate`](super::TypedMachine::migrate).
+    fn migrate(&mut self, version: u32) -> impl Future<Output = Result<(), ExternalError>> {
+        let _ = version;
+        ready(Ok(()))
+    }
+}
+
+/// Turns a [`TypedExternalState`] into a [`StateMachine`]. Get its handle with `node.typed::<TypedExternal<S>>()`.
+///
+/// Failed calls are retried as for [`External`](crate::External), and reported by
+/// [`state_failure`](coracle_node::Node::state_failure).
+pub struct TypedExternal<S> {
+    stored: Stored<S>,
+    driver: ExternalDriver,
+}
+
+/// The application's state, and the records that are stored with it.
+struct Stored<S> {
+    state: S,
+    ledger: Ledger,
+    position: StatePosition,
+}
+
+impl<S: TypedExternalState> TypedExternal<S> {
+    /// Creates a state machine from a state and the records stored with it. The state's futures run on a dedicated
+    /// thread, in the context of the current tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if the records cannot be read, or a newer version of the application has migrated the state.
+    ///
+    /// # Panics
+    /// Panics if called outside a tokio runtime.
+    pub async fn open(mut state: S) -> Result<TypedExternal<S>, ExternalError> {
+        const { assert!(S::VERSION >= 1, "versions start at 1") };
+        let (position, ledger) = decode(Link::new::<Self>(S::VERSION), state.recover().await?)?;
+        Ok(TypedExternal { stored: Stored { state, ledger, position }, driver: ExternalDriver::current() })
+    }
+
+    /// Sets the retry backoff, which doubles from the start of the range up to its end. Default: 100 ms to 10 s.
+    #[must_use]
+    pub fn retry_pause(mut self, pause: RangeInclusive<Duration>) -> TypedExternal<S> {
+        self.driver.pause = pause;
+        self
+    }
+
+    /// Sets the maximum number of attempts, after which the node stops with the last error. Default: unlimited.
+    #[must_use]
+    pub fn attempts_max(mut self, attempts_max: u32) -> TypedExternal<S> {
+        self.driver.attempts_max = attempts_max;
+        self
+    }
+}
+
+/// The result of an attempt. The outer error is retried, and the inner one stops the node.
+type Attempt = Result<Result<(), StorageError>, ExternalError>;
+
+impl<S: TypedExternalState> Stored<S> {
+    /// Applies `entries` in one transaction, which leads to `end`.
+    async fn transact(&mut self, entries: &[EntryBatch], end: StatePosition, replies: &mut Vec<Bytes>) -> Attempt {
+        let Stored { state, ledger, .. } = self;
+        let mut buffer = BytesMut::new();
+        replies.clear();
+        state.begin().await?;
+        for (index, entry) in entries.iter().flat_map(EntryBatch::iter) {
+            match ledger.step(index, entry) {
+                Ok(Step::Nothing) => {}
+                Ok(Step::Reply(reply)) => replies.push(reply),
+                Ok(Step::Apply(command, mut call)) => {
+                    for version in call.migrations.clone() {
+                        state.migrate(version).await?;
+                    }
+                    let reply = state.apply(command, &mut call.context).await?;
+                    replies.push(ledger.finish(call, &reply, &mut buffer));
+                }
+                Ok(Step::Wake(mut context)) => {
+                    state.wake(&mut context).await?;
+                    ledger.schedule(&context);
+                }
+                Err(error) => return Ok(Err(error)),
+            }
+        }
+        let changes = ledger.take_changes().into_iter().map(|change| match change {
+            KvOp::Put(key, value) => (key, Some(value)),
+            KvOp::Delete(key) => (key, None),
+        });
+        let changes: Vec<_> = changes.chain([(POSITION, Some(encode_position(end)))]).collect();
+        state.commit(&changes).await?;
+        self.position = end;
+        Ok(Ok(()))
+    }
+
+    /// Repeats a failed transaction, unless its commit took effect. In that case, `replies` is already complete.
+    async fn repeat(&mut self, entries: &[EntryBatch], end: StatePosition, replies: &mut Vec<Bytes>) -> Attempt {
+        let stored;
+        (stored, self.ledger) = match decode(self.ledger.link().clone(), self.state.recover().await?) {
+            Ok(decoded) => decoded,
+            Err(error) => return Ok(Err(error)),
+        };
+        if stored == end {
+            self.position = end;
+            return Ok(Ok(()));
+        }
+        if stored != self.position {
+            let (found, expected) = (stored.index, self.position.index);
+            let what = format!("it is at index {found} after a failed transaction, expected {expected}");
+            return Ok(Err(StorageError::damaged("the external state", what)));
+        }
+        self.transact(entries, end, replies).await
+    }
+}
+
+fn encode_position(position: StatePosition) -> Bytes {
+    [position.cluster.0, position.term.0, position.index.0].map(u64::to_be_bytes).concat().into()
+}
+
+fn decode(link: Arc<Link>, records: Vec<Record>) -> Result<(StatePosition, Ledger), StorageError> {
+    let mut rows: Rows = records.into_iter().collect();
+    let position = match rows.remove(&POSITION) {
+        None if rows.is_empty() => StatePosition::default(),
+        Some(mut value) if value.len() == 24 => {
+            let (cluster, term) = (ClusterId(value.get_u64()), Term(value.get_u64()));
+            StatePosition { cluster, term, index: Index(value.get_u64()) }
+        }
+        _ => return Err(StorageError::damaged("the external state", "its records contain no valid log position")),
+    };
+    Ok((position, Ledger::load(link, rows, true)?))
+}
+
+impl<S: TypedExternalState> StateMachine for TypedExternal<S> {
+    fn applied(&self) -> Applied {
+        Applied { applied: self.stored.position.index, flushed: self.stored.position.index }
+    }
+
+    fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<(), StorageError> {
+        let end = ExternalDriver::position_after(self.stored.position, entries);
+        let (mut is_retry, mut own) = (false, Vec::new());
+        let attempt = async || match std::mem::replace(&mut is_retry, true) {
+            false => self.stored.transact(entries, end, &mut own).await,
+            true => self.stored.repeat(entries, end, &mut own).await,
+        };
+        self.driver.retry("apply", end.index, attempt)??;
+        replies.append(&mut own);
+        Ok(())
+    }
+
+    fn log_time(&self) -> Option<LogTime> {
+        Some(self.stored.ledger.time())
+    }
+
+    fn next_deadline(&self) -> Option<LogTime> {
+        self.stored.ledger.next_deadline()
+    }
+
+    fn query(&mut self, query: &[u8]) -> Result<Bytes, StorageError> {
+        let Stored { state, ledger, position } = &mut self.stored;
+        match ledger.query(position.index, query) {
+            Ok(query) => {
+                let answer = self.driver.once("query the external state", state.query(query))?;
+                Ok(Ledger::answer(position.index, &answer))
+            }
+            Err(response) => Ok(response),
+        }
+    }
+
+    fn flush(&mut self) -> Result<Index, StorageError> {
+        Ok(self.stored.position.index)
+    }
+
+    fn is_durable(&self) -> bool {
+        true
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, StorageError> {
+        let Stored { state, ledger, position } = &mut self.stored;
+        self.driver.snapshot(*position, async || {
+            let data = state.save().await?;
+            Ok(Box::new(Read::chain(Cursor::new(write_head(ledger)), data)) as Box<dyn Read + Send>)
+        })
+    }
+
+    fn install(&mut self, index: Index, snapshot: &mut SnapshotReader<'_>) -> Result<(), StorageError> {
+        let position = ExternalDriver::read_head(index, snapshot)?;
+        let rows = read_head(snapshot, S::VERSION)?;
+        let records: Vec<_> = rows.clone().into_iter().chain([(POSITION, encode_position(position))]).collect();
+        let ledger = Ledger::load(self.stored.ledger.link().clone(), rows, true)?;
+        self.driver.install(index, snapshot, async |data| self.stored.state.load(data, &records).await)?;
+        (self.stored.ledger, self.stored.position) = (ledger, position);
+        Ok(())
+    }
+
+    fn kind(&self) -> MachineKind {
+        MachineKind::Typed
+    }
+
+    fn external(&mut self) -> Option<&mut dyn ExternalMachine> {
+        Some(self)
+    }
+
+    fn typed_link(&self) -> Option<Arc<dyn Any + Send + Sync>> {
+        Some(self.stored.ledger.link().clone())
+    }
+}
+
+impl<S> ExternalMachine for TypedExternal<S> {
+    fn position(&self) -> StatePosition {
+        self.stored.position
+    }
+
+    /// Snapshots always come from the leader.
+    fn refresh(&mut self) -> Result<Option<LoadedState>, StorageError> {
+        Ok(None)
+    }
+
+    fn link(&self) -> Arc<dyn Any + Send + Sync> {
+        self.driver.link()
+    }
+}
+
+impl<S: TypedExternalState> Protocol for TypedExternal<S> {
+    type Command = S::Command;
+    type Reply = S::Reply;
+    type Query = S::Query;
+    type Answer = S::Answer;
+
+    fn required_version(command: &S::Command) -> u32 {
+        S::command_version(command)
+    }
+}
+
+impl<S> fmt::Debug for TypedExternal<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TypedExternal").field("position", &self.stored.position).finish_non_exhaustive()
+    }
+}

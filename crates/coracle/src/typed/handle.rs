@@ -1,0 +1,159 @@
+//! The handle through which applications send typed commands and queries.
+
+use std::{fmt, marker::PhantomData, sync::Arc, time::Duration};
+
+use coracle_core::Index;
+use coracle_level::HandleOptions;
+use coracle_node::Consistency;
+use coracle_typed::{
+    Protocol,
+    internal::{decode, encode_checked},
+    wire::{Query, Response},
+};
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, timeout};
+
+use super::{TypedClient, TypedError};
+
+/// Time that a rejected command waits for the members' versions to reach the log. A node announces its version only
+/// after it has started, so a command that directly follows an upgrade would otherwise fail.
+const ANNOUNCEMENT_WAIT: Duration = Duration::from_secs(2);
+
+/// A handle to a typed state machine, from [`Node::typed`](crate::Node::typed). Cloning is cheap, and the node keeps
+/// running while a handle exists.
+///
+/// Commands and queries work on any node. They are retried during elections and overload, until a timeout of 10 s by
+/// default.
+pub struct TypedHandle<M> {
+    pub(super) client: Arc<TypedClient>,
+    options: HandleOptions,
+    consistency: Consistency,
+    machine: PhantomData<fn() -> M>,
+}
+
+impl<M: Protocol> TypedHandle<M> {
+    pub(crate) fn new(client: Arc<TypedClient>, options: HandleOptions) -> TypedHandle<M> {
+        TypedHandle { client, options, consistency: Consistency::Linearizable, machine: PhantomData }
+    }
+
+    /// Returns a handle whose queries have this consistency. The default is [`Consistency::Linearizable`].
+    #[must_use]
+    pub fn with_consistency(&self, consistency: Consistency) -> TypedHandle<M> {
+        TypedHandle { consistency, ..self.clone() }
+    }
+
+    /// Returns a handle whose commands and queries time out after `timeout`, including all retries.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> TypedHandle<M> {
+        TypedHandle { options: HandleOptions { deadline: timeout, ..self.options.clone() }, ..self.clone() }
+    }
+
+    /// Replicates a command and returns its reply. The command takes effect exactly once, however often the handle has
+    /// to retry it.
+    ///
+    /// Concurrent commands may be applied in any order. If the future is dropped, the command takes effect at most
+    /// once.
+    ///
+    /// # Errors
+    /// Fails with [`TypedError::Unknown`] if the timeout expires after an attempt that may have succeeded. See
+    /// [`TypedError`] for the other cases.
+    pub fn propose(&self, command: M::Command) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
+        let (version, payload) = (M::required_version(&command), encode_checked(&command));
+        async move {
+            let payload = payload.map_err(|why| TypedError::Codec(format!("cannot serialize the command: {why}")))?;
+            let start = (version > 1).then(Instant::now);
+            let mut response = self.client.propose(version, &payload, &self.options).await?;
+            if let (Some(Response::Unsupported { .. }), Some(start)) = (Response::decode(&response), start)
+                && let Some(options) = Box::pin(self.wait_for_version(version, start)).await
+            {
+                response = Box::pin(self.client.propose(version, &payload, &options)).await?;
+            }
+            match Response::decode(&response) {
+                Some(Response::Done(reply)) => decode(reply).map_err(TypedError::Reply),
+                Some(Response::Unencodable(why)) => Err(TypedError::Reply(why.to_owned())),
+                Some(Response::Unsupported { node, supported }) => {
+                    Err(TypedError::UnsupportedVersion { version, supported, node })
+                }
+                Some(Response::Undecodable) => Err(undecodable("command")),
+                _ => Err(TypedError::Unknown("the leader sent an invalid response".to_owned())),
+            }
+        }
+    }
+
+    /// Waits briefly for the cluster to accept `version`. If it does, returns the options for the time that is left.
+    async fn wait_for_version(&self, version: u32, start: Instant) -> Option<HandleOptions> {
+        let left = || self.options.deadline.saturating_sub(start.elapsed());
+        let mut versions = self.client.link.versions();
+        let accepted = versions.wait_for(|versions| versions.accepted().0 >= version);
+        timeout(ANNOUNCEMENT_WAIT.min(left() / 2), accepted).await.ok()?.ok()?;
+        Some(HandleOptions { deadline: left(), ..self.options.clone() })
+    }
+
+    /// Answers a query from this node's replica. By default, the answer reflects every command that completed before
+    /// the call.
+    ///
+    /// # Errors
+    /// Fails with [`TypedError::Unavailable`] if the node cannot provide the handle's consistency before the timeout.
+    pub fn query(&self, query: M::Query) -> impl Future<Output = Result<M::Answer, TypedError>> + Send {
+        let indexed = self.query_with_index(query);
+        async move { indexed.await.map(|(_, answer)| answer) }
+    }
+
+    /// Like [`query`](TypedHandle::query), but also returns the index of the last entry that the answer reflects.
+    ///
+    /// # Errors
+    /// See [`query`](TypedHandle::query).
+    pub fn query_with_index(
+        &self,
+        query: M::Query,
+    ) -> impl Future<Output = Result<(Index, M::Answer), TypedError>> + Send {
+        let payload = encode_checked(&query);
+        async move {
+            let payload = payload.map_err(|why| TypedError::Codec(format!("cannot serialize the query: {why}")))?;
+            let (index, answer) = self.ask(Query::Ask(&payload), self.consistency).await?;
+            Ok((Index(index), answer))
+        }
+    }
+
+    /// Returns the highest command version that the cluster accepts. It rises when the last member has been upgraded.
+    ///
+    /// # Errors
+    /// See [`query`](TypedHandle::query).
+    pub async fn cluster_version(&self) -> Result<u32, TypedError> {
+        self.ask(Query::Version, self.consistency).await
+    }
+
+    pub(super) async fn ask<T: DeserializeOwned>(
+        &self,
+        query: Query<'_>,
+        consistency: Consistency,
+    ) -> Result<T, TypedError> {
+        let response = self.client.query(query.encode(), consistency, &self.options).await?;
+        match Response::decode(&response) {
+            Some(Response::Done(answer)) => {
+                decode(answer).map_err(|why| TypedError::Codec(format!("cannot deserialize the answer: {why}")))
+            }
+            Some(Response::Unencodable(why)) => Err(TypedError::Codec(format!("cannot serialize the answer: {why}"))),
+            _ => Err(undecodable("query")),
+        }
+    }
+}
+
+fn undecodable(what: &str) -> TypedError {
+    TypedError::Codec(format!(
+        "the state machine cannot deserialize the {what}; check that its type round-trips through serde, and that all nodes run the same state machine"
+    ))
+}
+
+impl<M> Clone for TypedHandle<M> {
+    fn clone(&self) -> TypedHandle<M> {
+        TypedHandle { client: self.client.clone(), options: self.options.clone(), ..*self }
+    }
+}
+
+impl<M> fmt::Debug for TypedHandle<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("TypedHandle");
+        fields.field("machine", &self.client.link.type_name()).field("node", self.client.node()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,60 @@
+//! The context in which a command executes.
+
+use std::time::Duration;
+
+use coracle_core::{Index, LogTime, TIME_RESOLUTION};
+
+/// An entry's position and time in the log, which are the same on every replica. Also collects wake-up requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApplyContext {
+    index: Index,
+    time: LogTime,
+    version: u32,
+    deadlines: Vec<LogTime>,
+}
+
+impl ApplyContext {
+    /// Creates a context, for testing state machines.
+    pub fn new(index: Index, time: LogTime, version: u32) -> ApplyContext {
+        ApplyContext { index, time, version, deadlines: Vec::new() }
+    }
+
+    /// Returns the entry's index. Indexes strictly increase, so they make good IDs and fencing tokens.
+    pub fn index(&self) -> Index {
+        self.index
+    }
+
+    /// Returns the log time: a monotonic clock that starts with the group, and stands still while it has no leader.
+    /// Up to [`TIME_RESOLUTION`] more may actually have elapsed.
+    pub fn time(&self) -> LogTime {
+        self.time
+    }
+
+    /// Returns the version that the command was proposed with, or the state's version during a wake-up.
+    ///
+    /// New code replays old log entries, so branch on this value if a version changes what a command does.
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Requests a call to [`wake`](crate::TypedMachine::wake) once at least `delay` has elapsed, and returns the
+    /// deadline.
+    pub fn wake_after(&mut self, delay: Duration) -> LogTime {
+        let deadline = self.time.after(TIME_RESOLUTION).after(delay);
+        self.wake_at(deadline);
+        deadline
+    }
+
+    /// Requests a call to [`wake`](crate::TypedMachine::wake) once the log time reaches `deadline`.
+    ///
+    /// Requests are part of the state, so they survive restarts and elections. They add up rather than replace each
+    /// other, and deadlines that pass together share one call.
+    pub fn wake_at(&mut self, deadline: LogTime) {
+        self.deadlines.push(deadline);
+    }
+
+    /// Returns the deadlines requested through this context.
+    pub fn deadlines(&self) -> &[LogTime] {
+        &self.deadlines
+    }
+}

@@ -1,0 +1,110 @@
+//! The traits that applications implement.
+
+use std::{error::Error, io::Read};
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::ApplyContext;
+
+/// An in-memory state machine with typed commands and queries. Wrap it in [`Typed`](crate::Typed) to replicate it.
+///
+/// Every replica applies the same commands in the same order, so [`apply`](TypedMachine::apply),
+/// [`wake`](TypedMachine::wake) and [`migrate`](TypedMachine::migrate) must be deterministic. They may depend only on
+/// the state, the command and the context: never on the system clock, randomness or a `HashMap`'s iteration order.
+///
+/// Values are encoded as MessagePack with field and variant names, so you can add enum variants, and fields that have a
+/// `#[serde(default)]`. As in JSON, `Some(None)` and `Some(())` decode as `None`.
+pub trait TypedMachine: Send + 'static {
+    /// A request that changes the state.
+    type Command: Serialize + DeserializeOwned;
+    /// The result of a command. Use a `Result` if commands can be invalid.
+    type Reply: Serialize + DeserializeOwned;
+    /// A request that reads the state.
+    type Query: Serialize + DeserializeOwned;
+    /// The result of a query.
+    type Answer: Serialize + DeserializeOwned;
+
+    /// The highest version that this code supports, starting at 1. Raise it when you add a command or change what one
+    /// does.
+    const VERSION: u32 = 1;
+
+    /// Executes a committed command. A panic stops the node.
+    fn apply(&mut self, command: Self::Command, context: &mut ApplyContext) -> Self::Reply;
+
+    /// Answers a query.
+    fn query(&self, query: Self::Query) -> Self::Answer;
+
+    /// Handles the deadlines that have passed, which are those up to [`context.time()`](ApplyContext::time).
+    /// Request a deadline with [`ApplyContext::wake_after`].
+    fn wake(&mut self, context: &mut ApplyContext) {
+        let _ = context;
+    }
+
+    /// Returns the lowest version that executes `command` exactly as this code does. The cluster rejects the command
+    /// until all members support that version.
+    ///
+    /// The default is [`VERSION`](TypedMachine::VERSION), so upgraded nodes can propose nothing until the upgrade is
+    /// complete. Return the old version for unchanged commands to keep them available.
+    fn command_version(command: &Self::Command) -> u32 {
+        let _ = command;
+        Self::VERSION
+    }
+
+    /// Converts the state from the previous version to `version`.
+    ///
+    /// Every state starts at version 1, even in a new cluster. Each replica calls this once per version, just before
+    /// the first command that requires it. From then on, older code can no longer run the group.
+    fn migrate(&mut self, version: u32) {
+        let _ = version;
+    }
+}
+
+/// An error from a [`CustomSnapshot`]. Any error converts into it with `?`.
+pub type SnapshotError = Box<dyn Error + Send + Sync>;
+
+/// A snapshot encoding that replaces serde's, for
+/// [`Typed::with_custom_snapshots`](crate::Typed::with_custom_snapshots).
+///
+/// `version` is the state's version: the highest that any applied command has required. During a rolling upgrade it is
+/// still the old version, and nodes with the old code must be able to load the snapshot.
+pub trait CustomSnapshot {
+    /// Appends the whole state to `out`.
+    ///
+    /// # Errors
+    /// An error stops the node.
+    fn save(&self, version: u32, out: &mut Vec<u8>) -> Result<(), SnapshotError>;
+
+    /// Replaces the state with one that [`save`](CustomSnapshot::save) wrote.
+    ///
+    /// # Errors
+    /// An error stops the node.
+    fn load(&mut self, version: u32, snapshot: &mut dyn Read) -> Result<(), SnapshotError>;
+}
+
+/// The requests and responses of a typed state machine, wherever it keeps its state. Every [`TypedMachine`] implements
+/// this trait.
+#[diagnostic::on_unimplemented(note = "use a type that implements `TypedMachine`, or `TypedExternal<YourState>`")]
+pub trait Protocol: 'static {
+    /// See [`TypedMachine::Command`].
+    type Command: Serialize + DeserializeOwned;
+    /// See [`TypedMachine::Reply`].
+    type Reply: Serialize + DeserializeOwned;
+    /// See [`TypedMachine::Query`].
+    type Query: Serialize + DeserializeOwned;
+    /// See [`TypedMachine::Answer`].
+    type Answer: Serialize + DeserializeOwned;
+
+    /// See [`TypedMachine::command_version`].
+    fn required_version(command: &Self::Command) -> u32;
+}
+
+impl<M: TypedMachine> Protocol for M {
+    type Command = M::Command;
+    type Reply = M::Reply;
+    type Query = M::Query;
+    type Answer = M::Answer;
+
+    fn required_version(command: &M::Command) -> u32 {
+        M::command_version(command)
+    }
+}

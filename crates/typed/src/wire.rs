@@ -1,0 +1,217 @@
+//! The envelopes around commands, queries and responses. Integers are big-endian.
+//!
+//! Commands and their replies are stored in logs and sessions, so their bytes never change. Queries and answers stay
+//! within one process.
+
+use bytes::{Buf, BufMut, Bytes};
+use coracle_core::{Index, NodeId};
+use coracle_level::store::{IdempotencyKey, SessionId, SessionLimits};
+
+/// First bytes of a command or query.
+const MARK: [u8; 2] = [0xc1, b'T'];
+/// Size of the envelope around an application's command.
+const ENVELOPE_BYTES: usize = MARK.len() + 1 + 24 + 4;
+/// Maximum size of an encoded reply. Sessions keep replies until the client has them.
+pub const REPLY_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a reply that the leader returns directly. A larger one might not fit in a frame.
+pub(crate) const DIRECT_REPLY_BYTES_MAX: usize = 1 << 20;
+
+/// A command in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Command<'a> {
+    /// Executes an application's command once.
+    Apply {
+        /// The session and sequence number.
+        once: IdempotencyKey,
+        /// The version that the command requires.
+        version: u32,
+        /// The encoded command.
+        payload: &'a [u8],
+    },
+    /// Opens a session, whose ID is the entry's index.
+    Open(SessionLimits),
+    /// Checks that a session is still open.
+    Touch(IdempotencyKey),
+    /// Records the highest version that a member supports.
+    Announce(NodeId, u32),
+}
+
+impl<'a> Command<'a> {
+    /// Encodes the command.
+    pub fn encode(&self) -> Bytes {
+        let payload_bytes = if let Command::Apply { payload, .. } = self { payload.len() } else { 0 };
+        let mut out = Vec::with_capacity(ENVELOPE_BYTES + payload_bytes);
+        out.put_slice(&MARK);
+        match *self {
+            Command::Apply { once, version, payload } => {
+                out.put_u8(0);
+                put_key(once, &mut out);
+                out.put_u32(version);
+                out.put_slice(payload);
+            }
+            Command::Open(limits) => {
+                out.put_u8(1);
+                out.put_u32(limits.sessions_max);
+                out.put_u32(limits.session_pending_max);
+            }
+            Command::Touch(once) => {
+                out.put_u8(2);
+                put_key(once, &mut out);
+            }
+            Command::Announce(node, version) => {
+                out.put_u8(3);
+                out.put_u64(node.0);
+                out.put_u32(version);
+            }
+        }
+        out.into()
+    }
+
+    /// Decodes a command.
+    pub fn decode(bytes: &'a [u8]) -> Option<Command<'a>> {
+        let (kind, mut rest) = bytes.strip_prefix(&MARK)?.split_first()?;
+        Some(match (kind, rest.len()) {
+            (0, 28..) => Command::Apply { once: get_key(&mut rest), version: rest.get_u32(), payload: rest },
+            (1, 8) => {
+                Command::Open(SessionLimits { sessions_max: rest.get_u32(), session_pending_max: rest.get_u32() })
+            }
+            (2, 24) => Command::Touch(get_key(&mut rest)),
+            (3, 12) => Command::Announce(NodeId(rest.get_u64()), rest.get_u32()),
+            _ => return None,
+        })
+    }
+}
+
+fn put_key(once: IdempotencyKey, out: &mut Vec<u8>) {
+    out.put_u64(once.session.0);
+    out.put_u64(once.sequence);
+    out.put_u64(once.floor);
+}
+
+fn get_key(bytes: &mut &[u8]) -> IdempotencyKey {
+    IdempotencyKey { session: SessionId(bytes.get_u64()), sequence: bytes.get_u64(), floor: bytes.get_u64() }
+}
+
+/// A query to the local replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Query<'a> {
+    /// An application's query. The answer is the applied index and the application's answer, as a pair.
+    Ask(&'a [u8]),
+    /// Asks for the highest version that the cluster accepts.
+    Version,
+    /// Fetches a [stored](Response::Stored) reply.
+    Reply(SessionId, u64),
+    /// Lists the commands between two indexes, inclusive, that had no effect. The answer is a [`Skipped`].
+    Skipped(Index, Index),
+}
+
+/// The applied index, the first index for which the record of skipped commands is complete, and their indexes.
+pub type Skipped = (u64, u64, Vec<u64>);
+
+impl<'a> Query<'a> {
+    /// Encodes the query.
+    pub fn encode(&self) -> Bytes {
+        match *self {
+            Query::Ask(payload) => [&MARK[..], &[0], payload].concat(),
+            Query::Version => [&MARK[..], &[1]].concat(),
+            Query::Reply(id, sequence) => [&MARK[..], &[2], &id.0.to_be_bytes(), &sequence.to_be_bytes()].concat(),
+            Query::Skipped(from, to) => [&MARK[..], &[3], &from.0.to_be_bytes(), &to.0.to_be_bytes()].concat(),
+        }
+        .into()
+    }
+
+    /// Decodes a query.
+    pub fn decode(bytes: &'a [u8]) -> Option<Query<'a>> {
+        let (kind, mut rest) = bytes.strip_prefix(&MARK)?.split_first()?;
+        Some(match (kind, rest.len()) {
+            (0, _) => Query::Ask(rest),
+            (1, 0) => Query::Version,
+            (2, 16) => Query::Reply(SessionId(rest.get_u64()), rest.get_u64()),
+            (3, 16) => Query::Skipped(Index(rest.get_u64()), Index(rest.get_u64())),
+            _ => return None,
+        })
+    }
+}
+
+/// The response to a command or query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Response<'a> {
+    /// The request was executed, with this encoded result.
+    Done(&'a [u8]),
+    /// The request cannot be decoded.
+    Undecodable,
+    /// A member does not support the command's version.
+    Unsupported {
+        /// The member with the lowest version.
+        node: NodeId,
+        /// The highest version that the cluster accepts.
+        supported: u32,
+    },
+    /// The session is unknown.
+    SessionExpired,
+    /// The session has no room for another reply until earlier commands complete.
+    SessionFull,
+    /// The command was executed, but its reply is large. Fetch it with [`Query::Reply`].
+    Stored,
+    /// The request was executed, but its result could not be encoded, for this reason.
+    Unencodable(&'a str),
+}
+
+impl<'a> Response<'a> {
+    /// Appends the response.
+    pub(crate) fn put(&self, out: &mut impl BufMut) {
+        match *self {
+            Response::Done(result) => {
+                out.put_u8(0);
+                out.put_slice(result);
+            }
+            Response::Undecodable => out.put_u8(1),
+            Response::Unsupported { node, supported } => {
+                out.put_u8(2);
+                out.put_u64(node.0);
+                out.put_u32(supported);
+            }
+            Response::SessionExpired => out.put_u8(3),
+            Response::SessionFull => out.put_u8(4),
+            Response::Stored => out.put_u8(5),
+            Response::Unencodable(reason) => {
+                out.put_u8(6);
+                out.put_slice(reason.as_bytes());
+            }
+        }
+    }
+
+    /// Encodes the response.
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        self.put(&mut out);
+        out.into()
+    }
+
+    /// Decodes a response.
+    pub fn decode(bytes: &'a [u8]) -> Option<Response<'a>> {
+        let (kind, mut rest) = bytes.split_first()?;
+        Some(match (kind, rest.len()) {
+            (0, _) => Response::Done(rest),
+            (1, 0) => Response::Undecodable,
+            (2, 12) => Response::Unsupported { node: NodeId(rest.get_u64()), supported: rest.get_u32() },
+            (3, 0) => Response::SessionExpired,
+            (4, 0) => Response::SessionFull,
+            (5, 0) => Response::Stored,
+            (6, _) => Response::Unencodable(std::str::from_utf8(rest).ok()?),
+            _ => return None,
+        })
+    }
+}
+
+/// Returns whether `data` is a typed state machine's command.
+pub fn is_command(data: &[u8]) -> bool {
+    Command::decode(data).is_some()
+}
+
+/// Returns whether `head` is the start of a typed state machine's snapshot.
+pub fn is_snapshot(head: &[u8]) -> bool {
+    // An external state's position comes first.
+    let head = head.strip_prefix(b"external").and_then(|rest| rest.get(16..)).unwrap_or(head);
+    head.starts_with(&crate::snapshot::MARK)
+}
