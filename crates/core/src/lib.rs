@@ -67,4 +67,5 @@ pub use output::{Base, CallOff, CalledOff, Event, Fatal, HardState, Outcome, Out
 pub use raft::{Progress, Raft, Role, Status, Usage};
 pub use rng::Rng;
 pub use runs::{EntryBatches, IntoRuns};
+pub use signal::HIBERNATION_FORMAT;
 pub use types::{ClusterId, GroupId, Incarnation, Index, NodeId, ProposalId, ReadId, Term, Time, WriteSeq};

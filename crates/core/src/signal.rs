@@ -7,8 +7,8 @@ use core::time::Duration;
 
 use crate::{Body, Index};
 
-/// First cluster format in which all members understand signals.
-pub(crate) const SIGNAL_FORMAT: u32 = 6;
+/// First cluster format with hibernation and leader priorities.
+pub const HIBERNATION_FORMAT: u32 = 6;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Signal {

@@ -82,6 +82,7 @@ mod tombstone;
 
 pub use balancer::Balancer;
 pub use compaction_policy::{CompactionPolicy, LogUse};
+pub use coracle_core::HIBERNATION_FORMAT;
 pub use envelope::Envelope;
 pub use format_log::FormatLog;
 pub use format_snapshots::FormatSnapshots;

@@ -19,7 +19,7 @@ pub struct Tombstone {
     pub term: Term,
     /// The replica's vote in that term.
     pub voted_for: Option<NodeId>,
-    /// Index of the committed membership that permitted the deletion.
+    /// Index of the committed membership that permitted the deletion, or 0 if the replica was abandoned.
     pub index: Index,
 }
 
@@ -68,8 +68,16 @@ impl Tombstone {
         if is_needed(membership) || later.any(|(_, membership)| is_needed(membership)) {
             return Err(TombstoneError::Member { node });
         }
+        Ok(Tombstone { index, ..Tombstone::abandon(membership.cluster, log) })
+    }
+
+    /// Returns the tombstone for a stopped replica without checking that it was removed.
+    ///
+    /// Use this only if `cluster` no longer exists, because it was deleted or recovered as a new cluster. A cluster
+    /// that still counts on the replica may lose its quorum, or committed entries.
+    pub fn abandon(cluster: ClusterId, log: &RecoveredLog) -> Tombstone {
         let voted_for = log.hard_state.voted_for.filter(|_| !log.hard_state.is_rejoining());
-        Ok(Tombstone { cluster: membership.cluster, term: log.hard_state.term, voted_for, index })
+        Tombstone { cluster, term: log.hard_state.term, voted_for, index: Index::ZERO }
     }
 
     /// Returns the initial state for a replica that joins `cluster` in place of the deleted one. Write its hard state

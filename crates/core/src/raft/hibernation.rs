@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     Body, Bug, Index, Message, NodeId, Term, Time,
-    signal::{SIGNAL_FORMAT, Signal},
+    signal::{HIBERNATION_FORMAT, Signal},
 };
 
 /// Number of maximum election timeouts between the heartbeats to a silent peer whose process is up. A new member cannot
@@ -125,7 +125,7 @@ impl Raft {
 
     /// Returns whether all members understand signals.
     pub(super) fn may_signal(&self) -> bool {
-        self.log.membership().1.format() >= SIGNAL_FORMAT
+        self.log.membership().1.format() >= HIBERNATION_FORMAT
     }
 
     /// Campaigns without another full election timeout, since the driver has already waited for the leader's process.
