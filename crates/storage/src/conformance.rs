@@ -11,6 +11,7 @@
 //! | [`log_store`] | Atomic writes for one group and for a hundred; truncation, compaction and repair; read limits, including during writes; rejection of invalid batches |
 //! | [`kv_store`] | Batches are atomic with their applied index, even after a crash; forward and reverse scans; empty, large and oversized values; replacing all data |
 //! | [`snapshot_store`] | Reads and transfers resume after a restart; wrong sizes and checksums are rejected; old snapshots are deleted |
+//! | [`groups`] | Cluster IDs of many groups, set concurrently; deleting a group, if the store [supports it](Store::can_delete_groups) |
 //! | [`recovery`] | Corruption, torn writes, failed syncs, a full disk and opening twice; requires the optional [`Subject`] hooks |
 //!
 //! ```no_run
@@ -54,6 +55,7 @@
 //!
 //! // In a test. The expected value lists the hooks that `Mine` does not implement.
 
+mod groups;
 mod identity;
 mod kv;
 mod log;
@@ -128,7 +130,16 @@ pub fn all<S: Subject>(factory: impl Fn() -> S) -> Vec<&'static str> {
     log_store(&factory);
     kv_store(&factory);
     snapshot_store(&factory);
+    groups(&factory);
     recovery(&factory)
+}
+
+/// Checks how a store records cluster IDs and, if it supports that, deletes groups.
+///
+/// # Panics
+/// Panics if a check fails.
+pub fn groups<S: Subject>(factory: impl Fn() -> S) {
+    groups::check(&factory);
 }
 
 /// Checks how the store handles corruption, a torn write, a failed sync, a full disk, and being opened twice. Returns

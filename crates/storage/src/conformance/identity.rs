@@ -21,7 +21,7 @@ pub(super) fn check<S: Subject>(factory: &impl Fn() -> S) {
     closed_store_loses_no_acknowledged_write(factory());
 }
 
-fn new_identity(store: &Arc<dyn Store>) -> Identity {
+pub(super) fn new_identity(store: &Arc<dyn Store>) -> Identity {
     Identity {
         node: NodeId(0x0123_4567_89ab_cdef),
         incarnation: Incarnation(u64::MAX),
@@ -32,7 +32,7 @@ fn new_identity(store: &Arc<dyn Store>) -> Identity {
 }
 
 #[track_caller]
-fn check_identity(store: &Arc<dyn Store>, expected: Option<&Identity>) {
+pub(super) fn check_identity(store: &Arc<dyn Store>, expected: Option<&Identity>) {
     let found = store.identity().expect("Store::identity failed");
     check_eq("Store::identity", found.as_ref(), expected);
 }

@@ -69,7 +69,7 @@ impl Snapshots {
     }
 }
 
-fn meta(content: u64, index: u64, data: &[u8]) -> SnapshotMeta {
+pub(super) fn meta(content: u64, index: u64, data: &[u8]) -> SnapshotMeta {
     SnapshotMeta {
         content,
         last_included_index: Index(index),

@@ -1,17 +1,23 @@
 //! The node identity, stored as a human-readable text file.
 //!
 //! It is kept separate from the engine's files so that a damaged database is not mistaken for a new node.
+//! A node with many groups appends new cluster IDs to a second file, instead of rewriting the first one each time.
 
 use std::{
     collections::BTreeMap,
+    mem,
     path::{Path, PathBuf},
 };
 
 use crate::{Identity, Result, StorageError, store::StoredIdentity};
 use coracle_core::{ClusterId, GroupId, Incarnation, NodeId};
 
+use parking_lot::Mutex;
+
+use self::clusters::Appender;
 use super as files;
 
+mod clusters;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -25,6 +31,105 @@ const CLUSTER: &str = "cluster";
 /// Prefix of the lines of other groups. The group's number follows in decimal.
 const CLUSTER_OF_GROUP: &str = "cluster-of-group-";
 
+/// Number of groups from which new cluster IDs are appended. Older versions read only the identity file itself.
+const APPENDED_GROUPS_MIN: usize = 64;
+
+/// The identity of an open store. It serializes changes, and records a cluster ID in amortized constant time.
+#[derive(Debug)]
+pub struct IdentityFile {
+    dir: PathBuf,
+    /// Held while the files are read or written. `None` if the next append must look at the files first.
+    appender: Mutex<Option<Appender>>,
+    waiting: Mutex<Waiting>,
+}
+
+/// Cluster IDs that are not durable yet, by ticket. They share the next sync.
+#[derive(Debug, Default)]
+struct Waiting {
+    entries: BTreeMap<u64, (GroupId, ClusterId)>,
+    last_ticket: u64,
+}
+
+impl IdentityFile {
+    /// Uses the identity in `dir`, which the caller has [locked](files::lock).
+    pub fn new(dir: PathBuf) -> IdentityFile {
+        IdentityFile { dir, appender: Mutex::default(), waiting: Mutex::default() }
+    }
+
+    /// Reads the identity, and syncs any entries that a killed process left in the cache.
+    ///
+    /// # Errors
+    /// Fails like [`read`], or if the sync fails.
+    pub fn read(&self) -> Result<Option<Identity>> {
+        let _unchanged = self.appender.lock();
+        clusters::sync(&self.dir)?;
+        read(&self.dir)
+    }
+
+    /// Durably replaces the identity with the one that `change` computes from the stored one, unless that is `None`.
+    ///
+    /// # Errors
+    /// Fails like [`read`] and [`write()`].
+    pub fn update(&self, change: impl FnOnce(Option<Identity>) -> Option<Identity>) -> Result<()> {
+        let mut appender = self.appender.lock();
+        *appender = None;
+        change(read(&self.dir)?).map_or(Ok(()), |identity| write(&self.dir, &identity))
+    }
+
+    /// Implements [`Store::set_cluster`](crate::Store::set_cluster). Concurrent calls share a sync.
+    ///
+    /// # Errors
+    /// Fails if there is no identity yet, or if the files cannot be read or written.
+    pub fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
+        let ticket = {
+            let Waiting { entries, last_ticket } = &mut *self.waiting.lock();
+            *last_ticket += 1;
+            entries.insert(*last_ticket, (group, cluster));
+            *last_ticket
+        };
+        let mut appender = self.appender.lock();
+        let mut batch = {
+            let entries = &mut self.waiting.lock().entries;
+            if !entries.contains_key(&ticket) {
+                return Ok(());
+            }
+            mem::take(entries)
+        };
+        let entries: Vec<_> = batch.values().copied().collect();
+        self.add(&mut appender, &entries).inspect_err(|_| {
+            // The other callers make their own attempt, and so get their own error.
+            batch.remove(&ticket);
+            self.waiting.lock().entries.append(&mut batch);
+        })
+    }
+
+    /// Appends the entries, or rewrites the identity if it is small or has been outgrown by the appended entries.
+    ///
+    /// The first call also rewrites it, as does the one after an error. Nothing is therefore ever appended to a file
+    /// that a crash has torn, or whose sync has failed.
+    fn add(&self, appender: &mut Option<Appender>, entries: &[(GroupId, ClusterId)]) -> Result<()> {
+        if let Some(mut open) = appender.take()
+            && open.append(entries)?
+        {
+            *appender = Some(open);
+            return Ok(());
+        }
+        let mut identity = read(&self.dir)?.ok_or_else(StorageError::no_identity)?;
+        identity.clusters.extend(entries.iter().copied());
+        write(&self.dir, &identity)?;
+        let groups = identity.groups().count();
+        if groups >= APPENDED_GROUPS_MIN {
+            *appender = Some(Appender::create(&self.dir, stamp(encode(&identity).as_bytes()), groups)?);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the number that ties appended entries to the identity file with this content.
+fn stamp(content: &[u8]) -> u32 {
+    crc32fast::hash(content)
+}
+
 /// Returns the path of the identity file.
 pub(crate) fn path(dir: &Path) -> PathBuf {
     dir.join("identity")
@@ -37,7 +142,8 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
 pub fn read(dir: &Path) -> Result<Option<Identity>> {
     let path = path(dir);
     let Some(content) = files::read(&path)? else { return Ok(None) };
-    let identity = parse(&content).map_err(|what| StorageError::damaged(path.display().to_string(), what))?;
+    let mut identity = parse(&content).map_err(|what| StorageError::damaged(path.display().to_string(), what))?;
+    identity.clusters.extend(clusters::read(dir, stamp(&content))?);
     Ok(Some(identity))
 }
 
@@ -61,7 +167,8 @@ pub fn write(dir: &Path, identity: &Identity) -> Result<()> {
     if [&identity.cluster_name, &identity.engine].iter().any(|text| text.contains(['\n', '\r'])) {
         return Err(StorageError::Invalid("cluster and engine names must not contain line breaks".into()));
     }
-    files::replace(&path(dir), encode(identity).as_bytes())
+    files::replace(&path(dir), encode(identity).as_bytes())?;
+    clusters::remove(dir)
 }
 
 fn encode(identity: &Identity) -> String {
@@ -121,6 +228,8 @@ fn clusters_of_other_groups(lines: &str) -> std::result::Result<BTreeMap<GroupId
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn identity() -> Identity {
@@ -175,6 +284,74 @@ mod tests {
             assert!(parse(&damaged).is_err(), "byte {at} was flipped");
             assert!(parse(&valid[..at]).is_err(), "cut after {at} bytes");
         }
+    }
+
+    /// Creates an identity with cluster `g` for each group `g` up to `groups`.
+    fn with_groups(groups: u64) -> (tempfile::TempDir, IdentityFile, Identity) {
+        let dir = tempfile::tempdir_in(crate::conformance::temp_dir()).unwrap();
+        let (file, mut expected) = (IdentityFile::new(dir.path().to_owned()), identity());
+        write(dir.path(), &expected).unwrap();
+        for group in 2..=groups {
+            file.set_cluster(GroupId(group), ClusterId(group)).unwrap();
+            expected.clusters.insert(GroupId(group), ClusterId(group));
+        }
+        (dir, file, expected)
+    }
+
+    #[test]
+    fn few_groups_need_only_the_identity_file() {
+        let (dir, _, expected) = with_groups(63);
+        assert_eq!(fs::read_to_string(path(dir.path())).unwrap(), encode(&expected));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn identity_file_is_rewritten_only_when_the_groups_have_doubled() {
+        let (dir, file, _) = with_groups(64);
+        let mut sizes = Vec::new();
+        for group in 65..=600 {
+            file.set_cluster(GroupId(group), ClusterId(group)).unwrap();
+            sizes.push(fs::metadata(path(dir.path())).unwrap().len());
+        }
+        sizes.dedup();
+        assert_eq!(sizes.len(), 4, "{sizes:?}");
+        assert_eq!(file.read().unwrap().unwrap().groups().count(), 600);
+    }
+
+    #[test]
+    fn torn_append_loses_only_its_own_entry() {
+        let (dir, _, mut expected) = with_groups(67);
+        let (stored, appended) = (fs::read(path(dir.path())).unwrap(), dir.path().join("clusters"));
+        let whole = fs::read(&appended).unwrap();
+        expected.clusters.remove(&GroupId(67));
+        for (kept, filler) in (64..92).flat_map(|kept| [(kept, &[][..]), (kept, &[0xa5; 40])]) {
+            fs::write(path(dir.path()), &stored).unwrap();
+            fs::write(&appended, [&whole[..kept], filler].concat()).unwrap();
+            let file = IdentityFile::new(dir.path().to_owned());
+            assert_eq!(file.read().unwrap().as_ref(), Some(&expected));
+            [70, 71].into_iter().for_each(|group| file.set_cluster(GroupId(group), ClusterId(1)).unwrap());
+            assert_eq!(file.read().unwrap().unwrap().groups().count(), 68);
+        }
+    }
+
+    /// A crash may come between replacing the identity and deleting the appended entries.
+    #[test]
+    fn entries_appended_to_an_earlier_identity_are_ignored() {
+        let (dir, _, _) = with_groups(70);
+        let appended = fs::read(dir.path().join("clusters")).unwrap();
+        write(dir.path(), &identity()).unwrap();
+        fs::write(dir.path().join("clusters"), appended).unwrap();
+        assert_eq!(read(dir.path()).unwrap(), Some(identity()));
+    }
+
+    #[test]
+    fn append_notices_that_the_identity_was_rewritten() {
+        let (dir, file, mut expected) = with_groups(70);
+        expected.raise_format(2);
+        write(dir.path(), &expected).unwrap();
+        file.set_cluster(GroupId(71), ClusterId(5)).unwrap();
+        expected.clusters.insert(GroupId(71), ClusterId(5));
+        assert_eq!(read(dir.path()).unwrap(), Some(expected));
     }
 
     #[test]

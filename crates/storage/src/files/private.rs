@@ -32,6 +32,14 @@ pub(super) fn create_dir(path: &Path) -> io::Result<()> {
     create(path, 0o700)
 }
 
+/// Creates a directory with mode 0700 in an existing one. An existing directory is not an error.
+pub(super) fn create_subdir(path: &Path) -> io::Result<()> {
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(0o700);
+    builder.create(path).or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
+}
+
 /// Removes all group and other permissions from a file or directory.
 ///
 /// # Errors

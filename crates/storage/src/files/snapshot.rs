@@ -8,13 +8,15 @@
 //! | `<number>.new` | Snapshot of this node's own state that is being written |
 //! | `<name>.damaged` | Damaged file that was set aside. It is deleted once there is a new complete snapshot |
 
+mod dirs;
+
 use std::{
     fs::{self, File},
     io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::{self, JoinHandle},
     time::Duration,
@@ -26,6 +28,7 @@ use crate::{Result, SnapshotStore, SnapshotWriter, StorageError};
 use bytes::Bytes;
 use coracle_core::SnapshotMeta;
 
+pub use self::dirs::SnapshotDirs;
 use crate::files::{self, codec};
 
 /// Number of bytes after which a snapshot is synced while the next bytes are written.
@@ -54,6 +57,8 @@ pub struct FileSnapshots {
 #[derive(Clone, Debug)]
 struct Dir {
     path: PathBuf,
+    /// Whether the directory exists. Otherwise the first snapshot creates it.
+    exists: Arc<AtomicBool>,
     /// Held while the snapshots are listed, and while one is deleted.
     scan_lock: Arc<Mutex<()>>,
     /// Lock of the store that the snapshots belong to. Writers hold it until they have ended.
@@ -81,7 +86,7 @@ impl FileSnapshots {
 
     fn open_in(path: PathBuf, lock: Option<Arc<File>>) -> Result<FileSnapshots> {
         files::ensure_dir(&path)?;
-        let dir = Dir { path, scan_lock: Arc::default(), _lock: lock };
+        let dir = Dir { path, exists: Arc::new(AtomicBool::new(true)), scan_lock: Arc::default(), _lock: lock };
         let old_parts = dir.list(PART)?.into_iter().filter(|path| is_old(path));
         for path in dir.list(NEW)?.into_iter().chain(dir.list("tmp")?).chain(old_parts) {
             files::remove(&path)?;
@@ -92,6 +97,12 @@ impl FileSnapshots {
             }
         }
         Ok(FileSnapshots { dir, next_new: AtomicU64::new(0) })
+    }
+
+    /// Returns the snapshots in a directory that does not exist yet, without creating it.
+    fn empty(path: PathBuf, lock: Arc<File>) -> FileSnapshots {
+        let dir = Dir { path, exists: Arc::default(), scan_lock: Arc::default(), _lock: Some(lock) };
+        FileSnapshots { dir, next_new: AtomicU64::new(0) }
     }
 }
 
@@ -106,8 +117,29 @@ impl Dir {
         self.path.join(format!("{content:016x}.{extension}"))
     }
 
+    fn exists(&self) -> bool {
+        self.exists.load(Ordering::Acquire)
+    }
+
+    /// Durably creates the directory, unless it exists.
+    fn create(&self) -> Result<()> {
+        if !self.exists() {
+            files::private::create_subdir(&self.path).map_err(files::io("create the directory", &self.path))?;
+            files::sync_dir(files::parent(&self.path))?;
+            self.exists.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<()> {
+        if self.exists() { files::sync_dir(&self.path) } else { Ok(()) }
+    }
+
     /// Returns the files with the given extension.
     fn list(&self, extension: &str) -> Result<Vec<PathBuf>> {
+        if !self.exists() {
+            return Ok(Vec::new());
+        }
         let read = || {
             let mut found = Vec::new();
             for file in fs::read_dir(&self.path)? {
@@ -255,14 +287,14 @@ impl SnapshotStore for FileSnapshots {
     fn keep_only(&self, content: u64) -> Result<()> {
         let _unchanged = self.dir.lock();
         self.dir.delete_all_but(content, 0)?;
-        files::sync_dir(&self.dir.path)
+        self.dir.sync()
     }
 
     fn discard(&self, content: u64) -> Result<()> {
         let _unchanged = self.dir.lock();
         set_aside(&self.dir.file(content, META))?;
         set_aside(&self.dir.file(content, DATA))?;
-        files::sync_dir(&self.dir.path)
+        self.dir.sync()
     }
 
     fn damaged(&self) -> Result<Vec<StorageError>> {
@@ -304,6 +336,7 @@ struct Writer {
 impl Writer {
     /// Opens a new file, or resumes one that has at most `resumed_max` bytes.
     fn open(dir: Dir, path: PathBuf, resumed_max: Option<u64>) -> Result<Writer> {
+        dir.create()?;
         let open = || {
             let mut file = files::private_file().truncate(resumed_max.is_none()).open(&path)?;
             if resumed_max.is_some_and(|max| file.metadata().is_ok_and(|found| found.len() > max)) {
