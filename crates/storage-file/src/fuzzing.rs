@@ -61,6 +61,12 @@ fn fuzz_segment(data: &[u8]) {
         let again = recovered(&log, *group);
         assert_eq!(again.map(|log| (log.base, log.hard_state)), before.map(|log| (log.base, log.hard_state)));
     }
+    // Any log can be deleted, however damaged it is.
+    let Some(group) = groups.first() else { return };
+    let deleted = log.delete(*group);
+    assert!(deleted.is_ok(), "cannot delete group {group}: {deleted:?}");
+    drop(log);
+    assert_eq!(open(&disk).ok().and_then(|log| recovered(&log, *group)), Some(RecoveredLog::default()));
 }
 
 /// Writes a segment of blocks, each from a length and that many bytes of `data`. Returns the groups in it.
@@ -159,6 +165,7 @@ pub fn records_seeds() -> Vec<Vec<u8>> {
     let cut = [Record { truncate_from: Some(Index(3)), ..appended_record(3, 2, 2) }];
     let base = Base { index: Index(2), term: Term(1), ..Base::default() };
     let compacted = [Record { base: Some(base.clone()), runs: Vec::new(), ..appended_record(5, 2, 1) }];
+    let deleted = [Record { deletes: true, runs: Vec::new(), ..appended_record(1, 1, 1) }];
     let later = Outline { last_index: Index(4), terms: vec![(Index(3), Term(2))], memberships: vec![Index(4)] };
     vec![
         of(0, &segment::fuzzing::body(&header)),
@@ -167,6 +174,7 @@ pub fn records_seeds() -> Vec<Vec<u8>> {
         of(3, &encoded(&appended)),
         of(3, &encoded(&[outline_record(later.clone(), base.clone())])),
         of(4, &[block(&outline, 0), block(&appended, 0), block(&cut, 0), block(&compacted, 0)].concat()),
+        of(4, &[block(&outline, 0), block(&appended, 0), block(&deleted, 0), block(&appended[..1], 0)].concat()),
         of(4, &[block(&outline, 0), block(&appended, 0x8000)].concat()),
         of(4, &[block(&[outline_record(later, base)], 0), block(&[appended_record(5, 2, 1)], 0)].concat()),
     ]
@@ -176,6 +184,7 @@ fn outline_record(outline: Outline, base: Base) -> Record {
     let hard_state = HardState { term: Term(2), ..HardState::default() };
     Record {
         group: GroupId(1),
+        deletes: false,
         truncate_from: None,
         hard_state: Some(hard_state),
         base: Some(base),
@@ -187,7 +196,7 @@ fn outline_record(outline: Outline, base: Base) -> Record {
 fn appended_record(first: u64, term: u64, count: u64) -> Record {
     let entries = (0..count).map(|at| EntryMeta::new(&Entry::command(vec![0; at as usize * 20]))).collect();
     let runs = vec![RunRecord { replaces: false, first: Index(first), term: Term(term), entries }];
-    Record { group: GroupId(1), truncate_from: None, hard_state: None, base: None, outline: None, runs }
+    Record { group: GroupId(1), deletes: false, truncate_from: None, hard_state: None, base: None, outline: None, runs }
 }
 
 /// A disk in memory that holds a log.

@@ -31,6 +31,8 @@ pub(crate) struct GroupLog {
     pub(crate) memberships: BTreeSet<Index>,
     /// Indexes of the entries whose data is damaged.
     pub(crate) damaged: BTreeSet<Index>,
+    /// Number of changes since the log was opened, by which a reader detects a concurrent write.
+    pub(crate) changes: u64,
 }
 
 /// Consecutive entries of one term that are stored one after another in a segment.
@@ -129,6 +131,7 @@ impl GroupLog {
     /// updates `shape`.
     pub(crate) fn apply(&mut self, change: &RecordRef<'_>, segment: &Arc<Segment>, offset: u64) -> u64 {
         let RecordRef { truncate_from, base, hard_state, .. } = change;
+        self.changes += 1;
         self.apply_parts(*truncate_from, change.run_metas(), *base, *hard_state, segment, offset)
     }
 

@@ -5,7 +5,7 @@ use std::{path::Path, sync::Arc};
 use coracle_core::GroupId;
 use coracle_storage::{
     Durability, Identity, KvEngine, KvStore, Result, Store,
-    files::identity::{self, check_engine},
+    files::identity::{self, IdentityFile, check_engine},
 };
 
 /// Name of the engine. It is the same for all versions of the directory.
@@ -13,6 +13,9 @@ pub(crate) const ENGINE: &str = "file";
 /// Name in the identity for [`Layout::Database`]. Older programs refuse such a directory: they would look for the
 /// key-value data elsewhere.
 const ENGINE_2: &str = "file-2";
+/// Suffix of the name in the identity once the log may contain deletions. Older programs refuse such a directory before
+/// they read the log, which they would report as damaged.
+const LOG_2: &str = "-log-2";
 
 /// Layout version of a store directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,10 +34,9 @@ impl Layout {
     /// Fails if the identity is damaged or was created by another engine.
     pub fn of(path: &Path) -> Result<Option<Layout>> {
         let Some(found) = identity::read(path)? else { return Ok(None) };
-        match found.engine.as_str() {
-            ENGINE => Ok(Some(Layout::Store)),
-            ENGINE_2 => Ok(Some(Layout::Database)),
-            _ => check_engine(path, &found, ENGINE).map(|()| None),
+        match Version::of(&found) {
+            Some(version) => Ok(Some(version.layout)),
+            None => check_engine(path, &found, ENGINE).map(|()| None),
         }
     }
 
@@ -43,28 +45,63 @@ impl Layout {
     /// # Errors
     /// Fails if the identity cannot be read or written.
     pub fn switch(path: &Path) -> Result<()> {
-        match identity::read(path)? {
-            Some(found) => identity::write(path, &Identity { engine: ENGINE_2.to_owned(), ..found }),
-            None => Ok(()),
-        }
+        let Some(found) = identity::read(path)? else { return Ok(()) };
+        let version = Version { layout: Layout::Database, ..Version::of(&found).unwrap_or(Version::NEW) };
+        identity::write(path, &version.record_in(found))
+    }
+}
+
+/// The versions that the engine's name in an identity records.
+#[derive(Clone, Copy)]
+struct Version {
+    layout: Layout,
+    /// Whether the log may contain deletions.
+    has_deletions: bool,
+}
+
+impl Version {
+    /// Version of a new directory.
+    const NEW: Version = Version { layout: Layout::Database, has_deletions: false };
+
+    /// Returns `None` for the identity of another engine or a newer version.
+    fn of(identity: &Identity) -> Option<Version> {
+        let stripped = identity.engine.strip_suffix(LOG_2);
+        let layout = match stripped.unwrap_or(&identity.engine) {
+            ENGINE => Layout::Store,
+            ENGINE_2 => Layout::Database,
+            _ => return None,
+        };
+        Some(Version { layout, has_deletions: stripped.is_some() })
+    }
+
+    fn record_in(self, identity: Identity) -> Identity {
+        let name = if self.layout == Layout::Store { ENGINE } else { ENGINE_2 };
+        Identity { engine: [name, if self.has_deletions { LOG_2 } else { "" }].concat(), ..identity }
     }
 }
 
 /// Reads the identity, with the engine's name for all versions of the directory.
-pub(crate) fn read(path: &Path) -> Result<Option<Identity>> {
-    let found = identity::read(path)?;
-    Ok(found.map(
-        |found| {
-            if found.engine == ENGINE_2 { Identity { engine: ENGINE.to_owned(), ..found } } else { found }
-        },
-    ))
+pub(crate) fn read(file: &IdentityFile) -> Result<Option<Identity>> {
+    Ok(file.read()?.map(|found| match Version::of(&found) {
+        Some(_) => Identity { engine: ENGINE.to_owned(), ..found },
+        None => found,
+    }))
 }
 
-/// Writes the identity and keeps the version of the directory. A new directory gets the latest version.
-pub(crate) fn write(path: &Path, identity: &Identity) -> Result<()> {
-    check_engine(path, identity, ENGINE)?;
-    let engine = if Layout::of(path)? == Some(Layout::Store) { ENGINE } else { ENGINE_2 };
-    identity::write(path, &Identity { engine: engine.to_owned(), ..identity.clone() })
+/// Writes the identity and keeps the version of the directory.
+pub(crate) fn write(file: &IdentityFile, identity: &Identity) -> Result<()> {
+    file.update(|found| Some(found.as_ref().and_then(Version::of).unwrap_or(Version::NEW).record_in(identity.clone())))
+}
+
+/// Durably records that the log may contain deletions. Returns `false` if there is no identity to record it in.
+pub(crate) fn allow_deletions(file: &IdentityFile) -> Result<bool> {
+    let mut has_identity = false;
+    file.update(|found| {
+        has_identity = found.is_some();
+        let version = Version::of(found.as_ref()?)?;
+        Some(Version { has_deletions: true, ..version }.record_in(found?))
+    })?;
+    Ok(has_identity)
 }
 
 /// Uses the key-value data of a complete store.
@@ -73,6 +110,14 @@ pub(crate) struct StoreKvEngine(pub(crate) Arc<dyn Store>);
 impl KvEngine for StoreKvEngine {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         self.0.kv(group)
+    }
+
+    fn can_delete_groups(&self) -> bool {
+        self.0.can_delete_groups()
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        self.0.delete_group(group)
     }
 
     fn durability(&self) -> Durability {
@@ -114,8 +159,9 @@ mod tests {
         let (new, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         identity::write(old.path(), &identity("file")).unwrap();
         for path in [new.path(), old.path()] {
-            write(path, &identity("file")).unwrap();
-            assert_eq!(read(path).unwrap(), Some(identity("file")));
+            let file = IdentityFile::new(path.to_owned());
+            write(&file, &identity("file")).unwrap();
+            assert_eq!(read(&file).unwrap(), Some(identity("file")));
         }
         assert_eq!(
             (Layout::of(new.path()).unwrap(), Layout::of(old.path()).unwrap()),
@@ -133,6 +179,19 @@ mod tests {
         let other = tempfile::tempdir().unwrap();
         identity::write(other.path(), &identity("sled")).unwrap();
         assert!(matches!(Layout::of(other.path()), Err(StorageError::Engine { .. })));
-        assert!(matches!(write(other.path(), &identity("sled")), Err(StorageError::Engine { .. })));
+    }
+
+    #[test]
+    fn log_version_is_kept_through_later_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, file) = (dir.path(), IdentityFile::new(dir.path().to_owned()));
+        let stored = || (identity::read(path).unwrap().unwrap().engine, Layout::of(path).unwrap().unwrap());
+        identity::write(path, &identity("file")).unwrap();
+        assert!(allow_deletions(&file).unwrap());
+        assert_eq!(stored(), ("file-log-2".into(), Layout::Store));
+        Layout::switch(path).unwrap();
+        write(&file, &identity("file")).unwrap();
+        assert_eq!(stored(), ("file-2-log-2".into(), Layout::Database));
+        assert_eq!(read(&file).unwrap(), Some(identity("file")));
     }
 }

@@ -5,6 +5,7 @@
 //! | File | Contents |
 //! |---|---|
 //! | `identity` | The node's identity and the engine name, as text |
+//! | `clusters` | Cluster IDs added since `identity` was written; only on a node with many groups |
 //! | `lock` | Locked while a process has the store open; contains that process's ID |
 //! | `log/<number>.segment` | All groups' logs, in blocks; see `docs/internals/file-format.md` for the format |
 //! | `log/mark` | Sequence number of the last block known to be durable |
@@ -59,19 +60,23 @@ mod tests;
 mod volatile_kv;
 
 use std::{
-    collections::HashMap,
     fmt,
     fs::File,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use coracle_core::GroupId;
+use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{
     Durability, Identity, KvEngine, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
-    files::{self, FileSnapshots},
+    files::{
+        self, SnapshotDirs,
+        identity::{self, IdentityFile},
+    },
 };
-use parking_lot::Mutex;
 
 use crate::{
     disk::OsDisk,
@@ -91,7 +96,7 @@ const SEGMENT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileOptions {
     /// Log segment size in bytes. Segments are preallocated, and one spare is kept ready. A single larger write gets a
-    /// segment sized to fit.
+    /// segment sized to fit, and segments grow with the number of groups once there are thousands.
     pub segment_bytes: u64,
 }
 
@@ -111,7 +116,10 @@ pub struct FileStore {
 struct Shared {
     path: PathBuf,
     log: Arc<LockedLog>,
-    snapshots: Mutex<HashMap<GroupId, Arc<FileSnapshots>>>,
+    identity: IdentityFile,
+    /// Whether the identity is known to record that the log may contain deletions.
+    allows_deletions: AtomicBool,
+    snapshots: SnapshotDirs,
     kv: Arc<dyn KvEngine>,
     durability: Durability,
 }
@@ -121,7 +129,7 @@ struct LockedLog {
     log: FileLog,
     kv: Arc<dyn KvEngine>,
     /// Dropped last, so that the directory stays locked until the log is closed. Snapshot stores share the lock.
-    lock: Arc<File>,
+    _lock: Arc<File>,
 }
 
 impl FileStore {
@@ -163,8 +171,15 @@ impl FileStore {
         let segment_bytes = bytes.next_multiple_of(format::SECTOR as u64);
         let options = LogOptions { segment_bytes, has_thread: true, salt: None };
         let log = FileLog::open(Arc::new(OsDisk::new(dir)), options, found.is_some())?;
-        let log = Arc::new(LockedLog { log, kv: kv.clone(), lock });
-        let shared = Shared { path: path.to_owned(), log, snapshots: Mutex::default(), kv, durability };
+        let shared = Shared {
+            path: path.to_owned(),
+            identity: IdentityFile::new(path.to_owned()),
+            allows_deletions: AtomicBool::new(false),
+            snapshots: SnapshotDirs::new(path, lock.clone()),
+            log: Arc::new(LockedLog { log, kv: kv.clone(), _lock: lock }),
+            kv,
+            durability,
+        };
         Ok(FileStore { shared: Arc::new(shared) })
     }
 }
@@ -197,12 +212,18 @@ impl Store for FileStore {
     }
 
     fn identity(&self) -> Result<Option<Identity>> {
-        layout::read(&self.shared.path)
+        layout::read(&self.shared.identity)
     }
 
     fn set_identity(&self, identity: &Identity) -> Result<()> {
         self.shared.log.log.check()?;
-        layout::write(&self.shared.path, identity)
+        identity::check_engine(&self.shared.path, identity, ENGINE)?;
+        layout::write(&self.shared.identity, identity)
+    }
+
+    fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
+        self.shared.log.log.check()?;
+        self.shared.identity.set_cluster(group, cluster)
     }
 
     fn log(&self) -> Arc<dyn LogStore> {
@@ -210,22 +231,32 @@ impl Store for FileStore {
     }
 
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>> {
-        // Ignore the poison: a panic cannot leave the map half changed.
-        let mut snapshots = self.shared.snapshots.lock();
-        if let Some(found) = snapshots.get(&group) {
-            return Ok(found.clone());
-        }
-        let all = self.shared.path.join("snapshots");
-        files::ensure_dir(&all)?;
-        let dir = all.join(group.to_string());
-        let opened = Arc::new(FileSnapshots::open_locked(dir, self.shared.log.lock.clone())?);
-        snapshots.insert(group, opened.clone());
-        Ok(opened)
+        Ok(self.shared.snapshots.open(group)?)
     }
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         let kv = self.shared.kv.kv(group)?;
         if self.shared.kv.durability() < self.durability() { Ok(Arc::new(VolatileKv::new(kv))) } else { Ok(kv) }
+    }
+
+    fn can_delete_groups(&self) -> bool {
+        self.shared.kv.can_delete_groups()
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        let Shared { log, identity, allows_deletions, snapshots, kv, .. } = &*self.shared;
+        log.log.check()?;
+        if !kv.can_delete_groups() {
+            let why = "deleting groups is not supported by the key-value engine";
+            return Err(StorageError::Invalid(format!("cannot delete group {group}: {why}")));
+        }
+        // The snapshots go first, because that frees space without needing any.
+        snapshots.delete(group)?;
+        kv.delete_group(group)?;
+        if !allows_deletions.load(Ordering::Acquire) && layout::allow_deletions(identity)? {
+            allows_deletions.store(true, Ordering::Release);
+        }
+        log.log.delete(group)
     }
 
     fn close(&self) {

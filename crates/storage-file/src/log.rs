@@ -5,7 +5,7 @@ mod writer;
 
 use std::{
     collections::{HashMap, hash_map::Entry as Slot},
-    slice,
+    iter, slice,
     sync::{Arc, OnceLock},
 };
 
@@ -21,6 +21,7 @@ use crate::{
     group::GroupLog,
     mark::Mark,
     scan,
+    segment::Segment,
 };
 
 /// Maximum size of all entries in one write.
@@ -57,6 +58,8 @@ struct PlannedWrite {
     shapes: HashMap<GroupId, LogShape>,
     /// Entries of the oldest segment that are written again, before the batches.
     relocated: Vec<(GroupId, EntryBatch)>,
+    /// Size of the entries in the batches.
+    bytes: usize,
 }
 
 impl FileLog {
@@ -95,6 +98,31 @@ impl FileLog {
         }
     }
 
+    /// Stops the log if a write has failed for any reason but a lack of space.
+    fn stop_on_error<T>(&self, written: Result<T>) -> Result<T> {
+        written.inspect_err(|error| {
+            if !matches!(error, StorageError::Full { .. }) {
+                self.stop(error);
+            }
+        })
+    }
+
+    /// Durably deletes a group's log, and the segments that are then mostly unused.
+    pub(crate) fn delete(&self, group: GroupId) -> Result<()> {
+        let mut writer = self.writer();
+        self.check()?;
+        let mut deleted = None;
+        if self.groups().contains_key(&group) {
+            let record = RecordRef { deletes: true, ..RecordRef::new(group) };
+            self.stop_on_error(self.write_block(&mut writer, iter::once(record)))?;
+            deleted = self.groups_mut().remove(&group);
+        }
+        // Freeing a long log takes a while, so other groups write meanwhile.
+        MutexGuard::unlocked_fair(&mut writer, || drop(deleted));
+        self.check()?;
+        self.stop_on_error(self.release_after_deletion(writer))
+    }
+
     fn groups(&self) -> RwLockReadGuard<'_, Groups> {
         self.groups.read()
     }
@@ -110,7 +138,8 @@ impl FileLog {
     /// Checks the batches. If they do more than append, computes the shapes of the logs after them.
     fn plan(&self, writer: &mut Writer, batches: &[LogBatch]) -> Result<PlannedWrite> {
         batches.iter().try_for_each(check)?;
-        if batches.iter().map(|batch| RecordRef::from_batch(batch).data_len()).sum::<usize>() > WRITE_BYTES_MAX {
+        let bytes = batches.iter().map(|batch| RecordRef::from_batch(batch).data_len()).sum();
+        if bytes > WRITE_BYTES_MAX {
             return Err(StorageError::Invalid(format!("write too large: its entries exceed {WRITE_BYTES_MAX} bytes")));
         }
         let shapes = if batches.iter().all(only_appends) {
@@ -119,7 +148,7 @@ impl FileLog {
         } else {
             self.shapes_after(batches)?
         };
-        Ok(PlannedWrite { shapes, ..PlannedWrite::default() })
+        Ok(PlannedWrite { shapes, bytes, ..PlannedWrite::default() })
     }
 
     /// Checks batches that only append. This needs only the end of each log.
@@ -151,13 +180,9 @@ impl FileLog {
 
     /// Writes the batches and the relocated entries as one block with one sync, then updates the logs in memory.
     fn commit(&self, writer: &mut Writer, batches: &[LogBatch], planned: PlannedWrite) -> Result<()> {
-        let PlannedWrite { shapes, relocated } = planned;
+        let PlannedWrite { shapes, relocated, .. } = planned;
         let records = relocated.iter().map(relocation).chain(batches.iter().map(RecordRef::from_batch));
-        let mut encoder = writer.take_encoder();
-        let bytes = encoder.begin(records.clone());
-        writer.reserve(bytes, &self.groups())?;
-        let (segment, mut offset) = writer.write(&mut encoder, records.clone())?;
-        writer.keep_encoder(encoder);
+        let (segment, mut offset) = self.write_block(writer, records.clone())?;
         let mut groups = self.groups_mut();
         for record in records {
             let group = groups.entry(record.group).or_default();
@@ -171,30 +196,39 @@ impl FileLog {
             groups.entry(group).or_default().shape = shape;
         }
         drop(groups);
-        writer.reclaim();
+        writer.reclaim(&self.groups());
         Ok(())
+    }
+
+    /// Writes and syncs one block. Returns the segment and the offset of the entries' data.
+    fn write_block<'a>(
+        &self,
+        writer: &mut Writer,
+        records: impl Iterator<Item = RecordRef<'a>> + Clone,
+    ) -> Result<(Arc<Segment>, u64)> {
+        let mut encoder = writer.take_encoder();
+        let bytes = encoder.begin(records.clone());
+        writer.reserve(bytes, &self.groups())?;
+        let written = writer.write(&mut encoder, records)?;
+        writer.keep_encoder(encoder);
+        Ok(written)
     }
 }
 
 impl LogStore for FileLog {
     fn recover(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog> {
         // No sync is needed: opening the log synced it, and so did each write since.
+        self.check()?;
+        // Waiting for the writer would cost a sync for each group that starts on a busy node, so try without it first.
+        let changes = || self.groups().get(&group).map(|log| log.changes);
+        let before = changes();
+        let recovered = self.read_log(group, tail_bytes_max);
+        if changes() == before {
+            return recovered;
+        }
         let _no_writes = self.writer();
         self.check()?;
-        let memberships = self.memberships(group)?;
-        let tail = self.tail(group, tail_bytes_max)?;
-        let groups = self.groups();
-        let Some(log) = groups.get(&group) else { return Ok(RecoveredLog::default()) };
-        Ok(RecoveredLog {
-            hard_state: log.hard_state,
-            base: log.base.clone(),
-            terms: log.shape.terms().to_vec(),
-            memberships,
-            last_index: log.shape.last_index(),
-            tail,
-            damaged: log.damaged.iter().copied().collect(),
-            is_membership_damaged: log.damaged.iter().any(|index| log.memberships.contains(index)),
-        })
+        self.read_log(group, tail_bytes_max)
     }
 
     fn write(&self, batches: &[LogBatch]) -> Result<()> {
@@ -206,12 +240,7 @@ impl LogStore for FileLog {
         if written.is_ok() && batches.iter().any(|batch| batch.base.is_some()) {
             written = self.release_segments(&mut writer);
         }
-        if let Err(error) = &written
-            && !matches!(error, StorageError::Full { .. })
-        {
-            self.stop(error);
-        }
-        written
+        self.stop_on_error(written)
     }
 
     fn read(&self, group: GroupId, from: Index, to: Index, bytes_max: usize) -> Result<LogRead> {
@@ -239,6 +268,24 @@ impl LogStore for FileLog {
 }
 
 impl FileLog {
+    /// Reads a log for recovery. The result is consistent only if the log was not written meanwhile.
+    fn read_log(&self, group: GroupId, tail_bytes_max: usize) -> Result<RecoveredLog> {
+        let memberships = self.memberships(group)?;
+        let tail = self.tail(group, tail_bytes_max)?;
+        let groups = self.groups();
+        let Some(log) = groups.get(&group) else { return Ok(RecoveredLog::default()) };
+        Ok(RecoveredLog {
+            hard_state: log.hard_state,
+            base: log.base.clone(),
+            terms: log.shape.terms().to_vec(),
+            memberships,
+            last_index: log.shape.last_index(),
+            tail,
+            damaged: log.damaged.iter().copied().collect(),
+            is_membership_damaged: log.damaged.iter().any(|index| log.memberships.contains(index)),
+        })
+    }
+
     /// Reads the retained membership entries, without the damaged ones.
     fn memberships(&self, group: GroupId) -> Result<Vec<(Index, Membership)>> {
         let indexes: Vec<Index> =

@@ -230,6 +230,10 @@ impl SegmentReader<'_, '_> {
     }
 
     fn apply_record(&mut self, record: &Record, offset: usize, invalid: &[Range<usize>]) -> Result<()> {
+        if record.deletes {
+            self.scan.scanned.groups.remove(&record.group);
+            return Ok(());
+        }
         let group = self.scan.scanned.groups.entry(record.group).or_default();
         let appended = record.runs.iter().filter(|run| !run.replaces);
         let spans = appended.map(|run| (run.first, run.last(), run.term));

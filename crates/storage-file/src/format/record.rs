@@ -21,12 +21,15 @@ const TRUNCATE: u8 = 1;
 const HARD_STATE: u8 = 2;
 const BASE: u8 = 4;
 const OUTLINE: u8 = 8;
+const DELETE: u8 = 16;
 
 /// A change to one group's log, decoded from a block. Its parts apply in this order: truncate, replace entries, append
 /// entries, set the log start, set the hard state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) group: GroupId,
+    /// Whether the record deletes the whole log. It then has no other parts.
+    pub(crate) deletes: bool,
     pub(crate) truncate_from: Option<Index>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) base: Option<Base>,
@@ -61,6 +64,7 @@ impl Record {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RecordRef<'a> {
     pub(crate) group: GroupId,
+    pub(crate) deletes: bool,
     pub(crate) truncate_from: Option<Index>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) base: Option<&'a Base>,
@@ -75,7 +79,7 @@ impl<'a> RecordRef<'a> {
     /// Creates a record that changes nothing.
     pub(crate) fn new(group: GroupId) -> RecordRef<'a> {
         let (truncate_from, hard_state, base, outline) = (None, None, None, None);
-        RecordRef { group, truncate_from, hard_state, base, outline, replaced: &[], appended: &[] }
+        RecordRef { group, deletes: false, truncate_from, hard_state, base, outline, replaced: &[], appended: &[] }
     }
 
     /// Creates the record for a batch.
@@ -84,6 +88,7 @@ impl<'a> RecordRef<'a> {
         let (group, truncate_from, hard_state) = (*group, *truncate_from, *hard_state);
         RecordRef {
             group,
+            deletes: false,
             truncate_from,
             hard_state,
             base: base.as_ref(),
@@ -202,14 +207,15 @@ fn encode_record(record: &RecordRef<'_>, out: &mut Vec<u8>) {
 
 /// Encodes all of a record but its runs of entries.
 fn encode_head(record: &RecordRef<'_>, out: &mut Vec<u8>) {
-    let RecordRef { group, truncate_from, hard_state, base, outline, .. } = record;
+    let RecordRef { group, deletes, truncate_from, hard_state, base, outline, .. } = record;
     put(out, group.0);
     let flag = |is_there: bool, flag: u8| if is_there { flag } else { 0 };
     out.push(
         flag(truncate_from.is_some(), TRUNCATE)
             | flag(hard_state.is_some(), HARD_STATE)
             | flag(base.is_some(), BASE)
-            | flag(outline.is_some(), OUTLINE),
+            | flag(outline.is_some(), OUTLINE)
+            | flag(*deletes, DELETE),
     );
     if let Some(from) = truncate_from {
         put(out, from.0);
@@ -265,7 +271,7 @@ pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Vec<Record>> {
 fn decode_record(fields: &mut Fields<'_>) -> Option<Record> {
     let group = GroupId(fields.u64()?);
     let flags = fields.u8()?;
-    if flags & !(TRUNCATE | HARD_STATE | BASE | OUTLINE) != 0 {
+    if flags != DELETE && flags & !(TRUNCATE | HARD_STATE | BASE | OUTLINE) != 0 {
         return None;
     }
     let has = |flag: u8| flags & flag != 0;
@@ -273,9 +279,9 @@ fn decode_record(fields: &mut Fields<'_>) -> Option<Record> {
     let hard_state = if has(HARD_STATE) { Some(decode_hard_state(fields)?) } else { None };
     let base = if has(BASE) { Some(decode_base(fields)?) } else { None };
     let outline = if has(OUTLINE) { Some(decode_outline(fields)?) } else { None };
-    let count = fields.count(1 + 8 + 8 + 4)?;
+    let count = fields.count(1 + 8 + 8 + 4).filter(|count| *count == 0 || !has(DELETE))?;
     let runs = (0..count).map(|_| decode_run(fields)).collect::<Option<_>>()?;
-    Some(Record { group, truncate_from, hard_state, base, outline, runs })
+    Some(Record { group, deletes: has(DELETE), truncate_from, hard_state, base, outline, runs })
 }
 
 /// Decodes an index. Larger ones than `Index::MAX` are invalid, because sums with them would overflow.

@@ -6,8 +6,9 @@ use std::{
     sync::Arc,
 };
 
-use coracle_core::{EntryBatch, GroupId, Index};
+use coracle_core::{GroupId, Index};
 use coracle_storage::{LogEnd, Result, StorageError, files::is_full};
+use parking_lot::MutexGuard;
 
 use super::{FileLog, Groups, LogOptions, PlannedWrite};
 use crate::{
@@ -27,6 +28,17 @@ use crate::{
 
 /// Size of the entries of the oldest segment after which a write relocates no more of them.
 const RELOCATED_BYTES: usize = 64 * 1024;
+/// A large write relocates up to its own size divided by this number, so that relocation keeps up with it.
+const RELOCATED_DIVISOR: usize = 8;
+/// Approximate size of the record for a relocated extent, in both headers. For tiny extents, it is most of the cost.
+const EXTENT_OVERHEAD: usize = 80;
+/// Unused space per log that is tolerated before any entries are relocated. Without it, the entries of thousands of
+/// idle groups would be copied again every few segments.
+const SLACK_PER_LOG: u64 = 8 * 1024;
+/// A segment is prepared with this many times the size of the outlines, and is never smaller than half of that.
+const OUTLINES_FACTOR: u64 = 8;
+/// Capacity that the map of log ends keeps between writes. Clearing it takes time in proportion to its capacity.
+const ENDS_KEPT: usize = 1024;
 /// Size from which a block is large. After a segment with mostly large blocks, the next one is reserved and not filled
 /// with zeros.
 const LARGE_BLOCK: u64 = 64 * 1024;
@@ -52,11 +64,15 @@ pub(super) struct Writer {
     sequence: u64,
     /// Number of blocks in the last segment without its first one, and how many of them are large.
     blocks: (u64, u64),
+    /// Size of the outlines that were written last.
+    outline_bytes: u64,
     encoder: Encoder,
     /// End of each log while a write is checked. Kept only to reuse its memory.
     ends: HashMap<GroupId, LogEnd>,
     /// Extents of the oldest segment that are still to be relocated, so that the segment can be deleted.
     relocating: VecDeque<(GroupId, Index)>,
+    /// Whether the oldest segment is being emptied.
+    is_emptying: bool,
     /// Whether the next segment was requested already.
     is_next_requested: bool,
 }
@@ -84,9 +100,11 @@ impl Writer {
             leftover: 0,
             sequence,
             blocks: (0, 0),
+            outline_bytes: 0,
             encoder: Encoder::default(),
             ends: HashMap::new(),
             relocating: VecDeque::new(),
+            is_emptying: false,
             is_next_requested: false,
         };
         if is_new {
@@ -95,7 +113,7 @@ impl Writer {
             // All blocks that were found are synced.
             writer.mark.set_durable(sequence - 1);
         }
-        writer.reclaim();
+        writer.reclaim(&groups);
         Ok((writer, groups))
     }
 
@@ -110,6 +128,7 @@ impl Writer {
 
     pub(super) fn cleared_ends(&mut self) -> &mut HashMap<GroupId, LogEnd> {
         self.ends.clear();
+        self.ends.shrink_to(ENDS_KEPT);
         &mut self.ends
     }
 
@@ -129,10 +148,10 @@ impl Writer {
         }
         let outlines = outlines(groups);
         let outline = Encoder::default().begin(records(&outlines));
-        let needed = BLOCKS as u64 + outline + bytes;
+        let needed = (BLOCKS as u64 + outline + bytes).max(outline * OUTLINES_FACTOR / 2);
         self.start_segment(needed.next_multiple_of(SECTOR as u64).max(self.options.segment_bytes))?;
         self.write_outlines(groups)?;
-        self.plan_relocation(groups);
+        self.plan_relocation(groups, SEGMENTS_MIN);
         Ok(())
     }
 
@@ -145,7 +164,7 @@ impl Writer {
             Some(salt) => salt,
             None => random().map_err(io)?,
         };
-        // A larger segment is for a single large write, so its zeros need not be written.
+        // A larger segment is for a large write or for many outlines. Writing its zeros now would stall the log.
         let zeros = if bytes > self.options.segment_bytes { ZeroFill::Reserved } else { self.next_zero_fill() };
         let mut spare = self.allocator.lock_spare();
         let taken = self.allocator.take(&mut spare, bytes, zeros);
@@ -204,7 +223,7 @@ impl Writer {
             return Err(StorageError::Invalid(format!("the group outlines ({bytes} bytes) do not fit in a segment")));
         }
         self.write(&mut encoder, records(&outlines))?;
-        self.blocks = (0, 0);
+        (self.blocks, self.outline_bytes) = ((0, 0), bytes);
         Ok(())
     }
 
@@ -229,7 +248,8 @@ impl Writer {
         self.blocks.0 += 1;
         self.blocks.1 += u64::from(len >= LARGE_BLOCK);
         if !self.is_next_requested && self.position > segment.header.bytes / 2 {
-            self.allocator.prepare(self.options.segment_bytes, self.next_zero_fill());
+            let bytes = self.options.segment_bytes.max(self.outline_bytes * OUTLINES_FACTOR);
+            self.allocator.prepare(bytes, self.next_zero_fill());
             self.is_next_requested = true;
         }
         Ok((segment, data))
@@ -237,25 +257,31 @@ impl Writer {
 
     /// Deletes the oldest segments while they hold no live entries. The last segment must have its first block, because
     /// that block replaces what the others say.
-    pub(super) fn reclaim(&mut self) {
+    pub(super) fn reclaim(&mut self, groups: &Groups) {
+        let before = self.segments.len();
         while self.position > BLOCKS as u64 && self.segments.len() > 1 && self.segments[0].live() == 0 {
             if let Some(oldest) = self.segments.pop_front() {
                 self.allocator.remove(Segment::name(oldest.header.number));
-                self.relocating.clear();
             }
+        }
+        // Continue with the next segment at once. Emptying only one for each new one would never shorten the log.
+        if self.is_emptying && self.segments.len() < before {
+            self.plan_relocation(groups, SEGMENTS_MIN);
         }
     }
 
     /// Decides whether to relocate the entries of the oldest segment: if little of it is live, or little of all
     /// segments. Segments are deleted in order, so the oldest one keeps all others.
-    fn plan_relocation(&mut self, groups: &Groups) {
+    fn plan_relocation(&mut self, groups: &Groups, segments_min: usize) {
         self.relocating.clear();
         let is_mostly_unused = |live: u64, bytes: u64| live.saturating_mul(LIVE_DIVISOR) < bytes;
         let live: u64 = self.segments.iter().map(|segment| segment.live()).sum();
         let bytes: u64 = self.segments.iter().map(|segment| segment.header.bytes).sum();
         let oldest = &self.segments[0];
-        let is_due = is_mostly_unused(oldest.live(), oldest.header.bytes) || is_mostly_unused(live, bytes);
-        if self.segments.len() >= SEGMENTS_MIN && is_due {
+        self.is_emptying = self.segments.len() >= segments_min
+            && bytes.saturating_sub(live) >= SLACK_PER_LOG * groups.len() as u64
+            && (is_mostly_unused(oldest.live(), oldest.header.bytes) || is_mostly_unused(live, bytes));
+        if self.is_emptying {
             let number = oldest.header.number;
             let extents = groups.iter().flat_map(|(id, group)| group.extents_in(number).map(|first| (*id, first)));
             self.relocating = extents.collect();
@@ -271,36 +297,53 @@ impl FileLog {
     /// never.
     pub(super) fn release_segments(&self, writer: &mut Writer) -> Result<()> {
         for _ in SEGMENTS_MIN..=writer.segments.len() {
-            if writer.segments[0].live() > RELOCATED_BYTES as u64 {
+            if writer.segments[0].live() > RELOCATED_BYTES as u64 || !self.relocate_step(writer, SEGMENTS_MIN)? {
                 break;
-            }
-            writer.plan_relocation(&self.groups());
-            let mut planned = PlannedWrite::default();
-            self.relocate_old_entries(writer, &mut planned)?;
-            if planned.relocated.is_empty() {
-                break;
-            }
-            match self.commit(writer, &[], planned) {
-                // The caller's batches are durable, so it must not repeat them.
-                Err(StorageError::Full { .. }) => break,
-                committed => committed?,
             }
         }
         Ok(())
     }
 
+    /// Empties the old segments that a deletion has left mostly unused. Other writes run between the steps.
+    pub(super) fn release_after_deletion(&self, mut writer: MutexGuard<'_, Writer>) -> Result<()> {
+        writer.reclaim(&self.groups());
+        let newest = writer.current().header.number;
+        while writer.segments[0].header.number < newest && self.relocate_step(&mut writer, 2)? {
+            MutexGuard::bump(&mut writer);
+            self.check()?;
+        }
+        Ok(())
+    }
+
+    /// Relocates some entries of the oldest segment in a block of their own, if that is due. Returns whether it did.
+    fn relocate_step(&self, writer: &mut Writer, segments_min: usize) -> Result<bool> {
+        if writer.relocating.is_empty() {
+            writer.plan_relocation(&self.groups(), segments_min);
+        }
+        let mut planned = PlannedWrite::default();
+        self.relocate_old_entries(writer, &mut planned)?;
+        if planned.relocated.is_empty() {
+            return Ok(false);
+        }
+        match self.commit(writer, &[], planned) {
+            // The caller's own change is durable, so it must not be repeated.
+            Err(StorageError::Full { .. }) => Ok(false),
+            committed => committed.map(|()| true),
+        }
+    }
+
     /// Adds some entries of the oldest segment to a write, if that segment is being emptied.
     pub(super) fn relocate_old_entries(&self, writer: &mut Writer, planned: &mut PlannedWrite) -> Result<()> {
         let number = writer.segments[0].header.number;
-        let mut bytes = 0;
-        while bytes < RELOCATED_BYTES
+        let (mut bytes, bytes_max) = (0, RELOCATED_BYTES.max(planned.bytes / RELOCATED_DIVISOR));
+        while bytes < bytes_max
             && let Some((group, first)) = writer.relocating.pop_front()
         {
             let locations =
                 self.groups().get(&group).map(|log| log.entries_in_extent(number, first)).unwrap_or_default();
             // Damaged entries stay in the segment until they are repaired.
             let (runs, _) = self.read_entries(group, &locations)?;
-            bytes += runs.iter().map(EntryBatch::size).sum::<usize>();
+            bytes += runs.iter().map(|run| run.size() + EXTENT_OVERHEAD).sum::<usize>();
             planned.relocated.extend(runs.into_iter().map(|run| (group, run)));
         }
         Ok(())

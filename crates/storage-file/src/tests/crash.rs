@@ -1,7 +1,7 @@
 //! Crashes after each call to the disk, with many sets of unsynced sectors that survive.
 
 use coracle_core::EntryBatch;
-use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError};
+use coracle_storage::{LogBatch, LogStore, RecoveredLog, StorageError, Store};
 
 use super::{Act, GROUPS, Oracle, SimDisk, expect_same, open, singles, sparse, states};
 use crate::{log::FileLog, sim_disk::DiskState};
@@ -135,6 +135,42 @@ fn every_acknowledged_write_survives_every_crash() {
     workloads.extend(two.into_iter().chain(three).step_by(sparse(31)));
     let tried: usize = workloads.iter().map(|workload| check(workload)).sum();
     assert!(tried > 500, "only {tried} crashes were tried");
+}
+
+/// The deleted log fills from none to several segments, so that the deletion also starts a segment, relocates the other
+/// groups' entries and removes segments.
+#[test]
+fn deletion_is_atomic_and_survives_every_crash() {
+    let mut most_removed = 0;
+    for appends in 0..9 {
+        let (disk, oracle) = (SimDisk::default(), Oracle::new());
+        let log = open(&disk).unwrap();
+        let filling = std::iter::repeat_n(&[(1, Act::Append(2, 1000))][..], appends);
+        for step in [STEPS[1]].into_iter().chain(filling) {
+            let batches = batches(&oracle, step);
+            log.write(&batches).unwrap();
+            oracle.log.write(&batches).unwrap();
+        }
+        let (old, files) = (oracle.state(), disk.files().len());
+        disk.begin_history();
+        log.delete(GROUPS[1]).unwrap();
+        oracle.store.delete_group(GROUPS[1]).unwrap();
+        let (new, history) = (oracle.state(), disk.lock().history.take().unwrap());
+        expect_same(&log, &new, "after the deletion");
+        most_removed = most_removed.max(files.saturating_sub(disk.files().len()));
+        for (call, state) in history.iter().enumerate() {
+            let what = format!("{appends} appends, call {call}");
+            let earliest = if call + 1 == history.len() { &new } else { &old };
+            kill(state, (earliest, &new), &what);
+            for subset in subsets(state.cached()) {
+                crash(state, &subset, (earliest, &new), &format!("{what}, {subset:?}"));
+                let reopened = open(&state.cut(|number| subset[number])).unwrap();
+                reopened.delete(GROUPS[1]).unwrap();
+                expect_same(&reopened, &new, &format!("{what}, {subset:?}, repeated"));
+            }
+        }
+    }
+    assert!(most_removed >= 3, "at most {most_removed} segments were removed");
 }
 
 /// On a file system that copies on write, the disk may be full in the middle of a block. If a different block is

@@ -48,3 +48,13 @@ fn segment_bytes_match_the_documented_format() {
     assert_eq!(trimmed_hex(&files["mark"][..512]), "0f5686a1436f4c4d02");
     assert_eq!(trimmed_hex(&files["mark"][512..]), "2849d7b5436f4c4d01");
 }
+
+#[test]
+fn deletion_record_matches_the_documented_format() {
+    let disk = SimDisk::default();
+    let log = super::open(&disk).unwrap();
+    log.write(&[LogBatch::append(GroupId(5), Vec::new())]).unwrap();
+    log.delete(GroupId(5)).unwrap();
+    let body = &disk.files()["0000000000000001.segment"][12 * 512 + 28..13 * 512];
+    assert_eq!(trimmed_hex(body), "01000000050000000000000010");
+}

@@ -4,6 +4,7 @@ mod crash;
 mod damage;
 mod faults;
 mod golden;
+mod groups;
 mod model;
 mod unreadable;
 
@@ -57,12 +58,14 @@ fn run(first: u64, term: u64, count: u64, bytes: usize) -> EntryBatch {
 
 /// A log in memory that shows the expected state.
 struct Oracle {
+    store: MemoryStore,
     log: Arc<dyn LogStore>,
 }
 
 impl Oracle {
     fn new() -> Oracle {
-        Oracle { log: MemoryStore::new().log() }
+        let store = MemoryStore::new();
+        Oracle { log: store.log(), store }
     }
 
     fn state(&self) -> Vec<RecoveredLog> {

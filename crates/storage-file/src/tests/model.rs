@@ -1,6 +1,6 @@
 //! Random writes, compared with a log in memory.
 
-use coracle_storage::{LogBatch, LogStore};
+use coracle_storage::{LogBatch, LogStore, Store};
 use proptest::prelude::*;
 
 use super::{Act, GROUPS, Oracle, SimDisk, expect_same, open};
@@ -55,10 +55,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn behaves_like_a_log_in_memory(writes in prop::collection::vec((prop::collection::vec((group(), act()), 1..4), prop::bool::weighted(0.1)), 1..60)) {
+    fn behaves_like_a_log_in_memory(writes in prop::collection::vec((prop::collection::vec((group(), act()), 1..4), prop::option::weighted(0.1, group()), prop::bool::weighted(0.1)), 1..60)) {
         let (disk, oracle) = (SimDisk::default(), Oracle::new());
         let mut log = open(&disk).unwrap();
-        for (acts, reopen) in writes {
+        for (acts, deleted, reopen) in writes {
             let mut batches = Vec::new();
             for (group, act) in acts {
                 // Use one batch for each group, because each batch depends on the state before the write.
@@ -68,6 +68,10 @@ proptest! {
             }
             log.write(&batches).unwrap();
             oracle.log.write(&batches).unwrap();
+            if let Some(group) = deleted {
+                log.delete(GROUPS[group]).unwrap();
+                oracle.store.delete_group(GROUPS[group]).unwrap();
+            }
             if reopen {
                 drop(log);
                 log = open(&disk.lock().cut(|_| false)).unwrap();

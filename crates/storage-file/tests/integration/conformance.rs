@@ -46,6 +46,14 @@ impl Store for Durable {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         self.0.kv(group)
     }
+
+    fn can_delete_groups(&self) -> bool {
+        self.0.can_delete_groups()
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        self.0.delete_group(group)
+    }
 }
 
 struct Files {
@@ -133,6 +141,12 @@ fn log_conforms() {
 #[test]
 fn snapshots_conform() {
     conformance::snapshot_store(subject);
+}
+
+#[test]
+fn groups_conform() {
+    assert!(subject().store.can_delete_groups());
+    conformance::groups(subject);
 }
 
 #[test]

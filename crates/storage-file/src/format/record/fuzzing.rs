@@ -21,10 +21,10 @@ pub(crate) fn records(bytes: &[u8]) -> Option<Vec<Record>> {
 pub(crate) fn encode(records: &[Record], out: &mut Vec<u8>) {
     put_count(out, records.len());
     for record in records {
-        let Record { group, truncate_from, hard_state, base, outline, runs } = record;
-        let (truncate_from, hard_state) = (*truncate_from, *hard_state);
+        let Record { group, deletes, truncate_from, hard_state, base, outline, runs } = record;
+        let (deletes, truncate_from, hard_state) = (*deletes, *truncate_from, *hard_state);
         let (base, outline) = (base.as_ref(), outline.as_ref());
-        encode_head(&RecordRef { truncate_from, hard_state, base, outline, ..RecordRef::new(*group) }, out);
+        encode_head(&RecordRef { deletes, truncate_from, hard_state, base, outline, ..RecordRef::new(*group) }, out);
         put_count(out, runs.len());
         runs.iter().for_each(|run| encode_run(run.meta(), out));
     }
