@@ -112,6 +112,14 @@ impl KvEngine for SledData {
         self.0.kv(group)
     }
 
+    fn can_delete_groups(&self) -> bool {
+        self.0.can_delete_groups()
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        self.0.delete_group(group)
+    }
+
     fn durability(&self) -> Durability {
         self.0.durability()
     }

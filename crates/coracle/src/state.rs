@@ -69,24 +69,44 @@ impl DirectoryState {
         let new = path.join(NEW);
         Ok(files::exists(&new)? || files::exists(&RedbEngine::damaged_path(&new))? || is_sled(&path.join(OLD))?)
     }
+
+    fn open(&self) -> Result<Arc<dyn KvEngine>> {
+        if self.is_kept { open_kept(&self.path) } else { open(&self.path, &self.options) }
+    }
 }
 
 impl KvEngine for DirectoryState {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         let mut engine = self.engine.lock();
-        if let Some(open) = &*engine {
+        if let Some(open) = engine.clone() {
+            // Each log write needs this lock, and must not wait for a group to open.
+            drop(engine);
             return open.kv(group);
         }
-        let mut opened = if self.is_kept { open_kept(&self.path)? } else { open(&self.path, &self.options)? };
+        let mut opened = self.open()?;
         let mut kv = opened.kv(group);
         if matches!(kv, Err(StorageError::Damaged { .. })) && !self.is_kept {
             // The engine has renamed its database. The next opening sets it aside, and creates an empty one.
             drop(opened);
-            opened = open(&self.path, &self.options)?;
+            opened = self.open()?;
             kv = opened.kv(group);
         }
         *engine = Some(opened);
         kv
+    }
+
+    fn can_delete_groups(&self) -> bool {
+        true
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        let mut engine = self.engine.lock();
+        if engine.is_none() && DirectoryState::exists(&self.path)? {
+            *engine = Some(self.open()?);
+        }
+        let open = engine.clone();
+        drop(engine);
+        open.map_or(Ok(()), |engine| engine.delete_group(group))
     }
 
     fn durability(&self) -> Durability {
@@ -98,7 +118,8 @@ impl KvEngine for DirectoryState {
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        self.engine.lock().as_ref().map_or(0, |engine| engine.unflushed_bytes())
+        let open = self.engine.lock().clone();
+        open.map_or(0, |engine| engine.unflushed_bytes())
     }
 
     fn reusable_bytes(&self) -> u64 {

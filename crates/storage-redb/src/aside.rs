@@ -13,7 +13,8 @@ use coracle_storage::{KvStore, Result, ScanRange, StorageError, files};
 
 use crate::{
     RedbOptions,
-    database::Mode,
+    database::{Database, Mode},
+    disk::FileSystem,
     engine::{Engine, damaged_path},
     kv::RedbKv,
 };
@@ -50,13 +51,13 @@ pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<
     Ok(())
 }
 
-/// Renames the intact database at `path`. Only an operator deletes it.
+/// Renames the intact database at `path`. It stays until an operator deletes it, or its group is deleted.
 pub(crate) fn keep_diverged(path: &Path, reason: &str) -> Result<()> {
     rename_diverged(path, &unused(path, "diverged")?, reason)
 }
 
-/// Copies the data of one group from the intact database at `path` to a database of its own. Only an operator deletes
-/// it.
+/// Copies the data of one group from the intact database at `path` to a database of its own. It stays until an operator
+/// deletes it, or the group is deleted.
 pub(crate) fn keep_diverged_group(path: &Path, group: GroupId, kv: &RedbKv, reason: &str) -> Result<()> {
     let (kept, partial) = (unused(path, "diverged")?, path.with_extension("diverged.part"));
     files::remove(&partial)?;
@@ -82,6 +83,32 @@ fn rename_diverged(from: &Path, kept: &Path, reason: &str) -> Result<()> {
     files::rename(from, kept)?;
     tracing::warn!(reason, kept = %kept.display(), "set key-value data aside; delete the file when you no longer need it");
     Ok(())
+}
+
+/// Durably deletes the diverged databases that contain only `group`.
+pub(crate) fn delete_diverged(path: &Path, group: GroupId) -> Result<()> {
+    let is_own = |kept: &Path| {
+        let database = Database::open(Arc::new(FileSystem), kept, PAGE_BYTES, Mode::Plain)?;
+        let view = database.view()?;
+        database.read("list the groups", || Ok(view.applied(group)?.is_some() && !view.has_other_groups(group)?))
+    };
+    for kept in numbered(path, "diverged").filter(|kept| kept.is_file()) {
+        match is_own(&kept) {
+            Ok(true) => {
+                files::remove(&kept)?;
+                let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+                files::sync_dir(dir.unwrap_or(Path::new(".")))?;
+            }
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "cannot tell which group was set aside in this file; keeping it"),
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether [`delete_superseded`] has anything to delete.
+pub(crate) fn has_superseded(path: &Path) -> bool {
+    numbered(path, "aside").any(|old| old.exists())
 }
 
 /// Deletes the numbered damaged databases. The first and the newest stay.

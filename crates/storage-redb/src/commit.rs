@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coracle_core::Index;
 use coracle_storage::Result;
 
 use crate::{
@@ -32,6 +33,10 @@ const JOURNALED_MAX: usize = 8;
 /// pages.
 const FILE_DIVISOR: u64 = 8;
 const PAGE_BYTES: u64 = 4096;
+/// Number of other groups whose changes a blocking flush takes along, on a node with at least as many dirty groups.
+const COMPANIONS: usize = 128;
+/// Maximum size of the changes that are taken along from one group.
+const COMPANION_BYTES_MAX: usize = 16 << 10;
 
 /// Sizes at which buffers are frozen, and merged in one transaction.
 #[derive(Clone, Copy, Debug)]
@@ -45,8 +50,10 @@ pub(crate) struct Pacing {
     pub(crate) merge_rows: usize,
     /// Size of the rows after which a transaction of a merge ends.
     pub(crate) merge_bytes: usize,
-    /// Size of the rows that a rewrite copies between two commits.
+    /// Size of the rows that a rewrite copies, or a group's deletion removes, between two commits.
     pub(crate) copy_bytes: u64,
+    /// Maximum size of a deleted group's table that is dropped in one transaction.
+    pub(crate) drop_bytes: u64,
 }
 
 impl Default for Pacing {
@@ -57,6 +64,7 @@ impl Default for Pacing {
             merge_rows: 2048,
             merge_bytes: 2 << 20,
             copy_bytes: 4 << 20,
+            drop_bytes: 64 << 20,
         }
     }
 }
@@ -103,6 +111,7 @@ impl Shared {
             }
             Ok(())
         })?;
+        self.close_tables();
         for Flush { group, buffers, next_chunk } in &flushes {
             if let Some(next) = *next_chunk {
                 buffers.iter().for_each(|changes| changes.build_filter());
@@ -111,11 +120,8 @@ impl Shared {
                 layers.mark_durable(journaled);
                 (layers.journaled, layers.journal.end) = (journaled, next);
             }
+            group.apply_commit(if next_chunk.is_none() { buffers.len() } else { 0 });
         }
-        self.refresh(|group| {
-            let merged = flushes.iter().find(|flush| flush.group.id == group.id && flush.next_chunk.is_none());
-            merged.map_or(0, |flush| flush.buffers.len())
-        })?;
         // `cargo xtask bench flush` reads these fields.
         let place = self.database.place();
         tracing::debug!(%place, took_us = begun.elapsed().as_micros(), "committed key-value data");
@@ -151,7 +157,8 @@ impl Shared {
         })?;
         merge.last = rows.last().map(|(key, _)| key.to_vec());
         group.lock().merge = Some(merge);
-        self.refresh(|other| if is_last && other.id == group.id { buffers.len() } else { 0 })?;
+        self.close_tables();
+        group.apply_commit(if is_last { buffers.len() } else { 0 });
         self.queue_commit(group);
         Ok(())
     }
@@ -193,12 +200,30 @@ impl Shared {
     /// Advances a group's timer, and requests a merge if changes have waited long enough.
     pub(crate) fn tick(&self, group: &Arc<Group>) {
         let mut layers = group.lock();
-        let is_waiting = layers.is_unfrozen(layers.written) || !layers.frozen.is_empty();
-        layers.ticks = if is_waiting && !layers.is_replacing { layers.ticks + 1 } else { 0 };
+        layers.ticks = if layers.has_unmerged() && !layers.is_replacing { layers.ticks + 1 } else { 0 };
         let (rows, deletes) = layers.buffers().fold((0, 0), |sum, it| (sum.0 + it.rows(), sum.1 + it.deletes()));
         let is_early = rows <= self.pacing.small_rows() || deletes >= rows / 4;
         if layers.ticks >= if is_early { TICKS_EARLY } else { TICKS_MAX } {
             self.request_merge(group, &mut layers);
+        }
+    }
+
+    /// Requests a merge if a group's changes exceed its share of the buffer, which has shrunk since they were written.
+    pub(crate) fn enforce_share(&self, group: &Arc<Group>) {
+        let mut layers = group.lock();
+        if layers.buffered_bytes() > self.buffer_bytes() {
+            self.request_merge(group, &mut layers);
+        }
+    }
+
+    /// Adds the small changes of some other groups to the next commit. Flushing thousands of groups one after another
+    /// would otherwise take as many commits.
+    pub(crate) fn take_companions(&self) {
+        for group in self.next_dirty_groups(COMPANIONS) {
+            let mut layers = group.lock();
+            if layers.has_unmerged() && layers.buffered_bytes() <= COMPANION_BYTES_MAX {
+                self.request_merge(&group, &mut layers);
+            }
         }
     }
 
@@ -217,15 +242,24 @@ impl Shared {
 
     /// Estimates the disk space that the changes in memory will need: their own size, and the pages that one
     /// transaction copies.
-    pub(crate) fn unflushed_bytes(&self, layers: &Layers) -> u64 {
-        let rows = layers.buffers().map(Changes::rows).sum::<usize>();
-        let rows = if self.has_journal() { rows.min(self.pacing.small_rows()) } else { rows };
-        let copied = (rows as u64 * PAGE_BYTES).min(self.file_bytes());
-        layers.buffers().map(Changes::bytes).sum::<usize>() as u64 + copied
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
+        let (mut buffered, mut pages, mut new_tables) = (0, 0, 0);
+        for group in self.dirty_groups() {
+            let layers = group.lock();
+            let rows = layers.buffers().map(Changes::rows).sum::<usize>();
+            pages += if self.has_journal() { rows.min(self.pacing.small_rows()) } else { rows } as u64;
+            buffered += layers.buffered_bytes() as u64;
+            new_tables += u64::from(rows > 0 && layers.flushed == Index::ZERO);
+        }
+        buffered + (pages * PAGE_BYTES).min(self.file_bytes() + new_tables * PAGE_BYTES)
     }
 }
 
 impl Layers {
+    fn buffered_bytes(&self) -> usize {
+        self.buffers().map(Changes::bytes).sum()
+    }
+
     fn buffers(&self) -> impl Iterator<Item = &Changes> {
         self.frozen.iter().map(|(changes, _)| &**changes).chain([&self.changed])
     }

@@ -72,7 +72,7 @@ pub(crate) enum Part {
 }
 
 impl Part {
-    fn name(self, group: GroupId) -> String {
+    pub(crate) fn name(self, group: GroupId) -> String {
         match self {
             Part::Rows => format!("rows/{group}"),
             Part::Incoming => format!("incoming/{group}"),
@@ -380,6 +380,13 @@ impl Transaction {
         if let Some(copy) = copy {
             copy.clear(&name);
         }
+        Ok(())
+    }
+
+    /// Deletes all tables of a group, and its applied index.
+    pub(crate) fn delete_group(&self, group: GroupId) -> std::result::Result<(), redb::Error> {
+        [Part::Rows, Part::Incoming, Part::Journal].into_iter().try_for_each(|part| self.clear(group, part))?;
+        self.inner.open_table(GROUPS)?.remove(group.0)?;
         Ok(())
     }
 

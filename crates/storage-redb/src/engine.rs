@@ -1,7 +1,8 @@
 //! The database of all groups, and the thread that commits to it.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet, VecDeque},
+    mem,
     path::{Path, PathBuf},
     sync::{
         Arc, OnceLock,
@@ -18,10 +19,10 @@ use parking_lot::{Condvar, Mutex};
 use crate::{
     RedbOptions, aside,
     commit::{Pacing, TICK},
-    database::{Database, Mode, Part, View},
+    database::{Database, Mode, Part},
     device::Space,
     disk::{FileSystem, with_suffix},
-    group::Group,
+    group::{Group, Layers},
     journal,
     maintenance::Maintenance,
 };
@@ -49,8 +50,12 @@ pub(crate) struct Shared {
     groups: Mutex<HashMap<GroupId, Arc<Group>>>,
     /// Lets only one group be opened at a time.
     opening: Mutex<()>,
-    /// Held while a commit is made visible to all groups, so that no group returns to an older state.
-    refreshing: Mutex<()>,
+    /// Groups that opened their table since the last commit. Locked after a group, never before.
+    readers: Mutex<Vec<Arc<Group>>>,
+    /// Groups that may have unmerged changes. They share the write buffer. Locked after a group, never before.
+    dirty: Mutex<VecDeque<Arc<Group>>>,
+    /// Whether the number of dirty groups has doubled, so that some may exceed their share of the buffer.
+    is_crowded: AtomicBool,
     /// Maximum size of one group's buffer.
     buffer_bytes: AtomicUsize,
     queue: Mutex<Queue>,
@@ -98,8 +103,10 @@ impl Engine {
             pacing,
             groups: Mutex::default(),
             opening: Mutex::default(),
-            refreshing: Mutex::default(),
-            buffer_bytes: AtomicUsize::new(options.buffer_bytes),
+            readers: Mutex::default(),
+            dirty: Mutex::default(),
+            is_crowded: AtomicBool::new(false),
+            buffer_bytes: AtomicUsize::new(options.buffer_bytes.max(BUFFER_BYTES_MIN)),
             options,
             queue: Mutex::default(),
             wake: Condvar::new(),
@@ -123,8 +130,8 @@ impl Engine {
     pub(crate) fn group(&self, id: GroupId) -> Result<Arc<Group>> {
         self.shared.check()?;
         let _one = self.shared.opening.lock();
-        if let Some(found) = self.shared.groups.lock().get(&id) {
-            return Ok(found.clone());
+        if let Some(found) = self.shared.open_group(id) {
+            return Ok(found);
         }
         let database = &self.shared.database;
         let view = database.view()?;
@@ -140,17 +147,14 @@ impl Engine {
             self.shared
                 .transact("delete an incomplete snapshot", |transaction| transaction.clear(id, Part::Incoming))?;
         }
-        let group = Arc::new(Group::new(id, table, applied.unwrap_or_default()));
+        let group = Arc::new(Group::new(id, table.is_some(), applied.unwrap_or_default()));
         if let Some((changes, chunks)) = journal.filter(|(_, chunks)| !chunks.is_empty()) {
             let mut layers = group.lock();
             layers.frozen.push_back((Arc::new(changes), 0));
             (layers.journaled, layers.journal) = (1, chunks);
+            self.shared.mark_dirty(&group, &mut layers);
         }
-        let mut groups = self.shared.groups.lock();
-        groups.insert(id, group.clone());
-        let bytes = (self.shared.options.buffer_bytes / groups.len()).max(BUFFER_BYTES_MIN);
-        self.shared.buffer_bytes.store(bytes, Ordering::Relaxed);
-        drop(groups);
+        self.shared.groups.lock().insert(id, group.clone());
         // The first step reads all of a small database.
         self.shared.continue_warming(&group)?;
         Ok(group)
@@ -174,7 +178,7 @@ impl Shared {
     /// Queues a group with frozen buffers for the commit thread.
     pub(crate) fn queue_commit(&self, group: &Arc<Group>) {
         let mut queue = self.queue.lock();
-        if !queue.groups.iter().any(|queued| Arc::ptr_eq(queued, group)) {
+        if !group.is_queued.swap(true, Ordering::Relaxed) {
             queue.groups.push(group.clone());
         }
         self.wake.notify_all();
@@ -184,8 +188,12 @@ impl Shared {
         let mut next_tick = Instant::now() + TICK;
         while let Some((groups, is_closing)) = self.next(next_tick) {
             if Instant::now() >= next_tick {
-                self.groups().iter().for_each(|group| self.tick(group));
+                self.dirty_groups().iter().for_each(|group| self.tick(group));
+                self.prune_dirty();
                 next_tick = Instant::now() + TICK;
+            }
+            if self.is_crowded.swap(false, Ordering::Relaxed) {
+                self.dirty_groups().iter().for_each(|group| self.enforce_share(group));
             }
             // The journal keeps an unfinished merge for the next start.
             let merge = |group| {
@@ -206,12 +214,85 @@ impl Shared {
         let is_idle = |queue: &mut Queue| queue.groups.is_empty() && !queue.is_closing;
         let mut queue = self.queue.lock();
         self.wake.wait_while_for(&mut queue, is_idle, timeout);
-        (!queue.groups.is_empty() || !queue.is_closing).then(|| (std::mem::take(&mut queue.groups), queue.is_closing))
+        queue.groups.iter().for_each(|group| group.is_queued.store(false, Ordering::Relaxed));
+        (!queue.groups.is_empty() || !queue.is_closing).then(|| (mem::take(&mut queue.groups), queue.is_closing))
     }
 
     /// Returns the open groups.
     pub(crate) fn groups(&self) -> Vec<Arc<Group>> {
         self.groups.lock().values().cloned().collect()
+    }
+
+    /// Returns a group, if it is open.
+    pub(crate) fn open_group(&self, id: GroupId) -> Option<Arc<Group>> {
+        self.groups.lock().get(&id).cloned()
+    }
+
+    /// Forgets a group whose data was deleted.
+    pub(crate) fn forget_group(&self, id: GroupId) {
+        self.groups.lock().remove(&id);
+    }
+
+    /// Lists a group that is about to change among the dirty ones. Idle groups cost the commit thread nothing.
+    pub(crate) fn mark_dirty(&self, group: &Arc<Group>, layers: &mut Layers) {
+        if !mem::replace(&mut layers.is_dirty, true) {
+            let mut dirty = self.dirty.lock();
+            dirty.push_back(group.clone());
+            self.share_buffer(dirty.len());
+            if dirty.len() > 1 && dirty.len().is_power_of_two() {
+                self.is_crowded.store(true, Ordering::Relaxed);
+                self.queue_commit(group);
+            }
+        }
+    }
+
+    /// Removes the groups whose changes are all merged from the dirty ones.
+    fn prune_dirty(&self) {
+        let mut clean = HashSet::new();
+        for group in self.dirty_groups() {
+            let mut layers = group.lock();
+            if !layers.has_unmerged() && !layers.is_staging {
+                layers.is_dirty = false;
+                clean.insert(Arc::as_ptr(&group));
+            }
+        }
+        // A group that was written meanwhile is listed twice, so only its first entry is removed.
+        let mut dirty = self.dirty.lock();
+        dirty.retain(|group| !clean.remove(&Arc::as_ptr(group)));
+        self.share_buffer(dirty.len());
+    }
+
+    fn share_buffer(&self, groups: usize) {
+        let bytes = (self.options.buffer_bytes / groups.max(1)).max(BUFFER_BYTES_MIN);
+        self.buffer_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the groups that may have unmerged changes.
+    pub(crate) fn dirty_groups(&self) -> Vec<Arc<Group>> {
+        self.dirty.lock().iter().cloned().collect()
+    }
+
+    /// Returns the next `count` dirty groups, in rotation, or none if there are not that many.
+    pub(crate) fn next_dirty_groups(&self, count: usize) -> Vec<Arc<Group>> {
+        let mut dirty = self.dirty.lock();
+        if dirty.len() < count {
+            return Vec::new();
+        }
+        dirty.rotate_left(count);
+        dirty.iter().rev().take(count).cloned().collect()
+    }
+
+    /// Opens a group's committed rows, unless they are open. The caller must stop the engine after an error, once it
+    /// has released the lock of the group.
+    pub(crate) fn open_table(&self, group: &Arc<Group>, layers: &mut Layers) -> Result<()> {
+        if !layers.is_table_open {
+            // List the group first, so that any commit after the view closes the table again.
+            self.readers.lock().push(group.clone());
+            let view = self.database.view()?;
+            layers.table = self.database.read("read the data", || view.table(group.id, Part::Rows))?.map(Arc::new);
+            layers.is_table_open = true;
+        }
+        Ok(())
     }
 
     /// Returns whether buffers may go to the journal.
@@ -233,17 +314,10 @@ impl Shared {
         self.database.transact(operation, change).map_err(|error| self.fail(error))
     }
 
-    /// Makes the last commit visible to all groups, so that redb can reuse older pages. `committed` returns the number
-    /// of a group's frozen buffers in it.
-    pub(crate) fn refresh(&self, committed: impl Fn(&Group) -> usize) -> Result<()> {
-        let _one = self.refreshing.lock();
-        let view: View = self.database.view().map_err(|error| self.fail(error))?;
-        // Clone the groups to release the lock: opening a group may wait for a commit.
-        for group in self.groups() {
-            let table = self.read("read the data", || view.table(group.id, Part::Rows))?;
-            group.apply_commit(table, committed(&group));
-        }
-        Ok(())
+    /// Closes the tables that groups opened before the last commit, so that redb can reuse older pages.
+    pub(crate) fn close_tables(&self) {
+        let readers = mem::take(&mut *self.readers.lock());
+        readers.iter().for_each(|group| group.lock().close_table());
     }
 
     /// Runs a read operation of redb. An error stops the engine. The caller must not hold the lock of a group.
@@ -312,9 +386,7 @@ impl Shared {
     }
 
     fn notify_groups(&self) {
-        for group in self.groups.lock().values() {
-            group.notify();
-        }
+        self.groups().iter().for_each(|group| group.notify());
     }
 
     /// Returns the maximum size of one group's buffer.

@@ -1,6 +1,11 @@
 //! The data of one group: changes in memory on top of committed rows.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    ops::Range,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use coracle_core::{GroupId, Index};
 use coracle_storage::Page;
@@ -22,6 +27,8 @@ pub(crate) struct Group {
     layers: Mutex<Layers>,
     /// Notified when a commit ends, and when the engine stops.
     progress: Condvar,
+    /// Whether the group is in the commit thread's queue. Only changed under that queue's lock.
+    pub(crate) is_queued: AtomicBool,
 }
 
 /// Full buffers, the oldest first, each with the number of its last batch.
@@ -44,8 +51,12 @@ pub(crate) struct Layers {
     pub(crate) is_merge_due: bool,
     /// Number of timer ticks for which changes have waited for a merge.
     pub(crate) ticks: u32,
-    /// Committed rows, or `None` if there are none.
+    /// Committed rows, or `None` if there are none. Only valid while `is_table_open` is set.
     pub(crate) table: Option<Arc<Table>>,
+    /// Whether `table` is up to date. Each commit closes it, and the next read opens it again.
+    pub(crate) is_table_open: bool,
+    /// Whether the group is listed among those that may have unmerged changes.
+    pub(crate) is_dirty: bool,
     /// First key whose page may not have been read into the cache yet.
     pub(crate) cold_from: Option<Vec<u8>>,
     /// Key ranges in which scans found only deleted rows.
@@ -82,15 +93,14 @@ pub(crate) struct MergeProgress {
 }
 
 impl Group {
-    pub(crate) fn new(id: GroupId, table: Option<Table>, applied: Index) -> Group {
+    pub(crate) fn new(id: GroupId, has_rows: bool, applied: Index) -> Group {
         let layers = Layers {
             changed: Changes::after(applied),
-            cold_from: table.is_some().then(Vec::new),
-            table: table.map(Arc::new),
+            cold_from: has_rows.then(Vec::new),
             flushed: applied,
             ..Layers::default()
         };
-        Group { id, layers: Mutex::new(layers), progress: Condvar::new() }
+        Group { id, layers: Mutex::new(layers), progress: Condvar::new(), is_queued: AtomicBool::new(false) }
     }
 
     /// Locks the layers and ignores the poison: only the caller's code can panic under this lock, before anything has
@@ -113,10 +123,10 @@ impl Group {
         self.progress.notify_all();
     }
 
-    /// Updates the layers after a commit: `table` now contains the oldest `count` buffers.
-    pub(crate) fn apply_commit(&self, table: Option<Table>, count: usize) {
+    /// Updates the layers after a commit: the committed rows now contain the oldest `count` buffers.
+    pub(crate) fn apply_commit(&self, count: usize) {
         let mut layers = self.lock();
-        layers.table = table.map(Arc::new);
+        layers.close_table();
         if count > 0 {
             layers.mark_durable(count);
             layers.frozen.drain(..count);
@@ -134,6 +144,24 @@ impl Group {
 }
 
 impl Layers {
+    /// Lets go of the committed rows, which keep redb from reusing the pages of their commit.
+    pub(crate) fn close_table(&mut self) {
+        (self.table, self.is_table_open) = (None, false);
+    }
+
+    /// Drops the changes that are not frozen, and rejects writes until all data is replaced.
+    pub(crate) fn begin_replacing(&mut self) {
+        (self.is_replacing, self.is_staging, self.is_freeze_due) = (true, false, false);
+        self.changed = Changes::default();
+        self.incoming = Page::new();
+        self.gaps.invalidate();
+    }
+
+    /// Returns whether there are changes that are not merged into the committed rows.
+    pub(crate) fn has_unmerged(&self) -> bool {
+        self.is_unfrozen(self.written) || !self.frozen.is_empty()
+    }
+
     /// Records that the oldest `count` frozen buffers are durable.
     pub(crate) fn mark_durable(&mut self, count: usize) {
         if count > self.journaled {

@@ -56,7 +56,7 @@ impl Engines {
             groups: Mutex::default(),
             exporting: Mutex::default(),
             is_closed: AtomicBool::new(false),
-            has_superseded: AtomicBool::new(mode != Mode::Inspect),
+            has_superseded: AtomicBool::new(mode != Mode::Inspect && aside::has_superseded(path)),
         })
     }
 
@@ -70,6 +70,14 @@ impl Engines {
         self.current().shared.close();
     }
 
+    /// Deletes a group's data, and the copies that were set aside for this group alone.
+    pub(crate) fn delete_group(&self, group: GroupId) -> Result<()> {
+        self.current().shared.delete_group(group)?;
+        self.groups.lock().remove(&group);
+        let _one = self.exporting.lock();
+        aside::delete_diverged(&self.path, group)
+    }
+
     /// Returns the engine that follows `old`. Sets the database aside, unless another group has done that.
     fn successor(&self, old: &Arc<Engine>, reason: &str) -> Result<Arc<Engine>> {
         let current = self.current();
@@ -77,7 +85,7 @@ impl Engines {
             return Ok(current);
         }
         current.shared.set_aside(reason)?;
-        self.has_superseded.store(true, Ordering::Relaxed);
+        self.has_superseded.store(aside::has_superseded(&self.path), Ordering::Relaxed);
         let mode = if current.shared.database.has_checksums() { Mode::Checksums } else { Mode::Plain };
         let new = Arc::new(Engine::open(&self.path, self.options.clone(), mode)?);
         *self.current.lock() = new.clone();
@@ -95,8 +103,7 @@ impl Engines {
         }
         let groups = self.groups.lock();
         let shared = &self.current().shared;
-        let known = shared.groups();
-        let is_restored = |id| known.iter().any(|group| group.id == id && group.lock().flushed > Index::ZERO);
+        let is_restored = |id| shared.open_group(id).is_some_and(|group| group.lock().flushed > Index::ZERO);
         if groups.iter().all(|(id, attached)| attached.strong_count() == 0 || is_restored(*id))
             && shared.check().is_ok()
         {

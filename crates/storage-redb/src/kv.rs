@@ -79,7 +79,19 @@ impl RedbKv {
                 shared.check()?;
             }
         }
+        shared.mark_dirty(&self.group, &mut layers);
         Ok(layers)
+    }
+
+    /// Opens the committed rows for a read.
+    fn with_table<'a>(&self, mut layers: MutexGuard<'a, Layers>) -> Result<MutexGuard<'a, Layers>> {
+        match self.engine.shared.open_table(&self.group, &mut layers) {
+            Ok(()) => Ok(layers),
+            Err(error) => {
+                drop(layers);
+                self.stop_on_error(Err(error))
+            }
+        }
     }
 
     fn freeze(&self, layers: &mut Layers) {
@@ -87,18 +99,11 @@ impl RedbKv {
         self.engine.shared.queue_commit(&self.group);
     }
 
-    /// Commits everything written so far, and waits until it is durable. A flush in the background also waits for
-    /// space, and a replacement of all data ends it without an error.
-    fn commit(&self, is_background: bool) -> Result<Index> {
+    /// Commits the batches up to number `target`, and waits until they are durable. A flush in the background also
+    /// waits for space, and a replacement of all data ends it without an error.
+    fn commit(&self, target: u64, is_background: bool) -> Result<Index> {
         let shared = &self.engine.shared;
-        let mut layers = self.layers()?;
-        if !is_background {
-            layers.check_replacing(false)?;
-            if layers.is_staging {
-                return Err(StorageError::Invalid("cannot flush an incomplete batch".into()));
-            }
-        }
-        let (target, mut waiting_since) = (layers.written, None);
+        let (mut layers, mut waiting_since) = (self.layers()?, None);
         while layers.committed < target && !layers.is_replacing {
             // Changes after these stay in their buffer, because writes need the room while the commit runs.
             if layers.is_unfrozen(target) && layers.has_room() {
@@ -125,9 +130,8 @@ impl RedbKv {
         if let Some(found) = layers.find(key) {
             return Ok(see(found));
         }
-        let table = layers.table.clone();
-        // Release the lock, because the read may wait for the device.
-        drop(layers);
+        // This releases the lock, because the read may wait for the device.
+        let table = self.with_table(layers)?.table.clone();
         self.stop_on_error(self.committed(table.as_deref(), key, see))
     }
 
@@ -149,7 +153,7 @@ impl RedbKv {
 
     /// Writes the value that `make` computes: as a batch with the index `applied`, or else as part of the next batch.
     fn put(&self, key: &[u8], applied: Option<Index>, make: &mut MakeValue<'_>) -> Result<bool> {
-        let mut guard = self.writable()?;
+        let mut guard = self.with_table(self.writable()?)?;
         let Layers { changed, frozen, table, gaps, written, is_staging, .. } = &mut *guard;
         gaps.put(key);
         let mut outcome = Ok(());
@@ -266,7 +270,7 @@ impl KvStore for RedbKv {
         let (mut rest, mut chunk_rows) = (range.clone(), count_max);
         let (mut version, mut skipped) = (None, 0);
         let first = loop {
-            let layers = self.layers()?;
+            let layers = self.with_table(self.layers()?)?;
             version.get_or_insert(layers.gaps.version());
             layers.gaps.skip(&mut rest);
             if rest.is_empty() {
@@ -293,29 +297,32 @@ impl KvStore for RedbKv {
     }
 
     fn flush(&self) -> Result<Index> {
-        self.commit(false)
+        let layers = self.layers()?;
+        layers.check_replacing(false)?;
+        if layers.is_staging {
+            return Err(StorageError::Invalid("cannot flush an incomplete batch".into()));
+        }
+        let (target, needs_commit) = (layers.written, layers.is_unfrozen(layers.written));
+        drop(layers);
+        if needs_commit {
+            self.engine.shared.take_companions();
+        }
+        self.commit(target, false)
     }
 
+    /// Starts the commit at once, so that groups share it even if their jobs run one after another.
     fn begin_flush(&self) -> Result<Option<FlushJob>> {
-        let kv = self.clone();
-        Ok(Some(Box::new(move || kv.commit(true))))
+        let mut layers = self.group.lock();
+        let (kv, target) = (self.clone(), layers.written);
+        if layers.is_unfrozen(target) && layers.has_room() && !layers.is_staging && !layers.is_replacing {
+            self.freeze(&mut layers);
+        }
+        Ok(Some(Box::new(move || kv.commit(target, true))))
     }
 
     /// Keeps the old rows until the new ones are complete.
     fn replace_begin(&self) -> Result<()> {
-        let mut layers = self.layers()?;
-        (layers.is_replacing, layers.is_staging) = (true, false);
-        layers.changed = Changes::default();
-        layers.incoming = Page::new();
-        layers.is_freeze_due = false;
-        layers.gaps.invalidate();
-        self.engine.shared.request_merge(&self.group, &mut layers);
-        while !layers.frozen.is_empty() {
-            layers = self.group.wait(layers);
-            self.engine.shared.check()?;
-        }
-        layers.committed = layers.written;
-        drop(layers);
+        self.engine.shared.discard_changes(&self.group)?;
         self.engine
             .shared
             .transact("delete an incomplete snapshot", |transaction| transaction.clear(self.group.id, Part::Incoming))
@@ -347,8 +354,9 @@ impl KvStore for RedbKv {
             transaction.swap(self.group.id)?;
             transaction.set_applied(self.group.id, applied)
         })?;
-        shared.refresh(|_| 0)?;
+        shared.close_tables();
         let mut layers = self.group.lock();
+        layers.close_table();
         layers.changed = Changes::after(applied);
         layers.gaps.invalidate();
         (layers.flushed, layers.is_replacing) = (applied, false);

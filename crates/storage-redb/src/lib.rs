@@ -39,6 +39,7 @@ mod checksums;
 mod commit;
 mod copy;
 mod database;
+mod delete;
 mod device;
 mod disk;
 mod engine;
@@ -156,6 +157,14 @@ impl KvEngine for RedbEngine {
         Ok(Arc::new(Handle::open(&self.engines, group)?))
     }
 
+    fn can_delete_groups(&self) -> bool {
+        true
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        self.engines.delete_group(group)
+    }
+
     fn durability(&self) -> Durability {
         Durability::PowerLoss
     }
@@ -165,8 +174,7 @@ impl KvEngine for RedbEngine {
     }
 
     fn unflushed_bytes(&self) -> u64 {
-        let shared = &self.engines.current().shared;
-        shared.groups().iter().map(|group| shared.unflushed_bytes(&group.lock())).sum()
+        self.engines.current().shared.unflushed_bytes()
     }
 
     fn reusable_bytes(&self) -> u64 {

@@ -22,6 +22,8 @@ use crate::{
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of the rows that one step of the scrub reads.
 const SCRUB_BYTES: u64 = 1 << 20;
+/// Minimum size that a table counts for in a step. Opening it reads several pages, however few rows it has.
+const SCRUB_TABLE_BYTES: u64 = 32 << 10;
 /// Pause between two steps, which limits the scrub to 8 MiB of rows per second.
 const SCRUB_INTERVAL: Duration = Duration::from_millis(125);
 /// Minimum pause before each pass of the scrub.
@@ -155,7 +157,7 @@ impl Shared {
                     *position = Position::default();
                     return reader.groups().map(|_| true);
                 };
-                bytes += slice.bytes;
+                bytes += slice.bytes.max(SCRUB_TABLE_BYTES);
             }
             Ok(false)
         })
@@ -163,7 +165,11 @@ impl Shared {
 
     /// Merges the changes of all groups, and rewrites the file unless it is already tight.
     pub(crate) fn defragment(&self) -> Result<()> {
-        self.groups().iter().try_for_each(|group| self.merge_all(group))?;
+        let dirty = self.dirty_groups();
+        // Request all merges first, so that small groups share a commit.
+        dirty.iter().for_each(|group| self.request_merge(group, &mut group.lock()));
+        dirty.iter().try_for_each(|group| self.merge_all(group))?;
+        self.check_open()?;
         let live = self.database.writer().usage.live_bytes();
         if live.is_some_and(|live| self.file_bytes() <= live.saturating_add(live / 4 + DEFRAGMENT_SLACK)) {
             return Ok(());

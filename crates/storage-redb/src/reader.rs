@@ -15,7 +15,7 @@ use std::{
 
 use redb::{
     BackendError, ConcurrencyMode, ReadOnlyDatabase, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend,
-    TableDefinition, TableHandle,
+    TableDefinition, TableError, TableHandle,
 };
 
 use crate::{
@@ -41,6 +41,8 @@ pub(crate) struct Position {
     table: String,
     /// Last key that was read from this table.
     key: Option<Vec<u8>>,
+    /// Tables that the walk visits, once they are listed.
+    tables: Option<BTreeSet<String>>,
 }
 
 impl Position {
@@ -83,27 +85,39 @@ impl Commit {
         builder.set_concurrency_mode(ConcurrencyMode::SingleWriter);
         let db =
             builder.set_cache_size(0).set_check_integrity_on_open(is_verified).open_read_only_with_backend(self)?;
-        let transaction = db.begin_read()?;
-        let names = transaction.list_tables()?.map(|table| table.name().to_owned());
-        // Only the tables of groups have a slash in their names.
-        let tables = names.filter(|name| name.contains('/')).collect();
-        Ok(Reader { transaction, tables, _db: db })
+        Ok(Reader { transaction: db.begin_read()?, _db: db })
     }
 }
 
 /// The tables of a [`Commit`].
 pub(crate) struct Reader {
     transaction: ReadTransaction,
-    tables: BTreeSet<String>,
     _db: ReadOnlyDatabase,
 }
 
 impl Reader {
+    /// Makes a walk visit the tables of this commit. Otherwise it skips tables that were created after its first step.
+    pub(crate) fn list_tables(&self, position: &mut Position) -> Result<(), redb::Error> {
+        let names = self.transaction.list_tables()?.map(|table| table.name().to_owned());
+        // Only the tables of groups have a slash in their names.
+        position.tables = Some(names.filter(|name| name.contains('/')).collect());
+        Ok(())
+    }
+
     /// Reads and verifies the next rows of one table, until they reach `bytes_max`. Returns `None` after the last
     /// table.
     pub(crate) fn next(&self, position: &mut Position, bytes_max: u64) -> Result<Option<Slice>, redb::Error> {
-        let Some(name) = self.tables.range(position.table.clone()..).next().cloned() else { return Ok(None) };
-        let table = self.transaction.open_table(TableDefinition::<&[u8], &[u8]>::new(&name))?;
+        if position.tables.is_none() {
+            self.list_tables(position)?;
+        }
+        let (name, table) = loop {
+            let next = position.tables.as_ref().and_then(|tables| tables.range(position.table.clone()..).next());
+            let Some(name) = next.cloned() else { return Ok(None) };
+            match self.transaction.open_table(TableDefinition::<&[u8], &[u8]>::new(&name)) {
+                Err(TableError::TableDoesNotExist(_)) => (position.table, position.key) = (name + "\0", None),
+                table => break (name, table?),
+            }
+        };
         let after = position.key.take().filter(|_| name == position.table);
         let mut slice = Slice { table: name.clone(), rows: Vec::new(), bytes: 0 };
         for found in table.range((after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))? {
@@ -113,11 +127,11 @@ impl Reader {
             slice.rows.push((key.to_vec(), Some(row.to_vec())));
             slice.bytes += row_bytes(key, row);
             if slice.bytes >= bytes_max {
-                *position = Position { table: name, key: Some(key.to_vec()) };
+                (position.table, position.key) = (name, Some(key.to_vec()));
                 return Ok(Some(slice));
             }
         }
-        *position = Position { table: name + "\0", key: None };
+        (position.table, position.key) = (name + "\0", None);
         Ok(Some(slice))
     }
 

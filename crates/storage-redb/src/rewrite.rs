@@ -8,7 +8,10 @@ use std::{
 
 use coracle_storage::{Result, StorageError, files};
 
-use crate::{copy::FileCopy, database::Writer, device::Backing, disk::with_suffix, engine::Shared, reader::Position};
+use crate::{
+    checksums::PAGE, copy::FileCopy, database::Writer, device::Backing, disk::with_suffix, engine::Shared,
+    reader::Position,
+};
 
 /// Suffix of the copy's name until it is complete.
 pub(crate) const COPY_SUFFIX: &str = ".copy";
@@ -110,6 +113,7 @@ impl<'a> Rewrite<'a> {
             drop((writer, reader));
             return self.restart().map(|()| false);
         };
+        shared.read_file(|| reader.list_tables(&mut copy.position))?;
         let mut copied = 0;
         loop {
             let available = shared.database.disk.available_bytes(&self.target)?;
@@ -119,7 +123,7 @@ impl<'a> Rewrite<'a> {
             let bytes_max = shared.pacing.copy_bytes.min(available / 4);
             let Some(slice) = shared.read_file(|| reader.next(&mut copy.position, bytes_max))? else { break };
             copy.change(&slice.table, &slice.rows);
-            copied += slice.bytes;
+            copied += slice.bytes.max(PAGE as u64);
             if copied >= bytes_max {
                 copy.commit().map_err(|error| self.copy_error(error))?;
                 copied = 0;
@@ -134,7 +138,8 @@ impl<'a> Rewrite<'a> {
         copy.close().map_err(|error| self.copy_error(error))?;
         self.switch(&mut writer)?;
         drop(writer);
-        self.announce().map(|()| true)
+        self.announce();
+        Ok(true)
     }
 
     /// Starts over with an empty copy.
@@ -167,16 +172,15 @@ impl<'a> Rewrite<'a> {
     }
 
     /// Moves the groups to the new file, and closes the old one.
-    fn announce(&self) -> Result<()> {
+    fn announce(&self) {
         let shared = self.shared;
         shared.has_journal.fetch_or(self.backing.has_checksums(), Ordering::Relaxed);
-        shared.refresh(|_| 0)?;
+        shared.close_tables();
         for group in shared.groups() {
             group.lock().cold_from = Some(Vec::new());
             shared.queue_commit(&group);
         }
         shared.database.close_replaced();
-        Ok(())
     }
 
     /// Converts an error from writing the copy. The database itself is intact, so this is never damage.

@@ -5,7 +5,7 @@ use std::{ops::Bound, sync::Arc};
 use coracle_storage::Result;
 use redb::ReadableTable;
 
-use crate::{engine::Shared, group::Group};
+use crate::{database::Part, engine::Shared, group::Group};
 
 /// Size of the rows that one step reads. The commit thread does its other work between two steps.
 const STEP_BYTES: usize = 8 << 20;
@@ -13,13 +13,10 @@ const STEP_BYTES: usize = 8 << 20;
 impl Shared {
     /// Reads the next rows of a group, if the database fits into the cache. Queues the group again if more remain.
     pub(crate) fn continue_warming(&self, group: &Arc<Group>) -> Result<()> {
-        let (table, from) = {
-            let layers = group.lock();
-            (layers.table.clone(), layers.cold_from.clone())
-        };
-        let Some(from) = from.filter(|_| self.is_cached()) else { return Ok(()) };
+        let Some(from) = group.lock().cold_from.clone().filter(|_| self.is_cached()) else { return Ok(()) };
+        let view = self.database.view().map_err(|error| self.fail(error))?;
         let next = self.read("read the data", || {
-            let (Some(table), mut bytes) = (table, 0) else { return Ok(None) };
+            let (Some(table), mut bytes) = (view.table(group.id, Part::Rows)?, 0) else { return Ok(None) };
             for row in table.range((Bound::Included(&from[..]), Bound::Unbounded))? {
                 let (key, value) = row?;
                 if bytes >= STEP_BYTES {

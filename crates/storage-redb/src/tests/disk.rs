@@ -162,7 +162,7 @@ impl SimDisk {
     /// Starts an engine with small steps, and without its maintenance thread.
     pub(super) fn start(&self, mode: Mode, cache_bytes: usize) -> Result<(Arc<Engine>, RedbKv)> {
         let options = RedbOptions { cache_bytes, buffer_bytes: 0 };
-        let pacing = Pacing { merge_rows: 6, copy_bytes: 48 << 10, ..Pacing::default() };
+        let pacing = Pacing { merge_rows: 6, copy_bytes: 48 << 10, drop_bytes: 48 << 10, ..Pacing::default() };
         let database = Database::open(Arc::new(self.clone()), Path::new(PATH), cache_bytes, mode)?;
         let engine = Arc::new(Engine::with_database(database, PATH.into(), (options, pacing))?);
         let group = engine.group(GROUP)?;

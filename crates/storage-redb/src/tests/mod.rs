@@ -2,6 +2,7 @@ mod aside;
 mod crash;
 mod disk;
 mod flips;
+mod groups;
 mod journal;
 mod rewrite;
 
@@ -53,12 +54,19 @@ impl Store for RedbStore {
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
         self.engine.kv(group)
     }
+    fn can_delete_groups(&self) -> bool {
+        self.engine.can_delete_groups()
+    }
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        self.other.delete_group(group).and_then(|()| self.engine.delete_group(group))
+    }
 }
 
 struct Directory {
     store: Arc<dyn Store>,
     path: PathBuf,
     options: RedbOptions,
+    other: MemoryStore,
     directory: tempfile::TempDir,
 }
 
@@ -66,13 +74,14 @@ impl Directory {
     fn new(options: RedbOptions) -> Directory {
         let directory = tempfile::tempdir_in(conformance::temp_dir()).unwrap();
         let path = directory.path().join("state");
-        Directory { store: open(&path, &options), path, options, directory }
+        let other = MemoryStore::new();
+        Directory { store: open(&path, &options, &other), path, options, other, directory }
     }
 }
 
-fn open(path: &std::path::Path, options: &RedbOptions) -> Arc<dyn Store> {
+fn open(path: &std::path::Path, options: &RedbOptions, other: &MemoryStore) -> Arc<dyn Store> {
     let engine = RedbEngine::open(path, options.clone()).unwrap();
-    Arc::new(RedbStore { engine, other: MemoryStore::new() })
+    Arc::new(RedbStore { engine, other: other.clone() })
 }
 
 impl Subject for Directory {
@@ -80,9 +89,9 @@ impl Subject for Directory {
         self.store.clone()
     }
     fn reopen(self) -> Directory {
-        let Directory { store, path, options, directory } = self;
+        let Directory { store, path, options, other, directory } = self;
         drop(store);
-        Directory { store: open(&path, &options), path, options, directory }
+        Directory { store: open(&path, &options, &other), path, options, other, directory }
     }
 }
 
@@ -94,6 +103,11 @@ fn conforms_with_default_buffers() {
 #[test]
 fn conforms_with_buffers_that_are_always_full() {
     conformance::kv_store(|| Directory::new(RedbOptions { cache_bytes: 0, buffer_bytes: 0 }));
+}
+
+#[test]
+fn groups_conform() {
+    conformance::groups(|| Directory::new(RedbOptions::default()));
 }
 
 fn test_factor() -> u64 {
@@ -280,9 +294,9 @@ fn staged_puts_become_durable_only_with_their_batch() {
     // Each of these puts overfills the buffer.
     [b"c", b"d", b"e", b"f"].into_iter().for_each(|key| stage(key));
     assert!(kv.flush().is_err());
-    let Directory { store, path, options, directory: _directory } = directory;
+    let Directory { store, path, options, other, directory: _directory } = directory;
     drop((kv, store));
-    let kv = open(&path, &options).kv(GROUP).unwrap();
+    let kv = open(&path, &options, &other).kv(GROUP).unwrap();
     let found = [b"a", b"b", b"c", b"d"].map(|key| kv.get(key).unwrap().is_some());
     assert_eq!((kv.applied().unwrap(), found), (Some(Index(2)), [true, true, false, false]));
 }

@@ -204,3 +204,14 @@ fn commit_waits_for_space_for_its_checksums() {
     let image = disk.lock().image();
     assert_eq!(count(&SimDisk::new(image).start(Mode::Inspect, 0).unwrap().1), 1);
 }
+
+#[test]
+fn file_shrinks_by_itself_after_a_group_is_deleted() {
+    let (_directory, path, engine) = new_engine();
+    fill(&*engine.kv(GROUP).unwrap(), 0..400, 1);
+    let other = engine.kv(GroupId(2)).unwrap();
+    fill(&*other, 0..1, 2);
+    engine.delete_group(GROUP).unwrap();
+    eventually("the file shrinks", || len(&path) < 3 << 20);
+    assert_eq!(count(&*other), 1);
+}
