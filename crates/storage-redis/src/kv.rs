@@ -69,6 +69,17 @@ impl RedisKv {
         })
     }
 
+    /// Adds the commands that delete a group's data and the copies that were set aside.
+    pub(crate) fn push_deletion(server: &Server, group: GroupId, commands: &mut Commands) {
+        let meta_key = server.key(&format!("kv:{group}"));
+        commands.unlink(&meta_key, KeyType::Hash);
+        let copies = (1..=ASIDE_MAX).map(|number| format!("{meta_key}:aside:{number}"));
+        for prefix in copies.chain([meta_key.clone()]) {
+            commands.unlink(&format!("{prefix}:keys"), KeyType::SortedSet);
+            commands.unlink(&format!("{prefix}:values"), KeyType::Hash);
+        }
+    }
+
     /// Adds the commands that set or delete keys. A value of `None` deletes the key.
     fn change(&self, commands: &mut Commands, rows: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
         let (mut order, mut values, mut deleted) = (Vec::new(), Vec::new(), Vec::new());

@@ -8,6 +8,7 @@
 //! | `owner` | The namespace lock: its fencing epoch, the holder's token and its last renewal; also records any lost acknowledged writes |
 //! | `lanes` | The last write number in each lane. A lane is a sequence of numbered writes: `log`, `identity`, `kv:<group>`, `snapshots:<group>` |
 //! | `identity` | The node's identity |
+//! | `clusters` | Cluster IDs added since `identity` was written, by group; only on a node with many groups |
 //! | `log:<group>` | A log's term, vote, base and outline |
 //! | `log:<group>:rows` | Entries by index, each with its index, term and checksum |
 //! | `kv:<group>`, `kv:<group>:keys`, `kv:<group>:values` | Applied index; sorted keys; values by key |
@@ -92,7 +93,7 @@ mod url;
 
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
-use coracle_core::GroupId;
+use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store};
 use parking_lot::Mutex;
 use redis::{ClientTlsConfig, ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo, TlsCertificates};
@@ -102,7 +103,7 @@ pub use redis::Client as RedisClient;
 
 pub use crate::url::{RedisUrl, RedisUrlError};
 use crate::{
-    fence::RenewalThread, identity::RedisIdentity, kv::RedisKv, log::RedisLog, server::Server,
+    fence::RenewalThread, identity::RedisIdentity, kv::RedisKv, log::RedisLog, script::Commands, server::Server,
     snapshot::RedisSnapshots, url::Address,
 };
 
@@ -267,6 +268,10 @@ impl Store for RedisStore {
         self.shared.identity.write(identity)
     }
 
+    fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
+        self.shared.identity.set_cluster(group, cluster)
+    }
+
     fn log(&self) -> Arc<dyn LogStore> {
         self.shared.log.clone()
     }
@@ -293,6 +298,21 @@ impl Store for RedisStore {
         let opened = Arc::new(RedisKv::open(self.shared.server.clone(), group)?);
         kv.insert(group, opened.clone());
         Ok(opened)
+    }
+
+    fn can_delete_groups(&self) -> bool {
+        true
+    }
+
+    /// Deletes all keys in one script. The group's lanes stay, because a missing lane counts as lost writes.
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        let Shared { server, log, kv, snapshots, .. } = &*self.shared;
+        kv.lock().remove(&group);
+        snapshots.lock().remove(&group);
+        let mut commands = Commands::default();
+        RedisSnapshots::push_deletion(server, group, &mut commands)?;
+        RedisKv::push_deletion(server, group, &mut commands);
+        log.delete(group, commands)
     }
 }
 

@@ -65,6 +65,16 @@ impl RedisLog {
         RedisLog { server, lane: Lane::new("log"), logs: Mutex::default() }
     }
 
+    /// Deletes a group's log, and runs `commands` in the same write.
+    pub(crate) fn delete(&self, group: GroupId, mut commands: Commands) -> Result<()> {
+        let Keys { state, rows } = Keys::new(&self.server, group);
+        commands.unlink(&state, KeyType::Hash);
+        commands.unlink(&rows, KeyType::Hash);
+        let mut logs = self.logs.lock();
+        logs.remove(&group);
+        self.server.write(&self.lane, commands)
+    }
+
     /// Returns the metadata of a log. Reads the log first if it was not used yet.
     fn meta(&self, logs: &mut HashMap<GroupId, LogMeta>, group: GroupId) -> Result<LogMeta> {
         if let Some(meta) = logs.get(&group) {

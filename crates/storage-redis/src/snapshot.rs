@@ -89,6 +89,18 @@ impl RedisSnapshots {
         Ok(read_catalog(server, group)?.1.is_some())
     }
 
+    /// Adds the commands that delete all of a group's snapshots, complete or not.
+    pub(crate) fn push_deletion(server: &Server, group: GroupId, commands: &mut Commands) -> Result<()> {
+        let (key, catalog) = read_catalog(server, group)?;
+        let Catalog { complete, partial, unfinished, .. } = catalog.unwrap_or_default();
+        let complete = complete.iter().map(|complete| complete.pieces_id);
+        for pieces_id in complete.chain(partial.map(|partial| partial.pieces_id)).chain(unfinished) {
+            commands.unlink(&format!("{key}:{pieces_id}"), KeyType::Hash);
+        }
+        commands.unlink(&key, KeyType::Hash);
+        Ok(())
+    }
+
     fn writer(&self, pieces_id: u64, content: Option<u64>) -> Writer {
         Writer {
             store: self.shared.clone(),

@@ -80,6 +80,11 @@ impl Engine {
         self.run("open a tree", || self.db.open_tree(name))
     }
 
+    /// Deletes a tree, without a sync. A missing tree is not an error.
+    pub(crate) fn delete_tree(&self, name: &str) -> Result<()> {
+        self.run("delete a tree", || self.db.drop_tree(name)).map(drop)
+    }
+
     /// Returns the names of all trees.
     pub(crate) fn tree_names(&self) -> impl Iterator<Item = sled::IVec> {
         self.db.tree_names().into_iter()

@@ -35,6 +35,12 @@ pub(crate) fn group_of(tree: &[u8]) -> Option<GroupId> {
     std::str::from_utf8(tree).ok()?.strip_prefix(TREE)?.parse().ok().map(GroupId)
 }
 
+/// Deletes a group's data and the copies that were set aside, without a sync.
+pub(crate) fn delete(engine: &Engine, group: GroupId) -> Result<()> {
+    (1..=ASIDE_MAX).try_for_each(|number| engine.delete_tree(&format!("{ASIDE}{TREE}{group}/{number}")))?;
+    engine.delete_tree(&format!("{TREE}{group}"))
+}
+
 /// The key-value data of one group.
 pub(crate) struct SledKv {
     tree: sled::Tree,
@@ -69,6 +75,13 @@ impl SledKv {
         let next_value = last_value.and_then(|(key, _)| rows::value_of_part(&key)).map_or(0, |id| id + 1);
         let memory = Memory { state, pending: Pending::default(), is_dirty: false, next_value };
         Ok(SledKv { engine, tree, place, memory: RwLock::new(memory) })
+    }
+
+    /// Drops the changes that are not in the tree yet, so that they are never written.
+    pub(crate) fn discard_pending(&self) {
+        let mut memory = self.memory.write();
+        memory.pending.clear();
+        memory.is_dirty = false;
     }
 
     fn memory(&self) -> RwLockReadGuard<'_, Memory> {

@@ -5,6 +5,7 @@
 //! | File | Contents |
 //! |---|---|
 //! | `identity` | The node's identity and the engine name, as text |
+//! | `clusters` | Cluster IDs added since `identity` was written; only on a node with many groups |
 //! | `lock` | Locked while a process has the store open; contains that process's ID |
 //! | `db`, `conf`, `snap.*`, `blobs/` | sled's files. Each group has one tree for its log and one for its key-value data. `blobs/` must stay empty, because sled does not sync it |
 //! | `marks` | The last write known to be durable in each log |
@@ -52,10 +53,13 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::GroupId;
+use coracle_core::{ClusterId, GroupId};
 use coracle_storage::{
     Durability, Identity, KvStore, LogStore, Result, SnapshotStore, StorageError, Store,
-    files::{self, FileSnapshots, identity},
+    files::{
+        self, SnapshotDirs,
+        identity::{self, IdentityFile},
+    },
 };
 use parking_lot::Mutex;
 
@@ -95,7 +99,8 @@ struct Shared {
     /// Dropped before the engine, which unlocks the directory.
     log: Arc<SledLog>,
     kv: Mutex<HashMap<GroupId, Arc<SledKv>>>,
-    snapshots: Mutex<HashMap<GroupId, Arc<FileSnapshots>>>,
+    identity: IdentityFile,
+    snapshots: SnapshotDirs,
     durability: Durability,
     engine: Arc<Engine>,
 }
@@ -137,7 +142,8 @@ impl SledStore {
         let engine = Arc::new(engine);
         let log = Arc::new(SledLog::new(engine.clone(), path.join("marks"), options.mark_interval)?);
         let (path, durability) = (path.to_owned(), files::durability(path)?);
-        let shared = Shared { path, log, kv: Mutex::default(), snapshots: Mutex::default(), durability, engine };
+        let (identity, snapshots) = (IdentityFile::new(path.clone()), SnapshotDirs::new(&path, engine.lock().clone()));
+        let shared = Shared { path, log, kv: Mutex::default(), identity, snapshots, durability, engine };
         Ok(SledStore { shared: Arc::new(shared) })
     }
 }
@@ -162,13 +168,18 @@ impl Store for SledStore {
     }
 
     fn identity(&self) -> Result<Option<Identity>> {
-        identity::read(&self.shared.path)
+        self.shared.identity.read()
     }
 
     fn set_identity(&self, identity: &Identity) -> Result<()> {
         self.shared.engine.check()?;
         identity::check_engine(&self.shared.path, identity, ENGINE)?;
-        identity::write(&self.shared.path, identity)
+        self.shared.identity.update(|_| Some(identity.clone()))
+    }
+
+    fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
+        self.shared.engine.check()?;
+        self.shared.identity.set_cluster(group, cluster)
     }
 
     fn log(&self) -> Arc<dyn LogStore> {
@@ -176,16 +187,7 @@ impl Store for SledStore {
     }
 
     fn snapshots(&self, group: GroupId) -> Result<Arc<dyn SnapshotStore>> {
-        let mut snapshots = self.shared.snapshots.lock();
-        if let Some(found) = snapshots.get(&group) {
-            return Ok(found.clone());
-        }
-        let all = self.shared.path.join("snapshots");
-        files::ensure_dir(&all)?;
-        let dir = all.join(group.to_string());
-        let opened = Arc::new(FileSnapshots::open_locked(dir, self.shared.engine.lock().clone())?);
-        snapshots.insert(group, opened.clone());
-        Ok(opened)
+        Ok(self.shared.snapshots.open(group)?)
     }
 
     fn kv(&self, group: GroupId) -> Result<Arc<dyn KvStore>> {
@@ -196,6 +198,23 @@ impl Store for SledStore {
         let opened = Arc::new(SledKv::open(self.shared.engine.clone(), group)?);
         kv.insert(group, opened.clone());
         Ok(opened)
+    }
+
+    fn can_delete_groups(&self) -> bool {
+        true
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        let Shared { log, kv, snapshots, engine, .. } = &*self.shared;
+        engine.check()?;
+        snapshots.delete(group)?;
+        let open = kv.lock().remove(&group);
+        if let Some(open) = open {
+            open.discard_pending();
+        }
+        kv::delete(engine, group)?;
+        log.delete(group)?;
+        engine.sync()
     }
 }
 

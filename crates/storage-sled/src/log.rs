@@ -83,7 +83,14 @@ impl SledLog {
     }
 
     fn tree(&self, id: GroupId) -> Result<sled::Tree> {
-        self.engine.tree(&format!("raft/{id}"))
+        self.engine.tree(&tree_name(id))
+    }
+
+    /// Deletes a group's log, without a sync.
+    pub(crate) fn delete(&self, id: GroupId) -> Result<()> {
+        self.marks.lock().remove(id)?;
+        self.groups.lock().remove(&id);
+        self.engine.delete_tree(&tree_name(id))
     }
 
     /// Reads a whole log and compares it with its mark.
@@ -99,9 +106,9 @@ impl SledLog {
     /// Returns the shape of the logs after each batch. A group may have several batches.
     fn shapes(groups: &[Arc<GroupLog>], batches: &[LogBatch]) -> Result<Vec<LogShape>> {
         let mut shapes: Vec<LogShape> = Vec::with_capacity(batches.len());
+        let mut latest: BTreeMap<GroupId, usize> = BTreeMap::new();
         for (at, batch) in batches.iter().enumerate() {
-            let earlier = batches[..at].iter().rposition(|earlier| earlier.group == batch.group);
-            let shape = match earlier {
+            let shape = match latest.insert(batch.group, at) {
                 Some(earlier) => shapes[earlier].after(batch)?,
                 None => groups[at].metadata().shape.after(batch)?,
             };
@@ -109,6 +116,10 @@ impl SledLog {
         }
         Ok(shapes)
     }
+}
+
+fn tree_name(id: GroupId) -> String {
+    format!("raft/{id}")
 }
 
 impl LogStore for SledLog {

@@ -85,6 +85,14 @@ impl Marks {
         }
     }
 
+    /// Durably removes a group's mark. Otherwise its deleted log would look as if it had lost writes.
+    pub(crate) fn remove(&mut self, group: GroupId) -> Result<()> {
+        self.marks.remove(&group);
+        let mut content = Vec::new();
+        codec::seal(NAME, &self.marks, &mut content)?;
+        files::replace(&self.path, &content)
+    }
+
     fn write(&mut self) {
         let mut content = Vec::new();
         let written =

@@ -11,7 +11,7 @@ use std::{
 use crate::common::{Server, options};
 use coracle_core::{GroupId, Index};
 use coracle_storage::{
-    Result, Store,
+    KvOp, LogBatch, Result, Store,
     conformance::{self, Subject},
 };
 use coracle_storage_redis::RedisStore;
@@ -77,4 +77,20 @@ fn it_conforms() {
     let subject = || Redis::open(&server, format!("n{}", next.fetch_add(1, Ordering::Relaxed)));
     // A server ends after a failed sync, and the store waits for it. It also waits for a server without memory.
     assert_eq!(conformance::all(subject), ["fail_syncs", "fill_up"]);
+}
+
+#[test]
+fn deletion_leaves_no_key_of_the_group() {
+    let (server, group) = (Server::start(), GroupId(1));
+    let store = server.open("n1");
+    store.log().write(&[LogBatch::append(group, Vec::new())]).unwrap();
+    let kv = store.kv(group).unwrap();
+    let put = || kv.write(vec![KvOp::Put("a".into(), "1".into())], Index(1)).unwrap();
+    put();
+    assert!(kv.set_aside("a test").unwrap());
+    put();
+    store.snapshots(group).unwrap().begin().unwrap().write(&vec![1; 300_000]).unwrap();
+    store.delete_group(group).unwrap();
+    // Only the owner and the lanes remain.
+    assert_eq!(server.ask(&["DBSIZE"]), ":2\r\n");
 }

@@ -59,6 +59,12 @@ fn snapshots_conform() {
 }
 
 #[test]
+fn groups_conform() {
+    assert!(subject().store.can_delete_groups());
+    conformance::groups(subject);
+}
+
+#[test]
 fn kv_conforms() {
     conformance::kv_store(subject);
 }
