@@ -9,7 +9,6 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::Bytes;
 #[cfg(feature = "tls")]
 use coracle_transport::tls::TlsError;
 use coracle_transport::{
@@ -28,12 +27,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::{
-    GrpcOptions,
-    errors::{ENVELOPE_BYTES_MAX, check_len, connection_failed, from_status},
-    pb::{self, peer_client::PeerClient},
-    transport::Grpc,
-};
+use crate::{GrpcOptions, errors::connection_failed, pb::peer_client::PeerClient, transport::Grpc};
 
 /// A connection to another process. It stays open as long as this exists.
 pub(crate) struct Dialed {
@@ -99,19 +93,6 @@ fn endpoint(host: &str, port: u16, options: &GrpcOptions) -> Result<Endpoint, Se
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.write_timeout)
         .keep_alive_while_idle(true))
-}
-
-/// Asks the process at `address`.
-pub(crate) async fn ask(grpc: &Grpc, address: &Address, question: Bytes) -> Result<Bytes, SessionError> {
-    let GrpcOptions { question_bytes_max: bytes_max, handshake_timeout, .. } = grpc.options;
-    check_len("the question", question.len(), bytes_max)?;
-    let dialed = grpc.dial(address).await?;
-    let mut client = dialed.client.clone().max_decoding_message_size(bytes_max + ENVELOPE_BYTES_MAX);
-    let answered = timeout(handshake_timeout, client.ask(pb::AskRequest { question })).await;
-    let answered = answered.map_err(|_| SessionError::Timeout).and_then(|answered| answered.map_err(from_status));
-    let answer = answered.map_err(|error| dialed.explain(error))?.into_inner().answer;
-    check_len("the answer", answer.len(), bytes_max)?;
-    Ok(answer)
 }
 
 /// A connector that returns an existing connection once. It never makes another one, because the process at the other

@@ -4,6 +4,46 @@
 //! defines the messages. Each process opens one stream per remote process, on a dedicated connection, and sends frames
 //! only on its outbound streams. With TLS, the ALPN protocol is `h2`.
 //!
+//! A transport delivers to a [`Host`](coracle_transport::Host), which is normally a node:
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use std::sync::Arc;
+//!
+//! use bytes::Bytes;
+//! use coracle_core::{GroupId, NodeId};
+//! use coracle_transport::{Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Refusal, Transport};
+//! use coracle_transport_grpc::{GrpcOptions, GrpcTransport};
+//!
+//! /// A process that hosts no Raft groups, and echoes requests.
+//! struct Echo;
+//!
+//! impl Host for Echo {
+//!     fn hello(&self) -> Hello {
+//!         Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 1, groups: Vec::new() }
+//!     }
+//!     fn hosts(&self, _: GroupId) -> Option<NodeId> {
+//!         None
+//!     }
+//!     fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+//!         Err(Refusal::NoGroup)
+//!     }
+//!     fn receive(&self, _: Vec<Frame>) {}
+//!     fn unreachable(&self, _: GroupId, _: NodeId) {}
+//!     fn answer(&self, request: Bytes) -> Bytes {
+//!         request
+//!     }
+//! }
+//!
+//! let transport = GrpcTransport::new(GrpcOptions::default());
+//! let address = transport.listen(&"/ip4/127.0.0.1/tcp/0/http".parse()?, Arc::new(Echo)).await?;
+//! assert_eq!(transport.ask(&address, "ping".into()).await?, "ping");
+//! transport.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! # Copies
 //!
 //! Entries are encoded once, in the log's encoding, and copied once more into the message.
@@ -18,6 +58,7 @@ mod errors;
 pub mod fuzzing;
 mod listen;
 mod options;
+mod question;
 mod service;
 mod stream;
 mod transport;

@@ -22,6 +22,9 @@ use crate::{
     visitor::{LimitedIo, PeerConnection},
 };
 
+/// Most streams on a connection: two questions, or one stream of frames and another one that is rejected.
+pub(crate) const STREAMS_MAX: u32 = 2;
+
 /// Accepts and serves connections until the transport closes.
 pub(crate) async fn serve(grpc: Arc<Grpc>, (listeners, address): (TcpListeners, Address), mut server: Server) {
     /// Connections between `open` and HTTP/2. The session has the limits on their number.
@@ -48,8 +51,6 @@ pub(crate) async fn serve(grpc: Arc<Grpc>, (listeners, address): (TcpListeners, 
 fn http2_server(options: &GrpcOptions) -> tonic::transport::Server {
     /// Maximum bytes of the names and values of a call's headers. Those of this transport take a few hundred.
     const HEADER_BYTES_MAX: u32 = 16 << 10;
-    /// One stream of frames or one question, and another one that is rejected.
-    const STREAMS_MAX: u32 = 2;
     /// Maximum bytes of an HTTP/2 frame. Fewer and larger frames cost less.
     const FRAME_BYTES_MAX: u32 = 256 << 10;
     tonic::transport::Server::builder()

@@ -14,8 +14,8 @@ pub struct GrpcOptions {
     pub queue_frames_max: usize,
     /// Maximum bytes batched into one message. A larger frame is sent on its own.
     pub batch_bytes_max: usize,
-    /// Maximum hello size in bytes, at about 50 bytes per group. This bounds the memory that an unadmitted process can
-    /// use.
+    /// Maximum hello size in bytes, at about 50 bytes for each of up to 512 groups; earlier versions list all their
+    /// groups. This bounds the memory that an unadmitted process can use.
     pub hello_bytes_max: usize,
     /// Maximum question or answer size in bytes.
     pub question_bytes_max: usize,
@@ -51,7 +51,7 @@ impl Default for GrpcOptions {
         GrpcOptions {
             message_bytes_max: 8 << 20,
             queue_bytes_max: 16 << 20,
-            queue_frames_max: 16_384,
+            queue_frames_max: 131_072,
             batch_bytes_max: 1 << 20,
             hello_bytes_max: 256 << 10,
             question_bytes_max: 1 << 20,

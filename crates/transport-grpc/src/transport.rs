@@ -8,14 +8,14 @@ use coracle_core::{GroupId, NodeId};
 use coracle_transport::{
     Address, FaultCounters, Frame, Host, Peer, PeerStats, Route, Sent, Transport, TransportError,
     links::{LinkLimits, TcpListeners, listen_tcp},
-    session::{Adapter, Endpoint, Security, Server, SessionError, SessionOptions},
+    session::{Adapter, Endpoint, Questions, Security, Server, SessionError, SessionOptions},
 };
 
-use crate::{GrpcOptions, dial, listen, stream::EnvelopeStream};
+use crate::{GrpcOptions, dial, errors::check_len, listen, question::Asking, stream::EnvelopeStream};
 
 /// A peer transport over gRPC streams. Dropping it stops its tasks.
 pub struct GrpcTransport {
-    endpoint: Endpoint<Grpc>,
+    endpoint: Endpoint<GrpcAdapter>,
 }
 
 impl GrpcTransport {
@@ -37,7 +37,9 @@ impl GrpcTransport {
             backoff_max: options.backoff_max,
             shutdown_timeout: options.shutdown_timeout,
         };
-        GrpcTransport { endpoint: Endpoint::new(Grpc::new(options), session_options) }
+        let questions = Questions::new(options.handshake_timeout);
+        let adapter = GrpcAdapter { grpc: Arc::new(Grpc::new(options)), questions };
+        GrpcTransport { endpoint: Endpoint::new(adapter, session_options) }
     }
 
     /// Returns the counters for faults caused by remote processes.
@@ -82,6 +84,12 @@ impl Transport for GrpcTransport {
 }
 
 /// The adapter: HTTP/2 connections and protobuf messages.
+struct GrpcAdapter {
+    grpc: Arc<Grpc>,
+    questions: Questions,
+}
+
+/// What all connections share.
 pub(crate) struct Grpc {
     pub(crate) options: GrpcOptions,
     pub(crate) security: Security,
@@ -98,7 +106,7 @@ impl Grpc {
     }
 }
 
-impl Adapter for Grpc {
+impl Adapter for GrpcAdapter {
     const NAME: &'static str = "grpc";
     type Connection = EnvelopeStream;
     /// The sockets and their address.
@@ -109,23 +117,26 @@ impl Adapter for Grpc {
     }
 
     async fn connect(&self, address: &Address) -> Result<EnvelopeStream, SessionError> {
-        Ok(EnvelopeStream::outgoing(self.dial(address).await?, &self.options))
+        Ok(EnvelopeStream::outgoing(self.grpc.dial(address).await?, &self.grpc.options))
     }
 
     async fn bind(&self, address: &Address) -> Result<(Self::Listener, Address), SessionError> {
-        self.security.check(address)?;
+        self.grpc.security.check(address)?;
         if address.is_tls() {
-            self.security.warn_of_expiry();
+            self.grpc.security.warn_of_expiry();
         }
         let (listeners, bound) = listen_tcp(address, dial::host_and_port(address)?).await?;
         Ok(((listeners, bound.clone()), bound))
     }
 
     async fn serve(self: Arc<Self>, listener: Self::Listener, server: Server) {
-        listen::serve(self, listener, server).await;
+        listen::serve(self.grpc.clone(), listener, server).await;
+        self.questions.close();
     }
 
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, SessionError> {
-        dial::ask(self, address, question).await
+        check_len("the question", question.len(), self.grpc.options.question_bytes_max)?;
+        let (grpc, to) = (self.grpc.clone(), address.clone());
+        self.questions.ask(address, question, move || Asking::dial(grpc.clone(), to.clone())).await
     }
 }

@@ -7,6 +7,48 @@
 //! them.
 //!
 //! `send` passes a frame directly to the receiving host. There is no queue, so `send` never returns `Full`.
+//!
+//! A transport delivers to a [`Host`](coracle_transport::Host), which is normally a node:
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use std::sync::Arc;
+//!
+//! use bytes::Bytes;
+//! use coracle_core::{GroupId, NodeId};
+//! use coracle_transport::{Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Refusal, Transport};
+//! use coracle_transport_memory::MemoryNetwork;
+//!
+//! /// A process that hosts no Raft groups, and echoes requests.
+//! struct Echo;
+//!
+//! impl Host for Echo {
+//!     fn hello(&self) -> Hello {
+//!         Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 1, groups: Vec::new() }
+//!     }
+//!     fn hosts(&self, _: GroupId) -> Option<NodeId> {
+//!         None
+//!     }
+//!     fn admit(&self, _: &GroupHello) -> Result<(), Refusal> {
+//!         Err(Refusal::NoGroup)
+//!     }
+//!     fn receive(&self, _: Vec<Frame>) {}
+//!     fn unreachable(&self, _: GroupId, _: NodeId) {}
+//!     fn answer(&self, request: Bytes) -> Bytes {
+//!         request
+//!     }
+//! }
+//!
+//! let network = MemoryNetwork::new();
+//! let transport = network.transport();
+//! let address = transport.listen(&"/memory/1".parse()?, Arc::new(Echo)).await?;
+//! assert_eq!(transport.ask(&address, "ping".into()).await?, "ping");
+//! network.isolate(1);
+//! assert!(transport.ask(&address, "ping".into()).await.is_err());
+//! # Ok(())
+//! # }
+//! ```
 
 mod compat;
 mod network;

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -12,7 +12,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::{GroupId, NodeId};
 use coracle_transport::{
-    Address, Frame, FrameError, Host, Hosted, Inbound, Peer, PeerStats, Route, Sent, Transport, TransportError,
+    Address, Frame, Host, Hosted, Introduction, Peer, PeerStats, Route, Sent, Transport, TransportError,
+    check_introduction, check_message,
 };
 use parking_lot::{Mutex, MutexGuard};
 
@@ -36,26 +37,67 @@ pub(crate) struct Shared {
 struct State {
     own: Option<(u64, Arc<dyn Host>)>,
     peers: BTreeMap<(GroupId, NodeId), Entry>,
-    /// Connections to other processes, by their addresses.
-    connections: BTreeMap<u64, Arc<Connection>>,
 }
 
 struct Entry {
     peer: Peer,
     stats: PeerStats,
-    /// Address of the process that received the last frame.
-    connected: Option<u64>,
-    /// Connection for the next frame, and the network's number of changes when it was found. It is valid as long as
-    /// that number stays the same.
+    /// The connection to the peer, and the network's number of changes when it was last found intact. It stays intact
+    /// as long as that number stays the same.
     route: Option<(u64, Arc<Connection>)>,
     /// Whether the loss was reported to the host since the last frame reached the peer.
     is_reported: bool,
 }
 
+/// Two replicas of a group that have admitted each other. A handshake costs no I/O here, so each group has its own.
 struct Connection {
+    address: u64,
     listener: Listener,
-    theirs: Hosted,
-    inbound: Mutex<Inbound>,
+    /// The sending host.
+    host: Arc<dyn Host>,
+    /// The node and the generation of each replica at the handshake.
+    ours: (NodeId, u64),
+    theirs: (NodeId, u64),
+    /// Term of the last frame.
+    term: AtomicU64,
+}
+
+impl Connection {
+    /// Does the handshake for a peer's group. Returns `None` if one side refuses the other.
+    fn open(host: &Arc<dyn Host>, address: u64, listener: Listener, peer: &Peer) -> Option<Arc<Connection>> {
+        let (near, far, group) = (host.as_ref(), listener.host.as_ref(), peer.group);
+        // Read before the hellos, so that a restart in between is noticed with the next frame.
+        let (ours, theirs) = (near.replica(group), far.replica(group));
+        let introduce =
+            |host: &dyn Host| Introduction { hello: host.hello_for(&[group]), addresses: host.advertised() };
+        let admitted = check_introduction(far, &introduce(near));
+        admitted.inspect_err(|refusal| near.refused_group(group, peer.id, refusal)).ok()?;
+        let answer = introduce(far);
+        check_introduction(near, &answer).ok()?;
+        Hosted::of(&answer.hello).expect(group, peer.id, peer.incarnation).ok()?;
+        let (host, term) = (host.clone(), AtomicU64::new(0));
+        Some(Arc::new(Connection { address, listener, host, ours: ours?, theirs: theirs?, term }))
+    }
+
+    /// Returns whether both replicas are still those of the handshake. A stopped one may send its last frames.
+    fn is_current(&self, group: GroupId) -> bool {
+        self.listener.host.replica(group) == Some(self.theirs)
+            && self.host.replica(group).is_none_or(|ours| ours == self.ours)
+    }
+
+    /// Passes a frame to the receiving host if its checks allow it. This transport holds no lock during the call.
+    fn deliver(&self, frame: Frame) -> Option<()> {
+        let message = &frame.message;
+        check_message(message).ok().filter(|()| message.from == self.ours.0)?;
+        if self.term.fetch_max(message.term.0, Ordering::Relaxed) > message.term.0 {
+            return None;
+        }
+        if let Some(receiver) = self.listener.shared.upgrade() {
+            receiver.count((frame.group, message.from), |stats| stats.frames_received += 1);
+        }
+        self.listener.host.receive_one(frame);
+        Some(())
+    }
 }
 
 impl MemoryTransport {
@@ -92,8 +134,8 @@ impl Transport for MemoryTransport {
         let mut state = self.shared.state();
         let entry = state.peers.remove(&(peer.group, peer.id));
         let stats = entry.as_ref().map(|entry| entry.stats).unwrap_or_default();
-        let connected = entry.filter(|entry| entry.peer == peer).and_then(|entry| entry.connected);
-        state.peers.insert((peer.group, peer.id), Entry { peer, stats, connected, route: None, is_reported: false });
+        let route = entry.filter(|entry| entry.peer == peer).and_then(|entry| entry.route);
+        state.peers.insert((peer.group, peer.id), Entry { peer, stats, route, is_reported: false });
     }
 
     fn remove_peer(&self, group: GroupId, id: NodeId) {
@@ -130,8 +172,7 @@ impl Transport for MemoryTransport {
     fn stats(&self, group: GroupId, peer: NodeId) -> PeerStats {
         let state = self.shared.state();
         let Some(entry) = state.peers.get(&(group, peer)) else { return PeerStats::default() };
-        let is_connected = entry.connected.is_some_and(|address| state.connections.contains_key(&address));
-        PeerStats { is_connected, ..entry.stats }
+        PeerStats { is_connected: entry.route.is_some(), ..entry.stats }
     }
 
     async fn shutdown(&self) {
@@ -145,7 +186,7 @@ impl Shared {
         if self.closed.load(Ordering::Acquire) {
             return Sent::Unreachable;
         }
-        match self.connect(key).and_then(|connection| self.deliver(frame, &connection)) {
+        match self.connect(key).and_then(|connection| connection.deliver(frame)) {
             Some(()) => {
                 if let Some(entry) = self.state().peers.get_mut(&key) {
                     entry.stats.frames_sent += 1;
@@ -155,7 +196,7 @@ impl Shared {
             }
             None => {
                 self.count(key, |stats| stats.frames_dropped += 1);
-                self.report_lost(|entry| (entry.peer.group, entry.peer.id) == key && !entry.is_reported);
+                self.report_lost(key);
                 Sent::Unreachable
             }
         }
@@ -164,90 +205,56 @@ impl Shared {
     /// Returns a connection to the first address that has the expected incarnation of the receiver.
     fn connect(&self, key: (GroupId, NodeId)) -> Option<Arc<Connection>> {
         let changes = self.network.changes();
-        let (own, host, peer) = {
-            let state = self.state();
-            let entry = state.peers.get(&key)?;
-            if let Some((found_at, connection)) = &entry.route
-                && *found_at == changes
-            {
-                return Some(connection.clone());
-            }
-            let (own, host) = state.own.clone()?;
-            (own, host, entry.peer.clone())
+        let route = self.state().peers.get(&key)?.route.clone();
+        let existing = match route.filter(|(_, connection)| connection.is_current(key.0)) {
+            Some((found_at, connection)) if found_at == changes => return Some(connection),
+            route => route.map(|(_, connection)| connection),
         };
-        peer.addresses.iter().filter_map(memory_id).find_map(|address| {
+        let ((own, host), peer) = {
+            let state = self.state();
+            (state.own.clone()?, state.peers.get(&key)?.peer.clone())
+        };
+        let connection = peer.addresses.iter().filter_map(memory_id).find_map(|address| {
             let listener = self.network.reach(Some(own), address)?;
-            let existing = self.state().connections.get(&address).cloned();
-            let connection = existing
-                .filter(|entry| entry.listener.generation == listener.generation)
-                .filter(|entry| entry.theirs.expect(peer.group, peer.id, peer.incarnation).is_ok())
-                .or_else(|| shake_hands(host.as_ref(), listener, &peer))
-                .filter(|new| new.theirs.expect(peer.group, peer.id, peer.incarnation).is_ok())?;
-            let mut state = self.state();
-            state.connections.insert(address, connection.clone());
-            if let Some(entry) = state.peers.get_mut(&key) {
-                entry.connected = Some(address);
-                // Another thread may have changed the peer's addresses.
-                entry.route = (entry.peer == peer).then(|| (changes, connection.clone()));
-            }
-            Some(connection)
-        })
-    }
-
-    /// Passes a frame to the receiving host if its checks allow it. This transport holds no lock during the call.
-    fn deliver(&self, frame: Frame, connection: &Connection) -> Option<()> {
+            let existing = existing.clone().filter(|existing| existing.listener.generation == listener.generation);
+            existing.or_else(|| Connection::open(&host, address, listener, &peer))
+        })?;
+        let mut state = self.state();
+        // Another thread may have closed the transport, or changed the peer's addresses.
+        if state.own.is_some()
+            && let Some(entry) = state.peers.get_mut(&key).filter(|entry| entry.peer == peer)
         {
-            let mut inbound = connection.inbound.lock();
-            let mut checked = inbound.check(&frame);
-            if matches!(checked, Err(FrameError::Sender { .. })) {
-                // The group was opened after the handshake, and is announced before its first frame.
-                let own = self.state().own.clone().map(|(_, host)| host)?;
-                inbound.announce(&own.hello()).ok()?;
-                checked = inbound.check(&frame);
-            }
-            checked.ok()?;
+            entry.route = Some((changes, connection.clone()));
         }
-        let (group, from) = (frame.group, frame.message.from);
-        if let Some(receiver) = connection.listener.shared.upgrade() {
-            receiver.count((group, from), |stats| stats.frames_received += 1);
-        }
-        connection.listener.host.receive_one(frame);
-        Some(())
+        Some(connection)
     }
 
     /// Closes the connections that were cut or whose listener has changed, and reports the peers to the host.
     pub(crate) fn drop_broken(&self) {
         let (own, connections) = {
             let state = self.state();
-            let own = state.own.as_ref().map(|(own, _)| *own);
-            let generations = state.connections.iter().map(|(id, entry)| (*id, entry.listener.generation));
-            (own, generations.collect::<Vec<_>>())
+            let routes = state.peers.iter().filter_map(|(key, entry)| Some((*key, entry.route.clone()?.1)));
+            (state.own.as_ref().map(|(own, _)| *own), routes.collect::<Vec<_>>())
         };
-        for (address, generation) in connections {
-            let is_there = self.network.reach(own, address).is_some_and(|there| there.generation == generation);
-            if !is_there {
-                self.state().connections.remove(&address);
-                self.report_lost(|entry| entry.connected == Some(address));
+        for (key, connection) in connections {
+            let there = self.network.reach(own, connection.address);
+            if there.is_none_or(|there| there.generation != connection.listener.generation) {
+                self.report_lost(key);
             }
         }
     }
 
-    /// Marks peers as unreachable, and reports them to the host.
-    fn report_lost(&self, which: impl Fn(&Entry) -> bool) {
-        let (host, lost) = {
+    /// Marks a peer as unreachable, and reports it to the host once for each outage.
+    fn report_lost(&self, key: (GroupId, NodeId)) {
+        let host = {
             let mut state = self.state();
-            let lost = state.peers.values_mut().filter(|entry| which(entry));
-            let lost: Vec<(GroupId, NodeId)> = lost
-                .map(|entry| {
-                    (entry.connected, entry.route) = (None, None);
-                    entry.is_reported = true;
-                    (entry.peer.group, entry.peer.id)
-                })
-                .collect();
-            (state.own.clone().map(|(_, host)| host), lost)
+            let Some(entry) = state.peers.get_mut(&key) else { return };
+            let was_connected = entry.route.take().is_some();
+            let is_news = !std::mem::replace(&mut entry.is_reported, true) || was_connected;
+            state.own.as_ref().filter(|_| is_news).map(|(_, host)| host.clone())
         };
         if let Some(host) = host {
-            lost.into_iter().for_each(|(group, id)| host.unreachable(group, id));
+            host.unreachable(key.0, key.1);
         }
     }
 
@@ -256,7 +263,6 @@ impl Shared {
         let own = {
             let mut state = self.state();
             // Connections refer to the hosts of other processes.
-            state.connections.clear();
             state.peers.values_mut().for_each(|entry| entry.route = None);
             state.own.take()
         };
@@ -274,14 +280,6 @@ impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
-}
-
-/// Does the handshake with a listener. Returns `None` if one side refuses the other.
-fn shake_hands(host: &dyn Host, listener: Listener, peer: &Peer) -> Option<Arc<Connection>> {
-    let inbound = Inbound::introduce(host, &listener.host, peer).ok()?;
-    let their_hello = listener.host.hello();
-    let theirs = Hosted::of(&their_hello);
-    Some(Arc::new(Connection { listener, theirs, inbound: Mutex::new(inbound) }))
 }
 
 fn check_size(what: &str, bytes: &Bytes) -> Result<(), String> {

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::{
     Resolve, TcpOptions,
     connection::TcpConnection,
-    question,
+    question::Answering,
     transport::Tcp,
     wire::{Purpose, preamble, read_preamble},
 };
@@ -66,7 +66,7 @@ impl Listener {
     }
 }
 
-/// Serves a connection that was accepted at `address`: receives frames, or answers a question.
+/// Serves a connection that was accepted at `address`: receives frames, or answers questions.
 pub(crate) async fn serve(
     tcp: Arc<Tcp>,
     server: Server,
@@ -79,29 +79,35 @@ pub(crate) async fn serve(
     let session = greeted.map_err(|_| SessionError::Timeout)??;
     drop(handshake);
     match session {
-        Some(session) => session.receive().await,
+        Some(Session::Frames(incoming)) => incoming.receive().await,
+        Some(Session::Questions(answering)) => answering.serve(&tcp.options).await,
         None => Ok(()),
     }
 }
 
-/// Does the handshake. Answers a question at once, and then returns no session.
+enum Session {
+    Frames(Box<Incoming<TcpConnection>>),
+    Questions(Answering),
+}
+
+/// Does the handshake, or answers the first question. Returns `None` if nothing can follow.
 async fn greet(
     tcp: &Tcp,
     server: &Server,
     address: &Address,
     stream: Box<dyn Io>,
-) -> Result<Option<Incoming<TcpConnection>>, SessionError> {
+) -> Result<Option<Session>, SessionError> {
     let (mut stream, host) = tcp.security.accept(address, stream, server.host().clone()).await?;
     let theirs = read_preamble(&mut stream).await?;
     if theirs.may_understand_ours() {
         part(&mut stream, &preamble(Purpose::Frames)).await;
     }
     match theirs.purpose()? {
-        Purpose::Frames => server.introduce(TcpConnection::accepted(stream, &tcp.options), host).await.map(Some),
-        Purpose::Question => {
-            question::answer(&mut stream, host.as_ref(), tcp.options.question_bytes_max).await?;
-            Ok(None)
+        Purpose::Frames => {
+            let incoming = server.introduce(TcpConnection::accepted(stream, &tcp.options), host).await?;
+            Ok(Some(Session::Frames(Box::new(incoming))))
         }
+        Purpose::Question => Ok(Answering::first(tcp, stream, host).await?.map(Session::Questions)),
     }
 }
 

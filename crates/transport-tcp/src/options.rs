@@ -13,14 +13,15 @@ pub struct TcpOptions {
     pub queue_frames_max: usize,
     /// Maximum bytes per write. A larger frame is written on its own.
     pub batch_bytes_max: usize,
-    /// Maximum hello size in bytes, at about 100 bytes per group. This bounds the memory that an unadmitted process can
-    /// use.
+    /// Maximum hello size in bytes, at about 100 bytes for each of up to 512 groups; earlier versions list all their
+    /// groups. This bounds the memory that an unadmitted process can use.
     pub hello_bytes_max: usize,
     /// Maximum question or answer size in bytes.
     pub question_bytes_max: usize,
     /// Maximum number of inbound connections.
     pub connections_max: usize,
-    /// Maximum number of inbound connections that have not completed the handshake.
+    /// Maximum number of inbound connections that have not completed the handshake. As many again may stay open for
+    /// questions.
     pub handshakes_max: usize,
     /// Connect timeout per IP address.
     pub connect_timeout: Duration,
@@ -46,7 +47,7 @@ impl Default for TcpOptions {
         TcpOptions {
             frame_bytes_max: 8 << 20,
             queue_bytes_max: 16 << 20,
-            queue_frames_max: 16_384,
+            queue_frames_max: 131_072,
             batch_bytes_max: 1 << 20,
             hello_bytes_max: 256 << 10,
             question_bytes_max: 1 << 20,

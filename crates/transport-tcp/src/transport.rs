@@ -8,20 +8,21 @@ use coracle_core::{GroupId, NodeId};
 use coracle_transport::{
     Address, FaultCounters, Frame, Host, Peer, PeerStats, Route, Sent, Transport, TransportError,
     links::LinkLimits,
-    session::{Adapter, Endpoint, Security, Server, SessionError, SessionOptions},
+    session::{Adapter, Endpoint, Questions, Security, Server, SessionError, SessionOptions},
 };
+use tokio::sync::Semaphore;
 
 use crate::{
     TcpOptions,
     connection::TcpConnection,
     dial::{Resolve, SystemResolver},
     listen::{self, Listener},
-    question,
+    question::Asking,
 };
 
 /// A peer transport for MessagePack over TCP and Unix sockets. Dropping it stops its tasks.
 pub struct TcpTransport {
-    endpoint: Endpoint<Tcp>,
+    endpoint: Endpoint<TcpAdapter>,
 }
 
 impl TcpTransport {
@@ -51,7 +52,9 @@ impl TcpTransport {
             backoff_max: options.backoff_max,
             shutdown_timeout: options.shutdown_timeout,
         };
-        TcpTransport { endpoint: Endpoint::new(Tcp::new(options, resolver), session_options) }
+        let questions = Questions::new(options.handshake_timeout);
+        let adapter = TcpAdapter { tcp: Arc::new(Tcp::new(options, resolver)), questions };
+        TcpTransport { endpoint: Endpoint::new(adapter, session_options) }
     }
 
     /// Returns the counters for faults caused by remote processes.
@@ -96,10 +99,18 @@ impl Transport for TcpTransport {
 }
 
 /// The adapter: sockets and MessagePack.
+struct TcpAdapter {
+    tcp: Arc<Tcp>,
+    questions: Questions,
+}
+
+/// What all connections share.
 pub(crate) struct Tcp {
     pub(crate) options: TcpOptions,
     pub(crate) resolver: Arc<dyn Resolve>,
     pub(crate) security: Security,
+    /// One permit for each connection that another process keeps open for questions.
+    pub(crate) askers: Arc<Semaphore>,
 }
 
 impl Tcp {
@@ -108,11 +119,11 @@ impl Tcp {
         let security = Security::new(options.tls.as_ref(), b"coracle-msgpack");
         #[cfg(not(feature = "tls"))]
         let security = Security::default();
-        Tcp { options, resolver, security }
+        Tcp { askers: Arc::new(Semaphore::new(options.handshakes_max)), options, resolver, security }
     }
 }
 
-impl Adapter for Tcp {
+impl Adapter for TcpAdapter {
     const NAME: &'static str = "tcp";
     type Connection = TcpConnection;
     type Listener = Listener;
@@ -122,25 +133,36 @@ impl Adapter for Tcp {
     }
 
     async fn connect(&self, address: &Address) -> Result<TcpConnection, SessionError> {
-        Ok(TcpConnection::dialed(self.dial(address).await?, &self.options))
+        Ok(TcpConnection::dialed(self.tcp.dial(address).await?, &self.tcp.options))
     }
 
     async fn bind(&self, address: &Address) -> Result<(Listener, Address), SessionError> {
-        self.security.check(address)?;
+        self.tcp.security.check(address)?;
         if address.is_tls() {
-            self.security.warn_of_expiry();
+            self.tcp.security.warn_of_expiry();
         }
-        listen::bind(address, self.resolver.as_ref()).await
+        listen::bind(address, self.tcp.resolver.as_ref()).await
     }
 
     async fn serve(self: Arc<Self>, listener: Listener, mut server: Server) {
-        while let Some((stream, visitor)) = server.accept(|| listener.accept(&self.options)).await {
+        while let Some((stream, visitor)) = server.accept(|| listener.accept(&self.tcp.options)).await {
             let address = listener.address.clone();
-            server.spawn(visitor.from.clone(), listen::serve(self.clone(), server.clone(), address, stream, visitor));
+            server
+                .spawn(visitor.from.clone(), listen::serve(self.tcp.clone(), server.clone(), address, stream, visitor));
         }
+        self.questions.close();
     }
 
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, SessionError> {
-        question::ask(self, address, question).await
+        let (len, max) = (question.len(), self.tcp.options.question_bytes_max);
+        if len > max {
+            return Err(SessionError::Oversized(format!("the question is too large: {len} bytes, maximum {max}")));
+        }
+        let (tcp, to) = (self.tcp.clone(), address.clone());
+        self.questions.ask(address, question, move || Asking::dial(tcp.clone(), to.clone())).await
     }
 }
+
+#[cfg(test)]
+#[path = "legacy_tests.rs"]
+mod tests;

@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use coracle_core::{GroupId, Incarnation, NodeId, Term};
+use coracle_core::{GroupId, Incarnation, Message, NodeId, Term};
 
 use crate::{
     Address, Fault, Frame, GroupHello, Hello, Host, Impossible, Introduction, PROTOCOL_VERSION, Peer, Refusal,
@@ -65,16 +65,17 @@ pub fn check_introduction(host: &dyn Host, introduction: &Introduction) -> Resul
 }
 
 /// Data of another process that concerns all its groups.
-struct Process {
+#[derive(Clone)]
+pub(crate) struct Process {
     /// The highest cluster format that the process supports.
-    format_max: u32,
-    boot_nonce: u64,
+    pub(crate) format_max: u32,
+    pub(crate) boot_nonce: u64,
     /// The addresses that the process announces.
-    addresses: Vec<Address>,
+    pub(crate) addresses: Vec<Address>,
 }
 
 impl Process {
-    fn new(hello: &Hello, addresses: &[Address]) -> Process {
+    pub(crate) fn new(hello: &Hello, addresses: &[Address]) -> Process {
         Process { format_max: hello.format_max(), boot_nonce: hello.boot_nonce, addresses: addresses.to_vec() }
     }
 }
@@ -96,10 +97,26 @@ fn check_process(host: &dyn Host, hello: &Hello, process: &Process) -> Result<()
 }
 
 /// Checks whether `host` admits a group of another process.
-fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> Result<(), Refusal> {
+pub(crate) fn admit(host: &dyn Host, theirs: &GroupHello, process: &Process) -> Result<(), Refusal> {
     host.admit(theirs)?;
     host.admit_process(theirs, process.boot_nonce, &process.addresses)?;
     host.admit_format(theirs, process.format_max)
+}
+
+/// Checks a message that follows one in `term` from the same sender, and updates `term`.
+pub(crate) fn check_term_and_message(term: &mut Term, message: &Message) -> Result<(), Impossible> {
+    check_message(message)?;
+    if message.term < *term {
+        return Err(Impossible::Falls { from: *term, to: message.term });
+    }
+    *term = message.term;
+    Ok(())
+}
+
+/// Returns the number of a new inbound connection.
+pub(crate) fn next_connection() -> u64 {
+    static CONNECTIONS: AtomicU64 = AtomicU64::new(1);
+    CONNECTIONS.fetch_add(1, Ordering::Relaxed)
 }
 
 /// The reason a frame from an admitted process was not delivered. [`FrameError::is_fatal`] tells whether to close the
@@ -160,7 +177,7 @@ impl FrameError {
     }
 }
 
-/// An admitted remote process. Validates each frame that it sends.
+/// An admitted remote process whose every hello lists all its groups. Validates each frame that it sends.
 pub struct Inbound {
     host: Arc<dyn Host>,
     /// Number of the connection, counted over all connections that this process has admitted.
@@ -174,9 +191,9 @@ pub struct Inbound {
 /// A node of an admitted process.
 struct Sender {
     hello: GroupHello,
-    /// Whether the host has admitted the node. A refused one is checked again with each frame: it may have become a
-    /// member.
-    is_admitted: bool,
+    /// Generation of the local replica that has admitted the node. A refused one is checked again with each frame: it
+    /// may have become a member.
+    admitted_by: Option<u64>,
     /// Term of the last frame. It never decreases, because a connection keeps frames in order.
     term: Term,
 }
@@ -195,8 +212,7 @@ impl Inbound {
     /// # Errors
     /// See [`Inbound::admit`].
     pub fn from_introduction(host: Arc<dyn Host>, introduction: &Introduction) -> Result<Inbound, Refusal> {
-        static CONNECTIONS: AtomicU64 = AtomicU64::new(1);
-        let connection = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
+        let connection = next_connection();
         let process = Process::new(&introduction.hello, &introduction.addresses);
         let mut inbound = Inbound { host, connection, senders: BTreeMap::new(), process };
         inbound.announce(&introduction.hello)?;
@@ -232,8 +248,9 @@ impl Inbound {
         let before = mem::take(&mut self.senders);
         let sender = |hello: &GroupHello| {
             let key = (hello.group, hello.node);
-            let term = before.get(&key).map_or(Term::default(), |sender| sender.term);
-            (key, Sender { hello: hello.clone(), is_admitted: false, term })
+            let same = before.get(&key).filter(|sender| sender.hello == *hello);
+            let term = same.map_or(Term::default(), |sender| sender.term);
+            (key, Sender { hello: hello.clone(), admitted_by: None, term })
         };
         self.senders = hello.groups.iter().map(sender).collect();
         self.process = process;
@@ -250,27 +267,27 @@ impl Inbound {
         let Some(sender) = self.senders.get_mut(&(group, message.from)) else {
             return Err(FrameError::Sender { group, node: message.from });
         };
-        if self.host.hosts(group) != Some(message.to) {
+        let Some((_, generation)) = self.host.replica(group).filter(|(node, _)| *node == message.to) else {
             return Err(FrameError::Receiver { group, node: message.to });
-        }
-        if !sender.is_admitted {
+        };
+        if sender.admitted_by != Some(generation) {
             let admitted = admit(&*self.host, &sender.hello, &self.process);
             admitted.map_err(|refusal| FrameError::Refused { group, node: message.from, refusal })?;
-            sender.is_admitted = true;
+            sender.admitted_by = Some(generation);
         }
-        check_message(message)?;
-        if message.term < sender.term {
-            return Err(Impossible::Falls { from: sender.term, to: message.term }.into());
-        }
-        sender.term = message.term;
-        Ok(())
+        Ok(check_term_and_message(&mut sender.term, message)?)
+    }
+
+    /// Returns the groups in the latest hello.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.senders.keys().map(|(group, _)| *group)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use coracle_core::{Body, Message};
+    use coracle_core::Body;
     use parking_lot::Mutex;
 
     use super::*;

@@ -5,6 +5,9 @@
 //! It needs a tokio runtime of either flavor, with time and I/O enabled.
 //! Deadlines are generous, so that a busy machine does not look like a broken transport.
 //!
+//! [`many_groups`] has the further checks for a transport that is to carry thousands of groups, and [`group_costs`]
+//! measures one.
+//!
 //! Raft tolerates message loss, so a transport may drop any frame. One that never drops frames on a live connection can
 //! return `true` from [`Factory::is_reliable`], and the suite then verifies that.
 //!
@@ -43,6 +46,8 @@ mod pressure;
 mod process;
 mod proxy;
 mod questions;
+mod restarts;
+mod scale;
 mod snapshots;
 
 use std::{any::Any, future::Future, sync::Arc, time::Duration};
@@ -93,6 +98,18 @@ pub struct Report {
     pub skipped: Vec<&'static str>,
 }
 
+/// The cost of one step of [`group_costs`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Cost {
+    /// A description of the step.
+    pub step: &'static str,
+    /// The time that it took.
+    pub time: Duration,
+    /// The bytes sent in both directions, if the addresses are TCP addresses.
+    pub bytes: Option<usize>,
+}
+
 /// The result of a check that did not panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
@@ -137,6 +154,42 @@ pub async fn transport(factory: impl Factory + 'static) -> Report {
         closing::{queued_frames_are_written, nothing_works_after_a_shutdown, other_processes_notice_a_shutdown, the_end_does_not_wait_for_who_does_not_read},
     );
     report
+}
+
+/// Checks that transports from `factory` carry thousands of groups, which start, stop and restart independently.
+///
+/// # Panics
+/// Like [`transport`].
+pub async fn many_groups(factory: impl Factory + 'static) -> Report {
+    let factory: Arc<dyn Factory> = Arc::new(factory);
+    let mut report = Report::default();
+    run!(report, factory:
+        restarts::{
+            a_restarted_sender_may_have_a_lower_term,
+            c01_a_restarted_receiver_is_checked_again,
+            c02_a_sender_is_checked_again_in_each_generation,
+            c02_a_receiver_checks_again_in_each_generation,
+            c02_queued_frames_of_a_former_replica_are_dropped,
+            c26_each_group_learns_the_format_of_its_peer,
+        },
+        scale::{
+            each_group_costs_the_same,
+            one_shared_group_is_enough,
+            a_group_that_starts_late_receives_the_next_frame,
+            a_backlog_does_not_hold_up_other_groups,
+            questions_share_connections,
+        },
+    );
+    report
+}
+
+/// Measures what it costs two processes to start `count` groups, send a burst of frames and reconnect.
+///
+/// # Panics
+/// Panics if the cost per group grows with their number, or if `count` is below 2.
+pub async fn group_costs(factory: impl Factory, count: u64) -> Vec<Cost> {
+    assert!(count >= 2, "too few groups: {count}, minimum 2");
+    scale::costs(&factory, count).await
 }
 
 /// Runs a check in a task of its own, so that the message of its panic can be extended by its name.

@@ -15,11 +15,11 @@ pub struct Hello {
     /// The sender's [`PROTOCOL_VERSION`].
     pub version: u32,
     /// The highest cluster format that the process supports, in the lower 32 bits: read it with [`Hello::format_max`].
-    /// The other bits are 0.
+    /// A host leaves the other bits 0; [`session`](crate::session) uses them to negotiate its features.
     pub features: u64,
     /// A random number generated at each process start.
     pub boot_nonce: u64,
-    /// The groups that the process hosts.
+    /// The groups that the process hosts, or some of them.
     pub groups: Vec<GroupHello>,
 }
 

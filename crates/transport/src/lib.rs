@@ -10,6 +10,23 @@
 //! - [`Hosted`] and [`Inbound`] validate the remote process; [`session`] uses them.
 //! - [`links`] exposes the send queues and other building blocks behind [`session`].
 //! - The `conformance` feature adds the test suite that every adapter must pass.
+//!
+//! This parses an address, and encodes a Raft message for a channel of your own:
+//!
+//! ```
+//! use coracle_core::{Body, GroupId, Message, NodeId, Term};
+//! use coracle_transport::{Address, Frame, codec};
+//!
+//! let address: Address = "/dns4/raft.example.com/tcp/9490".parse()?;
+//! assert_eq!(address.host(), Some("raft.example.com"));
+//!
+//! let body = Body::HeartbeatResponse { round: 1, promise: 0 };
+//! let frame = Frame { group: GroupId(0), message: Message { from: NodeId(2), to: NodeId(1), term: Term(1), body } };
+//! let mut bytes = Vec::new();
+//! codec::encode_frame(&frame, &mut bytes)?;
+//! assert_eq!(codec::decode_frame(&bytes)?, frame);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod address;
 mod address_parse;

@@ -8,15 +8,17 @@ mod closing;
 mod link;
 mod peers;
 mod protocol;
+mod queue;
 mod socket;
 
 use std::{sync::Arc, time::Duration};
 
 pub use backoff::Backoff;
 pub use closing::Closing;
-pub use link::{Counters, Link, LinkLimits, Member, Queued};
+pub use link::{Counters, Link, LinkLimits, Member};
 pub use peers::Peers;
 pub use protocol::{HTTP2_PREFACE, HTTP2_SETTINGS, MESSAGEPACK_MAGIC, Spoken};
+pub use queue::Queued;
 pub use socket::{
     Io, TcpListeners, bind_tcp, connect_resolved, connect_tcp, connect_within, listen_resolved, listen_tcp, part,
     prepare_tcp,

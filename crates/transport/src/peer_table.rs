@@ -66,10 +66,14 @@ impl PeerTable {
 
     /// Counts a frame that was dropped because the peer is unreachable, and reports the loss to the host.
     pub fn dropped(&self, host: &dyn Host, group: GroupId, id: NodeId) {
-        if let Some(entry) = self.lock().get_mut(&(group, id)) {
+        let is_news = self.lock().get_mut(&(group, id)).is_some_and(|entry| {
             entry.stats.frames_dropped += 1;
+            entry.stats.is_connected = false;
+            !std::mem::replace(&mut entry.is_reported, true)
+        });
+        if is_news {
+            host.unreachable(group, id);
         }
-        self.lost(host, |peer| (peer.group, peer.id) == (group, id));
     }
 
     /// Marks peers as unreachable and reports each to the host, once per outage.

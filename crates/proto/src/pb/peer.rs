@@ -41,12 +41,14 @@ pub struct Hello {
     #[prost(uint32, tag = "1")]
     pub version: u32,
     /// The low 32 bits hold the highest cluster format the process supports. Version 0.1.0 sends 0.
+    /// Bit 32 is set if `groups` lists only some groups. Bits 33 and 34 then say why: 0 to request or confirm their
+    /// admission, 1 if a `Refusal` follows for each, and 2 if they have to be announced again.
     #[prost(uint64, tag = "2")]
     pub features: u64,
     /// A random number generated each time the process starts.
     #[prost(fixed64, tag = "3")]
     pub boot_nonce: u64,
-    /// The groups that the process hosts.
+    /// The groups that the process hosts, or some of them.
     #[prost(message, repeated, tag = "4")]
     pub groups: ::prost::alloc::vec::Vec<GroupHello>,
     /// The process's current addresses, for peers that have outdated ones. Version 0.1.0 neither sends nor reads them.
@@ -605,7 +607,7 @@ pub mod peer_client {
         /// Streams frames from the caller to the callee, after a handshake.
         /// The caller sends `Hello`, and the callee replies with its own `Hello` or a `Refusal`.
         /// The caller then sends a `Refusal`, or a `Welcome` followed by frames.
-        /// Either side sends a new `Hello` when its set of groups changes. The callee answers every `Hello` with its own.
+        /// The caller sends further `Hello`s for groups that start later, and the callee answers each with its own.
         pub async fn connect(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::Envelope>,
@@ -670,7 +672,7 @@ pub mod peer_server {
         /// Streams frames from the caller to the callee, after a handshake.
         /// The caller sends `Hello`, and the callee replies with its own `Hello` or a `Refusal`.
         /// The caller then sends a `Refusal`, or a `Welcome` followed by frames.
-        /// Either side sends a new `Hello` when its set of groups changes. The callee answers every `Hello` with its own.
+        /// The caller sends further `Hello`s for groups that start later, and the callee answers each with its own.
         async fn connect(
             &self,
             request: tonic::Request<tonic::Streaming<super::Envelope>>,

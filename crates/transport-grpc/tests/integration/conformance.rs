@@ -46,3 +46,8 @@ async fn grpc_over_ipv6_passes_on_several_threads() {
     let report = conformance::transport(Grpc("/ip6/::1/tcp/0/http")).await;
     assert_eq!(report.skipped, [""; 0]);
 }
+
+#[tokio::test]
+async fn grpc_carries_many_groups() {
+    assert_eq!(conformance::many_groups(Grpc("/ip4/127.0.0.1/tcp/0/http")).await.skipped, [""; 0]);
+}

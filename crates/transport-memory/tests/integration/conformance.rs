@@ -57,3 +57,9 @@ async fn the_conformance_suite_passes_in_memory() {
     ];
     assert_eq!(report.skipped, skipped);
 }
+
+#[tokio::test]
+async fn the_memory_network_carries_many_groups() {
+    let report = conformance::many_groups(Memory(MemoryNetwork::new())).await;
+    assert_eq!(report.skipped, ["scale::a_backlog_does_not_hold_up_other_groups"]);
+}

@@ -64,6 +64,22 @@ async fn tcp_at_a_name_passes() {
     assert_eq!(report.skipped, [""; 0]);
 }
 
+#[tokio::test]
+async fn tcp_carries_many_groups() {
+    assert_eq!(conformance::many_groups(Tcp("/ip4/127.0.0.1/tcp/0")).await.skipped, [""; 0]);
+}
+
+/// Run with `--nocapture` for the figures.
+#[tokio::test]
+async fn ten_thousand_groups_take_a_few_hundred_bytes_each() {
+    const GROUPS: usize = 10_000;
+    for cost in conformance::group_costs(Tcp("/ip4/127.0.0.1/tcp/0"), GROUPS as u64).await {
+        let bytes = cost.bytes.unwrap();
+        println!("{}: {:?}, {bytes} bytes", cost.step, cost.time);
+        assert!(bytes < 400 * GROUPS, "{cost:?}");
+    }
+}
+
 /// Unix sockets in a directory.
 struct Unix {
     directory: TempDir,
@@ -94,4 +110,10 @@ async fn unix_sockets_pass() {
     let unix = Unix { directory: tempfile::tempdir().unwrap(), next: AtomicU64::new(1) };
     let report = conformance::transport(unix).await;
     assert!(report.passed.len() >= 25, "{report:?}");
+}
+
+#[tokio::test]
+async fn unix_sockets_carry_many_groups() {
+    let unix = Unix { directory: tempfile::tempdir().unwrap(), next: AtomicU64::new(1) };
+    assert_eq!(conformance::many_groups(unix).await.skipped, ["scale::a_backlog_does_not_hold_up_other_groups"]);
 }

@@ -17,7 +17,7 @@ const BYTES_MAX: usize = 512 << 20;
 
 /// Sends frames until the queue is full. Runs in a thread of its own, because a transport that blocks would block the
 /// suite.
-async fn fill(factory: &dyn Factory, a: &Process, b: &Process) {
+pub(super) async fn fill(factory: &dyn Factory, a: &Process, b: &Process) {
     let (transport, from, to) = (a.transport.clone(), a.node, b.node);
     let bytes = factory.frame_bytes_max().unwrap_or(1 << 20).min(2 << 20) / 2;
     let filled = tokio::task::spawn_blocking(move || {

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 use super::Factory;
 use crate::{Address, Frame, GroupHello, Hello, Host, PROTOCOL_VERSION, Peer, Refusal, Sent, Transport};
@@ -40,36 +40,74 @@ pub(super) async fn ends<T>(what: &str, work: impl Future<Output = T>) -> T {
 
 /// The settings of a host, and the calls that it has received.
 pub(super) struct Recorded {
+    /// Its groups are sorted.
     pub(super) hello: Hello,
     /// Nodes that the host refuses, and the reasons.
     pub(super) refuses: HashMap<(GroupId, NodeId), Refusal>,
     pub(super) received: Vec<Frame>,
     pub(super) lost: Vec<(GroupId, NodeId)>,
     pub(super) refusals: Vec<(GroupId, NodeId, Refusal)>,
+    generations: HashMap<GroupId, u64>,
+    /// The latest format of each group's peer.
+    pub(super) formats: HashMap<GroupId, u32>,
+    /// Number of groups in all hellos so far.
+    pub(super) listed: u64,
 }
 
-/// A host that records its calls.
-pub(super) struct Recorder(Mutex<Recorded>);
+impl Recorded {
+    fn position(&self, group: GroupId) -> Result<usize, usize> {
+        self.hello.groups.binary_search_by_key(&group, |hosted| hosted.group)
+    }
+
+    fn group(&self, group: GroupId) -> Option<&GroupHello> {
+        self.position(group).ok().map(|at| &self.hello.groups[at])
+    }
+}
+
+/// A host that records its calls, and notifies of frames.
+pub(super) struct Recorder(Mutex<Recorded>, Notify);
 
 impl Recorder {
     fn new(groups: Vec<GroupHello>) -> Recorder {
         let hello = Hello { version: PROTOCOL_VERSION, features: 0, boot_nonce: 1, groups };
-        let (refuses, received, lost, refusals) = Default::default();
-        Recorder(Mutex::new(Recorded { hello, refuses, received, lost, refusals }))
+        let (refuses, received, lost, refusals, generations, formats) = Default::default();
+        let recorded = Recorded { hello, refuses, received, lost, refusals, generations, formats, listed: 0 };
+        Recorder(Mutex::new(recorded), Notify::new())
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, Recorded> {
         self.0.lock()
     }
+
+    /// Waits until this many frames are recorded.
+    pub(super) async fn has_received(&self, count: usize) {
+        while self.state().received.len() < count {
+            self.1.notified().await;
+        }
+    }
 }
 
 impl Host for Recorder {
     fn hello(&self) -> Hello {
-        self.state().hello.clone()
+        let mut state = self.state();
+        state.listed += state.hello.groups.len() as u64;
+        state.hello.clone()
+    }
+
+    fn hello_for(&self, groups: &[GroupId]) -> Hello {
+        let mut state = self.state();
+        let groups: Vec<GroupHello> = groups.iter().filter_map(|group| state.group(*group).cloned()).collect();
+        state.listed += groups.len() as u64;
+        Hello { groups, ..state.hello }
     }
 
     fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        self.state().hello.groups.iter().find(|hosted| hosted.group == group).map(|hosted| hosted.node)
+        self.state().group(group).map(|hosted| hosted.node)
+    }
+
+    fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        let state = self.state();
+        Some((state.group(group)?.node, state.generations.get(&group).copied().unwrap_or_default()))
     }
 
     fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
@@ -77,14 +115,20 @@ impl Host for Recorder {
         if let Some(refusal) = state.refuses.get(&(theirs.group, theirs.node)) {
             return Err(refusal.clone());
         }
-        match state.hello.groups.iter().any(|ours| ours.group == theirs.group) {
-            true => Ok(()),
-            false => Err(Refusal::NoGroup),
+        match (state.group(theirs.group).ok_or(Refusal::NoGroup)?.cluster, theirs.cluster) {
+            (Some(ours), Some(theirs)) if ours != theirs => Err(Refusal::Cluster { ours, theirs }),
+            _ => Ok(()),
         }
+    }
+
+    fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
+        self.state().formats.insert(theirs.group, format_max);
+        Ok(())
     }
 
     fn receive(&self, frames: Vec<Frame>) {
         self.state().received.extend(frames);
+        self.1.notify_one();
     }
 
     fn unreachable(&self, group: GroupId, peer: NodeId) {
@@ -133,6 +177,16 @@ impl Process {
             Err(error) => panic!("the transport cannot listen on {bind}: {error}"),
         };
         Process { transport, host, address, node: NodeId(node) }
+    }
+
+    /// Starts a group, or a new generation of it.
+    pub(super) fn start_group(&self, hello: GroupHello) {
+        let mut state = self.host.state();
+        *state.generations.entry(hello.group).or_default() += 1;
+        match state.position(hello.group) {
+            Ok(at) => state.hello.groups[at] = hello,
+            Err(at) => state.hello.groups.insert(at, hello),
+        }
     }
 
     /// Adds all nodes of the other process as peers.

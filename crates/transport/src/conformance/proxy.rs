@@ -42,8 +42,14 @@ pub(super) struct Proxy {
     /// Address of the proxy.
     pub(super) address: Address,
     settings: watch::Sender<Settings>,
-    accepted: Arc<AtomicUsize>,
+    counts: Arc<Counts>,
     task: JoinHandle<()>,
+}
+
+#[derive(Default)]
+struct Counts {
+    accepted: AtomicUsize,
+    bytes: AtomicUsize,
 }
 
 impl Proxy {
@@ -56,9 +62,9 @@ impl Proxy {
             .unwrap_or_else(|error| panic!("the proxy of this suite cannot listen on {host}: {error}"));
         let bound = listener.local_addr().unwrap_or_else(|error| panic!("a listener has no address: {error}"));
         let (settings, watched) = watch::channel(OPEN);
-        let accepted = Arc::new(AtomicUsize::new(0));
-        let task = tokio::spawn(accept(listener, (host, port), watched, accepted.clone()));
-        Some(Proxy { address: to.with_port(bound.port()), settings, accepted, task })
+        let counts = Arc::new(Counts::default());
+        let task = tokio::spawn(accept(listener, (host, port), watched, counts.clone()));
+        Some(Proxy { address: to.with_port(bound.port()), settings, counts, task })
     }
 
     /// Changes the treatment of all connections.
@@ -68,7 +74,12 @@ impl Proxy {
 
     /// Returns the number of connections so far.
     pub(super) fn accepted(&self) -> usize {
-        self.accepted.load(Ordering::Relaxed)
+        self.counts.accepted.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes forwarded so far, in both directions.
+    pub(super) fn bytes(&self) -> usize {
+        self.counts.bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -78,12 +89,7 @@ impl Drop for Proxy {
     }
 }
 
-async fn accept(
-    listener: TcpListener,
-    to: (String, u16),
-    settings: watch::Receiver<Settings>,
-    accepted: Arc<AtomicUsize>,
-) {
+async fn accept(listener: TcpListener, to: (String, u16), settings: watch::Receiver<Settings>, counts: Arc<Counts>) {
     // The connections end with the proxy.
     let mut connections = tokio::task::JoinSet::new();
     loop {
@@ -92,13 +98,13 @@ async fn accept(
             Some(_) = connections.join_next() => continue,
         };
         if !settings.borrow().is_cut {
-            accepted.fetch_add(1, Ordering::Relaxed);
-            connections.spawn(connect(stream, to.clone(), settings.clone()));
+            counts.accepted.fetch_add(1, Ordering::Relaxed);
+            connections.spawn(connect(stream, to.clone(), settings.clone(), counts.clone()));
         }
     }
 }
 
-async fn connect(from: TcpStream, to: (String, u16), mut settings: watch::Receiver<Settings>) {
+async fn connect(from: TcpStream, to: (String, u16), mut settings: watch::Receiver<Settings>, counts: Arc<Counts>) {
     let bytes_max = settings.borrow().bytes_max;
     let (there, back) = (settings.clone(), settings.clone());
     let conversation = async {
@@ -106,7 +112,8 @@ async fn connect(from: TcpStream, to: (String, u16), mut settings: watch::Receiv
         from.set_nodelay(true)?;
         to.set_nodelay(true)?;
         let ((from_read, from_write), (to_read, to_write)) = (from.into_split(), to.into_split());
-        tokio::try_join!(forward(from_read, to_write, there, bytes_max), forward(to_read, from_write, back, usize::MAX))
+        let there = forward(from_read, to_write, there, bytes_max, &counts);
+        tokio::try_join!(there, forward(to_read, from_write, back, usize::MAX, &counts))
     };
     tokio::select! {
         // If one end closes or fails, the connection to the other end is closed, too.
@@ -120,6 +127,7 @@ async fn forward(
     mut to: OwnedWriteHalf,
     mut settings: watch::Receiver<Settings>,
     bytes_max: usize,
+    counts: &Counts,
 ) -> io::Result<()> {
     let mut buffer = vec![0; OPEN.piece_bytes_max];
     let mut left = bytes_max;
@@ -130,6 +138,7 @@ async fn forward(
         if read == 0 {
             return to.shutdown().await;
         }
+        counts.bytes.fetch_add(read, Ordering::Relaxed);
         to.write_all(&buffer[..read]).await?;
         left -= read;
     }
@@ -160,6 +169,13 @@ impl<'a> Line<'a> {
         let proxy = Proxy::to(&b.address).await?;
         a.add_peer_at(b, vec![proxy.address.clone()]);
         Some(Line::Proxy(proxy))
+    }
+
+    pub(super) fn proxy(&self) -> Option<&Proxy> {
+        match self {
+            Line::Factory { .. } => None,
+            Line::Proxy(proxy) => Some(proxy),
+        }
     }
 
     pub(super) fn cut(&self) {

@@ -1,21 +1,36 @@
 //! The adapter that gives connections over datagrams to an [`Endpoint`](crate::session::Endpoint).
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::{sync::mpsc, task::JoinSet, time::timeout};
+use tokio::{
+    sync::{Semaphore, mpsc},
+    task::JoinSet,
+    time::timeout,
+};
 
-use super::{DatagramOptions, Datagrams, connection::DatagramConnection, socket::Socket};
+use super::{
+    DatagramOptions, Datagrams,
+    connection::{DatagramConnection, OTHER_BYTES_MAX},
+    socket::Socket,
+};
 use crate::{
     Address, Route,
-    session::{Adapter, Incoming, Server, SessionError, Visitor},
+    session::{Adapter, Connection, Greeting, Questions, Server, SessionError, Visitor},
 };
 
 pub(super) struct DatagramAdapter<D> {
     options: DatagramOptions,
     /// `None` after the transport was shut down.
-    open: Mutex<Option<Open<D>>>,
+    open: Arc<Mutex<Option<Open<D>>>>,
+    questions: Questions,
+    /// One permit for each connection that another process keeps open for questions.
+    askers: Arc<Semaphore>,
 }
 
 struct Open<D> {
@@ -29,7 +44,12 @@ impl<D: Datagrams> DatagramAdapter<D> {
         let socket = Socket::new(datagrams, options);
         let mut receiving = JoinSet::new();
         receiving.spawn(socket.clone().receive());
-        DatagramAdapter { options, open: Mutex::new(Some(Open { socket, receiving })) }
+        DatagramAdapter {
+            options,
+            open: Arc::new(Mutex::new(Some(Open { socket, receiving }))),
+            questions: Questions::new(options.session.handshake_timeout),
+            askers: Arc::new(Semaphore::new(options.session.handshakes_max)),
+        }
     }
 
     fn open(&self) -> MutexGuard<'_, Option<Open<D>>> {
@@ -44,6 +64,7 @@ impl<D: Datagrams> DatagramAdapter<D> {
     /// program's object, which frees its address.
     async fn close(&self) {
         let Some(Open { socket, mut receiving }) = self.open().take() else { return };
+        self.questions.close();
         // A session may send its frames for this long. Questions in flight must not take longer.
         let limit = self.options.session.shutdown_timeout;
         if timeout(limit, socket.ended()).await.is_err() {
@@ -53,6 +74,18 @@ impl<D: Datagrams> DatagramAdapter<D> {
         // Closed connections still send their last datagram.
         let _ = timeout(limit / 2, socket.ended()).await;
     }
+}
+
+/// Connects to the process at an address, unless the adapter was closed or dropped.
+async fn connect<D: Datagrams>(
+    open: Weak<Mutex<Option<Open<D>>>>,
+    address: Address,
+) -> Result<DatagramConnection, SessionError> {
+    // Holds no socket while it waits: a question must not keep the program's object after a shutdown.
+    let socket = open.upgrade().and_then(|open| Some(open.lock().as_ref()?.socket.clone()));
+    let connection = socket.ok_or(SessionError::Closed)?.connect(text(&address).unwrap_or_default())?;
+    connection.requested().await?;
+    Ok(connection)
 }
 
 /// Returns the text of an address that this adapter supports.
@@ -73,10 +106,7 @@ impl<D: Datagrams> Adapter for DatagramAdapter<D> {
     }
 
     async fn connect(&self, address: &Address) -> Result<DatagramConnection, SessionError> {
-        // Holds no socket while it waits: a question must not keep the program's object after a shutdown.
-        let connection = self.socket()?.connect(text(address).unwrap_or_default())?;
-        connection.requested().await?;
-        Ok(connection)
+        connect(Arc::downgrade(&self.open), address.clone()).await
     }
 
     async fn bind(&self, address: &Address) -> Result<(Self::Listener, Address), SessionError> {
@@ -94,7 +124,7 @@ impl<D: Datagrams> Adapter for DatagramAdapter<D> {
         };
         while let Some((connection, visitor)) = server.accept(accept).await {
             let from = visitor.from.clone();
-            server.spawn(from, converse(connection, server.clone(), visitor, self.options));
+            server.spawn(from, converse(connection, server.clone(), visitor, self.askers.clone(), self.options));
         }
         // Other processes reconnect, and must not prevent the end.
         drop(listener);
@@ -102,37 +132,50 @@ impl<D: Datagrams> Adapter for DatagramAdapter<D> {
     }
 
     async fn ask(&self, address: &Address, question: Bytes) -> Result<Bytes, SessionError> {
-        let answered = async { self.connect(address).await?.ask(question).await };
-        timeout(self.options.session.handshake_timeout, answered).await.map_err(|_| SessionError::Timeout)?
+        if question.len() > OTHER_BYTES_MAX {
+            let text = format!("the question is too large: {} bytes, maximum {OTHER_BYTES_MAX}", question.len());
+            return Err(SessionError::Oversized(text));
+        }
+        let (open, to) = (Arc::downgrade(&self.open), address.clone());
+        self.questions.ask(address, question, move || connect(open.clone(), to.clone())).await
     }
 }
 
-/// Serves a connection that another process made: answers a question, or receives frames.
+/// Serves a connection that another process made: answers questions, or receives frames.
 async fn converse(
-    connection: DatagramConnection,
+    mut connection: DatagramConnection,
     server: Server,
     visitor: Visitor,
+    askers: Arc<Semaphore>,
     options: DatagramOptions,
 ) -> Result<(), SessionError> {
     let Visitor { connection: _place, handshake, .. } = visitor;
-    let greeted = timeout(options.session.handshake_timeout, greet(connection, &server)).await;
-    let session = greeted.map_err(|_| SessionError::Timeout)??;
-    // The number of unfinished handshakes is limited, and this one is finished.
+    let (host, limit) = (server.host(), options.session.handshake_timeout);
+    let Some(question) = within(limit, connection.question()).await? else {
+        let session = within(limit, server.introduce(connection, host.clone())).await?;
+        // The number of unfinished handshakes is limited, and this one is finished.
+        drop(handshake);
+        return session.receive().await;
+    };
+    connection.add_answer(host.answer(question))?;
+    let Ok(_asker) = askers.try_acquire() else {
+        within(limit, connection.write()).await?;
+        return timeout(limit, connection.close()).await.map_err(|_| SessionError::Timeout);
+    };
     drop(handshake);
-    match session {
-        Some(session) => session.receive().await,
-        None => Ok(()),
+    connection.add_greeting(Greeting::Welcome)?;
+    loop {
+        within(limit, connection.write()).await?;
+        match timeout(limit, connection.question()).await {
+            Err(_) | Ok(Err(SessionError::Closed)) => return Ok(()),
+            Ok(question) => {
+                let question = question?.ok_or_else(|| SessionError::Malformed("expected a question".to_owned()))?;
+                connection.add_answer(host.answer(question))?;
+            }
+        }
     }
 }
 
-/// Does the handshake. Answers a question at once, and then returns no session.
-async fn greet(
-    mut connection: DatagramConnection,
-    server: &Server,
-) -> Result<Option<Incoming<DatagramConnection>>, SessionError> {
-    if let Some(question) = connection.question().await? {
-        connection.answer(server.host().answer(question)).await?;
-        return Ok(None);
-    }
-    server.introduce(connection, server.host().clone()).await.map(Some)
+async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, SessionError>>) -> Result<T, SessionError> {
+    timeout(limit, work).await.map_err(|_| SessionError::Timeout)?
 }

@@ -8,12 +8,12 @@ use super::channel::Channel;
 use crate::{
     Frame, Refusal,
     codec::{Packet, PacketDecoder, encode_packet},
-    session::{Connection, Greeting, Received, SessionError},
+    session::{Connection, Greeting, QuestionLine, Received, SessionError},
 };
 
 /// Maximum bytes of a greeting, a question and an answer. A process that is not admitted can make this one hold this
 /// much.
-const OTHER_BYTES_MAX: usize = 1 << 20;
+pub(super) const OTHER_BYTES_MAX: usize = 1 << 20;
 /// Capacity above which the buffer for a write is freed, after a large frame.
 const KEEP_BYTES_MAX: usize = 1 << 20;
 
@@ -26,11 +26,14 @@ pub(super) struct DatagramConnection {
     first: Option<(Packet, usize)>,
     /// Bytes of the next write.
     out: Vec<u8>,
+    /// Whether the other process has offered to answer further questions, which it does after its first answer.
+    is_welcome: bool,
 }
 
 impl DatagramConnection {
     pub(super) fn new(channel: Arc<Channel>, frame_bytes_max: usize) -> DatagramConnection {
-        DatagramConnection { channel, frame_bytes_max, packets: PacketDecoder::default(), first: None, out: Vec::new() }
+        let packets = PacketDecoder::default();
+        DatagramConnection { channel, frame_bytes_max, packets, first: None, out: Vec::new(), is_welcome: false }
     }
 
     /// Returns the address of the other process.
@@ -43,17 +46,7 @@ impl DatagramConnection {
         self.channel.requested().await
     }
 
-    /// Asks the other process a question.
-    pub(super) async fn ask(mut self, question: Bytes) -> Result<Bytes, SessionError> {
-        encode_packet(&Packet::Question(question), OTHER_BYTES_MAX, &mut self.out)?;
-        self.write().await?;
-        match self.next(OTHER_BYTES_MAX).await? {
-            (Packet::Answer(answer), _) => Ok(answer),
-            _ => Err(SessionError::Malformed("expected an answer".to_owned())),
-        }
-    }
-
-    /// Waits for the question with which the connection begins; `None` if it begins with a greeting.
+    /// Waits for a question; `None` if something else comes, such as the greeting that begins a session.
     pub(super) async fn question(&mut self) -> Result<Option<Bytes>, SessionError> {
         match self.next(OTHER_BYTES_MAX).await? {
             (Packet::Question(question), _) => Ok(Some(question)),
@@ -64,12 +57,9 @@ impl DatagramConnection {
         }
     }
 
-    /// Answers a question, and waits until the answer has arrived.
-    pub(super) async fn answer(mut self, answer: Bytes) -> Result<(), SessionError> {
-        encode_packet(&Packet::Answer(answer), OTHER_BYTES_MAX, &mut self.out)?;
-        self.write().await?;
-        self.channel.flushed().await;
-        Ok(())
+    /// Adds an answer to the next write.
+    pub(super) fn add_answer(&mut self, answer: Bytes) -> Result<(), SessionError> {
+        encode_packet(&Packet::Answer(answer), OTHER_BYTES_MAX, &mut self.out).map(drop)
     }
 
     /// Waits for a packet, and returns it with its size in bytes. Cancel safe.
@@ -90,6 +80,28 @@ impl DatagramConnection {
 impl Drop for DatagramConnection {
     fn drop(&mut self) {
         self.channel.close();
+    }
+}
+
+impl QuestionLine for DatagramConnection {
+    async fn send(&mut self, questions: Vec<Bytes>) -> Result<(), SessionError> {
+        for question in questions {
+            encode_packet(&Packet::Question(question), OTHER_BYTES_MAX, &mut self.out)?;
+        }
+        self.write().await
+    }
+
+    async fn receive(&mut self) -> Result<Bytes, SessionError> {
+        match self.next(OTHER_BYTES_MAX).await? {
+            (Packet::Answer(answer), _) => Ok(answer),
+            _ => Err(SessionError::Malformed("expected an answer".to_owned())),
+        }
+    }
+
+    async fn is_reusable(&mut self) -> bool {
+        // Earlier versions close the connection instead.
+        self.is_welcome = self.is_welcome || matches!(self.read_greeting().await, Ok(Greeting::Welcome));
+        self.is_welcome
     }
 }
 

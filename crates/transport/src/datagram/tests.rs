@@ -269,6 +269,13 @@ async fn no_frame_is_lost_although_datagrams_are() {
     assert_eq!(report.skipped, skipped);
 }
 
+#[tokio::test(start_paused = true)]
+async fn datagrams_carry_many_groups() {
+    let (sockets, count, cut, late) = Default::default();
+    let network = Network(Arc::new(Mutex::new(State { rng: Rng::new(7), sockets, count, cut, late })));
+    assert_eq!(conformance::many_groups(network).await.skipped, ["scale::a_backlog_does_not_hold_up_other_groups"]);
+}
+
 /// A UDP socket, which is bound when the transport listens.
 #[derive(Default)]
 struct Udp(SetOnce<UdpSocket>);

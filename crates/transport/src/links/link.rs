@@ -1,11 +1,11 @@
 //! The queue of frames for one remote process.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     mem,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
 };
 
@@ -13,9 +13,14 @@ use coracle_core::{Body, Forwarded, GroupId, Incarnation, Message, NodeId, encod
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::{Address, Frame, LogLimit, PeerStats, Sent, links::LOG_INTERVAL};
+use crate::{
+    Address, Frame, LogLimit, PeerStats, Sent,
+    links::{LOG_INTERVAL, Queued, queue::Lanes},
+};
 
 /// Send queue limits for one remote process.
+///
+/// The queue has one lane for each peer's first few KiB and another for backlogs. The limits apply to each lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkLimits {
     /// Maximum total size of queued frames, in bytes.
@@ -50,6 +55,9 @@ pub struct Counters {
     bytes_received: AtomicU64,
     /// Number of the latest connection that delivered a frame of the node.
     connection: AtomicU64,
+    /// Bytes of the node's frames in each lane of the send queue.
+    pub(super) small_bytes: AtomicUsize,
+    pub(super) backlog_bytes: AtomicUsize,
 }
 
 impl Counters {
@@ -122,9 +130,11 @@ pub struct Link {
     queue: Mutex<Queue>,
     /// Notified when the queue becomes non-empty, and when the link closes. Only the link's task waits for it.
     changed: Notify,
-    members: Mutex<HashMap<(GroupId, NodeId), Arc<Member>>>,
-    /// Notified when a member is added. Only the link's task waits for it.
+    members: Mutex<Members>,
+    /// Notified when a member is added or greeted. Only the link's task waits for it.
     joined: Notify,
+    /// Notified when the process has connected to this one.
+    heard: Notify,
 }
 
 #[derive(Debug)]
@@ -132,19 +142,22 @@ struct Queue {
     phase: Phase,
     /// Whether to connect although no frame waits.
     is_greeting: bool,
-    frames: VecDeque<Queued>,
-    bytes: usize,
+    frames: Lanes,
+    /// Members that were greeted, or whose frames were dropped for lack of a connection.
+    tried: BTreeSet<(GroupId, NodeId)>,
 }
 
-/// A queued frame.
-#[derive(Debug)]
-pub struct Queued {
-    /// The frame.
-    pub frame: Frame,
-    /// The receiver.
-    pub member: Arc<Member>,
-    /// Estimated bytes on the wire.
-    size: usize,
+#[derive(Debug, Default)]
+struct Members {
+    all: BTreeMap<(GroupId, NodeId), Arc<Member>>,
+    /// Members that were added or greeted, and are to be introduced even without a frame.
+    new: BTreeSet<(GroupId, NodeId)>,
+}
+
+impl Members {
+    fn look_up(&self, keys: BTreeSet<(GroupId, NodeId)>) -> Vec<Arc<Member>> {
+        keys.iter().filter_map(|key| self.all.get(key).cloned()).collect()
+    }
 }
 
 impl Link {
@@ -155,10 +168,16 @@ impl Link {
             log: LogLimit::new(1, LOG_INTERVAL),
             absence_log: LogLimit::new(1, LOG_INTERVAL),
             limits,
-            queue: Mutex::new(Queue { phase: Phase::Ready, is_greeting: false, frames: VecDeque::new(), bytes: 0 }),
+            queue: Mutex::new(Queue {
+                phase: Phase::Ready,
+                is_greeting: false,
+                frames: Lanes::default(),
+                tried: BTreeSet::new(),
+            }),
             changed: Notify::new(),
             members: Mutex::default(),
             joined: Notify::new(),
+            heard: Notify::new(),
         }
     }
 
@@ -167,16 +186,14 @@ impl Link {
         let size = frame_size(&frame.message);
         let mut queue = self.queue.lock();
         if queue.phase != Phase::Ready {
+            queue.tried.insert((member.group, member.id));
             return Sent::Unreachable;
         }
-        let LinkLimits { queue_bytes_max, queue_frames_max, frame_bytes_max } = self.limits;
-        let is_full = queue.frames.len() >= queue_frames_max || queue.bytes.saturating_add(size) > queue_bytes_max;
-        if is_full || size > frame_bytes_max {
+        let was_empty = queue.frames.is_empty();
+        if size > self.limits.frame_bytes_max || !queue.frames.push(frame, member, size, &self.limits) {
             return Sent::Full;
         }
-        queue.bytes += size;
-        queue.frames.push_back(Queued { frame, member, size });
-        if queue.frames.len() == 1 {
+        if was_empty {
             self.changed.notify_one();
         }
         Sent::Queued
@@ -187,6 +204,14 @@ impl Link {
         let mut queue = self.queue.lock();
         queue.is_greeting = queue.phase == Phase::Ready;
         self.changed.notify_one();
+    }
+
+    /// Like [`Link::greet`], and also has a member introduced on the connection.
+    pub(super) fn greet_member(&self, group: GroupId, id: NodeId) {
+        self.queue.lock().tried.insert((group, id));
+        self.members.lock().new.insert((group, id));
+        self.joined.notify_one();
+        self.greet();
     }
 
     /// Waits for frames or a call to [`Link::greet`]. Returns `false` if the link is closed. Cancel safe.
@@ -208,26 +233,40 @@ impl Link {
     }
 
     /// Moves the frames for one write into `batch`: as many as fit into `bytes_max`, and at least one if there are any.
+    /// Each member's frames keep their order.
     pub fn take(&self, bytes_max: usize, batch: &mut Vec<Queued>) {
         let mut queue = self.queue.lock();
         queue.is_greeting = false;
-        let mut bytes = 0;
-        while let Some(next) = queue.frames.front() {
-            if bytes > 0 && bytes + next.size > bytes_max {
-                break;
-            }
-            bytes += next.size;
-            batch.extend(queue.frames.pop_front());
-        }
-        queue.bytes -= bytes;
+        queue.frames.take(bytes_max, batch);
     }
 
     /// Marks the link as failed, dropping queued frames and any new ones until [`Link::up`].
     pub fn down(&self) {
-        self.clear(Phase::Down);
+        self.fail();
         for member in self.members() {
             member.counters.set_connected(false);
         }
+    }
+
+    /// Like [`Link::down`], but without visiting every member.
+    pub(crate) fn fail(&self) {
+        self.clear(Phase::Down);
+    }
+
+    /// Returns the members that were greeted or lost a frame for lack of a connection, since the last call.
+    pub(crate) fn take_tried(&self) -> Vec<Arc<Member>> {
+        let tried = mem::take(&mut self.queue.lock().tried);
+        self.members.lock().look_up(tried)
+    }
+
+    /// Records that the process has connected to this one, so it is probably reachable again.
+    pub(super) fn hear(&self) {
+        self.heard.notify_one();
+    }
+
+    /// Waits for [`Link::hear`].
+    pub(crate) async fn heard(&self) {
+        self.heard.notified().await;
     }
 
     /// Accepts frames again, so that the next one triggers a connection attempt.
@@ -251,20 +290,36 @@ impl Link {
             if queue.phase != Phase::Closed {
                 queue.phase = phase;
             }
-            (queue.bytes, queue.is_greeting) = (0, false);
-            mem::take(&mut queue.frames)
+            queue.is_greeting = false;
+            let frames = queue.frames.clear();
+            queue.tried.extend(frames.iter().map(|queued| (queued.member.group, queued.member.id)));
+            frames
         };
         frames.iter().for_each(|queued| queued.member.counters.dropped());
     }
 
-    /// Returns the nodes that the process hosts.
+    /// Returns the nodes that the process hosts, sorted by group.
     pub fn members(&self) -> Vec<Arc<Member>> {
-        self.members.lock().values().cloned().collect()
+        self.members.lock().all.values().cloned().collect()
+    }
+
+    /// Returns whether this very member belongs to the link, rather than a later one for the same node.
+    pub(crate) fn contains(&self, member: &Arc<Member>) -> bool {
+        self.members.lock().all.get(&(member.group, member.id)).is_some_and(|current| Arc::ptr_eq(current, member))
+    }
+
+    /// Returns the members that were added or greeted since the last call.
+    pub(crate) fn take_new(&self) -> Vec<Arc<Member>> {
+        let mut members = self.members.lock();
+        let new = mem::take(&mut members.new);
+        members.look_up(new)
     }
 
     /// Adds a node.
     pub fn join(&self, member: Arc<Member>) {
-        self.members.lock().insert((member.group, member.id), member);
+        let mut members = self.members.lock();
+        members.new.insert((member.group, member.id));
+        members.all.insert((member.group, member.id), member);
         self.joined.notify_one();
     }
 
@@ -275,9 +330,11 @@ impl Link {
 
     /// Removes a node and returns whether it was the last.
     pub fn leave_member(&self, group: GroupId, id: NodeId) -> bool {
+        self.queue.lock().tried.remove(&(group, id));
         let mut members = self.members.lock();
-        members.remove(&(group, id));
-        members.is_empty()
+        members.new.remove(&(group, id));
+        members.all.remove(&(group, id));
+        members.all.is_empty()
     }
 }
 
@@ -395,7 +452,7 @@ mod tests {
             (!batch.is_empty()).then_some(batch.len())
         });
         assert_eq!(sizes.collect::<Vec<_>>(), [1, 2, 1]);
-        assert_eq!(link.queue.lock().bytes, 0);
+        assert!(!link.is_waiting());
     }
 
     #[test]

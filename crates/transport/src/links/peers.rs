@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 use parking_lot::RwLock;
 
 use crate::{
-    Address, Frame, Host, Peer, PeerStats, Sent,
+    Address, Frame, Hello, Host, Peer, PeerStats, Sent,
     links::{Counters, Link, LinkLimits, Member},
 };
 use coracle_core::{GroupId, NodeId};
@@ -75,8 +75,15 @@ impl Peers {
     pub fn greet(&self, group: GroupId, id: NodeId) {
         let registry = self.registry.read();
         if let Some(link) = registry.nodes.get(&(group, id)).and_then(|entry| entry.link.as_ref()) {
-            link.greet();
+            link.greet_member(group, id);
         }
+    }
+
+    /// Records that the process with this hello has connected to this one.
+    pub(crate) fn hear(&self, theirs: &Hello) {
+        let registry = self.registry.read();
+        let entries = theirs.groups.iter().filter_map(|hosted| registry.nodes.get(&(hosted.group, hosted.node)));
+        entries.filter_map(|entry| entry.link.as_ref()).for_each(|link| link.hear());
     }
 
     /// Queues a frame for the process that hosts its receiver.
@@ -186,7 +193,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::{GroupHello, Hello, PROTOCOL_VERSION, Refusal};
+    use crate::{GroupHello, PROTOCOL_VERSION, Refusal};
 
     /// Records the terms of received frames.
     #[derive(Default)]

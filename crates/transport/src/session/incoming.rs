@@ -8,8 +8,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Connection, Greeting, Received, SessionError, idle::IdleTimer, refuse, shared::Shared};
-use crate::{Frame, FrameError, Host, Inbound, Introduction, links::Closing};
+use super::{
+    Connection, Greeting, Received, SessionError,
+    announcement::{Topic, sorted},
+    idle::IdleTimer,
+    refuse,
+    senders::{Answer, Senders},
+    shared::Shared,
+};
+use crate::{Frame, FrameError, Host, Inbound, Introduction, Refusal, admission::next_connection, links::Closing};
 
 /// Serves inbound connections. Passed to [`Adapter::serve`](super::Adapter::serve).
 #[derive(Clone)]
@@ -102,18 +109,20 @@ impl Server {
         let Greeting::Hello(theirs) = connection.read_greeting().await? else {
             return Err(SessionError::Malformed("the first greeting is not a hello".to_owned()));
         };
-        let inbound = match Inbound::from_introduction(host.clone(), &theirs) {
-            Ok(inbound) => inbound,
+        let (remote, ours) = match Remote::admit(&host, &theirs) {
+            Ok(admitted) => admitted,
             Err(refusal) => return Err(refuse(&mut connection, refusal).await),
         };
-        connection.add_greeting(Greeting::Hello(Introduction::from_host(host.as_ref())))?;
+        let number = next_connection();
+        connection.add_greeting(ours)?;
         connection.write().await?;
         match connection.read_greeting().await? {
             Greeting::Welcome => {}
             Greeting::Refused(refusal) => return Err(SessionError::RefusedThere(refusal)),
             Greeting::Hello(_) => return Err(SessionError::Malformed("expected a welcome, got a hello".to_owned())),
         }
-        Ok(Incoming { shared: self.shared.clone(), host, connection, inbound, absent: HashSet::new() })
+        self.shared.peers.hear(&theirs.hello);
+        Ok(Incoming { shared: self.shared.clone(), host, connection, number, remote })
     }
 }
 
@@ -122,10 +131,46 @@ pub struct Incoming<C> {
     shared: Arc<Shared>,
     host: Arc<dyn Host>,
     connection: C,
-    inbound: Inbound,
-    /// Groups that this process does not host although frames came for them, since the last hello of the other process.
-    /// The first frame for each is answered with a hello.
-    absent: HashSet<GroupId>,
+    /// Number of the connection, which increases with each new one.
+    number: u64,
+    remote: Remote,
+}
+
+/// The admitted process.
+enum Remote {
+    Current(Senders),
+    /// An earlier version, which lists all its groups in each hello.
+    Legacy {
+        inbound: Inbound,
+        /// Groups that this process does not host although frames came for them, since the last hello of the other
+        /// process. The first frame for each is answered with a hello.
+        absent: HashSet<GroupId>,
+    },
+}
+
+impl Remote {
+    /// Checks a process's first hello, and returns the response.
+    fn admit(host: &Arc<dyn Host>, theirs: &Introduction) -> Result<(Remote, Greeting), Refusal> {
+        if Topic::of(&theirs.hello) == Topic::All {
+            let inbound = Inbound::from_introduction(host.clone(), theirs)?;
+            let ours = shared_groups(host.as_ref(), &inbound);
+            return Ok((Remote::Legacy { inbound, absent: HashSet::new() }, ours));
+        }
+        let (senders, ours) = Senders::admit(host.clone(), theirs)?;
+        Ok((Remote::Current(senders), Topic::Admission.greeting(host.as_ref(), ours)))
+    }
+
+    fn check(&mut self, frame: &Frame) -> Result<(), FrameError> {
+        match self {
+            Remote::Current(senders) => senders.check(frame),
+            Remote::Legacy { inbound, .. } => inbound.check(frame),
+        }
+    }
+}
+
+/// Returns the hello for an earlier version. It omits the groups that only this process hosts, which may be too many.
+fn shared_groups(host: &dyn Host, inbound: &Inbound) -> Greeting {
+    Topic::All.greeting(host, host.hello_for(&sorted(inbound.groups())))
 }
 
 impl<C: Connection> Incoming<C> {
@@ -165,36 +210,61 @@ impl<C: Connection> Incoming<C> {
             if fatal.is_some() {
                 return false;
             }
-            match self.inbound.check(frame) {
+            match self.remote.check(frame) {
                 Ok(()) => return true,
                 Err(error) if error.is_fatal() => fatal = Some(error),
                 Err(error) => dropped.push(error),
             }
             false
         });
-        self.shared.peers.deliver(self.inbound.connection(), frames, self.host.as_ref());
-        let mut is_news = false;
-        for error in &dropped {
-            self.shared.frame_dropped(error);
-            is_news |= matches!(error, FrameError::Receiver { group, .. } if self.absent.insert(*group));
-        }
-        if is_news {
-            self.say_hello().await?;
+        self.shared.peers.deliver(self.number, frames, self.host.as_ref());
+        dropped.iter().for_each(|error| self.shared.frame_dropped(error));
+        let response = match &mut self.remote {
+            Remote::Current(senders) => senders.notice(),
+            Remote::Legacy { inbound, absent } => {
+                let known = absent.len();
+                absent.extend(dropped.iter().filter_map(|error| match error {
+                    FrameError::Receiver { group, .. } => Some(*group),
+                    _ => None,
+                }));
+                (absent.len() > known).then(|| shared_groups(self.host.as_ref(), inbound))
+            }
+        };
+        if let Some(greeting) = response {
+            self.respond(vec![greeting]).await?;
         }
         fatal.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    /// Takes a further hello: the other process hosts other groups than before, or asks for the groups of this one.
+    /// Answers a further hello.
     async fn announced(&mut self, theirs: &Introduction) -> Result<(), SessionError> {
-        self.absent.clear();
-        match self.inbound.announce(&theirs.hello) {
-            Ok(()) => self.say_hello().await,
-            Err(refusal) => Err(refuse(&mut self.connection, refusal).await),
+        let host = self.host.as_ref();
+        let mut response = Vec::new();
+        match &mut self.remote {
+            Remote::Current(senders) => {
+                let Answer { admitted, refused } = senders.add(theirs);
+                if !refused.is_empty() {
+                    refused.iter().for_each(|(theirs, refusal)| self.shared.group_refused(theirs.group, refusal));
+                    let (groups, refusals): (Vec<_>, Vec<_>) = refused.into_iter().unzip();
+                    response.push(Topic::Refusals.echo(host, groups));
+                    response.extend(refusals.into_iter().map(Greeting::Refused));
+                }
+                response.push(Topic::Admission.greeting(host, admitted));
+                response.extend(senders.notice());
+            }
+            Remote::Legacy { inbound, absent } => {
+                absent.clear();
+                if let Err(refusal) = inbound.announce(&theirs.hello) {
+                    return Err(refuse(&mut self.connection, refusal).await);
+                }
+                response.push(shared_groups(host, inbound));
+            }
         }
+        self.respond(response).await
     }
 
-    async fn say_hello(&mut self) -> Result<(), SessionError> {
-        self.connection.add_greeting(Greeting::Hello(Introduction::from_host(self.host.as_ref())))?;
+    async fn respond(&mut self, greetings: Vec<Greeting>) -> Result<(), SessionError> {
+        greetings.into_iter().try_for_each(|greeting| self.connection.add_greeting(greeting))?;
         // Ends the session of a process that sends but does not read.
         let written = timeout(self.shared.options.write_timeout, self.connection.write()).await;
         written.map_err(|_| SessionError::Timeout)?

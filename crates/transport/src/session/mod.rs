@@ -4,20 +4,24 @@
 //! [`Greeting`]s and frames. [`Endpoint`] turns it into a [`Transport`](crate::Transport) and handles the rest:
 //!
 //! - It keeps a send queue per remote process, connects on demand, tries each address and backs off after failures.
-//! - It runs the handshake, and repeats it whenever either side opens or closes a group.
+//! - It runs the handshake, and has each group admitted by both sides before its first frame and after each restart.
 //! - It validates received frames, preserves their order across reconnects, and counts and logs faults.
 //!
 //! A process sends frames only on outbound connections. On inbound connections it sends only greetings.
 //!
 //! `examples/own_transport.rs` is a complete transport.
 
+mod announcement;
 mod endpoint;
 mod error;
 mod idle;
 mod incoming;
 mod options;
 mod outgoing;
+mod questions;
+mod routes;
 mod security;
+mod senders;
 mod shared;
 
 use std::{sync::Arc, time::Duration};
@@ -30,6 +34,7 @@ pub use endpoint::Endpoint;
 pub use error::SessionError;
 pub use incoming::{Incoming, Server, Visitor};
 pub use options::SessionOptions;
+pub use questions::{QuestionLine, Questions};
 pub use security::Security;
 
 use crate::{Address, Frame, Introduction, Refusal};
@@ -56,7 +61,7 @@ pub trait Adapter: Send + Sync + 'static {
     /// [`Server::introduce`].
     fn serve(self: Arc<Self>, listener: Self::Listener, server: Server) -> impl Future<Output = ()> + Send;
 
-    /// Sends a request outside any group, on a dedicated connection. Must apply a timeout.
+    /// Sends a request outside any group. Must apply a timeout. [`Questions`] lets many requests share a connection.
     fn ask(&self, address: &Address, question: Bytes) -> impl Future<Output = Result<Bytes, SessionError>> + Send;
 }
 
@@ -114,9 +119,9 @@ pub trait Connection: Send {
 /// The MessagePack transport encodes variants by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Greeting {
-    /// Introduces the sender. Each side sends one first, and another whenever its groups change.
+    /// Introduces the sender. Each side sends one first, and further ones about groups that start or stop.
     Hello(Introduction),
-    /// Refuses the receiver. The sender closes the connection.
+    /// Refuses the receiver or one of its groups. In the first case, the sender closes the connection.
     Refused(Refusal),
     /// Accepts the dialled process's hello. Frames follow.
     Welcome,

@@ -22,6 +22,7 @@ pub struct SessionOptions {
     /// Idle timeout. The dialling side closes an idle connection after half this time.
     pub idle_timeout: Duration,
     /// Initial reconnect delay. It doubles with each failure, and is randomized between half and all of that value.
+    /// Also the interval at which a connection asks again for groups that the remote process does not host.
     pub backoff_min: Duration,
     /// Maximum reconnect delay.
     pub backoff_max: Duration,
@@ -32,7 +33,7 @@ pub struct SessionOptions {
 impl Default for SessionOptions {
     fn default() -> SessionOptions {
         SessionOptions {
-            queue: LinkLimits { queue_bytes_max: 16 << 20, queue_frames_max: 16_384, frame_bytes_max: 8 << 20 },
+            queue: LinkLimits { queue_bytes_max: 16 << 20, queue_frames_max: 131_072, frame_bytes_max: 8 << 20 },
             batch_bytes_max: 1 << 20,
             connections_max: 1024,
             handshakes_max: 64,

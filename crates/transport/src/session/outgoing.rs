@@ -4,9 +4,12 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Adapter, Connection, Greeting, SessionError, SessionOptions, idle::IdleTimer, refuse, shared::Shared};
+use super::{
+    Adapter, Connection, Greeting, SessionError, SessionOptions, announcement::GROUPS_MAX, idle::IdleTimer, refuse,
+    routes::Routes, shared::Shared,
+};
 use crate::{
-    Address, Fault, Host, Hosted, Introduction, Refusal, check_introduction,
+    Address, Host, Introduction, check_introduction,
     links::{Backoff, Closing, Link, Member, Queued, expect_any},
 };
 
@@ -33,31 +36,44 @@ pub(super) async fn run<A: Adapter>(adapter: Arc<A>, shared: Arc<Shared>, link: 
             () = closing.closed() => return,
             connected = connect(adapter.as_ref(), &shared, &link, host.as_ref()) => connected,
         };
-        if let Some((address, session)) = connected {
+        let lost = if let Some((address, session)) = connected {
             tracing::debug!(%address, "connected to a peer");
             let connected_at = Instant::now();
-            let ended = session.run(&mut closing).await;
-            link.members().iter().for_each(|member| member.counters.set_connected(false));
-            match ended {
-                Ok(End::Idle) => continue,
+            let error = match session.run(&mut closing).await {
+                Ok(End::Idle) => {
+                    link.take_tried();
+                    continue;
+                }
                 Ok(End::Closed) => return,
-                Err(error) => failed(&shared, &link, host.as_ref(), &address, &error),
-            }
+                Err(error) => error,
+            };
             // Only after a session that lasted: a process may accept connections and close each at once.
             if connected_at.elapsed() > backoff_max {
                 backoff.reset();
             }
-        }
-        link.down();
-        link.members().iter().for_each(|member| host.unreachable(member.group, member.id));
+            link.fail();
+            link.take_tried();
+            let members = link.members();
+            failed(&shared, &link, host.as_ref(), &address, &members, &error);
+            members
+        } else {
+            link.fail();
+            link.take_tried()
+        };
+        lost.iter().for_each(|member| host.unreachable(member.group, member.id));
         tokio::select! {
             () = closing.closed() => return,
-            () = sleep(backoff.next_wait()) => link.up(),
+            () = sleep(backoff.next_wait()) => {}
+            () = async { sleep(backoff_min).await; link.heard().await } => {}
         }
+        link.up();
     }
 }
 
 /// Connects to the first address whose process hosts one of the expected nodes.
+///
+/// A hello lists only some of the link's groups, beginning with the highest IDs. If none of them is admitted, another
+/// connection tries the next ones.
 async fn connect<'a, A: Adapter>(
     adapter: &A,
     shared: &'a Shared,
@@ -65,63 +81,75 @@ async fn connect<'a, A: Adapter>(
     host: &'a dyn Host,
 ) -> Option<(Address, Session<'a, A::Connection>)> {
     for address in &link.addresses {
-        let attempt = async {
-            let connection = adapter.connect(address).await?;
-            let session = timeout(shared.options.handshake_timeout, Session::introduce(shared, link, host, connection));
-            session.await.map_err(|_| SessionError::Timeout)?
-        };
-        match attempt.await {
-            Ok(session) => return Some((address.clone(), session)),
-            Err(error) => failed(shared, link, host, address, &error),
+        let mut untried = None;
+        loop {
+            let connection = match adapter.connect(address).await {
+                Ok(connection) => connection,
+                Err(error) => break shared.outgoing_ended(link, address, &error),
+            };
+            let untried = untried.get_or_insert_with(|| link.members());
+            let mut routes = Routes::new(shared, link, host);
+            routes.introduce_all(untried.iter().rev().take(GROUPS_MAX));
+            let hello = routes.request();
+            let listed = untried.split_off(untried.len().saturating_sub(GROUPS_MAX) + routes.due_len());
+            let mut session = Session { shared, link, connection, routes };
+            let introduced = timeout(shared.options.handshake_timeout, session.introduce(host, hello, &listed)).await;
+            let Err(error) = introduced.unwrap_or(Err(SessionError::Timeout)) else {
+                return Some((address.clone(), session));
+            };
+            failed(shared, link, host, address, &listed, &error);
+            let is_refused = matches!(
+                error,
+                SessionError::Refused(_) | SessionError::RefusedThere(_) | SessionError::RefusedThereOtherwise(_)
+            );
+            if !is_refused || untried.is_empty() {
+                break;
+            }
         }
     }
     None
 }
 
-/// Counts, logs and reports the reason why there is no connection to an address.
-fn failed(shared: &Shared, link: &Link, host: &dyn Host, address: &Address, error: &SessionError) {
+/// Counts, logs and reports the reason why there is no connection to an address of these members.
+fn failed(
+    shared: &Shared,
+    link: &Link,
+    host: &dyn Host,
+    address: &Address,
+    members: &[Arc<Member>],
+    error: &SessionError,
+) {
     if let SessionError::RefusedThere(refusal) = error {
-        link.members().iter().for_each(|member| host.refused(member.group, member.id, refusal));
+        members.iter().for_each(|member| host.refused(member.group, member.id, refusal));
     }
     shared.outgoing_ended(link, address, error);
 }
 
-/// A session after its handshake.
 struct Session<'a, C> {
     shared: &'a Shared,
     link: &'a Link,
-    host: &'a dyn Host,
     connection: C,
-    /// The nodes in the last hello of this process.
-    ours: Hosted,
-    /// The nodes in the last hello of the other process.
-    theirs: Hosted,
-    /// Time of the last hello of this process.
-    introduced_at: Instant,
+    routes: Routes<'a>,
 }
 
-impl<'a, C: Connection> Session<'a, C> {
-    /// Does the handshake on a new connection.
+impl<C: Connection> Session<'_, C> {
+    /// Does the handshake, with a hello about the groups of the `listed` members.
     async fn introduce(
-        shared: &'a Shared,
-        link: &'a Link,
-        host: &'a dyn Host,
-        mut connection: C,
-    ) -> Result<Session<'a, C>, SessionError> {
-        let introduction = Introduction::from_host(host);
-        let ours = Hosted::of(&introduction.hello);
-        connection.add_greeting(Greeting::Hello(introduction))?;
-        connection.write().await?;
-        let theirs = expect_hello(connection.read_greeting().await?)?;
-        if let Err(refusal) = check(host, link, &theirs) {
-            return Err(refuse(&mut connection, refusal).await);
+        &mut self,
+        host: &dyn Host,
+        hello: Option<Greeting>,
+        listed: &[Arc<Member>],
+    ) -> Result<(), SessionError> {
+        hello.into_iter().try_for_each(|hello| self.connection.add_greeting(hello))?;
+        self.connection.write().await?;
+        let theirs = expect_hello(self.connection.read_greeting().await?)?;
+        if let Err(refusal) = check_introduction(host, &theirs).and_then(|()| expect_any(&theirs.hello, listed)) {
+            return Err(refuse(&mut self.connection, refusal).await);
         }
-        connection.add_greeting(Greeting::Welcome)?;
-        connection.write().await?;
-        let (theirs, introduced_at) = (Hosted::of(&theirs.hello), Instant::now());
-        let session = Session { shared, link, host, connection, ours, theirs, introduced_at };
-        session.update_members();
-        Ok(session)
+        self.connection.add_greeting(Greeting::Welcome)?;
+        self.connection.write().await?;
+        self.routes.connected(&theirs);
+        Ok(())
     }
 
     /// Writes the queued frames until the session ends.
@@ -132,29 +160,27 @@ impl<'a, C: Connection> Session<'a, C> {
         let mut idle = IdleTimer::new(idle_timeout / 2);
         loop {
             idle.restart();
+            let wait = self.routes.wait();
             tokio::select! {
                 biased;
                 () = closing.closed() => {
                     // A process that does not read must not delay the shutdown.
                     return timeout(shutdown_timeout, self.flush()).await.unwrap_or(Ok(End::Closed));
                 }
-                greeting = self.connection.read_greeting() => {
-                    self.answered(greeting?)?;
-                    continue;
+                greeting = self.connection.read_greeting() => self.routes.receive(greeting, &mut batch)?,
+                () = self.link.joined() => self.routes.introduce_all(&self.link.take_new()),
+                () = async { sleep(wait.unwrap_or_default()).await }, if wait.is_some() => {
+                    if self.routes.awaits_answer() {
+                        return Err(SessionError::Timeout);
+                    }
                 }
-                () = self.link.joined() => {
-                    self.introduce_members().await?;
-                    continue;
+                is_needed = self.link.ready() => {
+                    if !is_needed {
+                        return Ok(self.close(End::Closed).await);
+                    }
+                    self.link.take(batch_bytes_max, &mut batch);
                 }
-                is_needed = self.link.ready() => if !is_needed {
-                    return Ok(self.close(End::Closed).await);
-                },
-                () = idle.expired() => return Ok(self.close(End::Idle).await),
-            }
-            self.link.take(batch_bytes_max, &mut batch);
-            if batch.is_empty() {
-                // The link was asked for a connection, and not for a frame.
-                continue;
+                () = idle.expired(), if wait.is_none() => return Ok(self.close(End::Idle).await),
             }
             tokio::select! {
                 // Most writes complete at once.
@@ -171,7 +197,11 @@ impl<'a, C: Connection> Session<'a, C> {
         loop {
             self.link.take(self.shared.options.batch_bytes_max, &mut batch);
             if batch.is_empty() {
-                return Ok(self.close(End::Closed).await);
+                if !self.routes.awaits_answer() {
+                    return Ok(self.close(End::Closed).await);
+                }
+                let greeting = self.connection.read_greeting().await;
+                self.routes.receive(greeting, &mut batch)?;
             }
             self.send(&mut batch).await?;
         }
@@ -183,114 +213,47 @@ impl<'a, C: Connection> Session<'a, C> {
         end
     }
 
-    /// Updates the members of the link: marks those that the other process hosts as connected, and reports the others
-    /// to the host.
-    fn update_members(&self) {
-        for member in self.link.members() {
-            let expected = self.expect(&member);
-            member.counters.set_connected(expected.is_ok());
-            if let Err(refusal) = expected {
-                self.report_absent(&member, &refusal);
-            }
+    /// Writes the frames whose routes are open and any request that is due, all at once.
+    async fn send(&mut self, batch: &mut Vec<Queued>) -> Result<(), SessionError> {
+        let mut is_empty = !self.add(batch);
+        if let Some(request) = self.routes.request() {
+            self.connection.add_greeting(request)?;
+            is_empty = false;
         }
-    }
-
-    /// Checks that the other process hosts the expected incarnation of a node.
-    fn expect(&self, member: &Member) -> Result<(), Refusal> {
-        self.theirs.expect(member.group, member.id, member.incarnation)
-    }
-
-    fn report_absent(&self, member: &Member, refusal: &Refusal) {
-        self.shared.faults.count(Fault::Refused);
-        if let Some(suppressed) = self.link.log.permit() {
-            let addresses = &self.link.addresses;
-            tracing::warn!(?addresses, %refusal, suppressed, "peer not found at its address");
-        }
-        self.host.unreachable(member.group, member.id);
-    }
-
-    /// Introduces this process again if the link has a node that the other one did not host at the last hello. Both
-    /// then know the node's group before its first frame.
-    async fn introduce_members(&mut self) -> Result<(), SessionError> {
-        if self.link.members().iter().all(|member| self.expect(member).is_ok()) {
+        if is_empty {
             return Ok(());
         }
-        self.say_hello();
-        self.write().await
-    }
-
-    /// Takes the other process's answer to a further hello.
-    fn answered(&mut self, greeting: Greeting) -> Result<(), SessionError> {
-        let theirs = expect_hello(greeting)?;
-        check(self.host, self.link, &theirs).map_err(SessionError::Refused)?;
-        self.theirs = Hosted::of(&theirs.hello);
-        self.update_members();
-        Ok(())
-    }
-
-    /// Writes a batch of frames at once.
-    async fn send(&mut self, batch: &mut Vec<Queued>) -> Result<(), SessionError> {
-        batch.drain(..).for_each(|queued| self.add(queued));
-        self.write().await
-    }
-
-    async fn write(&mut self) -> Result<(), SessionError> {
         let written = timeout(self.shared.options.write_timeout, self.connection.write()).await;
         written.map_err(|_| SessionError::Timeout)?
     }
 
-    /// Adds a frame to the next write, or drops it if one of the processes does not host its end of it.
-    fn add(&mut self, Queued { frame, member, .. }: Queued) {
-        if let Err(refusal) = self.expect(&member) {
-            member.counters.dropped();
-            member.counters.set_connected(false);
-            // The other process may have opened the group since. It is asked again, but not for each frame.
-            if self.introduced_at.elapsed() >= self.shared.options.backoff_max {
-                self.report_absent(&member, &refusal);
-                self.say_hello();
+    /// Adds frames to the next write, except for those that have to wait. Returns whether any was added.
+    fn add(&mut self, batch: &mut Vec<Queued>) -> bool {
+        let mut is_added = false;
+        // Consecutive frames between the same two nodes share one check.
+        let mut open = None;
+        for queued in batch.drain(..) {
+            let ends = Some((Arc::as_ptr(&queued.member), queued.frame.message.from));
+            if ends != open && !self.routes.is_open(&queued) {
+                self.routes.hold(queued);
+                open = None;
+                continue;
             }
-            return;
-        }
-        let (group, from) = (frame.group, frame.message.from);
-        if !self.ours.contains(group, from) {
-            self.say_hello();
-        }
-        if !self.ours.contains(group, from) {
-            member.counters.dropped();
-            return;
-        }
-        member.counters.set_connected(true);
-        match self.connection.add_frame(frame) {
-            Ok(bytes) => member.counters.sent(bytes),
-            Err(error) => {
-                member.counters.dropped();
-                if let Some(suppressed) = self.link.log.permit() {
-                    tracing::warn!(%error, suppressed, "dropped a frame that cannot be sent");
+            (open, is_added) = (ends, true);
+            // The peer's former link, which shares its counters, may have closed since the route was opened.
+            queued.member.counters.set_connected(true);
+            match self.connection.add_frame(queued.frame) {
+                Ok(bytes) => queued.member.counters.sent(bytes),
+                Err(error) => {
+                    queued.member.counters.dropped();
+                    if let Some(suppressed) = self.link.log.permit() {
+                        tracing::warn!(%error, suppressed, "dropped a frame that cannot be sent");
+                    }
                 }
             }
         }
+        is_added
     }
-
-    /// Adds a hello with the current groups of this process. The other process answers with its own.
-    fn say_hello(&mut self) {
-        let introduction = Introduction::from_host(self.host);
-        self.introduced_at = Instant::now();
-        let ours = Hosted::of(&introduction.hello);
-        match self.connection.add_greeting(Greeting::Hello(introduction)) {
-            Ok(()) => self.ours = ours,
-            Err(error) => {
-                if let Some(suppressed) = self.link.log.permit() {
-                    tracing::warn!(%error, suppressed, "cannot announce this process's groups");
-                }
-            }
-        }
-    }
-}
-
-/// Checks whether the process is admitted and hosts one of the expected nodes.
-fn check(host: &dyn Host, link: &Link, theirs: &Introduction) -> Result<(), Refusal> {
-    check_introduction(host, theirs)?;
-    expect_any(&theirs.hello, &link.members())
 }
 
 fn expect_hello(greeting: Greeting) -> Result<Introduction, SessionError> {

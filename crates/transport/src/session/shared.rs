@@ -5,11 +5,12 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+use coracle_core::GroupId;
 use tokio::sync::Semaphore;
 
 use super::{SessionError, SessionOptions};
 use crate::{
-    Address, Fault, FaultCounters, FrameError, Host, LogLimit,
+    Address, Fault, FaultCounters, FrameError, Host, LogLimit, Refusal,
     links::{LOG_INTERVAL, Link, Peers},
 };
 
@@ -67,6 +68,15 @@ impl Shared {
         }
     }
 
+    /// Counts and logs the refusal of a group that an admitted process has announced.
+    pub(super) fn group_refused(&self, group: GroupId, refusal: &Refusal) {
+        let Some(fault) = SessionError::Refused(refusal.clone()).fault() else { return };
+        self.faults.count(fault);
+        if let Some(suppressed) = self.log.permit() {
+            tracing::warn!(%group, %refusal, suppressed, "refused a peer");
+        }
+    }
+
     /// Logs that the system could not accept a connection, for example because too many files are open.
     pub(super) fn accept_failed(&self, error: &io::Error) {
         if let Some(suppressed) = self.log.permit() {
@@ -86,6 +96,15 @@ impl Shared {
                 suppressed,
                 "rejected a peer connection: too many connections"
             );
+        }
+    }
+
+    /// Counts and logs the refusal of one group, by either side, on a connection that stays open.
+    pub(super) fn group_unreachable(&self, link: &Link, group: GroupId, error: &SessionError) {
+        let Some(fault) = error.fault() else { return };
+        self.faults.count(fault);
+        if let Some(suppressed) = link.log.permit() {
+            tracing::warn!(addresses = ?link.addresses, %group, %error, suppressed, "peer unreachable");
         }
     }
 

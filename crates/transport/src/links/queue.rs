@@ -1,0 +1,176 @@
+//! The frames that wait for one remote process.
+
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::{Arc, atomic::Ordering},
+};
+
+use crate::{
+    Frame,
+    links::{LinkLimits, Member},
+};
+
+/// Most bytes of one peer in the first lane.
+const SHARE_BYTES: usize = 16 << 10;
+/// Number of frames for which an empty lane keeps memory.
+const KEPT_FRAMES: usize = 1024;
+
+/// A queued frame.
+#[derive(Debug)]
+pub struct Queued {
+    /// The frame.
+    pub frame: Frame,
+    /// The receiver.
+    pub member: Arc<Member>,
+    /// Estimated bytes on the wire.
+    size: usize,
+}
+
+impl Queued {
+    pub(crate) fn size(&self) -> usize {
+        self.size
+    }
+}
+
+/// A queue with two lanes, each with its own limits, so that one group's backlog neither delays nor crowds out the
+/// small frames of other groups.
+///
+/// A peer's frames use the first lane until they exceed its share, and then the second one until none of them is left
+/// there. Its frames in the first lane are therefore always its older ones.
+#[derive(Debug, Default)]
+pub(super) struct Lanes {
+    small: Lane,
+    backlog: Lane,
+}
+
+#[derive(Debug, Default)]
+struct Lane {
+    frames: VecDeque<Queued>,
+    bytes: usize,
+}
+
+impl Lanes {
+    pub(super) fn is_empty(&self) -> bool {
+        self.small.frames.is_empty() && self.backlog.frames.is_empty()
+    }
+
+    /// Queues a frame of about `size` bytes. Returns whether there was room.
+    pub(super) fn push(&mut self, frame: Frame, member: Arc<Member>, size: usize, limits: &LinkLimits) -> bool {
+        let (small, backlog) = (&member.counters.small_bytes, &member.counters.backlog_bytes);
+        let is_small = backlog.load(Ordering::Relaxed) == 0 && small.load(Ordering::Relaxed) + size <= SHARE_BYTES;
+        let (lane, bytes) = if is_small { (&mut self.small, small) } else { (&mut self.backlog, backlog) };
+        if lane.frames.len() >= limits.queue_frames_max || lane.bytes.saturating_add(size) > limits.queue_bytes_max {
+            return false;
+        }
+        bytes.fetch_add(size, Ordering::Relaxed);
+        lane.bytes += size;
+        lane.frames.push_back(Queued { frame, member, size });
+        true
+    }
+
+    /// Moves as many frames as fit into `bytes_max` to `batch`. Each lane contributes at least one frame if the order
+    /// allows it, so neither can starve the other.
+    pub(super) fn take(&mut self, bytes_max: usize, batch: &mut Vec<Queued>) {
+        let mut bytes = 0;
+        while let Some(next) = self.small.pop_if(|next| bytes == 0 || bytes + next.size <= bytes_max) {
+            bytes += next.size;
+            next.member.counters.small_bytes.fetch_sub(next.size, Ordering::Relaxed);
+            batch.push(next);
+        }
+        let (small_bytes, is_drained) = (bytes, self.small.frames.is_empty());
+        let is_oldest = |next: &Queued| is_drained || next.member.counters.small_bytes.load(Ordering::Relaxed) == 0;
+        while let Some(next) =
+            self.backlog.pop_if(|next| (bytes == small_bytes || bytes + next.size <= bytes_max) && is_oldest(next))
+        {
+            bytes += next.size;
+            next.member.counters.backlog_bytes.fetch_sub(next.size, Ordering::Relaxed);
+            batch.push(next);
+        }
+    }
+
+    /// Removes and returns all frames.
+    pub(super) fn clear(&mut self) -> Vec<Queued> {
+        let mut frames = Vec::new();
+        mem::take(self).take(usize::MAX, &mut frames);
+        frames
+    }
+}
+
+impl Lane {
+    fn pop_if(&mut self, condition: impl FnOnce(&Queued) -> bool) -> Option<Queued> {
+        let Some(front) = self.frames.front() else {
+            self.frames.shrink_to(KEPT_FRAMES);
+            return None;
+        };
+        let next = condition(front).then(|| self.frames.pop_front())??;
+        self.bytes -= next.size;
+        Some(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_core::{Body, GroupId, Incarnation, Message, NodeId, Term};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const LIMITS: LinkLimits =
+        LinkLimits { queue_bytes_max: 1 << 20, queue_frames_max: 1000, frame_bytes_max: 1 << 20 };
+
+    fn member(group: u64) -> Arc<Member> {
+        Arc::new(Member { group: GroupId(group), id: NodeId(2), incarnation: Incarnation(2), counters: Arc::default() })
+    }
+
+    /// Queues a frame whose term is `number`.
+    fn push(lanes: &mut Lanes, member: &Arc<Member>, number: u64, size: usize) -> bool {
+        let message = Message { from: NodeId(1), to: member.id, term: Term(number), body: Body::TimeoutNow };
+        lanes.push(Frame { group: member.group, message }, member.clone(), size, &LIMITS)
+    }
+
+    fn take(lanes: &mut Lanes, bytes_max: usize) -> Vec<(u64, u64)> {
+        let mut batch = Vec::new();
+        lanes.take(bytes_max, &mut batch);
+        batch.iter().map(|queued| (queued.frame.group.0, queued.frame.message.term.0)).collect()
+    }
+
+    #[test]
+    fn small_frames_overtake_the_backlog_of_another_group() {
+        let (mut lanes, busy, quiet) = (Lanes::default(), member(1), member(2));
+        assert_eq!((0..5).map(|number| push(&mut lanes, &busy, number, 256 << 10)).filter(|fits| *fits).count(), 4);
+        assert!(!push(&mut lanes, &busy, 5, 128), "a frame never overtakes those of its own group");
+        assert!(push(&mut lanes, &quiet, 0, 128));
+        assert_eq!(take(&mut lanes, 1000), [(2, 0), (1, 0)]);
+    }
+
+    #[test]
+    fn small_frames_do_not_starve_a_backlog() {
+        let (mut lanes, busy) = (Lanes::default(), member(1));
+        assert!(push(&mut lanes, &busy, 0, 256 << 10));
+        (2..100).for_each(|group| assert!(push(&mut lanes, &member(group), 0, 128)));
+        assert_eq!(take(&mut lanes, 128), [(2, 0), (1, 0)]);
+    }
+
+    proptest! {
+        #[test]
+        fn each_peer_keeps_its_order(
+            steps in proptest::collection::vec((0..3_usize, 128..SHARE_BYTES, proptest::bool::weighted(0.2)), 0..200),
+        ) {
+            let (mut lanes, members) = (Lanes::default(), [0, 1, 2].map(member));
+            let (mut queued, mut taken) = (Vec::new(), Vec::new());
+            for (number, (group, size, takes)) in (0..).zip(steps) {
+                if takes {
+                    taken.extend(take(&mut lanes, size));
+                } else if push(&mut lanes, &members[group], number, size) {
+                    queued.push((group as u64, number));
+                }
+            }
+            taken.extend(take(&mut lanes, usize::MAX));
+            prop_assert!(lanes.is_empty());
+            queued.sort_by_key(|(group, _)| *group);
+            taken.sort_by_key(|(group, _)| *group);
+            prop_assert_eq!(taken, queued);
+        }
+    }
+}

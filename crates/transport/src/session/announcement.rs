@@ -1,0 +1,72 @@
+//! Hellos that list only some groups, so that starting or stopping a group costs the same however many there are.
+//!
+//! [`Greeting`] cannot gain variants, because adapters match on it. A hello therefore states its [`Topic`] in feature
+//! bits, which earlier versions neither set nor read.
+
+use coracle_core::GroupId;
+
+use super::Greeting;
+use crate::{GroupHello, Hello, Host, Introduction};
+
+/// Most groups in one announcement.
+pub(super) const GROUPS_MAX: usize = 512;
+
+/// The feature bit of a process that announces groups separately. The two bits above it hold the topic.
+const SEPARATE: u64 = 1 << 32;
+const TOPIC_SHIFT: u32 = 33;
+
+/// The meaning of the groups in a hello.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Topic {
+    /// All groups of an earlier version, or all that it may receive frames from. They replace the previous list.
+    All,
+    /// From the dialling side, a request to admit these groups as well. From the other side, the answer: its own
+    /// replicas of the groups that it has admitted.
+    Admission,
+    /// Groups of the current request that are refused. One refusal follows for each, and then the answer.
+    Refusals,
+    /// Admitted groups whose receiver has stopped or changed. The dialling side responds with a request.
+    Changes,
+}
+
+impl Topic {
+    pub(super) fn of(hello: &Hello) -> Topic {
+        match (hello.features >> TOPIC_SHIFT) & 3 {
+            _ if hello.features & SEPARATE == 0 => Topic::All,
+            0 => Topic::Admission,
+            1 => Topic::Refusals,
+            _ => Topic::Changes,
+        }
+    }
+
+    /// Returns the greeting for a hello about this topic.
+    pub(super) fn greeting(self, host: &dyn Host, mut hello: Hello) -> Greeting {
+        let bits = match self {
+            Topic::All => 0,
+            Topic::Admission => SEPARATE,
+            Topic::Refusals => SEPARATE | (1 << TOPIC_SHIFT),
+            Topic::Changes => SEPARATE | (2 << TOPIC_SHIFT),
+        };
+        hello.features = u64::from(hello.features as u32) | bits;
+        Greeting::Hello(Introduction { hello, addresses: host.advertised() })
+    }
+
+    /// Returns a greeting that names groups of the other process, as that process has announced them.
+    pub(super) fn echo(self, host: &dyn Host, groups: Vec<GroupHello>) -> Greeting {
+        self.greeting(host, Hello { groups, ..host.hello_for(&[]) })
+    }
+}
+
+/// Returns whether a hello takes at most half of the default size limit. Cluster names can have any length.
+pub(super) fn is_small(hello: &Hello) -> bool {
+    const GROUP_BYTES: usize = 100;
+    hello.groups.iter().map(|group| GROUP_BYTES + group.cluster_name.len()).sum::<usize>() <= 128 << 10
+}
+
+/// Returns groups as [`Host::hello_for`] takes them.
+pub(super) fn sorted(groups: impl IntoIterator<Item = GroupId>) -> Vec<GroupId> {
+    let mut groups: Vec<GroupId> = groups.into_iter().collect();
+    groups.sort_unstable();
+    groups.dedup();
+    groups
+}
