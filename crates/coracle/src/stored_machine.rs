@@ -4,6 +4,7 @@ use coracle_core::{EntryKind, FORMAT_MAX, GroupId, Index, LogRead, SnapshotMeta}
 use coracle_level::machine::LevelMachine;
 use coracle_node::recorded_machine;
 use coracle_storage::{LogStore, MachineId, MachineKind, RecoveredLog, Result, SnapshotStore, StateMachine, Store};
+use coracle_typed::wire;
 
 /// Number of commands that are enough to tell who wrote a log.
 const COMMANDS_MAX: usize = 1000;
@@ -22,21 +23,20 @@ pub(crate) fn find(
     group: GroupId,
     custom: Option<&mut (dyn StateMachine + 'static)>,
 ) -> Result<Option<MachineId>> {
-    // The start refuses such stores for better reasons.
-    let Some(identity) = store.identity()?.filter(|identity| identity.format() <= FORMAT_MAX) else { return Ok(None) };
     let log = store.log();
-    // An interrupted bootstrap may leave a record without data, and then no cluster ID.
-    let recorded = recorded_machine(&*log, group)?;
-    if recorded.is_some() && identity.clusters.contains_key(&group) {
-        return Ok(recorded);
+    let read = recorded_machine(&*log, group).and_then(|recorded| Ok((recorded, log.recover(group, 0)?)));
+    // These cases come first because the identity grows with the number of groups.
+    match &read {
+        // An interrupted bootstrap or a deleted replica may leave a record without data.
+        Ok((_, recovered)) if recovered.is_empty() => return Ok(None),
+        Ok((Some(recorded), _)) => return Ok(Some(recorded.clone())),
+        _ => {}
     }
-    let recovered = log.recover(group, 0)?;
-    if recovered.is_empty() {
+    // The start refuses such stores for better reasons.
+    if store.identity()?.is_none_or(|identity| identity.format() > FORMAT_MAX) {
         return Ok(None);
     }
-    if recorded.is_some() {
-        return Ok(recorded);
-    }
+    let (_, recovered) = read?;
     // A state machine that has recovered a state from its own storage wrote this log, whatever the log looks like.
     let has_own_state = custom.as_ref().is_some_and(|machine| machine.applied().applied > Index::ZERO);
     let mut kind = from_snapshot(&*store.snapshots(group)?)?;
@@ -46,6 +46,10 @@ pub(crate) fn find(
         if kind != Some(MachineKind::KeyValue) && !has_own_state && has_key_value_state(store, group, &recovered)? {
             kind = Some(MachineKind::KeyValue);
         }
+    }
+    // Data without a record is usually older than typed state machines, so a resemblance must not lock its owner out.
+    if kind == Some(MachineKind::Typed) && custom.is_some() {
+        return Ok(None);
     }
     if kind == Some(MachineKind::KeyValue) && (has_own_state || custom.is_some_and(wraps_key_value_store)) {
         return Ok(None);
@@ -80,8 +84,10 @@ pub(crate) fn find_custom(store: &dyn Store, group: GroupId) -> Result<Option<Ma
 fn from_snapshot(snapshots: &dyn SnapshotStore) -> Result<Option<MachineKind>> {
     let Some(meta) = snapshots.latest()? else { return Ok(None) };
     let head = unless_damaged(snapshots.read(meta.content, 0, PIECE_BYTES))?.flatten();
-    if head.is_some_and(|head| LevelMachine::is_snapshot(&head)) {
-        return Ok(Some(MachineKind::KeyValue));
+    match head {
+        Some(head) if LevelMachine::is_snapshot(&head) => return Ok(Some(MachineKind::KeyValue)),
+        Some(head) if wire::is_snapshot(&head) => return Ok(Some(MachineKind::Typed)),
+        _ => {}
     }
     // A key-value snapshot with a damaged header must not pass for a custom one.
     Ok((unless_damaged(is_intact(snapshots, &meta))? == Some(true)).then_some(MachineKind::Custom))
@@ -98,26 +104,29 @@ fn is_intact(snapshots: &dyn SnapshotStore, meta: &SnapshotMeta) -> Result<bool>
     Ok(hasher.finalize() == meta.checksum)
 }
 
-/// Returns the kind of the oldest command, unless most commands are of the other kind. A log may contain both: any node
+/// Returns the kind of the oldest command, unless most commands are of another kind. A log may contain both: any node
 /// accepts any bytes as a command, and older versions let the wrong state machine start.
 fn from_commands(log: &dyn LogStore, group: GroupId, recovered: &RecoveredLog) -> Result<Option<MachineKind>> {
-    let (mut is_key_value, mut next) = (Vec::new(), recovered.base.index.next());
-    while next <= recovered.last_index && is_key_value.len() < COMMANDS_MAX {
+    let (mut kinds, mut next) = (Vec::new(), recovered.base.index.next());
+    while next <= recovered.last_index && kinds.len() < COMMANDS_MAX {
         match log.read(group, next, recovered.last_index, PIECE_BYTES)? {
             LogRead::Entries(runs) => {
                 let entries = runs.iter().flat_map(|run| run.entries());
                 let commands = entries.filter(|entry| entry.kind == EntryKind::Command);
-                is_key_value.extend(commands.map(|entry| LevelMachine::is_command(&entry.data)));
+                kinds.extend(commands.map(|entry| match &entry.data {
+                    data if LevelMachine::is_command(data) => MachineKind::KeyValue,
+                    data if wire::is_command(data) => MachineKind::Typed,
+                    _ => MachineKind::Custom,
+                }));
                 next = runs.last().map_or(recovered.last_index, |run| run.last()).next();
             }
             LogRead::Damaged { at } => next = at.max(next).next(),
             LogRead::Compacted => break,
         }
     }
-    let Some(&oldest) = is_key_value.first() else { return Ok(None) };
-    let agreeing = is_key_value.iter().filter(|other| **other == oldest).count();
-    let kind = if oldest { MachineKind::KeyValue } else { MachineKind::Custom };
-    Ok((2 * agreeing >= is_key_value.len()).then_some(kind))
+    let Some(&oldest) = kinds.first() else { return Ok(None) };
+    let agreeing = kinds.iter().filter(|other| **other == oldest).count();
+    Ok((2 * agreeing >= kinds.len()).then_some(oldest))
 }
 
 /// Returns whether the entries that were compacted away live on in key-value data.

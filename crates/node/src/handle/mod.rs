@@ -1,6 +1,7 @@
 //! The public handle to a running node.
 
 pub(crate) mod admin;
+mod backup;
 pub(crate) mod forward;
 mod inspect;
 pub(crate) mod members;
@@ -38,6 +39,7 @@ use crate::{
 };
 
 pub use admin::TransferError;
+pub use backup::StoredSnapshots;
 pub use members::{AppliedError, MemberRequestError};
 pub use pipeline::Pipeline;
 pub use subscription::{CommittedCommand, Subscription, SubscriptionError};

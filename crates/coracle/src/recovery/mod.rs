@@ -1,0 +1,187 @@
+//! Backups, restores, and recovery from quorum loss.
+
+mod backup;
+mod format;
+mod groups;
+mod new_cluster;
+mod quorum_loss;
+mod restore;
+mod stopped_node;
+
+use std::{
+    io,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use coracle_core::{FORMAT_MAX, GroupId};
+use coracle_level::Revision;
+use coracle_storage::StorageError;
+
+pub use self::{
+    backup::{Backup, BackupError},
+    format::is_library_backup,
+    groups::{Recovery, RestoredGroup, StoredGroup},
+    restore::{RestoredCluster, restore, restore_at},
+    stopped_node::{BackupReader, StoppedNode},
+};
+use crate::BuildError;
+
+/// Group of a node in a process of its own.
+const GROUP: GroupId = GroupId(1);
+/// Number of bytes of a backup or of rows that are read or written at once.
+const PIECE_BYTES: usize = 1 << 20;
+/// Minimum number of revisions that a restore skips, to cover those that the old cluster issued after the backup.
+const REVISION_GAP: u64 = 1_000_000_000;
+/// Highest revision at which a restored cluster may start. JavaScript and Lua represent integers exactly only below
+/// 2^53, and this leaves 10^15 revisions until then. Unix time in microseconds reaches it in the year 2223.
+const START_REVISION_MAX: u64 = 8_000_000_000_000_000;
+
+/// Error from reading a stopped node's data, restoring a backup or recovering a group.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoveryError {
+    /// The location contains no node data.
+    #[error("no node data found in {place}")]
+    NoNode {
+        /// Location of the data.
+        place: String,
+    },
+    /// The node never joined a cluster.
+    #[error("the node in {place} never joined a cluster and has no data")]
+    NoCluster {
+        /// Location of the data.
+        place: String,
+    },
+    /// The node was waiting for a snapshot from the leader, and has no usable state.
+    #[error("the node in {place} has incomplete data: its state is older than its first log entry")]
+    Incomplete {
+        /// Location of the data.
+        place: String,
+    },
+    /// A restore needs an empty location.
+    #[error("{place} already contains node data")]
+    NotEmpty {
+        /// Location of the data.
+        place: String,
+    },
+    /// A newer version wrote the data.
+    #[error("unsupported cluster format {found}: this version supports up to {supported}")]
+    Format {
+        /// The data's format.
+        found: u32,
+        /// The newest format that this version supports.
+        supported: u32,
+    },
+    /// The data belongs to a custom state machine.
+    #[error(
+        "{place} contains no key-value data: it belongs to {machine}; use the application that wrote it, which can call coracle::Recovery::restore or recover_with"
+    )]
+    CustomMachine {
+        /// Location of the data.
+        place: String,
+        /// The state machine that owns the data.
+        machine: coracle_storage::MachineId,
+    },
+    /// The operation handles only a node with a single group.
+    #[error("{place} holds groups other than group 1; use coracle::Recovery in the application that wrote it")]
+    OtherGroups {
+        /// Location of the data.
+        place: String,
+    },
+    /// A restore cannot reuse the number of a group whose replica was deleted from the store.
+    #[error("{place} was deleted, and a restore cannot reuse its number; restore into another group")]
+    Deleted {
+        /// The group and its store.
+        place: String,
+    },
+    /// The backup is truncated or corrupt, or is not a backup at all.
+    #[error("invalid backup: {reason}")]
+    InvalidBackup {
+        /// The problem.
+        reason: String,
+    },
+    /// The requested revision would move the data back in time.
+    #[error("revision {requested} is too low: the data is already at revision {backup}")]
+    RevisionTooLow {
+        /// The requested revision.
+        requested: Revision,
+        /// The backup's revision.
+        backup: Revision,
+    },
+    /// The starting revision, whether requested or derived from the clock, is too close to 2^53.
+    #[error("revision {revision} is too high: a restored cluster must start at or below {max} to stay below 2^53")]
+    RevisionTooHigh {
+        /// The revision at which the cluster would start.
+        revision: Revision,
+        /// Highest allowed starting revision.
+        max: Revision,
+    },
+    /// The store cannot be opened, read or written.
+    #[error(transparent)]
+    Store(#[from] BuildError),
+}
+
+impl From<StorageError> for RecoveryError {
+    fn from(error: StorageError) -> RecoveryError {
+        RecoveryError::Store(error.into())
+    }
+}
+
+/// Returns the revision at which a cluster restored from a backup at revision `backup` starts.
+fn start_revision(backup: Revision, requested: Option<Revision>, now: SystemTime) -> Result<Revision, RecoveryError> {
+    let micros = now.duration_since(UNIX_EPOCH).map_or(0, |time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+    let revision = requested.unwrap_or(Revision(backup.0.saturating_add(REVISION_GAP).max(micros)));
+    if revision.0 > START_REVISION_MAX {
+        return Err(RecoveryError::RevisionTooHigh { revision, max: Revision(START_REVISION_MAX) });
+    }
+    if revision < backup {
+        return Err(RecoveryError::RevisionTooLow { requested: revision, backup });
+    }
+    Ok(revision)
+}
+
+fn check_format(found: u32) -> Result<(), RecoveryError> {
+    if found <= FORMAT_MAX { Ok(()) } else { Err(RecoveryError::Format { found, supported: FORMAT_MAX }) }
+}
+
+/// Returns a random ID. The lowest and the highest number are reserved.
+fn new_id() -> Result<u64, StorageError> {
+    let random = getrandom::u64()
+        .map_err(|error| StorageError::io("get random numbers", io::Error::other(error.to_string())))?;
+    Ok(random.clamp(1, u64::MAX - 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn start(backup: u64, requested: Option<u64>, micros: u64) -> Result<u64, RecoveryError> {
+        let now = UNIX_EPOCH + Duration::from_micros(micros);
+        start_revision(Revision(backup), requested.map(Revision), now).map(|revision| revision.0)
+    }
+
+    #[test]
+    fn restore_starts_at_the_larger_of_the_gap_and_the_clock() {
+        let now = 1_800_000_000_000_000;
+        assert_eq!(start(122, None, now).unwrap(), now);
+        assert_eq!(start(122, None, 0).unwrap(), 1_000_000_122);
+        assert_eq!(start(now - 1, None, now).unwrap(), now + 999_999_999);
+        let before_1970 = UNIX_EPOCH - Duration::from_secs(1);
+        assert_eq!(start_revision(Revision(1), None, before_1970).unwrap(), Revision(1_000_000_001));
+    }
+
+    #[test]
+    fn start_revision_is_between_the_backup_and_the_maximum() {
+        for requested in [122, 500, START_REVISION_MAX] {
+            assert_eq!(start(122, Some(requested), 1 << 53).unwrap(), requested);
+        }
+        assert!(matches!(start(122, Some(121), 0), Err(RecoveryError::RevisionTooLow { .. })));
+        for (backup, requested, micros) in
+            [(1, Some(START_REVISION_MAX + 1), 0), (1, None, 1 << 53), (u64::MAX, None, 0)]
+        {
+            assert!(matches!(start(backup, requested, micros), Err(RecoveryError::RevisionTooHigh { .. })));
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The steps that restores and recoveries share: both make a snapshot the start of a new single-node cluster.
+
+use std::{io::Read, sync::Arc, time::SystemTime};
+
+use bytes::Bytes;
+use coracle_core::{
+    Base, ClusterId, Entry, EntryBatch, EntryKind, GroupId, HardState, Index, MemberRole, Membership, NodeRecord,
+    SnapshotMeta, Term,
+};
+use coracle_level::{
+    Revision,
+    machine::{BackupCopy, BackupSummary},
+};
+use coracle_storage::{Identity, LogBatch, SnapshotStore, SnapshotWriter, StorageError, Store};
+
+use super::{PIECE_BYTES, RecoveryError, format::invalid, new_id, start_revision};
+
+/// A store in which groups are restored or recovered.
+pub(super) struct Target {
+    pub(super) store: Arc<dyn Store>,
+    /// The store's identity, or the one that it will get if `is_new`.
+    pub(super) identity: Identity,
+    pub(super) is_new: bool,
+    /// The running process that owns the store, if any.
+    pub(super) process: Option<coracle_node::Groups>,
+    /// Name of the store, for errors.
+    pub(super) place: String,
+}
+
+impl Target {
+    /// Names a group's data, for errors.
+    pub(super) fn place_of(&self, group: GroupId) -> String {
+        format!("group {group} of {}", self.place)
+    }
+
+    /// Returns the membership of a new cluster whose only member is this node. The node adds its addresses when it leads.
+    pub(super) fn new_membership(&self, format: u32) -> Result<Membership, StorageError> {
+        let record = NodeRecord {
+            id: self.identity.node,
+            incarnation: self.identity.incarnation,
+            addresses: Vec::new(),
+            client_address: String::new(),
+            role: MemberRole::Voter,
+            metadata: Bytes::new(),
+        };
+        Ok(Membership::new(ClusterId(new_id()?), vec![record]).with_format(format))
+    }
+
+    /// Durably assigns the group to a new cluster. The group then refuses to start until its log begins in that cluster
+    /// too, so an interruption leaves neither an empty cluster nor a half-converted one running.
+    pub(super) fn record_cluster(&mut self, group: GroupId, membership: &Membership) -> Result<(), RecoveryError> {
+        let (cluster, format) = (membership.cluster, membership.format());
+        if let Some(process) = &self.process {
+            process.record_cluster(group, cluster, format).map_err(crate::BuildError::from)?;
+        } else if self.is_new || format > self.identity.format() {
+            let mut identity = self.store.identity()?.unwrap_or_else(|| self.identity.clone());
+            identity.raise_format(format);
+            identity.clusters.insert(group, cluster);
+            self.store.set_identity(&identity)?;
+            (self.identity, self.is_new) = (identity, false);
+        } else {
+            self.store.set_cluster(group, cluster)?;
+        }
+        Ok(())
+    }
+}
+
+/// A new cluster's first snapshot, while it is being written. Dropping it deletes the data.
+pub(super) struct FirstSnapshot {
+    snapshots: Arc<dyn SnapshotStore>,
+    writer: Box<dyn SnapshotWriter>,
+    checksum: crc32fast::Hasher,
+}
+
+impl FirstSnapshot {
+    pub(super) fn begin(store: &dyn Store, group: GroupId) -> Result<FirstSnapshot, StorageError> {
+        let snapshots = store.snapshots(group)?;
+        Ok(FirstSnapshot { writer: snapshots.begin()?, snapshots, checksum: crc32fast::Hasher::new() })
+    }
+
+    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
+        self.checksum.update(bytes);
+        bytes.chunks(PIECE_BYTES).try_for_each(|piece| self.writer.write(piece))
+    }
+
+    /// Copies a key-value snapshot, and moves it past the revisions that the old cluster may have issued. Returns the
+    /// original's summary and the new index.
+    pub(super) fn copy_key_values(
+        &mut self,
+        from: &mut dyn Read,
+        requested: Option<Revision>,
+    ) -> Result<(BackupSummary, Index), RecoveryError> {
+        let failed = |error| match error {
+            StorageError::Damaged { what, .. } => invalid(what),
+            error => error.into(),
+        };
+        let copy = BackupCopy::open(from).map_err(failed)?;
+        let revision = start_revision(copy.revision(), requested, SystemTime::now())?;
+        Ok((copy.write(revision, |bytes| self.write(bytes)).map_err(failed)?, Index(revision.0)))
+    }
+
+    /// Makes this the group's only snapshot. Returns the write that starts the log after it.
+    pub(super) fn commit(
+        self,
+        group: GroupId,
+        index: Index,
+        term: Term,
+        membership: Membership,
+    ) -> Result<LogBatch, StorageError> {
+        let meta = SnapshotMeta {
+            content: new_id()?,
+            last_included_index: index,
+            last_included_term: term,
+            membership_index: index,
+            membership,
+            size: self.writer.offset(),
+            checksum: self.checksum.finalize(),
+        };
+        self.writer.commit(&meta)?;
+        self.snapshots.keep_only(meta.content)?;
+        let base = Base { index, term, membership_index: index, membership: Some(meta.membership) };
+        let hard_state = HardState { term, commit_index: index, ..HardState::default() };
+        Ok(LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) })
+    }
+}
+
+/// Returns the log entry from which a state machine learns of its new cluster.
+pub(super) fn membership_entry(index: Index, term: Term, membership: &Membership) -> EntryBatch {
+    EntryBatch::new(index, term, [Entry { kind: EntryKind::Membership, data: membership.encode() }])
+}

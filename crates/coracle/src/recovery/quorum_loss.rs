@@ -1,0 +1,113 @@
+//! Recovery from quorum loss: turns one replica into a new single-node cluster, in place.
+//!
+//! 1. The identity gets the new cluster ID, which keeps the group from starting.
+//! 2. A membership entry for the new cluster is appended, and the state machine applies the whole log.
+//! 3. A snapshot of the result replaces the older ones.
+//! 4. The log restarts after the snapshot, without a trace of the old cluster.
+//!
+//! The log keeps all its entries until the last step, so an interrupted recovery can simply run again.
+
+use std::sync::Arc;
+
+use coracle_core::{GroupId, HardState, Index, Membership, Term};
+use coracle_level::machine::{LevelMachine, LevelOptions};
+use coracle_node::{Configuration, machine_record};
+use coracle_replica::recover;
+use coracle_storage::{LogBatch, MachineId, MachineKind, RecoveredLog, StateMachine};
+
+use super::{
+    PIECE_BYTES, RecoveryError, RestoredGroup,
+    new_cluster::{FirstSnapshot, Target, membership_entry},
+    stopped_node::{BackupReader, apply_log, open_data, readable_end},
+};
+use crate::{BuildError, stored_machine};
+
+/// Recovers a group with its custom state machine, or with the key-value store.
+pub(super) fn recover_group(
+    target: &mut Target,
+    group: GroupId,
+    mut custom: Option<Box<dyn StateMachine>>,
+) -> Result<RestoredGroup, RecoveryError> {
+    let (store, log) = (target.store.clone(), target.store.log());
+    if log.recover(group, 0)?.last_index == Index::ZERO {
+        return Err(RecoveryError::NoCluster { place: target.place_of(group) });
+    }
+    let owner = check_owner(target, group, custom.as_deref_mut())?;
+    let is_built_in = custom.is_none();
+    let mut machine = match custom {
+        Some(custom) => custom,
+        None => Box::new(LevelMachine::open(Arc::new(open_data(&*store, group)?.0), LevelOptions::default())?),
+    };
+    let found = load_state(target, group, &mut *machine)?;
+    let end = readable_end(&found.damaged, machine.applied().applied, found.last_index);
+    let entries_lost = found.last_index.0 - end.0;
+    if entries_lost > 0 {
+        tracing::warn!(%group, index = %end.next(), entries_lost, "discarding the log from its first damaged entry");
+    }
+
+    let membership = target.new_membership(memberships(&found).map(Membership::format).max().unwrap_or(1))?;
+    let last_term = found.terms.last().map_or(found.base.term, |(_, term)| *term);
+    let (mut index, term) = (end.next(), Term(found.hard_state.term.max(last_term).0 + 1));
+    target.record_cluster(group, &membership)?;
+    let marked = LogBatch {
+        truncate_from: Some(index),
+        hard_state: Some(HardState { term, commit_index: index, ..HardState::default() }),
+        ..LogBatch::append(group, vec![membership_entry(index, term, &membership)])
+    };
+    log.write(&[machine_record(group, owner.clone()), marked])?;
+    apply_log(&*log, group, &mut *machine, index)?;
+
+    let (mut snapshot, mut source) = (FirstSnapshot::begin(&*store, group)?, machine.snapshot()?);
+    if is_built_in {
+        (_, index) = snapshot.copy_key_values(&mut BackupReader::new(source), None)?;
+    } else {
+        while let Some(piece) = source.read(PIECE_BYTES)? {
+            snapshot.write(&piece)?;
+        }
+        drop(source);
+        // An external state must name the new cluster before the log does.
+        machine.flush()?;
+    }
+    let (cluster, node) = (membership.cluster, target.identity.node);
+    let restart = snapshot.commit(group, index, term, membership)?;
+    log.write(&[LogBatch { truncate_from: Some(found.base.index.next()), ..restart }])?;
+    Ok(RestoredGroup { group: group.0, cluster, node, machine: owner, data_index: end, index, entries_lost })
+}
+
+/// Returns the owner of the group's data, if that is the given state machine (C28).
+fn check_owner(
+    target: &Target,
+    group: GroupId,
+    custom: Option<&mut (dyn StateMachine + 'static)>,
+) -> Result<MachineId, RecoveryError> {
+    let (is_built_in, kind) = (custom.is_none(), custom.as_ref().map_or(MachineKind::KeyValue, |it| it.kind()));
+    let expected = MachineId::new(kind, None);
+    match stored_machine::find(&*target.store, group, custom.filter(|_| kind == MachineKind::Custom))? {
+        None => Ok(expected),
+        Some(found) if found.kind == kind => Ok(found),
+        Some(machine) if is_built_in => Err(RecoveryError::CustomMachine { place: target.place_of(group), machine }),
+        Some(found) => Err(BuildError::from(Configuration::StateMachine { group, found, expected }).into()),
+    }
+}
+
+/// Brings the state machine to a point from which the log continues, as a start would, and returns the log.
+fn load_state(target: &Target, group: GroupId, machine: &mut dyn StateMachine) -> Result<RecoveredLog, RecoveryError> {
+    let log = target.store.log();
+    let found = log.recover(group, 0)?;
+    let [first, last] = [memberships(&found).next(), memberships(&found).last()].map(|it| it.map(|it| it.cluster));
+    // After an interruption, an external state may name any cluster in the log, while a start accepts only the last.
+    let is_loaded = machine.is_durable() && (found.base.index..=found.last_index).contains(&machine.applied().applied);
+    if first != last && is_loaded {
+        return Ok(found);
+    }
+    recover(&*log, &*target.store.snapshots(group)?, machine, group, 0)?;
+    let found = log.recover(group, 0)?;
+    if machine.applied().applied < found.base.index {
+        return Err(RecoveryError::Incomplete { place: target.place_of(group) });
+    }
+    Ok(found)
+}
+
+fn memberships(log: &RecoveredLog) -> impl Iterator<Item = &Membership> {
+    log.base.membership.iter().chain(log.memberships.iter().map(|(_, membership)| membership))
+}

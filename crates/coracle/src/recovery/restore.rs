@@ -1,0 +1,232 @@
+//! Restoring backups into new clusters.
+
+use std::{
+    fs,
+    io::{BufReader, Read},
+    sync::Arc,
+};
+
+use coracle_core::{ClusterId, GroupId, Incarnation, Index, NodeId, Term};
+use coracle_level::{
+    Revision,
+    machine::{BackupSummary, LevelMachine},
+};
+use coracle_node::{has_tombstone, machine_record};
+use coracle_storage::{Identity, MachineId, MachineKind, StorageError, Store, files};
+
+use super::{
+    GROUP, PIECE_BYTES, RecoveryError, RestoredGroup, check_format,
+    format::{Decoder, Header, invalid},
+    new_cluster::{FirstSnapshot, Target, membership_entry},
+    new_id,
+};
+use crate::{StorageUrl, StoreOptions, incomplete_restore::part_of, open_store_with};
+
+/// First bytes of an external state's snapshot. The cluster ID follows, as a little-endian `u64`.
+const EXTERNAL_MARK: &[u8] = b"external";
+
+/// A cluster restored from a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoredCluster {
+    /// The new cluster's ID.
+    pub cluster: ClusterId,
+    /// The first node's ID.
+    pub node: NodeId,
+    /// A summary of the backup.
+    pub backup: BackupSummary,
+    /// The revision that the new cluster starts at. New revisions and lease IDs are greater.
+    pub revision: Revision,
+}
+
+/// Restores a key-value backup into a new single-node cluster at `url`, which must be empty. Other nodes can join once
+/// the node has started. For other state machines and groups, use [`Recovery::restore`](crate::Recovery::restore).
+///
+/// The cluster and the node get new IDs, so nodes and clients from the original cluster are rejected.
+///
+/// The cluster starts at the backup's revision plus 10^9, or at the Unix time in microseconds if that is larger, so it
+/// does not reuse revisions or lease IDs that were issued after the backup. Only the clock keeps two restores of the
+/// same backup apart; use [`restore_at`] if it cannot be trusted.
+///
+/// A new directory is built as `NAME.part` and renamed when it is complete. The next restore into the same directory
+/// deletes a leftover `NAME.part`. A node refuses to start on an [incomplete restore](crate::incomplete_restore()).
+///
+/// # Errors
+/// Fails if the location is not empty, the backup is corrupt, or the store cannot be written.
+pub fn restore(
+    url: &StorageUrl,
+    options: &StoreOptions,
+    cluster_name: &str,
+    backup: &mut dyn Read,
+) -> Result<RestoredCluster, RecoveryError> {
+    restore_at(url, options, cluster_name, backup, None)
+}
+
+/// Like [`restore`], but starts the cluster at `revision` if one is given. Choose a revision above any that clients
+/// may have seen.
+///
+/// # Errors
+/// As for [`restore`]. Also fails if `revision` is below the backup's revision or above 8 × 10^15.
+pub fn restore_at(
+    url: &StorageUrl,
+    options: &StoreOptions,
+    cluster_name: &str,
+    backup: &mut dyn Read,
+    revision: Option<Revision>,
+) -> Result<RestoredCluster, RecoveryError> {
+    let restored = with_new_store(url, options, |target| {
+        cluster_name.clone_into(&mut target.identity.cluster_name);
+        restore_group(target, GROUP, backup, Accepted::KeyValue(revision))
+    });
+    match restored {
+        Ok((RestoredGroup { cluster, node, index, .. }, Some(backup))) => {
+            Ok(RestoredCluster { cluster, node, backup, revision: Revision(index.0) })
+        }
+        Ok((_, None)) => unreachable!("a key-value backup has a summary"),
+        // Callers of this function match on the storage error.
+        Err(RecoveryError::InvalidBackup { reason }) => Err(StorageError::damaged("the snapshot", reason).into()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Creates a store at the empty location `url`, fills it and closes it. A new directory appears only if `fill` succeeds.
+pub(super) fn with_new_store<T>(
+    url: &StorageUrl,
+    options: &StoreOptions,
+    fill: impl FnOnce(&mut Target) -> Result<T, RecoveryError>,
+) -> Result<T, RecoveryError> {
+    let create = |url: &StorageUrl| {
+        let store = open_store_with(url, options)?;
+        if store.identity()?.is_some() || !store.log().recover(GROUP, 0)?.is_empty() {
+            return Err(RecoveryError::NotEmpty { place: url.to_string() });
+        }
+        let filled = fill(&mut new_target(store.clone(), url.to_string())?)?;
+        store.close();
+        Ok(filled)
+    };
+    let directory = match url {
+        StorageUrl::File { path, .. } | StorageUrl::Sled { path } if !path.exists() => path,
+        // An existing directory may be a mount point, whose name cannot change.
+        _ => return create(url),
+    };
+    let part = part_of(directory);
+    if part.exists() {
+        let is_empty = fs::read_dir(&part).is_ok_and(|mut files| files.next().is_none());
+        if !is_empty && !part.join("lock").is_file() {
+            // No restore has created this directory.
+            return Err(RecoveryError::NotEmpty { place: part.display().to_string() });
+        }
+        // Another process may still write this data, and has locked it then.
+        let _lock = files::lock(&part)?;
+        fs::remove_dir_all(&part).map_err(files::io("delete", &part))?;
+    }
+    let mut unfinished = url.clone();
+    if let StorageUrl::File { path, .. } | StorageUrl::Sled { path } = &mut unfinished {
+        path.clone_from(&part);
+    }
+    let created = create(&unfinished);
+    // The lock is free when the store has completed its writes.
+    let _lock = match files::lock(&part) {
+        Ok(lock) => lock,
+        Err(error) => return created.and(Err(error.into())),
+    };
+    let restored = created.and_then(|restored| Ok(files::rename(&part, directory).map(|()| restored)?));
+    if restored.is_err() {
+        // The caller gets the first error.
+        let _ = fs::remove_dir_all(&part);
+    }
+    restored
+}
+
+/// Returns a target that gets its identity with its first group.
+pub(super) fn new_target(store: Arc<dyn Store>, place: String) -> Result<Target, RecoveryError> {
+    let identity = Identity {
+        node: NodeId(new_id()?),
+        incarnation: Incarnation(new_id()?),
+        engine: store.engine().to_owned(),
+        cluster_name: String::new(),
+        clusters: [].into(),
+    };
+    Ok(Target { store, identity, is_new: true, process: None, place })
+}
+
+/// The backups that a restore accepts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Accepted {
+    AnyMachine,
+    /// Only the key-value store's, which may start at a requested revision.
+    KeyValue(Option<Revision>),
+}
+
+/// Restores a backup as a new group. Also returns the summary of a key-value backup.
+pub(super) fn restore_group(
+    target: &mut Target,
+    group: GroupId,
+    backup: &mut dyn Read,
+    accepted: Accepted,
+) -> Result<(RestoredGroup, Option<BackupSummary>), RecoveryError> {
+    let (store, log) = (target.store.clone(), target.store.log());
+    if !log.recover(group, 0)?.is_empty() {
+        return Err(RecoveryError::NotEmpty { place: target.place_of(group) });
+    }
+    if has_tombstone(&*log, group)? {
+        return Err(RecoveryError::Deleted { place: target.place_of(group) });
+    }
+    // In a store without an identity, an unfinished snapshot of group 1 marks an interrupted restore, so it must exist
+    // before the first read can block.
+    let mut marker = target.is_new.then(|| FirstSnapshot::begin(&*store, GROUP)).transpose()?;
+    let (mut decoder, header) = Decoder::open(BufReader::with_capacity(PIECE_BYTES, backup))?;
+    let (owner, origin) = header.map_or((None, None), |Header { machine, origin }| (Some(machine), origin));
+    let requested = match (accepted, &owner, origin) {
+        (Accepted::KeyValue(_), Some(machine), Some(_)) => {
+            return Err(RecoveryError::CustomMachine { place: "the backup".to_owned(), machine: machine.clone() });
+        }
+        (Accepted::KeyValue(requested), ..) => requested,
+        (Accepted::AnyMachine, None, _) if !LevelMachine::is_snapshot(decoder.head()) => {
+            return Err(invalid(if decoder.head().is_empty() { "it is empty" } else { "it is not a Coracle backup" }));
+        }
+        (Accepted::AnyMachine, ..) => None,
+    };
+    let mut snapshot = marker.take_if(|_| group == GROUP).map_or_else(|| FirstSnapshot::begin(&*store, group), Ok)?;
+    let (membership, data_index, index, term, summary) = if let Some(origin) = origin {
+        check_format(origin.format)?;
+        let membership = target.new_membership(origin.format)?;
+        copy_snapshot(&mut decoder, &mut snapshot, origin.cluster, membership.cluster)?;
+        (membership, origin.index, origin.index, origin.term, None)
+    } else {
+        let (summary, index) = snapshot.copy_key_values(&mut decoder.rest, requested)?;
+        check_format(summary.format)?;
+        (target.new_membership(summary.format)?, Index(summary.revision.0), index, Term(1), Some(summary))
+    };
+
+    target.record_cluster(group, &membership)?;
+    let (cluster, entry) = (membership.cluster, membership_entry(index.next(), term, &membership));
+    let mut start = snapshot.commit(group, index, term, membership)?;
+    if origin.is_some() {
+        start.entries = entry.into();
+    }
+    // A backup without a header may come from a custom wrapper around the key-value store, so it has no known owner.
+    let record = owner.clone().map(|owner| machine_record(group, owner));
+    log.write(&record.into_iter().chain([start]).collect::<Vec<_>>())?;
+    let (node, machine) = (target.identity.node, owner.unwrap_or(MachineId::new(MachineKind::KeyValue, None)));
+    Ok((RestoredGroup { group: group.0, cluster, node, machine, data_index, index, entries_lost: 0 }, summary))
+}
+
+/// Copies a custom state machine's snapshot. An external state stores the cluster ID from the snapshot's head with its
+/// data, and could not restart with the old one.
+fn copy_snapshot(
+    from: &mut Decoder<impl Read>,
+    to: &mut FirstSnapshot,
+    old: ClusterId,
+    new: ClusterId,
+) -> Result<(), RecoveryError> {
+    let [old, new] = [old, new].map(|cluster| [EXTERNAL_MARK, &cluster.0.to_le_bytes()].concat());
+    let mut is_first = true;
+    while let Some(mut piece) = from.next_piece()? {
+        if std::mem::take(&mut is_first) && piece.starts_with(&old) {
+            piece[..new.len()].copy_from_slice(&new);
+        }
+        to.write(&piece)?;
+    }
+    Ok(())
+}

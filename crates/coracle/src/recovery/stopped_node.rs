@@ -1,0 +1,189 @@
+//! Reading a stopped node's key-value data.
+
+use std::{
+    io::{self, Read},
+    ops::Bound,
+    sync::Arc,
+};
+
+use bytes::{Buf, Bytes};
+use coracle_core::{GroupId, Index, LogRead, Membership, Recovered, Term};
+use coracle_level::machine::{LevelMachine, LevelOptions};
+use coracle_replica::{Start, recover};
+use coracle_storage::{Identity, KvStore, LogStore, ScanRange, SnapshotSource, StateMachine, StorageError, Store};
+
+use super::{GROUP, PIECE_BYTES, RecoveryError, check_format};
+use crate::{StorageUrl, StoreOptions, open::open_stopped, overlay::Overlay};
+
+/// Maximum size of the entries that are read from the log at once.
+const ENTRY_BYTES: usize = 4 << 20;
+/// Number of rows that are read at once.
+const PAGE_ROWS: usize = 4096;
+
+/// A stopped node's key-value data. The store stays locked until this is dropped.
+///
+/// Opening it makes only the repairs that a normal start would make, so the node can be restarted afterwards.
+/// It covers only group 1 and the key-value store; see [`Recovery`](crate::Recovery) for everything else.
+pub struct StoppedNode {
+    identity: Identity,
+    start: Start,
+    machine: LevelMachine,
+    log: Arc<dyn LogStore>,
+    damaged_state: Option<String>,
+}
+
+impl StoppedNode {
+    /// Opens a stopped node's data.
+    ///
+    /// # Errors
+    /// Fails if there is no data, if the node is running, or if the data is too corrupt for a normal start to repair.
+    pub fn open(url: &StorageUrl, options: &StoreOptions) -> Result<StoppedNode, RecoveryError> {
+        let place = || url.to_string();
+        let store = open_stopped(url, options)?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
+        let identity = store.identity()?.ok_or_else(|| RecoveryError::NoNode { place: place() })?;
+        check_format(identity.format())?;
+        if !identity.clusters.contains_key(&GROUP) && identity.groups().next().is_some() {
+            return Err(RecoveryError::OtherGroups { place: place() });
+        }
+        if let Some(machine) = crate::stored_machine::find_custom(&*store, GROUP)? {
+            return Err(RecoveryError::CustomMachine { place: place(), machine });
+        }
+        let (log, snapshots) = (store.log(), store.snapshots(GROUP)?);
+        let (data, damaged_state) = open_data(&*store, GROUP)?;
+        let mut machine = LevelMachine::open(Arc::new(data), LevelOptions::default())?;
+        let start = recover(&*log, &*snapshots, &mut machine, GROUP, 0)?;
+        let start = start.filter(|start| start.recovered.last_index > Index::ZERO);
+        let start = start.ok_or_else(|| RecoveryError::NoCluster { place: place() })?;
+        if start.recovered.applied < start.recovered.base.index {
+            return Err(RecoveryError::Incomplete { place: place() });
+        }
+        Ok(StoppedNode { identity, start, machine, log, damaged_state })
+    }
+
+    /// Returns the node's identity.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Returns the log's metadata, without its entries.
+    pub fn log(&self) -> &Recovered {
+        &self.start.recovered
+    }
+
+    /// Describes any corrupt snapshots. The node does not need them.
+    pub fn damaged_snapshots(&self) -> &[String] {
+        &self.start.damaged_snapshots
+    }
+
+    /// Describes the corruption, if the key-value data is corrupt. Both the node and its backup then rebuild the data
+    /// from the snapshot and the log.
+    pub fn damaged_state(&self) -> Option<&str> {
+        self.damaged_state.as_deref()
+    }
+
+    /// Returns the latest membership in the log.
+    pub fn membership(&self) -> Option<&Membership> {
+        let Recovered { memberships, base, .. } = self.log();
+        memberships.last().map(|(_, latest)| latest).or(base.membership.as_ref())
+    }
+
+    /// Returns the term and index of the last entry that a backup can include. This is the end of the log, or the entry
+    /// before the first corrupt entry that has not been applied.
+    pub fn end(&self) -> (Term, Index) {
+        let Recovered { base, terms, damaged, last_index, applied, .. } = self.log();
+        let end = readable_end(damaged, *applied, *last_index);
+        let term = terms.iter().rev().find(|(first, _)| *first <= end).map_or(base.term, |(_, term)| *term);
+        (term, end)
+    }
+
+    /// Returns a backup that includes every entry up to [`end`](StoppedNode::end).
+    ///
+    /// The last few entries may be uncommitted, so their clients saw an unknown outcome. They are included because
+    /// omitting them could lose acknowledged writes.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub fn backup(&mut self) -> Result<BackupReader, RecoveryError> {
+        let (_, end) = self.end();
+        apply_log(&*self.log, GROUP, &mut self.machine, end)?;
+        Ok(BackupReader::new(self.machine.snapshot()?))
+    }
+}
+
+/// Returns the last index that a state at `applied` can reach without reading a damaged entry.
+pub(super) fn readable_end(damaged: &[Index], applied: Index, last_index: Index) -> Index {
+    damaged.iter().find(|damaged| **damaged > applied).map_or(last_index, |damaged| damaged.prev())
+}
+
+/// Applies the log up to `end`.
+pub(super) fn apply_log(
+    log: &dyn LogStore,
+    group: GroupId,
+    machine: &mut dyn StateMachine,
+    end: Index,
+) -> Result<(), StorageError> {
+    while machine.applied().applied < end {
+        let next = machine.applied().applied.next();
+        match log.read(group, next, end, ENTRY_BYTES)? {
+            LogRead::Entries(entries) => machine.apply(&entries, &mut Vec::new())?,
+            LogRead::Compacted => return Err(StorageError::Compacted { base: next }),
+            LogRead::Damaged { at } => {
+                return Err(StorageError::damaged("the log", format!("entry {at} cannot be read")));
+            }
+        }
+        if machine.applied().applied < next {
+            return Err(StorageError::Invalid(format!("the state machine did not report entry {next} as applied")));
+        }
+    }
+    Ok(())
+}
+
+/// Opens the key-value data of a stopped group. If it is damaged, and a start would rebuild it, returns empty data and a
+/// description of the damage.
+pub(super) fn open_data(store: &dyn Store, group: GroupId) -> Result<(Overlay, Option<String>), StorageError> {
+    let mut kv = store.kv(group);
+    let is_rebuilt = store.engine() == "file";
+    if is_rebuilt {
+        kv = kv.and_then(|kv| read_rows(&*kv).map(|()| kv));
+    }
+    match kv {
+        Err(error @ StorageError::Damaged { .. }) if is_rebuilt => Ok((Overlay::empty(), Some(error.to_string()))),
+        kv => Ok((Overlay::new(kv?)?, None)),
+    }
+}
+
+/// Reads all rows, because most damage is only found then.
+fn read_rows(kv: &dyn KvStore) -> Result<(), StorageError> {
+    let mut range = ScanRange::all();
+    while let Some((last, _)) = kv.scan(&range, PAGE_ROWS, PIECE_BYTES)?.pop() {
+        range.from = Bound::Excluded(last);
+    }
+    Ok(())
+}
+
+/// Streams a backup as it is being taken.
+pub struct BackupReader {
+    source: Box<dyn SnapshotSource>,
+    piece: Bytes,
+}
+
+impl BackupReader {
+    /// Wraps a backup source, such as the result of [`Kv::backup`](coracle_level::store::Kv::backup).
+    pub fn new(source: Box<dyn SnapshotSource>) -> BackupReader {
+        BackupReader { source, piece: Bytes::new() }
+    }
+}
+
+impl Read for BackupReader {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        while self.piece.is_empty() {
+            match self.source.read(PIECE_BYTES).map_err(io::Error::other)? {
+                Some(piece) => self.piece = piece,
+                None => return Ok(0),
+            }
+        }
+        let len = out.len().min(self.piece.len());
+        self.piece.copy_to_slice(&mut out[..len]);
+        Ok(len)
+    }
+}

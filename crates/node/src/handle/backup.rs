@@ -1,0 +1,73 @@
+//! Access to a node's snapshots, from which the `coracle` crate makes backups.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_core::{GroupId, Index, RejectReason, SnapshotMeta};
+use coracle_replica::RequestError;
+use coracle_storage::{MachineId, SnapshotStore, StorageError};
+
+use crate::{
+    handle::{
+        Node,
+        forward::{Attempts, Failure},
+    },
+    io::resources::StoreInfo,
+};
+
+impl Node {
+    /// Returns the kind and name of this node's state machine.
+    pub fn machine_id(&self) -> &MachineId {
+        &self.shared.state.bootstrap.machine
+    }
+
+    /// Like [`Node::read_barrier`], but retries across elections.
+    #[doc(hidden)]
+    pub async fn catch_up(&self) -> Result<Index, RequestError> {
+        let mut attempts = Attempts::new(self);
+        loop {
+            let reason = match self.read_barrier().await {
+                Ok(index) => return Ok(index),
+                Err(RequestError::Rejected(RejectReason::NotLeader { .. }) | RequestError::Unknown) => {
+                    RejectReason::NoQuorum
+                }
+                Err(RequestError::Rejected(reason)) => reason,
+                Err(error) => return Err(error),
+            };
+            if let Err(failure) = attempts.retry(self, Failure::Rejected(reason)).await {
+                return Err(RequestError::Rejected(if let Failure::Rejected(last) = failure { last } else { reason }));
+            }
+        }
+    }
+
+    /// Returns a reader for this node's snapshots.
+    #[doc(hidden)]
+    pub fn stored_snapshots(&self) -> StoredSnapshots {
+        StoredSnapshots { store: self.shared.store.clone(), group: self.shared.state.group() }
+    }
+}
+
+/// Reads a group's snapshots without keeping its store open. The methods block.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct StoredSnapshots {
+    store: Arc<StoreInfo>,
+    group: GroupId,
+}
+
+impl StoredSnapshots {
+    /// See [`SnapshotStore::latest`].
+    pub fn latest(&self) -> Result<Option<SnapshotMeta>, StorageError> {
+        self.open()?.latest()
+    }
+
+    /// See [`SnapshotStore::read`].
+    pub fn read(&self, content: u64, offset: u64, len: usize) -> Result<Option<Bytes>, StorageError> {
+        self.open()?.read(content, offset, len)
+    }
+
+    fn open(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
+        let store = self.store.store().ok_or_else(|| StorageError::Stopped("the node was shut down".to_owned()))?;
+        store.snapshots(self.group)
+    }
+}
