@@ -28,6 +28,8 @@ const SHARED: u32 = 10;
 const ATTEMPT_MIN: Duration = Duration::from_millis(50);
 /// Longest pause after a failed request.
 const RETRY_MAX: Duration = Duration::from_secs(1);
+/// Queue length below which dropped leases are not worth removing early.
+const PURGE_LEN_MIN: usize = 1024;
 
 /// Leases to renew, for all handles of a store. One task serves them while there are any.
 #[derive(Default)]
@@ -40,13 +42,15 @@ pub(super) struct Keeper {
 struct Queue {
     /// Leases by the time at which they are due. A lease whose handles were dropped is removed then.
     leases: BTreeMap<(Instant, LeaseId), Weak<LeaseState>>,
+    /// Length at which dropped leases are removed early. A busy lock drops many leases long before they are due.
+    purge_len: usize,
     batch_max: usize,
     has_task: bool,
 }
 
 impl Default for Queue {
     fn default() -> Queue {
-        Queue { leases: BTreeMap::new(), batch_max: BATCH_MAX, has_task: false }
+        Queue { leases: BTreeMap::new(), purge_len: PURGE_LEN_MIN, batch_max: BATCH_MAX, has_task: false }
     }
 }
 
@@ -66,6 +70,10 @@ impl Keeper {
 
     fn add_at(&self, pool: &Arc<Pool>, due: Instant, lease: &Arc<LeaseState>) {
         let mut queue = self.queue();
+        if queue.leases.len() >= queue.purge_len {
+            queue.leases.retain(|_, lease| lease.strong_count() > 0);
+            queue.purge_len = PURGE_LEN_MIN.max(2 * queue.leases.len());
+        }
         queue.leases.insert((due, lease.id), Arc::downgrade(lease));
         let is_first = !std::mem::replace(&mut queue.has_task, true);
         drop(queue);
@@ -186,4 +194,21 @@ fn renewed_leases(response: Result<WriteResponse>, expected: usize) -> Result<Ve
         return Err(Error::Unknown(format!("renewing {expected} leases returned {} results", renewed.len())));
     }
     Ok(renewed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Level, MemoryKv};
+
+    #[tokio::test(start_paused = true)]
+    async fn dropped_leases_do_not_accumulate_until_they_are_due() {
+        let (db, ttl) = (Level::new(Arc::new(MemoryKv::new())), Duration::from_secs(3600));
+        let kept = db.grant(ttl).await.unwrap().with_keep_alive();
+        for _ in 0..2 * PURGE_LEN_MIN {
+            drop(db.grant(ttl).await.unwrap().with_keep_alive());
+        }
+        assert!(db.store().sessions.pool().keeper().queue().leases.len() <= PURGE_LEN_MIN);
+        assert!(timeout(2 * ttl, kept.lost()).await.is_err());
+    }
 }
