@@ -175,6 +175,7 @@ fn describe_limit(limit: &str, max: u64, got: u64) -> String {
         "leases_max" | "user_leases_max" => ("too many leases", ""),
         "holds_max" | "user_holds_max" => ("too many snapshots", ""),
         "pins_max" | "user_pins_max" => ("too many pins", ""),
+        "hook_depth_max" => ("hooks nested too deeply", " levels"),
         "users_max" => ("too many users", ""),
         "user_roles_max" => ("too many roles", ""),
         SESSION_PENDING => ("too many writes in flight", ""),

@@ -1,7 +1,10 @@
 //! Batches of changes.
 
+use std::iter;
+
+use super::hooks::{self, AfterHooks, HookedStep, Hooks};
 use crate::{
-    api::{Expiry, KeyRange, Step, Transaction},
+    api::{Expiry, KeyRange, Result, Step, Transaction},
     db::{Sublevel, Typed},
 };
 
@@ -9,12 +12,27 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteBatch {
     steps: Vec<Step>,
+    /// Hooks that have yet to run for each step, up to the last step that has any.
+    hooks: Vec<Hooks>,
+    /// Steps that hooks have added. They are applied last, so that the application's steps keep their result positions.
+    added: Vec<HookedStep>,
+    /// Whether sublevel hooks wait until the batch is consumed, instead of running as each step is pushed.
+    defers_hooks: bool,
 }
 
 impl WriteBatch {
     /// Creates an empty batch.
     pub fn new() -> WriteBatch {
         WriteBatch::default()
+    }
+
+    pub(super) fn from_steps(steps: Vec<Step>) -> WriteBatch {
+        WriteBatch { steps, ..WriteBatch::default() }
+    }
+
+    /// Creates a batch that runs no hooks until it is consumed.
+    pub(super) fn deferring() -> WriteBatch {
+        WriteBatch { defers_hooks: true, ..WriteBatch::default() }
     }
 
     /// Sets a key.
@@ -37,7 +55,7 @@ impl WriteBatch {
         self.push_step(Step::del(key))
     }
 
-    /// Deletes all keys in `range`, including those set earlier in this batch.
+    /// Deletes all keys in `range`, including those set earlier in this batch. No `before_write` hook runs for them.
     pub fn del_range(&mut self, range: impl Into<KeyRange>) -> &mut WriteBatch {
         self.push_step(Step::clear(range))
     }
@@ -48,6 +66,8 @@ impl WriteBatch {
     }
 
     /// Returns a typed view that writes to `sublevel` through this batch.
+    ///
+    /// The sublevel's [`before_write`](Sublevel::before_write) hooks run as each write is added to the batch.
     pub fn sublevel<K, V>(&mut self, sublevel: &Sublevel<K, V>) -> Typed<&mut WriteBatch, K, V> {
         Typed::new(self, sublevel)
     }
@@ -55,10 +75,12 @@ impl WriteBatch {
     /// Empties the batch.
     pub fn clear(&mut self) -> &mut WriteBatch {
         self.steps.clear();
+        self.hooks.clear();
+        self.added.clear();
         self
     }
 
-    /// Returns the number of writes in the batch.
+    /// Returns the number of writes in the batch, not counting those added by hooks.
     pub fn len(&self) -> usize {
         self.steps.len()
     }
@@ -68,19 +90,57 @@ impl WriteBatch {
         self.steps.is_empty()
     }
 
-    pub(super) fn push_step(&mut self, step: Step) -> &mut WriteBatch {
+    fn push_step(&mut self, step: Step) -> &mut WriteBatch {
         self.steps.push(step);
         self
     }
 
-    pub(super) fn into_steps(self) -> Vec<Step> {
-        self.steps
+    /// Adds a step that was written through a sublevel with `hooks`. On an error, the batch is unchanged.
+    ///
+    /// The sublevel's own hooks run now, so that their effects survive a conversion to a [`Transaction`]. Those that it
+    /// inherited from a `Level` wait for the write, because the `Level` that sends it usually has them too.
+    pub(super) fn push_hooked(&mut self, step: Step, hooks: &Hooks) -> Result<()> {
+        let mut hooked = (step, hooks.clone());
+        if hooks.has_before() && !self.defers_hooks {
+            let mut steps = vec![hooked];
+            hooks::run_sublevel_hooks(&mut steps)?;
+            hooked = steps.remove(0);
+            self.added.append(&mut steps);
+        }
+        let (step, hooks) = hooked;
+        if !hooks.is_empty() {
+            self.hooks.resize(self.steps.len(), Hooks::default());
+            self.hooks.push(hooks);
+        }
+        self.steps.push(step);
+        Ok(())
+    }
+
+    pub(super) fn into_hooked_steps(self) -> impl Iterator<Item = HookedStep> {
+        let hooks = self.hooks.into_iter().chain(iter::repeat_with(Hooks::default));
+        self.steps.into_iter().zip(hooks).chain(self.added)
+    }
+
+    /// Runs the remaining `before_write` hooks, along with those of the handle that sends the batch. Returns the steps
+    /// to send, and the hooks to run once they are committed.
+    pub(super) fn prepare(self, sender: &Hooks) -> Result<(Vec<Step>, AfterHooks)> {
+        if sender.is_empty() && self.hooks.is_empty() && self.added.is_empty() {
+            return Ok((self.steps, AfterHooks::default()));
+        }
+        let mut steps = self.into_hooked_steps().map(|(step, hooks)| (step, hooks.union(sender))).collect();
+        hooks::run_all_hooks(&mut steps)?;
+        let after = AfterHooks::new(&steps);
+        Ok((steps.into_iter().map(|(step, _)| step).collect(), after))
     }
 }
 
 /// Converts the batch to an unconditional transaction.
+///
+/// The transaction includes the effects of the sublevels' `before_write` hooks, but cannot carry other hooks: the
+/// sublevels' `after_write` hooks do not run, and a `Level`'s hooks run only if that `Level` executes the transaction.
+/// [`Level::write_if`](crate::Level::write_if) runs them all.
 impl From<WriteBatch> for Transaction {
     fn from(batch: WriteBatch) -> Transaction {
-        Transaction { then: batch.into_steps(), ..Transaction::default() }
+        Transaction { then: batch.into_hooked_steps().map(|(step, _)| step).collect(), ..Transaction::default() }
     }
 }

@@ -2,12 +2,13 @@
 
 use std::{
     future::{Future, IntoFuture},
+    ops::Bound,
     pin::Pin,
 };
 
-use super::{Level, scan::Scan, snapshot::Snapshot};
+use super::{Hooks, Level, hooks, retry::Attempts, scan::Scan, snapshot::Snapshot};
 use crate::{
-    api::{KeyRange, Result, Step, StepResult, Transaction},
+    api::{Condition, Error, KeyRange, Result, Step, StepResult, Transaction, limits::within},
     db::WriteBatch,
 };
 
@@ -15,6 +16,8 @@ use bytes::Bytes;
 
 /// Number of keys in each batch of a [`Clear::at`].
 const BATCH_KEYS: usize = 1000;
+/// Number of keys above which replicas reject a range delete, so that reading more is pointless.
+const CLEARED_KEYS_MAX: usize = 100_000;
 
 /// A range delete, created by [`Level::clear`]. Await it to run it and get the number of keys deleted.
 #[derive(Clone, Debug)]
@@ -25,6 +28,8 @@ pub struct Clear {
     limit: Option<u32>,
     reverse: bool,
     snapshot: Option<Snapshot>,
+    /// Whether `before_write` hooks run for each key.
+    has_key_hooks: bool,
 }
 
 impl Level {
@@ -32,6 +37,8 @@ impl Level {
     ///
     /// One request deletes at most 100,000 keys. For a larger range, call it repeatedly with a [`limit`](Clear::limit)
     /// until it returns 0.
+    ///
+    /// [`before_write`](Level::before_write) hooks do not run, unless the keys come from a [snapshot](Clear::at).
     ///
     /// # Errors
     /// Same as [`Level::write`].
@@ -42,7 +49,12 @@ impl Level {
 
 impl Clear {
     pub(crate) fn new(level: Level, range: Result<KeyRange>) -> Clear {
-        Clear { level, range, limit: None, reverse: false, snapshot: None }
+        Clear { level, range, limit: None, reverse: false, snapshot: None, has_key_hooks: false }
+    }
+
+    /// Runs the handle's `before_write` hooks, if it has any, for each key.
+    pub(super) fn with_key_hooks(self) -> Clear {
+        Clear { has_key_hooks: self.level.hooks.has_before(), ..self }
     }
 
     /// Deletes at most `limit` keys, from the start of the range.
@@ -61,7 +73,7 @@ impl Clear {
     }
 
     async fn execute(self) -> Result<u64> {
-        let Clear { level, range, limit, reverse, snapshot } = self;
+        let Clear { level, range, limit, reverse, snapshot, has_key_hooks } = self;
         let range = range?;
         if limit == Some(0) {
             return Ok(0);
@@ -71,10 +83,44 @@ impl Clear {
             let scan = scan.limit(limit.map_or(u64::MAX, u64::from));
             return remove_all(&level, if reverse { scan.reverse() } else { scan }).await;
         }
+        if has_key_hooks {
+            let mut attempts = Attempts::new(&level.store().options);
+            loop {
+                match clear_with_hooks(&level, range.clone(), limit, reverse).await {
+                    Err(Error::Conflict | Error::SnapshotGone(_)) if attempts.pause(&Error::Conflict).await => {}
+                    result => return result,
+                }
+            }
+        }
         let then = vec![Step::Clear { range, limit, reverse }];
         let outcome = level.transact(Transaction { then, ..Transaction::default() }).await?;
         Ok(outcome.results.iter().map(|result| if let StepResult::Removed(keys) = result { *keys } else { 0 }).sum())
     }
+}
+
+/// Reads the keys in a range and runs the hooks for them. Then deletes the range and applies the writes that the hooks
+/// have added, unless the range has changed. Returns the number of keys.
+async fn clear_with_hooks(level: &Level, mut range: KeyRange, limit: Option<u32>, reverse: bool) -> Result<u64> {
+    let snapshot = level.snapshot().await?;
+    let limit = limit.map_or(usize::MAX, |limit| limit as usize);
+    let scan = snapshot.scan(range.clone()).limit(limit.min(CLEARED_KEYS_MAX + 1) as u64);
+    let keys = if reverse { scan.reverse() } else { scan }.keys().collect_all().await?;
+    let count = keys.len();
+    within("cleared_keys_max", CLEARED_KEYS_MAX, count)?;
+    // Writes beyond the limit are not a conflict.
+    if let Some(last) = keys.last().filter(|_| count == limit) {
+        *(if reverse { &mut range.from } else { &mut range.to }) = Bound::Included(last.clone());
+    }
+    let conditions = vec![Condition::Unchanged(range.clone(), snapshot.revision())];
+
+    let mut deletes = keys.into_iter().map(|key| (Step::Delete(key), level.hooks.clone())).collect();
+    hooks::run_all_hooks(&mut deletes)?;
+    // One step replaces the deletes, so that they do not count against the batch limit.
+    let mut batch = WriteBatch::deferring();
+    batch.push_hooked(Step::clear(range), &level.hooks)?;
+    deletes.drain(count..).try_for_each(|(added, hooks)| batch.push_hooked(added, &hooks))?;
+    let outcome = level.store().transact(&Hooks::default(), conditions, batch, WriteBatch::new()).await?;
+    if outcome.succeeded() { Ok(count as u64) } else { Err(Error::Conflict) }
 }
 
 /// Removes the keys of a scan. Returns their number.

@@ -20,7 +20,8 @@ impl Level {
         value: impl AsRef<[u8]>,
         expiry: impl Into<Expiry>,
     ) -> Result<Revision> {
-        Ok(self.store().write(&self.hooks, vec![Step::put_with(key, value, expiry)]).await?.revision)
+        let batch = WriteBatch::from_steps(vec![Step::put_with(key, value, expiry)]);
+        Ok(self.store().write(&self.hooks, batch).await?.revision)
     }
 
     /// Returns a key's remaining TTL, or `None` if the key does not exist or never expires.
@@ -72,15 +73,20 @@ impl Level {
         batch: WriteBatch,
     ) -> Result<Option<Committed>> {
         let conditions = conditions.into_iter().collect();
-        let outcome = self.transact(Transaction { conditions, ..batch.into() }).await?;
+        let outcome = self.store().transact(&self.hooks, conditions, batch, WriteBatch::new()).await?;
         Ok(outcome.succeeded().then(|| Committed::from(&outcome)))
     }
 
     /// Executes an if/then/else [`Transaction`], which can read as well as write.
     ///
+    /// This handle's [`before_write`](Level::before_write) hooks run for the steps of both branches. Steps contain raw
+    /// keys, so no sublevel's hooks run; use [`Level::write_if`] with [`WriteBatch::sublevel`] for those.
+    ///
     /// # Errors
     /// Same as [`Level::write`].
     pub async fn transact(&self, transaction: Transaction) -> Result<Outcome> {
-        self.store().transact(&self.hooks, transaction).await
+        let Transaction { conditions, then, otherwise } = transaction;
+        let (then, otherwise) = (WriteBatch::from_steps(then), WriteBatch::from_steps(otherwise));
+        self.store().transact(&self.hooks, conditions, then, otherwise).await
     }
 }

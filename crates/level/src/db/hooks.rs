@@ -1,14 +1,25 @@
 //! Functions that run before and after the writes of a handle.
 
-use std::{marker::PhantomData, ops::Bound, sync::Arc};
+use std::{
+    cmp::Reverse,
+    fmt,
+    marker::PhantomData,
+    mem,
+    ops::Bound,
+    panic::{RefUnwindSafe, UnwindSafe},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 
 use super::WriteBatch;
 use crate::{
-    api::{Error, Result, Revision, Step, copy},
+    api::{Error, Limits, Result, Revision, Step, copy, limits::within},
     db::codec::{Codec, Encode, KeyCodec, encode_after, strip_prefix},
 };
+
+/// Maximum length of a chain of writes, each added by a hook for the one before.
+const DEPTH_MAX: usize = 16;
 
 /// A write that is about to be sent, as seen by a [`Level::before_write`](crate::Level::before_write) or
 /// [`Sublevel::before_write`](crate::Sublevel::before_write) hook.
@@ -41,7 +52,7 @@ impl<K: KeyCodec, V: Codec> PendingWrite<'_, K, V> {
         }
     }
 
-    /// Replaces the key.
+    /// Replaces the key. This has no effect on the keys that [`Sublevel::clear`](crate::Sublevel::clear) deletes.
     ///
     /// # Errors
     /// [`Error::Codec`] if the key cannot be encoded.
@@ -88,91 +99,178 @@ pub struct Written {
 type BeforeWrite = dyn Fn(&mut Step, &mut WriteBatch) -> Result<()> + Send + Sync;
 type AfterWrite = dyn Fn(&Written) + Send + Sync;
 
-/// Hooks of a handle, and of the handles that it was opened from. They never change, so a write without hooks costs one
-/// comparison.
-#[derive(Clone, Default)]
-pub(crate) struct Hooks(Option<Arc<Layer>>);
-
-/// Hooks of one handle.
-#[derive(Clone)]
-struct Layer {
-    /// Prefix of the handle's keys.
+/// A hook, identified by its address. Handles share the hooks that they inherit.
+struct Hook {
+    /// Prefix of the keys that the hook applies to. Empty for a `Level`'s hook.
     prefix: Bytes,
-    before: Vec<Arc<BeforeWrite>>,
-    after: Vec<Arc<AfterWrite>>,
-    parent: Hooks,
+    action: Action,
 }
 
+enum Action {
+    Before(Box<BeforeWrite>),
+    After(Box<AfterWrite>),
+}
+
+impl Hook {
+    fn is_before(&self) -> bool {
+        matches!(self.action, Action::Before(_))
+    }
+
+    fn covers(&self, step: &Step) -> bool {
+        match step {
+            Step::Clear { range, .. } if !self.is_before() => match &range.from {
+                Bound::Included(from) | Bound::Excluded(from) => from.starts_with(&self.prefix),
+                Bound::Unbounded => self.prefix.is_empty(),
+            },
+            step => step.written_key().is_some_and(|key| key.starts_with(&self.prefix)),
+        }
+    }
+}
+
+/// Hooks in the order in which they run: from the innermost sublevel outwards, then in the order they were added. The
+/// list never changes, so a write without hooks costs one comparison.
+#[derive(Clone, Default)]
+pub(crate) struct Hooks(Option<Arc<[Arc<Hook>]>>);
+
+// A batch contains hooks, and was unwind safe in earlier releases.
+impl UnwindSafe for Hooks {}
+impl RefUnwindSafe for Hooks {}
+
+impl fmt::Debug for Hooks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hooks").field("len", &self.iter().count()).finish()
+    }
+}
+
+impl PartialEq for Hooks {
+    fn eq(&self, other: &Hooks) -> bool {
+        self.iter().map(Arc::as_ptr).eq(other.iter().map(Arc::as_ptr))
+    }
+}
+
+impl Eq for Hooks {}
+
 impl Hooks {
-    pub(crate) fn is_empty(&self) -> bool {
+    fn new(mut hooks: Vec<Arc<Hook>>) -> Hooks {
+        hooks.sort_by_key(|hook| Reverse(hook.prefix.len()));
+        Hooks((!hooks.is_empty()).then(|| hooks.into()))
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Arc<Hook>> {
+        self.0.iter().flat_map(|hooks| hooks.iter())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
+    pub(super) fn has_before(&self) -> bool {
+        self.iter().any(|hook| hook.is_before())
+    }
+
     /// Returns these hooks with another one that runs before each write to a key with `prefix`.
-    pub(crate) fn with_before<K: KeyCodec, V: Codec>(
+    pub(super) fn with_before<K: KeyCodec, V: Codec>(
         &self,
         prefix: &[u8],
         hook: impl Fn(&mut PendingWrite<'_, K, V>, &mut WriteBatch) -> Result<()> + Send + Sync + 'static,
     ) -> Hooks {
-        let mut layer = self.layer(prefix);
-        let prefix = layer.prefix.clone();
-        layer.before.push(Arc::new(move |step, batch| {
-            hook(&mut PendingWrite { step, prefix: &prefix, codecs: PhantomData }, batch)
-        }));
-        Hooks(Some(Arc::new(layer)))
+        let owned = copy(prefix);
+        let hook = move |step: &mut Step, batch: &mut WriteBatch| {
+            hook(&mut PendingWrite { step, prefix: &owned, codecs: PhantomData }, batch)
+        };
+        self.with(prefix, Action::Before(Box::new(hook)))
     }
 
     /// Returns these hooks with another one that runs after writes to keys with `prefix`.
-    pub(crate) fn with_after(&self, prefix: &[u8], hook: impl Fn(&Written) + Send + Sync + 'static) -> Hooks {
-        let mut layer = self.layer(prefix);
-        layer.after.push(Arc::new(hook));
-        Hooks(Some(Arc::new(layer)))
+    pub(super) fn with_after(&self, prefix: &[u8], hook: impl Fn(&Written) + Send + Sync + 'static) -> Hooks {
+        self.with(prefix, Action::After(Box::new(hook)))
     }
 
-    /// Returns a copy of the handle's own layer, or a new one above those of its parents.
-    fn layer(&self, prefix: &[u8]) -> Layer {
-        match &self.0 {
-            Some(layer) if layer.prefix == prefix => Layer::clone(layer),
-            _ => Layer { prefix: copy(prefix), before: Vec::new(), after: Vec::new(), parent: self.clone() },
+    fn with(&self, prefix: &[u8], action: Action) -> Hooks {
+        Hooks::new(self.iter().cloned().chain([Arc::new(Hook { prefix: copy(prefix), action })]).collect())
+    }
+
+    /// Returns the hooks of both lists, each of them once.
+    pub(super) fn union(self, other: &Hooks) -> Hooks {
+        if self.is_empty() {
+            return other.clone();
         }
+        let mut missing = other.iter().filter(|hook| !self.iter().any(|own| Arc::ptr_eq(own, hook))).peekable();
+        if missing.peek().is_none() { self.clone() } else { Hooks::new(self.iter().chain(missing).cloned().collect()) }
     }
 
-    /// Returns the layers from the handle to the outermost parent.
-    fn layers(&self) -> impl Iterator<Item = &Layer> {
-        std::iter::successors(self.0.as_deref(), |layer| layer.parent.0.as_deref())
+    /// Returns the hooks that come after the `before_write` hooks with a prefix of at least `len` bytes.
+    fn outside(&self, len: usize) -> Hooks {
+        Hooks::new(self.iter().filter(|hook| !hook.is_before() || hook.prefix.len() < len).cloned().collect())
     }
+}
 
-    /// Runs the hooks before a write. Returns the steps to write, with those that the hooks have changed and added.
-    ///
-    /// A hook does not see the steps that hooks of the same handle add.
-    pub(super) fn before(&self, mut steps: Vec<Step>) -> Result<Vec<Step>> {
-        for layer in self.layers() {
-            let mut added = WriteBatch::new();
-            for step in steps.iter_mut() {
-                for hook in &layer.before {
-                    if step.written_key().is_some_and(|key| key.starts_with(&layer.prefix)) {
-                        hook(step, &mut added)?;
-                    }
+/// A step, and the hooks that have yet to run for it.
+pub(super) type HookedStep = (Step, Hooks);
+
+/// Runs the sublevels' `before_write` hooks, and appends the steps that they add.
+pub(super) fn run_sublevel_hooks(steps: &mut Vec<HookedStep>) -> Result<()> {
+    run_before(steps, 1)
+}
+
+/// Runs all remaining `before_write` hooks, and appends the steps that they add.
+pub(super) fn run_all_hooks(steps: &mut Vec<HookedStep>) -> Result<()> {
+    run_before(steps, 0)
+}
+
+/// Runs the `before_write` hooks with a prefix of at least `len_min` bytes.
+///
+/// An added step passes through the hooks of the sublevel that it was written to, and through the hooks further out
+/// than the one that added it. A hook therefore does not see its own handle's additions.
+fn run_before(steps: &mut Vec<HookedStep>, len_min: usize) -> Result<()> {
+    let (given, mut depth) = (steps.len(), 0);
+    let mut round = 0..given;
+    while !round.is_empty() {
+        within("hook_depth_max", DEPTH_MAX, depth)?;
+        for at in round.clone() {
+            let hooks = mem::take(&mut steps[at].1);
+            for hook in hooks.iter().filter(|hook| hook.prefix.len() >= len_min) {
+                let (step, mut added) = (&mut steps[at].0, WriteBatch::deferring());
+                match &hook.action {
+                    Action::Before(run) if hook.covers(step) => run(step, &mut added)?,
+                    _ => continue,
+                }
+                let inherited = hooks.outside(hook.prefix.len());
+                steps.extend(added.into_hooked_steps().map(|(step, own)| (step, own.union(&inherited))));
+                // Hooks that each add several writes would exhaust memory long before the depth limit.
+                within("batch_ops_max", Limits::CEILING.batch_ops_max, steps.len() - given)?;
+            }
+            steps[at].1 = hooks.outside(len_min);
+        }
+        (round, depth) = (round.end..steps.len(), depth + 1);
+    }
+    Ok(())
+}
+
+/// The `after_write` hooks of one write, each with the steps that it covers.
+#[derive(Default)]
+pub(super) struct AfterHooks(Vec<(Arc<Hook>, Vec<Step>)>);
+
+impl AfterHooks {
+    /// Collects the hooks of steps whose `before_write` hooks have all run.
+    pub(super) fn new(steps: &[HookedStep]) -> AfterHooks {
+        let mut calls: Vec<(Arc<Hook>, Vec<Step>)> = Vec::new();
+        for (step, hooks) in steps {
+            for hook in hooks.iter().filter(|hook| hook.covers(step)) {
+                match calls.iter_mut().find(|(known, _)| Arc::ptr_eq(known, hook)) {
+                    Some((_, covered)) => covered.push(step.clone()),
+                    None => calls.push((hook.clone(), vec![step.clone()])),
                 }
             }
-            steps.append(&mut added.into_steps());
         }
-        Ok(steps)
+        calls.sort_by_key(|(hook, _)| Reverse(hook.prefix.len()));
+        AfterHooks(calls)
     }
 
-    /// Runs the hooks after a write.
-    pub(super) fn after(&self, revision: Revision, steps: &[Step]) {
-        for layer in self.layers().filter(|layer| !layer.after.is_empty()) {
-            let is_inside = |step: &&Step| match step {
-                Step::Clear { range, .. } => match &range.from {
-                    Bound::Included(from) | Bound::Excluded(from) => from.starts_with(&layer.prefix),
-                    Bound::Unbounded => layer.prefix.is_empty(),
-                },
-                step => step.written_key().is_some_and(|key| key.starts_with(&layer.prefix)),
-            };
-            let written = Written { revision, steps: steps.iter().filter(is_inside).cloned().collect() };
-            if !written.steps.is_empty() {
-                layer.after.iter().for_each(|hook| hook(&written));
+    pub(super) fn run(self, revision: Revision) {
+        for (hook, steps) in self.0 {
+            if let Action::After(run) = &hook.action {
+                run(&Written { revision, steps });
             }
         }
     }

@@ -94,7 +94,7 @@ impl Level {
         Level { reader: Reader::new(Arc::new(store), ReadAt::Linearizable), hooks: Hooks::default() }
     }
 
-    /// Returns the underlying store, for calls without retries.
+    /// Returns the underlying store, for calls without retries or hooks.
     pub fn kv(&self) -> &Arc<dyn Kv> {
         self.store().kv()
     }
@@ -115,8 +115,10 @@ impl Level {
     /// Returns a handle that runs `hook` before each write to a key. The hook can modify the write, add more writes to
     /// the same transaction, or reject it with an error.
     ///
-    /// The hook applies to this handle, its clones, and sublevels opened from it. It does not run for [`Level::clear`],
-    /// whose keys are not known in advance.
+    /// The hook applies to this handle, its clones, and sublevels opened from it. It does not run for range deletes on
+    /// a `Level`, whose keys are not known in advance: [`Level::clear`], [`WriteBatch::del_range`] and [`Step::Clear`].
+    /// No hook runs for keys that expire or are deleted with their lease, for the keys of a [`Lock`] or [`Election`],
+    /// or for writes through [`Level::kv`].
     #[must_use = "the hook applies only to the returned handle"]
     pub fn before_write(
         self,
@@ -128,7 +130,8 @@ impl Level {
     /// Returns a handle that runs `hook` after each successful write. To observe writes from all clients, use
     /// [`Level::watch`].
     ///
-    /// The hook applies to this handle, its clones, and sublevels opened from it.
+    /// The hook applies to this handle, its clones, and sublevels opened from it. It does not run if the outcome of a
+    /// write is unknown.
     #[must_use = "the hook applies only to the returned handle"]
     pub fn after_write(self, hook: impl Fn(&Written) + Send + Sync + 'static) -> Level {
         Level { hooks: self.hooks.with_after(b"", hook), ..self }
@@ -213,7 +216,7 @@ impl Level {
     /// # Errors
     /// Same as [`Level::write`].
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Revision> {
-        Ok(self.store().write(&self.hooks, vec![Step::put(key, value)]).await?.revision)
+        Ok(self.store().write(&self.hooks, WriteBatch::from_steps(vec![Step::put(key, value)])).await?.revision)
     }
 
     /// Deletes a key, and returns the write's revision. Deleting a missing key is not an error.
@@ -221,7 +224,7 @@ impl Level {
     /// # Errors
     /// Same as [`Level::write`].
     pub async fn del(&self, key: impl AsRef<[u8]>) -> Result<Revision> {
-        Ok(self.store().write(&self.hooks, vec![Step::del(key)]).await?.revision)
+        Ok(self.store().write(&self.hooks, WriteBatch::from_steps(vec![Step::del(key)])).await?.revision)
     }
 
     /// Atomically adds to the 64-bit decimal integer at a key, and returns the new value. A missing key counts as 0.
@@ -230,7 +233,13 @@ impl Level {
     /// [`Error::NotAnInteger`] if the value is not such an integer or would overflow. Otherwise the same as
     /// [`Level::write`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
-        let sum = self.store().write(&self.hooks, vec![Step::increment(key, by)]).await?.integers.first().copied();
+        let sum = self
+            .store()
+            .write(&self.hooks, WriteBatch::from_steps(vec![Step::increment(key, by)]))
+            .await?
+            .integers
+            .first()
+            .copied();
         sum.ok_or_else(|| Error::Unknown("increment response is missing the new value".to_owned()))
     }
 
@@ -245,7 +254,7 @@ impl Level {
     /// [`Error::Unknown`] or [`Error::SessionExpired`] if the batch may have been applied. After any other error, it
     /// had no effect.
     pub async fn write(&self, batch: WriteBatch) -> Result<Committed> {
-        self.store().write(&self.hooks, batch.into_steps()).await
+        self.store().write(&self.hooks, batch).await
     }
 
     /// Scans the keys in `range`, in ascending order.

@@ -15,14 +15,14 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Mutex as AsyncMutex;
 
 use super::{
-    Level,
+    Hooks, Level, WriteBatch,
     retry::{Attempts, HandleOptions},
     retrying_kv::{Reader, RetryingKv},
     scan::Scan,
     snapshot::PinnedRevision,
 };
 use crate::{
-    api::{Condition, Error, Expiry, KeyRange, ReadAt, Result, Revision, Step, Transaction, Value, copy},
+    api::{Condition, Error, Expiry, KeyRange, ReadAt, Result, Revision, Step, Value, copy},
     db::{Sublevel, Typed},
 };
 
@@ -35,7 +35,8 @@ impl Level {
     /// On a conflict, retries until the deadline.
     ///
     /// Each attempt reads one revision, plus its own writes. If `run` returns an error, nothing is written.
-    /// `run` may be called several times, so it must not have side effects.
+    /// `run` may be called several times, so it must not have side effects. Hooks run when an attempt commits, for the
+    /// last write to each key, so the attempt's reads do not see their effects.
     ///
     /// # Errors
     /// Any error from `run`, such as [`Error::Rejected`]. [`Error::Conflict`] if every attempt conflicted until the
@@ -66,13 +67,16 @@ impl Level {
     }
 
     async fn commit_attempt(&self, attempt: &Attempt) -> Result<()> {
-        let then: Vec<Step> = attempt.writes().iter().map(|(key, write)| write.step(key)).collect();
+        let mut then = WriteBatch::deferring();
+        for (key, (write, hooks)) in attempt.writes().iter() {
+            then.push_hooked(write.step(key), hooks)?;
+        }
         if then.is_empty() {
             // All reads have shown one revision.
             return Ok(());
         }
         let conditions = attempt.reads.lock().await.conditions();
-        let outcome = self.transact(Transaction { conditions, then, otherwise: Vec::new() }).await?;
+        let outcome = self.store().transact(&self.hooks, conditions, then, WriteBatch::new()).await?;
         if outcome.succeeded() { Ok(()) } else { Err(Error::Conflict) }
     }
 }
@@ -86,7 +90,8 @@ pub struct TransactionAttempt {
 struct Attempt {
     store: Arc<RetryingKv>,
     reads: AsyncMutex<Reads>,
-    writes: Mutex<BTreeMap<Bytes, Write>>,
+    /// Each write has the hooks of the sublevel that it went through.
+    writes: Mutex<BTreeMap<Bytes, (Write, Hooks)>>,
     /// Whether a read has failed in a way that the attempt's function cannot handle.
     must_repeat: AtomicBool,
 }
@@ -173,7 +178,7 @@ impl Attempt {
         Attempt { store, reads: AsyncMutex::default(), writes: Mutex::default(), must_repeat: AtomicBool::new(false) }
     }
 
-    fn writes(&self) -> MutexGuard<'_, BTreeMap<Bytes, Write>> {
+    fn writes(&self) -> MutexGuard<'_, BTreeMap<Bytes, (Write, Hooks)>> {
         // No code under this lock panics halfway through a change.
         self.writes.lock()
     }
@@ -235,12 +240,12 @@ impl TransactionAttempt {
 
     /// Sets a key with a TTL (a [`Duration`]) or a [`Lease`](crate::Lease).
     pub fn put_with(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, expiry: impl Into<Expiry>) {
-        self.set(copy(key), copy(value), expiry.into());
+        self.set(copy(key), copy(value), expiry.into(), Hooks::default());
     }
 
     /// Deletes a key when the transaction commits.
     pub fn del(&self, key: impl AsRef<[u8]>) {
-        self.remove(copy(key));
+        self.remove(copy(key), Hooks::default());
     }
 
     /// Returns a typed view of `sublevel` within this transaction.
@@ -248,12 +253,12 @@ impl TransactionAttempt {
         Typed::new(self, sublevel)
     }
 
-    pub(crate) fn set(&self, key: Bytes, value: Bytes, expiry: Expiry) {
-        self.attempt.writes().insert(key, Write::Put(value, expiry));
+    pub(crate) fn set(&self, key: Bytes, value: Bytes, expiry: Expiry, hooks: Hooks) {
+        self.attempt.writes().insert(key, (Write::Put(value, expiry), hooks));
     }
 
-    pub(crate) fn remove(&self, key: Bytes) {
-        self.attempt.writes().insert(key, Write::Delete);
+    pub(crate) fn remove(&self, key: Bytes, hooks: Hooks) {
+        self.attempt.writes().insert(key, (Write::Delete, hooks));
     }
 
     pub(crate) async fn read(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>> {
@@ -266,7 +271,7 @@ impl TransactionAttempt {
         self.attempt.checked(reads.fetch(store, &unwritten).await)?;
         let writes = self.attempt.writes();
         let value = |key: &Bytes| match writes.get(key) {
-            Some(write) => write.value(),
+            Some((write, _)) => write.value(),
             None => reads.keys.get(key).cloned().flatten().map(|value| value.value),
         };
         Ok(keys.iter().map(value).collect())
@@ -285,7 +290,7 @@ impl TransactionAttempt {
         let scan: Scan = Scan::new(reader, Ok(range.clone()), Bytes::new());
         let entries = self.attempt.checked(scan.collect_all().await)?;
         let mut entries: BTreeMap<Bytes, Bytes> = entries.into_iter().collect();
-        for (key, write) in self.attempt.writes().range::<Bytes, _>((range.from.as_ref(), range.to.as_ref())) {
+        for (key, (write, _)) in self.attempt.writes().range::<Bytes, _>((range.from.as_ref(), range.to.as_ref())) {
             match write.value() {
                 Some(value) => entries.insert(key.clone(), value),
                 None => entries.remove(key),

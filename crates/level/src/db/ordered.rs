@@ -39,6 +39,8 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_m
 ///
 /// A server creates one writer per connection, and shares a [`Sessions`] pool between them. A write that times out
 /// fails along with the writes pipelined behind it, and is never applied after a later write from the same writer.
+///
+/// The writer works below [`Level`](crate::Level), so no hooks run.
 #[derive(Clone)]
 pub struct OrderedWriter {
     kv: Arc<dyn Kv>,

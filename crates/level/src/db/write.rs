@@ -2,38 +2,38 @@
 
 use std::time::Duration;
 
-use super::{hooks::Hooks, retry::Attempts, retrying_kv::RetryingKv};
-use crate::api::{Answer, Call, Committed, Error, Outcome, Result, Step, Transaction, WriteRequest, WriteResponse};
+use super::{WriteBatch, hooks::Hooks, retry::Attempts, retrying_kv::RetryingKv};
+use crate::api::{
+    Answer, Call, Committed, Condition, Error, Outcome, Result, Transaction, WriteRequest, WriteResponse,
+};
 
 /// Pause before a write is repeated whose session had no room for the reply.
 const FULL_SESSION_PAUSE: Duration = Duration::from_millis(20);
 
 impl RetryingKv {
-    /// Applies steps unconditionally, and runs the hooks.
-    pub(crate) async fn write(&self, hooks: &Hooks, steps: Vec<Step>) -> Result<Committed> {
-        let steps = hooks.before(steps)?;
-        let written = if hooks.is_empty() { Vec::new() } else { steps.clone() };
+    /// Applies a batch unconditionally, and runs the hooks.
+    pub(crate) async fn write(&self, hooks: &Hooks, batch: WriteBatch) -> Result<Committed> {
+        let (steps, after) = batch.prepare(hooks)?;
         let committed: Committed = self.send(Call::write(steps, None)).await?.try_into()?;
         self.saw(committed.revision);
-        hooks.after(committed.revision, &written);
+        after.run(committed.revision);
         Ok(committed)
     }
 
     /// Executes a transaction, and runs the hooks.
-    pub(crate) async fn transact(&self, hooks: &Hooks, mut transaction: Transaction) -> Result<Outcome> {
-        if hooks.is_empty() {
-            return self.execute(transaction).await;
-        }
-        transaction.then = hooks.before(transaction.then)?;
-        transaction.otherwise = hooks.before(transaction.otherwise)?;
-        let outcome = self.execute(transaction.clone()).await?;
-        hooks.after(outcome.revision, if outcome.succeeded() { &transaction.then } else { &transaction.otherwise });
-        Ok(outcome)
-    }
-
-    async fn execute(&self, transaction: Transaction) -> Result<Outcome> {
+    pub(crate) async fn transact(
+        &self,
+        hooks: &Hooks,
+        conditions: Vec<Condition>,
+        then: WriteBatch,
+        otherwise: WriteBatch,
+    ) -> Result<Outcome> {
+        let ((then, after_then), (otherwise, after_otherwise)) = (then.prepare(hooks)?, otherwise.prepare(hooks)?);
+        let transaction = Transaction { conditions, then, otherwise };
         let outcome: Outcome = self.update(WriteRequest::Transaction(transaction)).await?.try_into()?;
         self.saw(outcome.revision);
+        let after = if outcome.succeeded() { after_then } else { after_otherwise };
+        after.run(outcome.revision);
         Ok(outcome)
     }
 

@@ -28,7 +28,7 @@ use crate::{
 /// Keys use abstract-level's layout: `!name!key`, or `!outer!!inner!key` when nested.
 /// A nested sublevel's keys are therefore also part of its parent.
 pub struct Sublevel<K = Bytes, V = Bytes> {
-    level: Level,
+    pub(super) level: Level,
     pub(crate) prefix: Bytes,
     path: Arc<[String]>,
     codecs: PhantomData<fn() -> (K, V)>,
@@ -93,6 +93,7 @@ impl<K, V> Sublevel<K, V> {
 /// Besides the errors listed, any of these methods can fail with [`Error::Codec`](crate::Error::Codec).
 impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
     /// Encodes a full key, including the prefix, for use in a [`Condition`](crate::Condition) or [`Step`](crate::Step).
+    /// A write to the raw key does not run the sublevel's hooks.
     ///
     /// # Errors
     /// [`Error::Codec`](crate::Error::Codec) if the key cannot be encoded.
@@ -222,8 +223,13 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
     }
 
     /// Deletes all keys in `range`, like [`Level::clear`]. `..` clears the whole sublevel, including nested sublevels.
+    ///
+    /// If this handle has [`before_write`](Sublevel::before_write) hooks, the keys are read first, and the hooks see a
+    /// delete for each one. The delete is still atomic: like a [transaction](Level::transaction), it starts over if the
+    /// range changes in between. The writes that hooks add count against the batch limit, so clear a large range in
+    /// parts, with a [`limit`](Clear::limit).
     pub fn clear(&self, range: impl EncodeRange<K>) -> Clear {
-        Clear::new(self.level.clone(), range.encode_range(&self.prefix))
+        Clear::new(self.level.clone(), range.encode_range(&self.prefix)).with_key_hooks()
     }
 
     /// Watches a key range from now on, like [`Level::watch`].
@@ -248,7 +254,11 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
     /// more writes to the same transaction, or reject it with an error.
     ///
     /// The hook applies to this handle, its clones, and sublevels opened from it, and runs before the [`Level`]'s
-    /// hooks. It does not run for [`Sublevel::clear`], whose keys are not known in advance.
+    /// hooks. It runs for every write through those handles, including [`Sublevel::clear`] and the `sublevel` views of
+    /// batches and transactions. It does not run for raw keys written through a `Level`, or for keys that expire.
+    ///
+    /// A write that the hook adds to another sublevel runs that sublevel's hooks in turn, up to 16 levels deep. The
+    /// hook may run for writes that are never committed, so it must not have side effects.
     #[must_use = "the hook applies only to the returned handle"]
     pub fn before_write(
         self,
@@ -260,7 +270,8 @@ impl<K: KeyCodec, V: Codec> Sublevel<K, V> {
 
     /// Returns a handle that runs `hook` after each successful write to the sublevel.
     ///
-    /// The hook applies to this handle, its clones, and sublevels opened from it.
+    /// The hook applies to this handle, its clones, and sublevels opened from it. It runs once per batch or
+    /// transaction, with the steps that were written through those handles.
     #[must_use = "the hook applies only to the returned handle"]
     pub fn after_write(self, hook: impl Fn(&Written) + Send + Sync + 'static) -> Sublevel<K, V> {
         let hooks = self.level.hooks.with_after(&self.prefix, hook);

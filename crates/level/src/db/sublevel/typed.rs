@@ -6,25 +6,26 @@ use bytes::Bytes;
 
 use super::Sublevel;
 use crate::{
-    api::{Expiry, Result},
+    api::{Expiry, Result, Step},
     db::{
-        Scan, Snapshot, TransactionAttempt, WriteBatch,
-        codec::{Codec, Encode, EncodeRange, KeyCodec, encode_after, strip_prefix},
+        Hooks, Scan, Snapshot, TransactionAttempt, WriteBatch,
+        codec::{Codec, Counter, Encode, EncodeRange, KeyCodec, encode_after, strip_prefix},
     },
 };
 
 /// A typed view of a [`Sublevel`] through a [`Snapshot`], [`WriteBatch`] or [`TransactionAttempt`]. Created by their
-/// `sublevel` methods.
+/// `sublevel` methods. Writes through the view run the sublevel's hooks.
 #[derive(Clone, Debug)]
 pub struct Typed<T, K = Bytes, V = Bytes> {
     inner: T,
     prefix: Bytes,
+    hooks: Hooks,
     codecs: PhantomData<fn() -> (K, V)>,
 }
 
 impl<T, K, V> Typed<T, K, V> {
     pub(crate) fn new(inner: T, sublevel: &Sublevel<K, V>) -> Typed<T, K, V> {
-        Typed { inner, prefix: sublevel.prefix.clone(), codecs: PhantomData }
+        Typed { inner, prefix: sublevel.prefix.clone(), hooks: sublevel.level.hooks.clone(), codecs: PhantomData }
     }
 }
 
@@ -64,11 +65,10 @@ impl<K: KeyCodec, V: Codec> Typed<&mut WriteBatch, K, V> {
     /// Sets a key.
     ///
     /// # Errors
-    /// [`Error::Codec`](crate::Error::Codec) if the key or value cannot be encoded. The batch is left unchanged.
+    /// [`Error::Codec`](crate::Error::Codec) if the key or value cannot be encoded, or the error from a hook that
+    /// rejects the write. The batch is left unchanged.
     pub fn put(&mut self, key: impl Encode<K>, value: impl Encode<V>) -> Result<&mut Self> {
-        let (key, value) = (encode_after::<K>(&self.prefix, &key)?, encode_after::<V>(b"", &value)?);
-        self.inner.put(key, value);
-        Ok(self)
+        self.put_with(key, value, Expiry::Never)
     }
 
     /// Sets a key with a TTL (a [`Duration`](std::time::Duration)) or a [`Lease`](crate::Lease).
@@ -82,7 +82,7 @@ impl<K: KeyCodec, V: Codec> Typed<&mut WriteBatch, K, V> {
         expiry: impl Into<Expiry>,
     ) -> Result<&mut Self> {
         let (key, value) = (encode_after::<K>(&self.prefix, &key)?, encode_after::<V>(b"", &value)?);
-        self.inner.put_with(key, value, expiry);
+        self.inner.push_hooked(Step::Put { key, value, expiry: expiry.into() }, &self.hooks)?;
         Ok(self)
     }
 
@@ -91,7 +91,18 @@ impl<K: KeyCodec, V: Codec> Typed<&mut WriteBatch, K, V> {
     /// # Errors
     /// Same as [`Typed::put`].
     pub fn del(&mut self, key: impl Encode<K>) -> Result<&mut Self> {
-        self.inner.del(encode_after::<K>(&self.prefix, &key)?);
+        self.inner.push_hooked(Step::Delete(encode_after::<K>(&self.prefix, &key)?), &self.hooks)?;
+        Ok(self)
+    }
+}
+
+impl<K: KeyCodec> Typed<&mut WriteBatch, K, Counter> {
+    /// Adds to the integer at a key. A missing key counts as 0.
+    ///
+    /// # Errors
+    /// Same as [`Typed::put`].
+    pub fn increment(&mut self, key: impl Encode<K>, by: i64) -> Result<&mut Self> {
+        self.inner.push_hooked(Step::Increment(encode_after::<K>(&self.prefix, &key)?, by), &self.hooks)?;
         Ok(self)
     }
 }
@@ -136,7 +147,8 @@ impl<K: KeyCodec, V: Codec> Typed<&TransactionAttempt, K, V> {
     /// # Errors
     /// Same as [`Typed::put`].
     pub fn put_with(&self, key: impl Encode<K>, value: impl Encode<V>, expiry: impl Into<Expiry>) -> Result<()> {
-        self.inner.set(encode_after::<K>(&self.prefix, &key)?, encode_after::<V>(b"", &value)?, expiry.into());
+        let (key, value) = (encode_after::<K>(&self.prefix, &key)?, encode_after::<V>(b"", &value)?);
+        self.inner.set(key, value, expiry.into(), self.hooks.clone());
         Ok(())
     }
 
@@ -145,7 +157,7 @@ impl<K: KeyCodec, V: Codec> Typed<&TransactionAttempt, K, V> {
     /// # Errors
     /// Same as [`Typed::put`].
     pub fn del(&self, key: impl Encode<K>) -> Result<()> {
-        self.inner.remove(encode_after::<K>(&self.prefix, &key)?);
+        self.inner.remove(encode_after::<K>(&self.prefix, &key)?, self.hooks.clone());
         Ok(())
     }
 }
