@@ -1,4 +1,4 @@
-//! An ordered key-value store with MVCC snapshots, transactions, leases and watches.
+//! An ordered key-value store with MVCC snapshots, transactions, leases, watches and distributed locks.
 //!
 //! Start with [`Level`]. It works the same way on an embedded replica, a remote cluster and [`MemoryKv`].
 //! It retries failed requests, and applies each write at most once.
@@ -41,7 +41,7 @@ pub use crate::{
         StepResult, Transaction, Value, Versioned,
     },
     db::{
-        HandleOptions, Lease, Level, Scan, Snapshot, Sublevel, Watch, WriteBatch,
+        Election, HandleOptions, Lease, Level, Lock, Scan, Snapshot, Sublevel, Watch, WriteBatch,
         codec::{Key, Prefix},
     },
     machine::memory::MemoryKv,
@@ -66,13 +66,14 @@ pub mod collections {
     pub use crate::api::{ListPositions, Ranked, RankingKeys, Score};
 }
 
-/// Supporting types that [`Level`] and [`Sublevel`] methods take or return.
+/// Supporting types that the methods of [`Level`], [`Sublevel`], [`Lock`] and [`Election`] take or return.
 pub mod handle {
     pub use crate::{
         api::{Committed, LeaseStatus},
         db::{
-            Clear, Keys, PendingWrite, Pinned, Projection, Sessions, SublevelChange, SublevelChanges, SublevelPath,
-            SublevelWatch, TransactionAttempt, Typed, Values, WatchEvent, Written,
+            Clear, Holder, Keys, LeaderWatch, Leadership, LockGuard, PendingWrite, Pinned, Projection, Sessions,
+            SublevelChange, SublevelChanges, SublevelPath, SublevelWatch, TransactionAttempt, Typed, Values,
+            WatchEvent, Written,
         },
     };
 }

@@ -1,6 +1,10 @@
 //! Leases: keys that live as long as their owner.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::{
@@ -132,8 +136,7 @@ impl Lease {
 
     /// Completes when the lease may have expired, because a renewal failed or did not finish in time.
     ///
-    /// Until then, the lease's keys have not expired, so a lock attached to it is still held unless another client
-    /// revokes the lease.
+    /// Until then, the lease's keys still exist, unless another client deletes them or revokes the lease.
     pub async fn lost(&self) {
         loop {
             let changed = self.state.changed.notified();
@@ -163,6 +166,21 @@ impl Lease {
         let revoked = self.state.store.update(WriteRequest::Revoke(self.id())).await?;
         self.state.ended();
         revoked.try_into()
+    }
+
+    /// Returns the time for which the lease certainly still exists.
+    pub(super) fn time_left(&self) -> Duration {
+        self.state.valid_until().map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
+    }
+
+    /// Stops the keep-alive, and reports the lease as lost.
+    pub(super) fn abandon(&self) {
+        self.state.ended();
+    }
+
+    /// Returns a reference that does not keep the lease alive.
+    pub(super) fn downgrade(&self) -> Weak<LeaseState> {
+        Arc::downgrade(&self.state)
     }
 }
 

@@ -7,6 +7,7 @@ mod conditional;
 mod hooks;
 mod keeper;
 mod lease;
+mod lock;
 mod optimistic;
 mod ordered;
 mod pinned;
@@ -30,6 +31,7 @@ pub use self::{
     clear::Clear,
     hooks::{PendingWrite, Written},
     lease::Lease,
+    lock::{Election, Holder, LeaderWatch, Leadership, Lock, LockGuard},
     optimistic::TransactionAttempt,
     ordered::OrderedWriter,
     pinned::Pinned,

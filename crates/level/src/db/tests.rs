@@ -3,6 +3,7 @@
 mod conditions;
 mod hooks;
 mod leases;
+mod locks;
 mod ordered;
 mod reads;
 mod scans;
