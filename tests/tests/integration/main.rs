@@ -20,6 +20,7 @@ mod hostile;
 mod http;
 mod identity;
 mod interruption;
+mod locks;
 mod matrix;
 mod membership;
 mod next_steps;
