@@ -22,6 +22,7 @@ pub(crate) const TIME_FORMAT: u32 = 2;
 /// pauses while there is no leader. The time at any index is the value of the latest time entry at or before that
 /// index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct LogTime(u64);
 
 impl LogTime {
