@@ -80,6 +80,9 @@ impl Raft {
     /// Records that a peer's process has stopped or resumed its heartbeats. Report a restart as down, then up.
     pub fn set_peer_down(&mut self, now: Time, id: NodeId, is_down: bool) {
         self.now = self.now.max(now);
+        if self.config.has_bug(Bug::SleepUnderDeadLeader) && self.following.leader == Some(id) {
+            return;
+        }
         match (self.hibernation.down.binary_search(&id), is_down) {
             (Err(at), true) => self.hibernation.down.insert(at, id),
             (Ok(at), false) => drop(self.hibernation.down.remove(at)),
@@ -93,7 +96,7 @@ impl Raft {
             if !is_down && self.hibernation.phase != Phase::Awake {
                 leader.heartbeat_deadline = self.now;
             }
-        } else if is_down && self.following.leader == Some(id) && !self.config.has_bug(Bug::SleepUnderDeadLeader) {
+        } else if is_down && self.following.leader == Some(id) {
             self.on_leader_down();
         }
     }

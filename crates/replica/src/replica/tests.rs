@@ -14,6 +14,7 @@ mod compaction;
 mod damaged_snapshots;
 mod delay;
 mod forward;
+mod hibernation;
 mod loaded_states;
 mod log_time;
 mod reads;

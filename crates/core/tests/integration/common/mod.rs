@@ -286,6 +286,13 @@ impl Cluster {
         self.pump(n);
     }
 
+    /// Calls a method of a node's core with the current time.
+    pub fn call(&mut self, n: NodeId, method: impl FnOnce(&mut Raft, Time)) {
+        let now = self.now;
+        method(&mut self.node(n).raft, now);
+        self.pump(n);
+    }
+
     /// Takes the outputs of a node until there are none left.
     pub fn pump(&mut self, n: NodeId) {
         loop {

@@ -262,3 +262,21 @@ fn c27_state_machine_that_does_not_use_the_time_gets_none() {
     }
     assert_eq!((cluster.log_times(leader), cluster.list(leader).len()), (vec![], 10));
 }
+
+#[test]
+fn c17_group_stays_awake_until_its_last_deadline() {
+    let mut cluster = timers(small_log, coracle_core::HIBERNATION_FORMAT, 1);
+    cluster.enable_hibernation();
+    let leader = cluster.elect();
+    cluster.run_for(3600 * SECOND);
+    assert!(cluster.is_hibernating());
+    let (number, begun) = (20u64 << 32, cluster.now);
+    let command = Bytes::copy_from_slice(&number.to_be_bytes());
+    cluster.input(leader, crate::Input::Propose { request: crate::RequestId(number), command });
+    assert!(cluster.run_until(21 * SECOND, |cluster| {
+        assert!(!cluster.is_hibernating());
+        cluster.list(leader) == [number]
+    }));
+    assert!(cluster.now.since(begun) >= duration(number), "the hour of hibernation does not count");
+    assert!(cluster.run_until(2 * SECOND, |cluster| cluster.is_hibernating()));
+}
