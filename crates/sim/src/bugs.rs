@@ -51,6 +51,10 @@ pub enum Bug {
     ClockReadingsAhead,
     /// Not a real bug, but a deliberately false invariant.
     Canary,
+    /// A deleted replica rejoins as a new node would, and so answers delayed vote requests.
+    RejoinForgetsVote,
+    /// A deleted replica rejoins in its last term, so that its delayed acknowledgements still count.
+    RejoinInOldTerm,
 }
 
 /// An injectable bug and its name.
@@ -119,6 +123,9 @@ const ALL: &[KnownBug] = &[
     core("learner-votes", CoreBug::LearnerVotes),
     core("change-during-transfer", CoreBug::ChangeDuringTransfer),
     core("time-of-own-clock", CoreBug::TimeOfOwnClock),
+    core("sleep-under-dead-leader", CoreBug::SleepUnderDeadLeader),
+    core("sleep-with-deadline", CoreBug::SleepWithDeadline),
+    core("transfer-to-equal-priority", CoreBug::TransferToEqualPriority),
     own("acknowledge-before-durable", Bug::AcknowledgeBeforeDurable),
     own("ignore-disk-error", Bug::IgnoreDiskError),
     own("skip-session-check", Bug::SkipSessionCheck),
@@ -136,6 +143,8 @@ const ALL: &[KnownBug] = &[
     own("watch-loses-changes", Bug::WatchLosesChanges),
     own("clock-readings-lost", Bug::ClockReadingsLost),
     own("clock-readings-ahead", Bug::ClockReadingsAhead),
+    own("rejoin-forgets-vote", Bug::RejoinForgetsVote),
+    own("rejoin-in-old-term", Bug::RejoinInOldTerm),
     own("canary", Bug::Canary),
 ];
 

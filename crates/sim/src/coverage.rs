@@ -69,10 +69,18 @@ pub(crate) enum Milestone {
     FormatSwitched,
     ReplicasAgreed,
     WatchCompacted,
+    Hibernated,
+    HibernatedWithoutMember,
+    WokenByRequest,
+    SleepingLeaderReplaced,
+    HandedToPreferred,
+    DelayedVote,
+    DelayedAcknowledgement,
+    RejoinedLeader,
 }
 
 impl Milestone {
-    pub(crate) const ALL: [Milestone; 17] = [
+    pub(crate) const ALL: [Milestone; 25] = [
         Milestone::SnapshotOnLaterLeader,
         Milestone::LongTruncation,
         Milestone::SplitVote,
@@ -90,6 +98,14 @@ impl Milestone {
         Milestone::FormatSwitched,
         Milestone::ReplicasAgreed,
         Milestone::WatchCompacted,
+        Milestone::Hibernated,
+        Milestone::HibernatedWithoutMember,
+        Milestone::WokenByRequest,
+        Milestone::SleepingLeaderReplaced,
+        Milestone::HandedToPreferred,
+        Milestone::DelayedVote,
+        Milestone::DelayedAcknowledgement,
+        Milestone::RejoinedLeader,
     ];
 
     /// Returns the description, which is also the key in [`Counts`].
@@ -112,6 +128,14 @@ impl Milestone {
             Milestone::FormatSwitched => "the group switched its cluster format",
             Milestone::ReplicasAgreed => "all replicas agreed in a comparison",
             Milestone::WatchCompacted => "a watch ended because its revision was compacted",
+            Milestone::Hibernated => "a leader hibernated",
+            Milestone::HibernatedWithoutMember => "a leader hibernated while a member lagged",
+            Milestone::WokenByRequest => "a request woke a replica",
+            Milestone::SleepingLeaderReplaced => "a hibernating leader was killed and replaced",
+            Milestone::HandedToPreferred => "a leader handed over to a higher priority",
+            Milestone::DelayedVote => "a vote or vote request arrived after its replica was deleted",
+            Milestone::DelayedAcknowledgement => "an acknowledgement arrived after its replica was deleted",
+            Milestone::RejoinedLeader => "a replica that had rejoined led later",
         }
     }
 }

@@ -26,6 +26,7 @@
 //! | `world.rs` | Simulation state and events |
 //! | `world/node.rs`, `world/effects.rs` | Nodes and their replicas' effects |
 //! | `world/nemesis.rs`, `world/operator.rs`, `world/clients.rs` | Sources of faults, membership changes and requests |
+//! | `world/hibernation.rs`, `world/priority.rs`, `world/rejoin.rs` | Process heartbeats, leader priorities and deleted replicas |
 //! | `world/convergence.rs` | The final phase, in which the group must converge |
 //! | `queue.rs`, `clock.rs`, `network.rs`, `disk.rs` | Simulated time, network and disks |
 //! | `check.rs`, `overlap.rs`, `world/lease.rs`, `world/limits.rs`, `world/format.rs`, `world/compare.rs` | Invariant checkers |

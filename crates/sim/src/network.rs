@@ -109,6 +109,12 @@ impl Network {
         self.faults.in_order && self.faults.drop == 0.0 && self.faults.queue_max >= QUEUE_LONG
     }
 
+    /// Returns whether a link is neither cut nor stalled.
+    pub(crate) fn is_open(&self, now: Time, from: usize, to: usize) -> bool {
+        let link = &self.links[from * self.nodes + to];
+        !link.is_cut && link.held_until <= now
+    }
+
     /// Sends a message, and returns its arrival times: none, one or two.
     pub(crate) fn send(&mut self, now: Time, from: usize, to: usize) -> Arrivals {
         let link = &mut self.links[from * self.nodes + to];

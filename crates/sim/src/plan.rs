@@ -6,12 +6,12 @@ mod setting;
 
 use std::{fmt, str::FromStr, time::Duration};
 
-use coracle_core::{Rng, Time};
+use coracle_core::{Bug as CoreBug, Rng, Time};
 
 pub use self::minimise::Minimised;
 use self::setting::{Read, Setting, Settings};
 use crate::{
-    NODES_MAX, Nodes, Options,
+    Bug, NODES_MAX, Nodes, Options,
     faults::Faults,
     schedule::{self, Fault, FaultKind},
     world::Shape,
@@ -82,6 +82,13 @@ impl Plan {
         shape.has_lulls = stream(seed, "lulls").chance(0.15);
         // Deliberate bugs keep the runs that are known to expose them.
         shape.has_comparisons = options.bug.is_none() && stream(seed, "comparisons").chance(0.3);
+        let has = |name, chance, bugs: &[Bug]| {
+            options.bug.map_or(stream(seed, name).chance(chance), |bug| bugs.contains(&bug))
+        };
+        let sleep_bugs = [CoreBug::SleepUnderDeadLeader, CoreBug::SleepWithDeadline].map(Bug::Core);
+        shape.has_hibernation = has("hibernation", 0.4, &sleep_bugs);
+        shape.has_priorities = has("priorities", 0.25, &[Bug::Core(CoreBug::TransferToEqualPriority)]);
+        shape.has_rejoins = has("rejoins", 0.6, &[Bug::RejoinForgetsVote, Bug::RejoinInOldTerm]);
         // Further nodes are useful only if the membership changes.
         let has_spares = faults.every(FaultKind::Membership).is_some();
         let spares = if has_spares { (1 + rng.below(4) as usize).min(NODES_MAX.saturating_sub(members)) } else { 0 };
@@ -164,6 +171,9 @@ impl Shape {
             has_lulls,
             has_comparisons,
             has_divergence,
+            has_hibernation,
+            has_priorities,
+            has_rejoins,
             state_latency,
         } = self;
         settings.add("shape.election_timeout_max", election_timeout_max);
@@ -184,6 +194,8 @@ impl Shape {
         settings.add("shape.has_delays", has_delays).add("shape.has_lulls", has_lulls);
         settings.add("shape.has_damage", has_damage);
         settings.add("shape.has_comparisons", has_comparisons).add("shape.has_divergence", has_divergence);
+        settings.add("shape.has_hibernation", has_hibernation).add("shape.has_priorities", has_priorities);
+        settings.add("shape.has_rejoins", has_rejoins);
         settings.add("shape.promotion_timeout", promotion_timeout).add("shape.state_latency", state_latency);
     }
 }
@@ -237,6 +249,7 @@ impl FromStr for Plan {
         plan.schedule.clear();
         // Older files lack these settings, and were recorded without them.
         (plan.shape.has_lulls, plan.shape.has_comparisons) = (false, false);
+        (plan.shape.has_hibernation, plan.shape.has_priorities, plan.shape.has_rejoins) = (false, false, false);
         let mut last = 0;
         for (line, text) in lines {
             plan.read(text).map_err(|what| PlanError::Line { line, what })?;

@@ -5,14 +5,17 @@ mod compare;
 mod convergence;
 mod effects;
 mod format;
+mod hibernation;
 mod lease;
 mod limits;
 mod nemesis;
 mod node;
 mod operator;
 mod pace;
+mod priority;
 mod rebuild;
 mod refresh;
+mod rejoin;
 
 use std::time::Duration;
 
@@ -41,6 +44,9 @@ pub(crate) struct World {
     operator: Operator,
     builds: Builds,
     comparisons: compare::Comparisons,
+    pulses: hibernation::Pulses,
+    priorities: priority::Priorities,
+    rejoins: rejoin::Rejoins,
     ghost: Ghost,
     rounds: lease::Rounds,
     pace: pace::Pace,
@@ -107,6 +113,12 @@ pub(crate) struct Shape {
     pub(crate) has_comparisons: bool,
     /// Whether one replica silently diverges, for the comparisons to find. No seed draws it.
     pub(crate) has_divergence: bool,
+    /// Whether the group hibernates when it is idle. Its clients then have lulls.
+    pub(crate) has_hibernation: bool,
+    /// Whether nodes have leader priorities.
+    pub(crate) has_priorities: bool,
+    /// Whether removed replicas are deleted, and rejoin under the same ID.
+    pub(crate) has_rejoins: bool,
     /// Mean duration of a step of a state machine.
     pub(crate) state_latency: Duration,
 }
@@ -142,6 +154,8 @@ enum Event {
     Restart { node: usize, restarts: u32 },
     /// The nodes work on their comparison.
     Compare,
+    /// The nodes' processes exchange heartbeats.
+    Pulse,
     /// All faults stop.
     Heal,
     /// Check whether the group has converged.
@@ -185,6 +199,9 @@ impl World {
             operator: Operator::new(all),
             builds: Builds::new(all, format, plan.stream("builds")),
             comparisons: compare::Comparisons::new(all, plan.stream("comparers")),
+            pulses: hibernation::Pulses::new(plan.stream("pulses")),
+            priorities: priority::Priorities::new(plan.stream("priority levels")),
+            rejoins: rejoin::Rejoins::new(plan.stream("deletions")),
             ghost: Ghost::new(founders),
             rounds: lease::Rounds::default(),
             pace: pace::Pace::new(),
@@ -223,6 +240,9 @@ impl World {
         self.begin_clients();
         if self.shape.has_comparisons {
             self.compare()?;
+        }
+        if self.shape.has_hibernation {
+            self.pulse()?;
         }
         for fault in &plan.schedule {
             self.queue.push(fault.at, Event::Fault(*fault));
@@ -267,6 +287,7 @@ impl World {
                 Ok(())
             }
             Event::Compare => self.compare(),
+            Event::Pulse => self.pulse(),
             Event::Heal => self.heal(),
             Event::CheckConvergence => Ok(()),
         }
@@ -316,6 +337,7 @@ impl Event {
             Event::Fault(fault) => (8, fault.seed),
             Event::Restart { node, .. } => (9, *node as u64),
             Event::Compare => (29, 0),
+            Event::Pulse => (30, 0),
             Event::Heal => (10, 0),
             Event::CheckConvergence => (11, 0),
             Event::EndPartitions => (12, 0),
@@ -362,6 +384,9 @@ impl Shape {
             has_lulls: false,
             has_comparisons: false,
             has_divergence: false,
+            has_hibernation: false,
+            has_priorities: false,
+            has_rejoins: false,
             state_latency: if rng.chance(0.5) {
                 Duration::ZERO
             } else {

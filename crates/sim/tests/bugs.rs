@@ -34,6 +34,9 @@ fn core_bugs_violate_the_expected_invariant() {
         ("snapshot-without-membership", Invariant::Liveness),
         ("lead-without-election", Invariant::ElectionSafety),
         ("forwarded-twice", Invariant::Linearizability),
+        ("sleep-under-dead-leader", Invariant::Liveness),
+        ("sleep-with-deadline", Invariant::LogTime),
+        ("transfer-to-equal-priority", Invariant::Liveness),
     ] {
         let failure = caught(name, 100, Some(invariant));
         assert!(failure.command.ends_with(&format!("--bug {name}")), "{}", failure.command);
@@ -45,6 +48,14 @@ fn core_bugs_that_trip_its_own_assertions_are_found() {
     for name in ["truncate-on-append", "heartbeat-commit-unchecked"] {
         caught(name, 20, None);
     }
+}
+
+#[test]
+fn c32_delayed_vote_and_delayed_acknowledgement_are_found() {
+    let vote = caught("rejoin-forgets-vote", 100, Some(Invariant::ElectionSafety));
+    assert!(vote.violation.what.contains("its deleted replica voted"), "{vote}");
+    let acknowledgement = caught("rejoin-in-old-term", 100, Some(Invariant::NoPanic));
+    assert!(acknowledgement.violation.what.contains("lost acknowledged entries"), "{acknowledgement}");
 }
 
 /// State machine without a state.

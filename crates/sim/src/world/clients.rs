@@ -85,7 +85,7 @@ impl World {
     pub(super) fn tick(&mut self, client: usize) -> Checked {
         self.tick_later(client);
         let is_lull = self.now.since(Time::ZERO).as_secs() / LULL.as_secs() % 2 == 1;
-        if self.shape.has_lulls && is_lull && self.phase == Phase::Faults {
+        if (self.shape.has_lulls || self.shape.has_hibernation) && is_lull && self.phase == Phase::Faults {
             return Ok(());
         }
         let clients = &mut self.clients;

@@ -34,6 +34,10 @@ impl World {
         if self.shape.has_divergence {
             self.deadline = self.deadline.plus(super::compare::REPAIR_TIMEOUT);
         }
+        if self.shape.has_hibernation {
+            self.deadline = self.deadline.plus(super::hibernation::OUTAGE_TIMEOUT);
+        }
+        self.deadline = self.deadline.plus(self.preference_timeout());
         self.faults.disk = DiskFaults::none();
         // A slow state machine is a fault as well. Clients would wait until it has caught up.
         self.shape.state_latency = self.shape.state_latency.min(Duration::from_micros(500));
@@ -64,8 +68,13 @@ impl World {
 
     /// Checks whether the group has converged. Returns true when the run has ended without a violation.
     pub(super) fn check_convergence(&mut self) -> Result<bool, Violation> {
-        let missing = self.missing().or_else(|| self.remove_lost_members()).or_else(|| self.missing_format_upgrade());
-        let Some(missing) = missing.or_else(|| self.missing_repair()) else {
+        let missing = self.advance_outage()?.or_else(|| self.missing()).or_else(|| self.remove_lost_members());
+        let missing = missing.or_else(|| self.missing_format_upgrade()).or_else(|| self.missing_repair());
+        let missing = match missing.or_else(|| self.missing_preferred_leader()) {
+            None => self.await_hibernation()?,
+            missing => missing,
+        };
+        let Some(missing) = missing else {
             return match self.phase {
                 Phase::Faults | Phase::Drain => {
                     self.trace.line(self.now, || "the group has converged; the last write begins".into());

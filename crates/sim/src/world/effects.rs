@@ -74,9 +74,13 @@ impl World {
         };
         match message.body {
             Body::PreVoteResponse { next_term, granted: true } => self.ghost.record_offer(next_term, message.to),
-            Body::TimeoutNow => self.ghost.record_offer(message.term.next(), message.to),
+            Body::TimeoutNow => {
+                self.ghost.record_offer(message.term.next(), message.to);
+                self.note_handover(node, to);
+            }
             _ => {}
         }
+        self.keep_message(node, &message)?;
         self.check_acknowledgement(node, to, &message)?;
         self.check_vote_hold(node, &message)?;
         let (sent, witness) = (self.now, self.witness_of(node, &message));
@@ -458,6 +462,7 @@ impl World {
                 if self.nodes[node].has_installed {
                     self.reach(Milestone::SnapshotOnLaterLeader);
                 }
+                self.note_elected(node);
                 self.check_votes(node, term)?;
                 self.check_earlier_leases(node, term)?;
                 self.ghost.check_leader(self.nodes[node].key, term, &self.nodes[node].issued)?;
@@ -465,6 +470,7 @@ impl World {
                 self.check_overlap()?;
             }
             RaftEvent::Role { .. } => self.note_role(node, false),
+            RaftEvent::Membership { .. } if self.leader() == Some(node) => self.deliver_delayed(node),
             RaftEvent::Truncated { from, last } => {
                 self.report.truncations += 1;
                 if last.0 >= from.0 + 9 {

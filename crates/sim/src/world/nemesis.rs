@@ -53,7 +53,10 @@ impl World {
             FaultKind::DiskError => self.break_disk(rng, node),
             FaultKind::DiskFull => self.fill_disk(rng, node),
             FaultKind::DiskSlow => self.slow_disk(rng, node),
-            FaultKind::Membership => self.change_members(rng),
+            FaultKind::Membership => {
+                self.delete_replica()?;
+                self.change_members(rng)
+            }
             FaultKind::Wipe => self.wipe(rng, node)?,
             FaultKind::Rot => self.damage_log(rng, node),
             FaultKind::Weaken => self.weaken(rng, node),
@@ -252,6 +255,7 @@ impl World {
     fn weaken(&mut self, rng: &mut Rng, node: usize) -> bool {
         let duration = rng.duration(Duration::ZERO, self.shape.election_timeout_max * 10);
         self.input(node, Input::Weaken { duration });
+        self.draw_priority(node);
         true
     }
 

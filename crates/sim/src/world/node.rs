@@ -1,7 +1,7 @@
 //! Simulated node. Its disk survives a crash, and everything else is lost.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     mem,
     sync::Arc,
     time::Duration,
@@ -14,7 +14,7 @@ use coracle_replica::{
 };
 use coracle_storage::{LogStore, SnapshotStore, StateMachine, StorageError};
 
-use super::{Checked, Event, World, lease::VoteHold, pace::NodePace};
+use super::{Checked, Event, World, hibernation::Monitor, lease::VoteHold, pace::NodePace};
 use crate::{
     Bug, Invariant, Phase, Violation, bugs,
     clock::{Clock, Rate},
@@ -86,6 +86,8 @@ pub(super) struct Running {
     /// Whether the node leads, according to its last event.
     pub(super) leads: bool,
     pub(super) pace: NodePace,
+    /// State of the other nodes' process heartbeats.
+    pub(super) monitors: BTreeMap<NodeId, Monitor>,
 }
 
 impl Node {
@@ -187,10 +189,15 @@ impl World {
         if self.shape.has_damage {
             replica.start_scrub();
         }
+        if self.shape.has_hibernation {
+            replica.set_hibernation(Some(self.pulses.idle_timeout()));
+        }
         self.trace.line(self.now, || format!("n{node} starts in term {term}"));
         let running = Running::new(replica, machine, &self.nodes[node].disk.log, self.snapshots(node), clock, term);
         self.nodes[node].running = Some(running);
         self.start_comparer(node);
+        self.draw_priority(node);
+        self.deliver_delayed(node);
         self.observe_disk(node)?;
         self.check_hold_after_start(node)?;
         self.wake(node, self.now);
@@ -303,6 +310,9 @@ impl World {
         let clock = running.clock.read(now);
         let handing_over = running.handing_over();
         let was_reading = running.replica.raft().is_leader() && !running.queries.is_empty();
+        let was_asleep = running.replica.is_hibernating();
+        let has_request =
+            running.inbox.iter().any(|input| matches!(input, Input::Propose { .. } | Input::Query { .. }));
         for input in mem::take(&mut running.inbox) {
             if let Input::Cancel { request } = &input {
                 // An answer that was made just before the cancellation is still returned.
@@ -331,6 +341,7 @@ impl World {
                 return Err(Violation::new(Invariant::Handover, what));
             }
         }
+        self.note_hibernation(node, was_asleep, has_request);
         self.note_rebuild(node);
         self.observe_usage(node)?;
         self.observe(node)?;
@@ -414,7 +425,7 @@ impl World {
         // A vote still counts after its disk was lost.
         let has_voted = |voter: NodeId| {
             let here = self.slot_of(voter).is_some_and(|slot| voted(self.nodes[slot].key));
-            here || self.operator.lost.iter().any(|lost| lost.id == voter && voted(lost.key))
+            here || self.operator.former_disks(voter).any(|former| voted(former.key))
         };
         if is_quorum(membership, has_voted) {
             return Ok(());
@@ -431,7 +442,7 @@ impl World {
             let here =
                 self.slot_of(id).is_some_and(|slot| self.nodes[slot].disk.log.durable(|log| log.holds(index, term)));
             // An acknowledgement still counts after the disk was lost.
-            here || self.operator.lost.iter().any(|lost| lost.id == id && lost.log.holds(index, term))
+            here || self.operator.former_disks(id).any(|former| former.log.holds(index, term))
         };
         // A leader counts by its latest membership, even before that is written. A follower may report the commit
         // first.
@@ -451,7 +462,8 @@ impl World {
 
     /// Checks I1 for the durable hard state.
     pub(super) fn observe_disk(&mut self, node: usize) -> Checked {
-        let hard_state = self.nodes[node].disk.log.durable(|log| log.hard_state);
+        let mut hard_state = self.nodes[node].disk.log.durable(|log| log.hard_state);
+        hard_state.voted_for = hard_state.voted_for.filter(|_| !hard_state.is_rejoining());
         self.ghost.check_hard_state(self.nodes[node].key, hard_state)?;
         self.check_format_raised(node)
     }
@@ -502,13 +514,15 @@ impl Running {
             commit: Index::ZERO,
             leads: false,
             pace: NodePace::default(),
+            monitors: BTreeMap::new(),
         }
     }
 }
 
 /// Returns the facts that decide whether a node can take part in a majority. The durable ones come from the disk.
 fn view(slot: usize, node: &Node) -> Option<View<'_>> {
-    let membership = node.membership().filter(|_| !node.reuses_id)?;
+    let abstains = node.reuses_id || node.disk.log.durable(|log| log.hard_state.is_rejoining());
+    let membership = node.membership().filter(|_| !abstains)?;
     let last = node.issued.last_position();
     let raft = node.running.as_ref().map(|running| running.replica.raft());
     let term = raft.map_or_else(|| node.issued.hard_state.term, coracle_core::Raft::term);

@@ -29,6 +29,8 @@ pub(super) struct Operator {
     last_wipe: Option<Time>,
     /// Nodes whose disks are lost.
     pub(super) lost: Vec<LostNode>,
+    /// Replicas that were deleted, and whose nodes have kept their IDs.
+    pub(super) deleted: Vec<LostNode>,
 }
 
 /// Node whose disk is lost.
@@ -49,7 +51,19 @@ impl Operator {
             next_key: nodes,
             last_wipe: None,
             lost: Vec::new(),
+            deleted: Vec::new(),
         }
+    }
+
+    /// Returns a name for a new disk in the checkers.
+    pub(super) fn new_key(&mut self) -> usize {
+        self.next_key += 1;
+        self.next_key - 1
+    }
+
+    /// Returns the disks that `id` no longer has. Their votes and acknowledgements still count.
+    pub(super) fn former_disks(&self, id: NodeId) -> impl Iterator<Item = &LostNode> {
+        self.lost.iter().chain(&self.deleted).filter(move |former| former.id == id)
     }
 
     /// Returns whether the operator has sent this request.
@@ -107,7 +121,14 @@ impl World {
         has_asked
     }
 
-    fn ask_for_change(&mut self, node: usize, change: MembershipChange) {
+    /// Returns whether a voter can be added without first replacing a member that has lost data.
+    pub(super) fn may_grow(&self) -> bool {
+        let is_whole = |slot: usize| self.nodes[slot].disk.log.damaged().is_empty() && !self.nodes[slot].has_lost_state;
+        let mut members = self.ghost.membership().nodes.iter();
+        members.all(|node| !self.operator.is_lost(node.id) && self.slot_of(node.id).is_some_and(is_whole))
+    }
+
+    pub(super) fn ask_for_change(&mut self, node: usize, change: MembershipChange) {
         let request = RequestId(self.operator.next_request);
         self.operator.next_request += 1;
         self.trace.line(self.now, || {
@@ -187,7 +208,7 @@ impl World {
         (0..self.nodes.len()).filter(is_spare).collect()
     }
 
-    fn record(&self, slot: usize, role: MemberRole) -> NodeRecord {
+    pub(super) fn record(&self, slot: usize, role: MemberRole) -> NodeRecord {
         let Node { id, incarnation, .. } = self.nodes[slot];
         NodeRecord {
             id,
@@ -303,8 +324,7 @@ impl World {
     fn replace_disk(&mut self, slot: usize, reuses_id: bool) {
         let operator = &mut self.operator;
         let node = &mut self.nodes[slot];
-        let old = mem::replace(&mut node.key, operator.next_key);
-        operator.next_key += 1;
+        let old = mem::replace(&mut node.key, operator.new_key());
         if !operator.is_lost(node.id) {
             operator.lost.push(LostNode { id: node.id, key: old, log: node.disk.log.durable(LogState::clone) });
         }

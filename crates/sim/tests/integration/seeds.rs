@@ -80,11 +80,49 @@ fn c29_periodic_comparison_finds_and_repairs_a_diverged_replica() {
     }
 }
 
+/// Runs seeds with a setting that only some seeds draw. All must pass, and together they must reach the milestones.
+fn check_feature(setting: &str, seeds: u64, milestones: &[&str]) {
+    let mut sum = Report::default();
+    for seed in 0..seeds {
+        let plan = format!("{}{setting} = true\n", Plan::draw(seed, &options(Nodes::Mixed)));
+        sum.add(&plan.parse::<Plan>().unwrap().run().unwrap_or_else(|failure| panic!("{failure}")));
+    }
+    for milestone in milestones {
+        assert!(sum.milestones.of(milestone) > 0, "{milestone}: {sum}");
+    }
+}
+
+#[test]
+fn c17_hibernating_groups_wake_for_requests_and_replace_dead_leaders() {
+    let milestones = [
+        "a request woke a replica",
+        "a hibernating leader was killed and replaced",
+        "a leader hibernated while a member lagged",
+    ];
+    check_feature("shape.has_hibernation", 30, &milestones);
+}
+
+#[test]
+fn c15_preferred_leaders_take_over_and_stay() {
+    check_feature("shape.has_priorities", 20, &["a leader handed over to a higher priority"]);
+}
+
+#[test]
+fn c32_delayed_messages_of_deleted_replicas_hold_every_invariant() {
+    let milestones = [
+        "a vote or vote request arrived after its replica was deleted",
+        "an acknowledgement arrived after its replica was deleted",
+    ];
+    check_feature("shape.has_rejoins", 40, &milestones);
+}
+
 /// Seeds that have found a bug. They stop reproducing it when a random number is drawn differently.
 #[test]
 fn seeds_that_have_failed_before_hold_every_invariant() {
     for seed in [36, 5004, 5046, 5255, 5550, 6249, 201_885] {
-        let plan = format!("{}shape.has_comparisons = false\n", Plan::draw(seed, &Options::default()));
+        let later =
+            ["comparisons", "hibernation", "priorities", "rejoins"].map(|it| format!("shape.has_{it} = false\n"));
+        let plan = format!("{}{}", Plan::draw(seed, &Options::default()), later.concat());
         if let Err(failure) = plan.parse::<Plan>().unwrap().run() {
             panic!("{failure}");
         }
