@@ -34,7 +34,6 @@ fn core_bugs_violate_the_expected_invariant() {
         ("snapshot-without-membership", Invariant::Liveness),
         ("lead-without-election", Invariant::ElectionSafety),
         ("forwarded-twice", Invariant::Linearizability),
-        ("sleep-under-dead-leader", Invariant::Liveness),
         ("sleep-with-deadline", Invariant::LogTime),
         ("transfer-to-equal-priority", Invariant::Liveness),
     ] {
@@ -48,6 +47,12 @@ fn core_bugs_that_trip_its_own_assertions_are_found() {
     for name in ["truncate-on-append", "heartbeat-commit-unchecked"] {
         caught(name, 20, None);
     }
+}
+
+#[test]
+fn c17_follower_that_sleeps_under_a_dead_leader_is_found() {
+    let failure = caught("sleep-under-dead-leader", 100, Some(Invariant::Liveness));
+    assert!(failure.violation.what.contains("under a leader that has been dead"), "{failure}");
 }
 
 #[test]

@@ -80,7 +80,7 @@ impl Raft {
     /// Records that a peer's process has stopped or resumed its heartbeats. Report a restart as down, then up.
     pub fn set_peer_down(&mut self, now: Time, id: NodeId, is_down: bool) {
         self.now = self.now.max(now);
-        if self.config.has_bug(Bug::SleepUnderDeadLeader) && self.following.leader == Some(id) {
+        if self.config.has_bug(Bug::SleepUnderDeadLeader) && is_down && self.following.leader == Some(id) {
             return;
         }
         match (self.hibernation.down.binary_search(&id), is_down) {

@@ -110,7 +110,7 @@ impl World {
             return Ok(());
         };
         let raft = running.replica.raft();
-        // A message from the leader may arrive long after its death, so this node's monitor may be younger than that.
+        // A node that started after the leader's death has only waited for its heartbeats since then.
         let last_sign =
             |leader| self.pulses.running_at.get(&leader).max(running.monitors.get(&leader).map(|it| &it.heard_at));
         let dead_for = raft.leader().and_then(last_sign).map(|at| self.now.since(*at));

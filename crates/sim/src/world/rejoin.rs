@@ -96,20 +96,32 @@ impl World {
             Some(Bug::RejoinInOldTerm) => Recovered::rejoining(tombstone.cluster, Term(tombstone.term.0 - 1)),
             _ => tombstone.rejoin(tombstone.cluster),
         };
+        self.delay_messages(slot);
         let key = self.operator.new_key();
         let node = &mut self.nodes[slot];
         let (id, log) = (node.id, node.disk.log.durable(LogState::clone));
         self.operator.deleted.push(LostNode { id, key: std::mem::replace(&mut node.key, key), log });
         node.begin_with(&start);
         self.ghost.record_offer(start.hard_state.term, id);
-        let kept =
-            [Kind::VoteRequest, Kind::Vote, Kind::Acknowledgement].map(|kind| self.rejoins.kept.remove(&(id, kind)));
-        self.rejoins.delayed.insert(id, kept.into_iter().flatten().flat_map(|kept| kept.into_iter().rev()).collect());
         self.trace.line(self.now, || format!("n{slot} is deleted, and is n{key} in the checkers: {tombstone:?}"));
         if let Some(leader) = self.leader().filter(|_| self.may_grow()) {
             let change = MembershipChange { set: vec![self.record(slot, MemberRole::Voter)], remove: Vec::new() };
             self.ask_for_change(leader, change);
         }
+    }
+
+    /// Selects the messages that outlive a node's replica.
+    fn delay_messages(&mut self, slot: usize) {
+        let (id, key) = (self.nodes[slot].id, self.nodes[slot].key);
+        let mut take = |kind| self.rejoins.kept.remove(&(id, kind)).unwrap_or_default();
+        let (requests, votes, acknowledgements) =
+            (take(Kind::VoteRequest), take(Kind::Vote), take(Kind::Acknowledgement));
+        // Of several requests, only the one with the latest term would be answered. The most dangerous is from a
+        // candidate that the replica did not vote for.
+        let is_contested =
+            |request: &&Message| self.ghost.vote_of(key, request.term).is_some_and(|it| it != request.from);
+        let request = requests.iter().find(is_contested).or(requests.front()).cloned();
+        self.rejoins.delayed.insert(id, request.into_iter().chain(votes).chain(acknowledgements).collect());
     }
 
     /// Delivers the delayed messages that are addressed to a node.
