@@ -71,6 +71,7 @@ impl Builder {
     /// restore](crate::incomplete_restore()).
     pub async fn prepare(self) -> Result<PreparedNode, BuildError> {
         let Builder { process, group: settings, mut options } = self;
+        settings.apply_lease_reads(&mut options.replica.raft);
         let mut problems = Problems::default();
         options.addresses = problems.check(parse(&process.addresses)).unwrap_or_default();
         options.bind = problems.check(parse(&process.bind)).unwrap_or_default();

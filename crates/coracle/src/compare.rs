@@ -1,6 +1,9 @@
 //! Replica comparison on a running node: the background task, and the calls for operators.
 
-use std::time::Duration;
+use std::{
+    hash::{BuildHasher, RandomState},
+    time::Duration,
+};
 
 use coracle_core::{NodeId, Time};
 use coracle_level::{
@@ -17,6 +20,8 @@ use crate::{Metric, Node};
 /// Time between two polls during a comparison, and at other times.
 const BUSY_TICK: Duration = Duration::from_millis(100);
 const IDLE_TICK: Duration = Duration::from_secs(1);
+/// Time after a comparison for which a hibernating node keeps polling, since a rebuild has a follow-up.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Periodic hashing pauses this many times as long as it has worked, which limits it to a tenth of a core.
 const PAUSE_FACTOR: u32 = 9;
 /// Maximum time to wait for a proposal. The task keeps the node alive meanwhile.
@@ -30,6 +35,7 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerOptions) {
     let (started, mut changes) = (Instant::now(), feed.subscribe());
     let mut comparer = Comparer::new(feed.clone(), options, Time::ZERO);
+    let mut changed_at = started;
     // An alarm from before the start is logged again.
     let mut logged = feed.latest().filter(|latest| latest.suspects.is_empty()).map(|latest| latest.revision);
     loop {
@@ -44,15 +50,26 @@ pub(crate) async fn run(node: WeakNode, feed: ComparisonFeed, options: ComparerO
             let _ = timeout(PROPOSAL_TIMEOUT, node.propose(command)).await;
             continue;
         }
+        let is_resting = node.is_hibernating() && !comparer.is_busy() && changed_at.elapsed() >= SETTLE_TIME;
         drop(node);
         if let Some(pace) = feed.hashing() {
             hash_piece(feed.clone(), pace).await;
         } else {
             let tick = if comparer.is_busy() { BUSY_TICK } else { IDLE_TICK };
             let tick = options.interval.map_or(tick, |interval| interval.clamp(BUSY_TICK, tick));
-            let _ = timeout(tick, changes.changed()).await;
+            let tick = if is_resting { resting_tick(options.interval).max(tick) } else { tick };
+            if timeout(tick, changes.changed()).await.is_ok() {
+                changed_at = Instant::now();
+            }
         }
     }
+}
+
+/// Returns the time until a hibernating node's next poll. It is random, so that the many groups of a process do not all
+/// wake for their periodic comparisons together.
+fn resting_tick(interval: Option<Duration>) -> Duration {
+    let span = interval.or(ComparerOptions::default().interval).unwrap_or_default() / 4;
+    span / u32::from(u16::MAX) * u32::from(RandomState::new().hash_one(()) as u16)
 }
 
 async fn hash_piece(feed: ComparisonFeed, pace: Pace) {

@@ -1,26 +1,40 @@
 //! Multiple Raft groups in one process.
 
-use std::{fmt, sync::Arc, thread};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, Weak},
+    thread,
+    time::Duration,
+};
 
 use coracle_core::{GroupId, NodeId};
-use coracle_node::{BootstrapMode, GroupOptions, ProcessOptions, identify};
+use coracle_node::{BootstrapMode, DeleteError, GroupOptions, GroupState, ProcessOptions, identify};
 use coracle_transport::Address;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::{
     BuildError, Node, StorageUrl,
     error::Problems,
     incomplete_restore::open_for_start,
     machine::Machine,
+    node::NodeParts,
     open::{TransportOptions, check_reach},
     open_transport, runtime,
     settings::{GroupSettings, ProcessSettings, blocking, group_setters, parse, process_setters},
     space::Space,
 };
 
+/// Default idle time after which a group hibernates.
+const HIBERNATE_AFTER: Duration = Duration::from_secs(1);
+/// Maximum number of state machines that are opened at a time, each on its own thread.
+const OPENING_MAX: usize = 16;
+
 /// Multiple Raft groups in one process, sharing one store and one transport. Each group has its own leader, log and
 /// data.
 ///
-/// The groups share connections, threads and disk syncs, so a hundred mostly idle groups cost little more than one.
+/// The groups share connections, threads and disk syncs, and idle groups [hibernate](GroupBuilder::hibernate_after), so a process can host many thousands.
 /// Cloning is cheap. Dropping the last clone does not stop running groups.
 ///
 /// ```
@@ -42,21 +56,104 @@ pub struct Groups {
     pub(crate) groups: coracle_node::Groups,
     /// Bound addresses, and the options of their transport. `None` with a transport of the caller.
     binds: Option<Arc<(Vec<Address>, TransportOptions)>>,
+    nodes: Arc<Mutex<BTreeMap<u64, Started>>>,
+    opening: Arc<Semaphore>,
+}
+
+/// The latest node of a group.
+struct Started {
+    node: Weak<NodeParts>,
+    /// Keeps the node running without any handle in the application.
+    _kept: Option<Node>,
+}
+
+impl Started {
+    fn running(&self) -> Option<Node> {
+        self.node.upgrade().map(|parts| Node { parts }).filter(|node| node.is_running())
+    }
 }
 
 impl Groups {
     /// Returns a builder for the storage and network that the groups share.
     pub fn builder() -> GroupsBuilder {
-        GroupsBuilder { process: ProcessSettings::default(), options: ProcessOptions::new("coracle", Vec::new()) }
+        let options = ProcessOptions::new("coracle", Vec::new());
+        GroupsBuilder { process: ProcessSettings::default(), options, balances_leaders: false }
     }
 
     /// Returns a builder for a group in this process. `number` identifies the group on all its nodes, and must be less
     /// than 2^63.
     pub fn group(&self, number: u64) -> GroupBuilder {
-        GroupBuilder {
-            process: self.clone(),
-            group: GroupSettings::default(),
-            options: GroupOptions::new(GroupId(number)),
+        let mut group = GroupSettings::default();
+        group.start.hibernate_after = Some(HIBERNATE_AFTER);
+        GroupBuilder { process: self.clone(), group, options: GroupOptions::new(GroupId(number)), is_kept: false }
+    }
+
+    /// Returns a group's node if it is running.
+    ///
+    /// A group stops when the last clone of its node is dropped, unless it was started with
+    /// [`keep_running`](GroupBuilder::keep_running).
+    pub fn get(&self, number: u64) -> Option<Node> {
+        self.nodes.lock().get(&number)?.running()
+    }
+
+    /// Returns the number and state of every group that this process runs or has data of, in order. After a restart,
+    /// start those that are [stopped](GroupState::Stopped). The list is empty after shutdown.
+    pub fn list(&self) -> Vec<(u64, GroupState)> {
+        // This releases the nodes of groups that other processes have deleted.
+        self.nodes.lock().retain(|_, started| started.running().is_some());
+        self.groups.list().into_iter().map(|(group, state)| (group.0, state)).collect()
+    }
+
+    /// Deletes this process's replica of a group from which it has been removed, and reclaims its space. A running
+    /// replica is shut down first.
+    ///
+    /// Remove the process with [`leave`](coracle_node::Node::leave) beforehand. This call waits for a removal that is
+    /// in progress, and asks the other members if the replica has missed it. A tombstone remains, so the group can only
+    /// start here again with [`join`](GroupBuilder::join) or [`standby`](GroupBuilder::standby). Deleting a replica
+    /// twice is not an error.
+    ///
+    /// State that your state machine keeps outside the node's store is yours to delete afterwards.
+    ///
+    /// # Errors
+    /// Returns [`DeleteError::NotRemoved`], and deletes nothing, unless the removal is committed.
+    pub async fn delete_replica(&self, number: u64) -> Result<(), DeleteError> {
+        self.groups.delete_replica(GroupId(number)).await.inspect(|()| self.forget_if_stopped(number))
+    }
+
+    /// Deletes a whole group, on every member. The group must be running here, with this process as a voter.
+    ///
+    /// The other members delete their replicas in the background. One that is down does so soon after it has started
+    /// the group again, provided that it can reach this process. Do not reuse the group's number.
+    ///
+    /// # Errors
+    /// Fails if the group has no quorum. If the call fails or is cancelled after it has removed the other members, the
+    /// group lives on in this process alone; call it again.
+    pub async fn delete_group(&self, number: u64) -> Result<(), DeleteError> {
+        self.groups.delete_group(GroupId(number)).await.inspect(|()| self.forget_if_stopped(number))
+    }
+
+    /// Deletes a stopped replica although its removal is not committed.
+    ///
+    /// Use this only after the group has lost its quorum and another process has recovered it as a new cluster, so that
+    /// this process can join that cluster. In a working group, it has the effect of a lost disk.
+    ///
+    /// # Errors
+    /// Returns [`DeleteError::InUse`] if the group is running.
+    pub async fn abandon_replica(&self, number: u64) -> Result<(), DeleteError> {
+        self.groups.abandon_replica(GroupId(number)).await.inspect(|()| self.forget_if_stopped(number))
+    }
+
+    /// Turns [leader balancing](GroupsBuilder::balance_leaders) on or off, for example to drain a process for
+    /// maintenance.
+    pub fn set_leader_balancing(&self, is_on: bool) {
+        self.groups.set_leader_balancing(is_on);
+    }
+
+    /// Releases a group's node unless it is running.
+    fn forget_if_stopped(&self, number: u64) {
+        let mut nodes = self.nodes.lock();
+        if nodes.get(&number).is_some_and(|started| started.running().is_none()) {
+            nodes.remove(&number);
         }
     }
 
@@ -87,10 +184,20 @@ impl fmt::Debug for Groups {
 pub struct GroupsBuilder {
     process: ProcessSettings,
     options: ProcessOptions,
+    balances_leaders: bool,
 }
 
 impl GroupsBuilder {
     process_setters!();
+
+    /// Spreads the groups' leaders evenly over the processes. Enable it in all of them. Default: off.
+    ///
+    /// The process hands groups that it leads to members whose processes lead clearly fewer. It respects [leader
+    /// priorities](GroupBuilder::leader_priority), but may undo a manual [transfer](coracle_node::Node::transfer).
+    pub fn balance_leaders(mut self, is_on: bool) -> GroupsBuilder {
+        self.balances_leaders = is_on;
+        self
+    }
 
     /// Opens the store and listens for peers, without starting any group.
     ///
@@ -98,7 +205,7 @@ impl GroupsBuilder {
     /// Fails if an option is invalid, the store cannot be opened, or an address cannot be bound. All invalid options
     /// are reported together.
     pub async fn open(self) -> Result<Groups, BuildError> {
-        let GroupsBuilder { process, mut options } = self;
+        let GroupsBuilder { process, mut options, balances_leaders } = self;
         let mut problems = Problems::default();
         options.addresses = problems.check(parse(&process.addresses)).unwrap_or_default();
         options.bind = problems.check(parse(&process.bind)).unwrap_or_default();
@@ -129,7 +236,8 @@ impl GroupsBuilder {
         .await?;
         identify(&store, &options.cluster_name, None, process.new_id).await?;
         let groups = coracle_node::Groups::open_on(&runtime, options, store, transport).await?;
-        Ok(Groups { groups, binds })
+        groups.set_leader_balancing(balances_leaders);
+        Ok(Groups { groups, binds, nodes: Arc::default(), opening: Arc::new(Semaphore::new(OPENING_MAX)) })
     }
 }
 
@@ -141,10 +249,28 @@ pub struct GroupBuilder {
     process: Groups,
     group: GroupSettings,
     options: GroupOptions,
+    is_kept: bool,
 }
 
 impl GroupBuilder {
     group_setters!();
+
+    /// Sets the idle time after which the group hibernates, or `None` to keep it awake. Default: 1 s.
+    ///
+    /// A hibernating group sends no heartbeats; one heartbeat per process stands in for all of them. The first request
+    /// wakes the group, and a leader whose process fails is still replaced. A group with a pending TTL or deadline stays
+    /// awake.
+    pub fn hibernate_after(mut self, idle: Option<Duration>) -> GroupBuilder {
+        self.group.start.hibernate_after = idle;
+        self
+    }
+
+    /// Keeps the group running after its [`Node`] is dropped, for as long as the [`Groups`] exist. Look it up with
+    /// [`Groups::get`].
+    pub fn keep_running(mut self) -> GroupBuilder {
+        self.is_kept = true;
+        self
+    }
 
     /// Changes options that have no setter. The builder overwrites the bootstrap mode.
     pub fn options(mut self, change: impl FnOnce(&mut GroupOptions)) -> GroupBuilder {
@@ -158,7 +284,8 @@ impl GroupBuilder {
     /// Fails if an option is invalid, the group's data cannot be opened, or the group cannot start. All invalid options
     /// are reported together.
     pub async fn start(self) -> Result<Node, BuildError> {
-        let GroupBuilder { process, group: settings, mut options } = self;
+        let GroupBuilder { process, group: settings, mut options, is_kept } = self;
+        settings.apply_lease_reads(&mut options.replica.raft);
         let mut problems = Problems::default();
         options.founding = problems.check(settings.bootstrap).unwrap_or(BootstrapMode::Alone);
         let others = options.problems().into_iter().chain(settings.start.problems()).chain(settings.kv.check().err());
@@ -171,13 +298,17 @@ impl GroupBuilder {
         let _reservation = process.groups.reserve(options.group)?;
         let (store, group, limits) = (process.groups.store()?, options.group, kv.limits.clone());
         let (id, custom, mut start) = (process.id(), settings.machine, settings.start);
+        let turn = process.opening.acquire().await;
         let (Machine { machine, changes, .. }, space, start) = blocking(move || {
             let machine = Machine::open(custom, &*store, group, limits, &mut start)?.on_node(id);
             let space = Space::new(&store, group, &machine, kv.disk_reserve, &mut start);
             Ok((machine, space, start))
         })
         .await?;
-        let node = process.groups.start_with(options, start, machine).await?;
-        Ok(Node::new(node, changes, kv, space))
+        drop(turn);
+        let node = Node::new(process.groups.start_with(options, start, machine).await?, changes, kv, space);
+        let started = Started { node: Arc::downgrade(&node.parts), _kept: is_kept.then(|| node.clone()) };
+        process.nodes.lock().insert(group.0, started);
+        Ok(node)
     }
 }

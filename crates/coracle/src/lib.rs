@@ -133,6 +133,8 @@ pub use coracle_node::{
     NodeOptions, NodeRole, NodeStatus, Observation, Observer, PeerProgress, PeerStatistics, PromotionError, StartError,
     StopReason, TransferError,
 };
+pub use coracle_node::{CommittedCommand, Subscription, SubscriptionError};
+pub use coracle_node::{DeleteError, GroupState};
 pub use coracle_node::{External, ExternalError, ExternalState, StateFailure};
 pub use coracle_node::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements};
 pub use coracle_replica::{CompactionPolicy, Consistency, LogUse, Reply, RequestError};
@@ -142,3 +144,11 @@ pub use coracle_storage_redis::RedisClient;
 pub use coracle_transport as transport;
 #[cfg(feature = "memory")]
 pub use coracle_transport_memory::MemoryNetwork;
+
+#[cfg(all(doctest, feature = "memory"))]
+#[doc = include_str!("../../../docs/guides/backups.md")]
+struct BackupGuide;
+
+#[cfg(all(doctest, feature = "memory"))]
+#[doc = include_str!("../../../docs/guides/change-data-capture.md")]
+struct ChangeDataCaptureGuide;

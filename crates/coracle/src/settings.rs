@@ -3,8 +3,9 @@
 //! `GroupsBuilder` configures a process, `GroupBuilder` one Raft group in it, and `Builder` both. The setters are
 //! macros rather than trait methods so that callers need no import.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use coracle_core::Config;
 use coracle_node::{BootstrapMode, IdGenerator, NodeRuntime, StartOptions};
 use coracle_transport::{Address, AddressError, Transport};
 
@@ -35,12 +36,29 @@ pub(crate) struct GroupSettings {
     pub(crate) machine: Option<Machine>,
     pub(crate) kv: KvOptions,
     pub(crate) start: StartOptions,
+    /// `None` leaves the lease duration in the options alone.
+    pub(crate) lease_reads: Option<bool>,
+}
+
+impl GroupSettings {
+    /// Sets the longest lease that the election timeout permits, whichever of the two was configured first.
+    pub(crate) fn apply_lease_reads(&self, config: &mut Config) {
+        if let Some(is_on) = self.lease_reads {
+            config.lease_duration = if is_on { config.election_timeout_min } else { Duration::ZERO };
+        }
+    }
 }
 
 impl Default for GroupSettings {
     fn default() -> GroupSettings {
         let bootstrap = Ok(BootstrapMode::Alone);
-        GroupSettings { bootstrap, machine: None, kv: KvOptions::default(), start: StartOptions::default() }
+        GroupSettings {
+            bootstrap,
+            machine: None,
+            kv: KvOptions::default(),
+            start: StartOptions::default(),
+            lease_reads: None,
+        }
     }
 }
 
@@ -208,6 +226,24 @@ macro_rules! group_setters {
         pub fn election_timeout(mut self, timeout: std::ops::RangeInclusive<std::time::Duration>) -> Self {
             self.options.replica.raft.election_timeout_min = *timeout.start();
             self.options.replica.raft.election_timeout_max = *timeout.end();
+            self
+        }
+
+        /// Lets the leader answer [lease reads](coracle_level::ReadAt::Lease) without contacting its peers. Enable it
+        /// on all nodes. Default: off, in which case such reads cost a message round like linearizable ones.
+        ///
+        /// Lease reads depend on time: they can return stale data if a machine is suspended, or if clocks drift apart
+        /// by more than 10%. After a restart, a node also waits for the minimum election timeout before it votes.
+        pub fn lease_reads(mut self, is_on: bool) -> Self {
+            self.group.lease_reads = Some(is_on);
+            self
+        }
+
+        /// Sets this node's leader priority. A leader hands over to the healthy voter with the highest priority above
+        /// its own. Change it later with [`Node::set_leader_priority`](coracle_node::Node::set_leader_priority).
+        /// Default: 0.
+        pub fn leader_priority(mut self, priority: u8) -> Self {
+            self.group.start.leader_priority = priority;
             self
         }
 

@@ -17,7 +17,7 @@ impl Node {
     #[doc(hidden)]
     #[deprecated(since = "0.1.2", note = "use `Node::observe`")]
     pub fn events(&self) -> broadcast::Receiver<NodeEvent> {
-        self.shared.events.subscribe()
+        self.shared.state.events.subscribe(self.shared.options.events_max)
     }
 
     #[doc(hidden)]

@@ -142,6 +142,20 @@ pub enum Configuration {
         /// The maximum.
         max: usize,
     },
+    /// The group's replica was deleted, and the options do not ask to join the group again.
+    #[error(
+        "the replica of group {group} was deleted from this process; start it with `join` or `standby` to rejoin, or use another number for a new group"
+    )]
+    ReplicaDeleted {
+        /// The group.
+        group: GroupId,
+    },
+    /// Deleting the group's replica failed halfway.
+    #[error("the replica of group {group} is partly deleted; call `Groups::delete_replica` to finish")]
+    DeletionUnfinished {
+        /// The group.
+        group: GroupId,
+    },
     /// The replica options are invalid.
     #[error(transparent)]
     Replica(#[from] ConfigError),

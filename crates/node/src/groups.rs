@@ -1,6 +1,6 @@
 //! Multiple Raft groups in one process.
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use coracle_core::{ClusterId, GroupId, NodeId};
 use coracle_storage::{StateMachine, Store};
@@ -8,6 +8,8 @@ use coracle_transport::{Address, Transport};
 use tracing::Instrument;
 
 use crate::{
+    balancer::balance,
+    deletion::delete_orphans,
     error::StartError,
     handle::Node,
     host::Reservation,
@@ -28,7 +30,21 @@ use crate::{
 /// stopped.
 #[derive(Clone)]
 pub struct Groups {
-    process: Arc<Process>,
+    pub(crate) process: Arc<Process>,
+}
+
+/// The state of a group's replica in a process, as listed by [`Groups::list`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum GroupState {
+    /// The replica is recovering its data, or waiting to bootstrap or join its cluster.
+    Starting,
+    /// The replica is running. It may be [hibernating](Node::is_hibernating).
+    Running,
+    /// The store has the replica's data, but the replica has not been started, or is shutting down or has stopped.
+    Stopped,
+    /// Only a tombstone is left. The replica can [rejoin](Groups::delete_replica) its group.
+    Deleted,
 }
 
 impl Groups {
@@ -42,7 +58,7 @@ impl Groups {
         store: Arc<dyn Store>,
         transport: Arc<dyn Transport>,
     ) -> Result<Groups, StartError> {
-        Ok(Groups { process: Process::open(options, store, transport, None, None).await? })
+        Ok(Groups::new(Process::open(options, store, transport, None, None).await?))
     }
 
     /// Like [`Groups::open`], but runs the process and all its groups on `runtime`.
@@ -57,7 +73,13 @@ impl Groups {
         transport: Arc<dyn Transport>,
     ) -> Result<Groups, StartError> {
         let opening = Process::open(options, store, transport, None, Some(runtime.clone()));
-        Ok(Groups { process: runtime.enter(opening).await? })
+        Ok(Groups::new(runtime.enter(opening).await?))
+    }
+
+    fn new(process: Arc<Process>) -> Groups {
+        process.spawn(delete_orphans(Arc::downgrade(&process), process.host.clone()));
+        process.spawn(balance(process.host.clone(), process.is_balancing.subscribe()));
+        Groups { process }
     }
 
     /// Reserves a group that this process does not host yet. Hold the reservation until the group has started.
@@ -114,6 +136,34 @@ impl Groups {
         self.process.host.groups()
     }
 
+    /// Returns every group that this process runs or has data of, in order. After a restart, start those that are
+    /// [stopped](GroupState::Stopped). The list is empty after shutdown.
+    pub fn list(&self) -> Vec<(GroupId, GroupState)> {
+        let (host, Ok(resources)) = (&self.process.host, self.process.resources()) else { return Vec::new() };
+        let groups: BTreeSet<GroupId> = resources.identity.groups().into_iter().chain(host.groups()).collect();
+        let state = |group| match host.hosted(group).map(|hosted| hosted.inbox.lifecycle()) {
+            Some(Lifecycle::Starting) => GroupState::Starting,
+            Some(Lifecycle::Running) => GroupState::Running,
+            _ if host.is_deleted(group) => GroupState::Deleted,
+            _ => GroupState::Stopped,
+        };
+        groups.into_iter().map(|group| (group, state(group))).collect()
+    }
+
+    /// Returns a group's node if it is running.
+    pub fn get(&self, group: GroupId) -> Option<Node> {
+        self.process.host.node(group)
+    }
+
+    /// Turns leader balancing on or off. Default: off.
+    ///
+    /// While it is on, this process hands groups that it leads to members whose processes lead clearly fewer. Turn it
+    /// on in all processes. It respects [leader priorities](Node::set_leader_priority), but may undo a manual
+    /// [transfer](Node::transfer).
+    pub fn set_leader_balancing(&self, is_on: bool) {
+        self.process.is_balancing.send_replace(is_on);
+    }
+
     /// Returns the store, where the groups' state machines can keep their state.
     ///
     /// # Errors
@@ -133,7 +183,7 @@ impl Groups {
         Ok(identity.set_cluster(&*store, group, cluster)?)
     }
 
-    /// Returns the number of frames dropped because this process does not host their group.
+    /// Returns how often peers have sent, or tried to send, to a group that this process does not host.
     pub fn frames_misdirected(&self) -> u64 {
         self.process.host.misdirected()
     }
@@ -141,8 +191,8 @@ impl Groups {
     /// Shuts down all groups, closes the transport and releases the store. No group can be started afterwards.
     pub async fn shutdown(&self) {
         self.process.begin_to_close();
-        for inbox in self.process.host.inboxes() {
-            inbox.advance(Lifecycle::ShuttingDown);
+        for hosted in self.process.host.select(|_| true) {
+            hosted.inbox.advance(Lifecycle::ShuttingDown);
         }
         self.process.host.wait_until_empty().await;
         self.process.close(!self.process.host.has_unfinished_groups()).await;

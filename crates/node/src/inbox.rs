@@ -46,6 +46,14 @@ pub(crate) enum Item {
         bytes: u64,
         applied: coracle_core::Index,
     },
+    /// A peer's process has stopped responding or has come back, or the peer's replica has stopped.
+    PeerProcess {
+        peer: NodeId,
+        is_down: bool,
+    },
+    LeaderPriority(u8),
+    /// The balancer wants this voter to lead the group.
+    HandOver(NodeId),
     /// The coming snapshot request of this name only wants space back.
     Reclaim(RequestId),
     /// Result of a step of a refresh.
@@ -207,6 +215,11 @@ impl Inbox {
         (state.lifecycle, mem::take(&mut state.unreachable))
     }
 
+    /// Frees the room that earlier bursts have needed.
+    pub(crate) fn shrink(&self) {
+        self.state.lock().items.shrink_to_fit();
+    }
+
     /// Returns the number of waiting items.
     pub(crate) fn len(&self) -> usize {
         self.state.lock().items.len()
@@ -249,8 +262,12 @@ impl Inbox {
         Self::wake(state);
     }
 
+    pub(crate) fn lifecycle(&self) -> Lifecycle {
+        self.state.lock().lifecycle
+    }
+
     pub(crate) fn is_running(&self) -> bool {
-        self.state.lock().lifecycle == Lifecycle::Running
+        self.lifecycle() == Lifecycle::Running
     }
 
     pub(crate) fn is_closed(&self) -> bool {

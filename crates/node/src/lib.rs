@@ -11,11 +11,56 @@
 //! I/O.
 //!
 //! Start with [`Node`] and [`NodeOptions`].
+//!
+//! This runs a single node with a store, a transport and a state machine of your choice:
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use std::{sync::Arc, time::Duration};
+//!
+//! use bytes::Bytes;
+//! use coracle_node::{Consistency, Node, NodeOptions};
+//! use coracle_storage::{InMemory, Machine};
+//! use coracle_storage_memory::MemoryStore;
+//! use coracle_transport_memory::MemoryNetwork;
+//!
+//! /// Remembers the last command, and replies with the previous one.
+//! struct Register(Bytes);
+//!
+//! impl Machine for Register {
+//!     fn apply(&mut self, command: &[u8]) -> Bytes {
+//!         std::mem::replace(&mut self.0, Bytes::copy_from_slice(command))
+//!     }
+//!     fn query(&self, _: &[u8]) -> Bytes {
+//!         self.0.clone()
+//!     }
+//!     fn save(&self) -> Bytes {
+//!         self.0.clone()
+//!     }
+//!     fn load(&mut self, state: &[u8]) -> Result<(), String> {
+//!         self.0 = Bytes::copy_from_slice(state);
+//!         Ok(())
+//!     }
+//! }
+//!
+//! let options = NodeOptions::new("boats", vec!["/memory/1".parse()?]);
+//! let (store, transport) = (Arc::new(MemoryStore::new()), Arc::new(MemoryNetwork::new().transport()));
+//! let node = Node::start(options, store, transport, Box::new(InMemory::new(Register(Bytes::new())))).await?;
+//! node.wait_for_leader(Duration::from_secs(60)).await.ok_or("no leader")?;
+//! node.propose("coracle").await?;
+//! assert_eq!(node.query("", Consistency::Linearizable).await?.data, "coracle");
+//! node.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
 
+mod balancer;
 mod bootstrap;
 mod clock;
 mod cluster;
 mod compat;
+mod deletion;
 mod error;
 mod event_loop;
 mod groups;
@@ -39,8 +84,9 @@ pub use cluster::bootstrap_control::BootstrapControl;
 pub use cluster::metadata::MetadataError;
 pub use compat::*;
 pub use coracle_replica::{Consistency, FoundingRefusal, JoinRefusal, JoinRole, LeaveOutError, Reply, RequestError};
+pub use deletion::DeleteError;
 pub use error::{Configuration, StartError, StopReason};
-pub use groups::Groups;
+pub use groups::{GroupState, Groups};
 pub use handle::*;
 pub use host::Reservation;
 pub use io::disk_reserve::DiskReserve;

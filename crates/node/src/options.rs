@@ -240,6 +240,11 @@ pub struct StartOptions {
     pub inferred_machine: Option<MachineKind>,
     /// The node's disk reserve. Default: none.
     pub disk_reserve: Option<DiskReserve>,
+    /// The node's [leader priority](crate::Node::set_leader_priority). Default: 0.
+    pub leader_priority: u8,
+    /// Idle time after which the group hibernates. Only [`Groups`](crate::Groups) can watch over hibernating groups,
+    /// so a single node rejects this option. Default: never.
+    pub hibernate_after: Option<Duration>,
 }
 
 impl StartOptions {
@@ -248,6 +253,10 @@ impl StartOptions {
         let mut problems = Vec::new();
         if self.command_timeout.is_some_and(|timeout| timeout.is_zero()) {
             problems.push(Configuration::Invalid { what: "the command timeout must be greater than zero".to_owned() });
+        }
+        if self.hibernate_after.is_some_and(|idle| idle.is_zero()) {
+            let what = "hibernate_after must be greater than zero; use None to disable hibernation".to_owned();
+            problems.push(Configuration::Invalid { what });
         }
         let name_bytes = self.machine_name.as_ref().map(String::len);
         if let Some(bytes) = name_bytes.filter(|bytes| !(1..=MACHINE_NAME_BYTES_MAX).contains(bytes)) {

@@ -10,7 +10,9 @@ use tokio::{runtime::Handle, sync::watch, time::timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::{
+    bootstrap::tombstone,
     clock::{Clock, PausedClock},
+    cluster::{disk_watch::DiskWatch, neighbors::Neighbors},
     error::{Configuration, StartError},
     host::GroupHost,
     io::{
@@ -29,6 +31,7 @@ const CLOSED_DEADLINE: Duration = Duration::from_secs(2);
 pub(crate) struct Process {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) host: Arc<GroupHost>,
+    pub(crate) disk_watch: Arc<DiskWatch>,
     pub(crate) boot_nonce: u64,
     pub(crate) clock: Clock,
     /// Addresses for peers, with the bound ports.
@@ -36,6 +39,7 @@ pub(crate) struct Process {
     /// The store's identity as of the start. [`Resources::identity`] has later changes.
     pub(crate) identity: Identity,
     pub(crate) store: Arc<StoreInfo>,
+    pub(crate) is_balancing: watch::Sender<bool>,
     /// `None` after the process has closed.
     open: Mutex<Option<Open>>,
     closing: watch::Sender<bool>,
@@ -68,7 +72,8 @@ impl Process {
         })
         .await?;
         guard.transport = Some(transport.clone());
-        let host = Arc::new(GroupHost::new(boot_nonce));
+        let neighbors = || Arc::new(Neighbors::new(identity.node, identity.incarnation, identity.cluster_name.clone()));
+        let host = Arc::new(GroupHost::new(boot_nonce, group.is_none().then(neighbors)));
         let addresses = match listen(&options, &*transport, &host).await {
             Ok(addresses) => addresses,
             Err(error) => {
@@ -82,18 +87,53 @@ impl Process {
         let (threads, tracker) = StorageThreads::new(identity::format_log(&store, &shared_identity))
             .map_err(|source| StartError::Environment { what: "cannot start a thread", source })?;
         let resources = Resources::new(store, shared_identity, threads);
+        let groups = group.map_or_else(|| resources.identity.groups(), |group| vec![group]);
+        let loading = host.clone();
+        resources
+            .blocking(move |resources| {
+                load_tombstones(resources, &loading, groups);
+                Ok(())
+            })
+            .await?;
         (guard.store, guard.transport) = (None, None);
-        Ok(Arc::new(Process {
+        let process = Arc::new(Process {
             transport,
             host,
+            disk_watch: Arc::default(),
             boot_nonce,
             clock: Clock::start(),
             addresses,
             identity,
             store: store_info,
+            is_balancing: watch::Sender::new(false),
             open: Mutex::new(Some(Open { resources, tracker, runtime })),
             closing: watch::channel(false).0,
-        }))
+        });
+        process.spawn_tasks();
+        Ok(process)
+    }
+
+    fn spawn_tasks(&self) {
+        let disk_watch = self.disk_watch.clone();
+        self.spawn(async move { disk_watch.run().await });
+        if let Some(neighbors) = self.host.neighbors.clone() {
+            let (transport, store) = (self.transport.clone(), self.store.clone());
+            let owns_store = move || store.store().is_some_and(|store| store.may_answer());
+            self.spawn(async move { neighbors.run(&*transport, owns_store).await });
+        }
+    }
+
+    /// Runs a task until the process begins to close or is dropped. The task must not keep the process alive.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut closing = self.closing.subscribe();
+        let running = async move {
+            tokio::select! {
+                biased;
+                _ = closing.wait_for(|is_closing| *is_closing) => {}
+                () = task => {}
+            }
+        };
+        self.runtime().map_or_else(Handle::current, |runtime| runtime.handle().clone()).spawn(running);
     }
 
     /// Returns the resources for a group, unless the process is closing.
@@ -197,6 +237,21 @@ impl Drop for CloseOnDrop {
                 // The runtime has to last until here.
                 drop(runtime);
             });
+        }
+    }
+}
+
+/// Tells the host which replicas are deleted, and finishes the deletions that a crash has interrupted. A problem with
+/// one group does not keep the others from starting; that group's own start reports it.
+fn load_tombstones(resources: &Resources, host: &GroupHost, groups: Vec<GroupId>) {
+    let log = resources.store.log();
+    for group in groups.into_iter().filter(|group| resources.identity.cluster(*group).is_some()) {
+        let Ok(Some((deletion, true))) = tombstone::read(&*log, group) else { continue };
+        host.set_deleted(group, deletion);
+        if !deletion.is_finished
+            && let Err(error) = tombstone::finish(resources, group, deletion)
+        {
+            tracing::warn!(%group, %error, "cannot finish deleting a replica");
         }
     }
 }

@@ -5,20 +5,23 @@ use std::{
     time::Duration,
 };
 
-use coracle_core::ConfigError;
+use coracle_core::{ConfigError, GroupId};
 use coracle_replica::{Founder, Replica, Start, recover};
 use coracle_storage::{MachineId, StateMachine, StorageError, Store};
 use coracle_transport::Transport;
-use tokio::{
-    runtime::Handle,
-    sync::{broadcast, watch},
-    time::timeout,
-};
+use tokio::{runtime::Handle, sync::watch, task::JoinHandle, time::timeout};
 use tracing::Instrument;
 
 use crate::{
-    bootstrap::bootstrap,
-    cluster::{background::Background, moves::texts, shared_state::SharedNodeState},
+    bootstrap::{
+        bootstrap, rejoin,
+        tombstone::{self, Deletion},
+    },
+    cluster::{
+        background::Background,
+        moves::texts,
+        shared_state::{Activity, SharedNodeState},
+    },
     error::{Configuration, StartError, StopReason},
     event_loop::{EventLoop, Finished},
     handle::{Node, Shared},
@@ -34,6 +37,9 @@ use crate::{
     process::Process,
     runtime::NodeRuntime,
 };
+
+/// Maximum number of groups that a store has ever held. Each leaves a tombstone when it is deleted.
+const RECORDED_GROUPS_MAX: usize = 1_000_000;
 
 /// Owner of a group's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +104,9 @@ async fn start_single(
 ) -> Result<Node, StartError> {
     let (process, options) = options.split();
     check(&options, &start)?;
+    if start.hibernate_after.is_some() {
+        return Err(Configuration::Invalid { what: "hibernation requires a process with `Groups`".to_owned() }.into());
+    }
     let addresses = texts(&process.addresses);
     let opening = Process::open(process, store, transport, Some(options.group), runtime);
     let process = match start.bootstrap_timeout {
@@ -127,10 +136,12 @@ pub(crate) async fn start_group(
     check(&options, &start)?;
     let resources = process.resources()?;
     let (group, supported) = (options.group, options.replica.format_max);
-    let (format, cluster) = (resources.identity.format(), resources.identity.cluster(group));
+    let format = resources.identity.format();
     if format > supported {
         return Err(Configuration::from(ConfigError::Format { format, supported }).into());
     }
+    let deletion = read_deletion(&process, &resources, group).await?;
+    let cluster = resources.identity.cluster(group).filter(|_| deletion.is_none());
     let observers = start.observers.list();
     let machine_id = MachineId::new(machine.kind(), start.machine_name.clone());
     let state = Arc::new(SharedNodeState::new(founder(&options, &process), machine_id, cluster, supported, observers));
@@ -144,7 +155,10 @@ pub(crate) async fn start_group(
     let limit = start.bootstrap_timeout.unwrap_or(Duration::MAX);
     let prepared = async {
         let inferred = start.inferred_machine.map(|kind| MachineId::new(kind, None));
-        bootstrap(&options, limit, inferred, &resources, &state, &process.transport).await?;
+        match deletion {
+            Some(deletion) => rejoin(&options, limit, deletion, &resources, &state, &process.transport).await?,
+            None => bootstrap(&options, limit, inferred, &resources, &state, &process.transport).await?,
+        }
         recover_replica(&options, &resources, machine).await
     };
     let (machine, recovered) = tokio::select! {
@@ -152,6 +166,24 @@ pub(crate) async fn start_group(
         () = process.closing() => return Err(StartError::Closed),
     };
     Starting { options, start, process, resources, owner, state, inbox, registration }.run(machine, recovered)
+}
+
+/// Returns the record of a group's replica if it is deleted. Refuses a new group if the store cannot record another.
+async fn read_deletion(
+    process: &Process,
+    resources: &Resources,
+    group: GroupId,
+) -> Result<Option<Deletion>, StartError> {
+    if resources.identity.cluster(group).is_none() && resources.identity.len() > RECORDED_GROUPS_MAX {
+        let what = format!("too many groups: a store records at most {RECORDED_GROUPS_MAX}, including deleted ones");
+        return Err(Configuration::Invalid { what }.into());
+    }
+    if !process.host.is_deleted(group) {
+        return Ok(None);
+    }
+    // An aborted start may have rejoined already.
+    let record = resources.blocking(move |resources| Ok(tombstone::read(&*resources.store.log(), group)?)).await?;
+    Ok(record.filter(|(_, is_deleted)| *is_deleted).map(|(deletion, _)| deletion))
 }
 
 /// Parts of a group that is ready to run.
@@ -191,6 +223,8 @@ impl Starting {
         if let Some(reserve) = &self.start.disk_reserve {
             replica.set_growth_check(reserve.may_grow);
         }
+        replica.set_hibernation(self.start.hibernate_after);
+        replica.set_leader_priority(clock.now(), self.start.leader_priority);
         replica.set_state_health(storage.state_health.clone());
         // A log that never blocks is in memory, and has no device to scrub.
         if storage.log_blocks() {
@@ -208,7 +242,7 @@ impl Starting {
         // The other resources are dropped with this function. Only the process may hold the threads: they end when it
         // closes.
         let event_loop = EventLoop::new(replica, storage, resources.store, &process, &state, &inbox, &options);
-        let (status, events) = (event_loop.published.subscribe(), event_loop.events.clone());
+        let status = event_loop.published.subscribe();
         let (stop, stopped) = watch::channel(None);
         inbox.advance(Lifecycle::Running);
         state.observers.publish(Detail::Changes, || Observation::Started);
@@ -219,7 +253,10 @@ impl Starting {
             inbox: inbox.clone(),
             status: status.clone(),
         };
-        background.spawn_tasks(&options, start.disk_reserve);
+        background.spawn_tasks(&options);
+        if let Some(reserve) = start.disk_reserve {
+            process.disk_watch.watch(reserve, state.clone(), inbox.clone());
+        }
         let shared = Shared {
             inbox: inbox.clone(),
             state: state.clone(),
@@ -228,16 +265,20 @@ impl Starting {
             addresses: process.addresses.clone(),
             status,
             leadership: event_loop.leadership.subscribe(),
-            events: events.clone(),
             options,
             stopped,
             next_request: AtomicU64::new(0),
             command_timeout: start.command_timeout,
             runtime: Handle::current(),
         };
-        let end = End { inbox, state, process, owner, registration, events, observers: start.observers, stop };
-        tokio::spawn(supervise(event_loop, end).in_current_span());
-        Ok(Node { shared: Arc::new(shared) })
+        let node = Node { shared: Arc::new(shared) };
+        node.answer_forwarded();
+        registration.set_running(node.downgrade());
+        let end = End { inbox, state, process, owner, registration, observers: start.observers, stop };
+        // The loop is a task of its own, so that its panic can be reported.
+        let running = tokio::spawn(Box::new(event_loop).run().in_current_span());
+        tokio::spawn(supervise(running, end).in_current_span());
+        Ok(node)
     }
 }
 
@@ -248,16 +289,15 @@ struct End {
     process: Arc<Process>,
     owner: Owner,
     registration: Registration,
-    events: broadcast::Sender<NodeEvent>,
     /// Dropped at the end, which ends the streams of all observers.
     observers: Observers,
     stop: watch::Sender<Option<StopReason>>,
 }
 
-/// Runs the event loop, and closes the node after the loop has ended or panicked.
-async fn supervise(event_loop: EventLoop, end: End) {
-    let End { inbox, state, process, owner, mut registration, events, observers, stop } = end;
-    let ended = tokio::spawn(event_loop.run().in_current_span()).await;
+/// Closes the node after its event loop has ended or panicked.
+async fn supervise(running: JoinHandle<Finished>, end: End) {
+    let ended = running.await;
+    let End { inbox, state, process, owner, mut registration, observers, stop } = end;
     let Finished { reason, is_clean } =
         ended.unwrap_or_else(|error| Finished { reason: StopReason::Internal(error.to_string()), is_clean: false });
     match &reason {
@@ -266,17 +306,30 @@ async fn supervise(event_loop: EventLoop, end: End) {
     }
     // A loop that has panicked leaves its requests in the inbox.
     inbox.close();
+    state.activity.send_replace(Activity::Ended);
     registration.is_unfinished = !is_clean;
     match owner {
-        Owner::Node => process.close(is_clean).await,
-        Owner::Groups => state.remove_peers(&*process.transport),
+        Owner::Node => Box::pin(process.close(is_clean)).await,
+        Owner::Groups => remove_peers(&process, &state),
     }
     drop(registration);
     drop(process);
-    let _ = events.send(NodeEvent::Stopped(reason.clone()));
+    state.events.send(NodeEvent::Stopped(reason.clone()));
     state.observers.publish(Detail::Changes, || Observation::Stopped(reason.clone()));
     drop(observers);
     stop.send_replace(Some(reason));
+}
+
+/// Removes a group's peers from the transport that other groups still use.
+fn remove_peers(process: &Process, state: &SharedNodeState) {
+    let (transport, group) = (&*process.transport, state.group());
+    for id in state.peer_ids() {
+        transport.remove_peer(group, id);
+        if let Some(neighbors) = &process.host.neighbors {
+            neighbors.announce_stop(transport, group, id);
+            neighbors.unwatch(group, id);
+        }
+    }
 }
 
 /// Returns the first problem that the options have by themselves.

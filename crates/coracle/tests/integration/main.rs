@@ -13,6 +13,7 @@ mod groups;
 mod join;
 mod locks;
 mod machines;
+mod many_groups;
 mod memory;
 mod migrating;
 mod observing;

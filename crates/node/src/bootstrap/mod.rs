@@ -32,9 +32,10 @@ pub(crate) mod invite;
 mod join_cluster;
 pub(crate) mod join_requests;
 mod moved;
-mod persist;
+pub(crate) mod persist;
 mod reach;
 pub(crate) mod side_log;
+pub(crate) mod tombstone;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -47,13 +48,13 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use crate::{
-    bootstrap::{find_cluster::Found, moved::MovedMembers, persist::Restored},
+    bootstrap::{find_cluster::Found, moved::MovedMembers, persist::Restored, tombstone::Deletion},
     cluster::{
         background::Background,
         shared_state::{MembershipState, SharedNodeState},
     },
     error::{Configuration, StartError},
-    io::{disk_reserve::DiskReserve, resources::Resources},
+    io::resources::Resources,
     options::{BootstrapMode, DiscoveredNodes, GroupOptions},
 };
 
@@ -93,7 +94,9 @@ pub(crate) async fn bootstrap(
         return Ok(());
     }
     if let Some(cluster) = state.bootstrap.cluster() {
-        let what = format!("it is empty, but the node belongs to cluster {cluster}");
+        let what = format!(
+            "it is empty, but the node belongs to cluster {cluster}; if a restore was interrupted, run it again"
+        );
         return Err(StorageError::damaged("the log", what).into());
     }
     let peers: &[Address] = match &options.founding {
@@ -103,7 +106,8 @@ pub(crate) async fn bootstrap(
         }
         BootstrapMode::Peers(peers) => peers,
         BootstrapMode::Join(_) | BootstrapMode::Standby => {
-            return join(options, limit, resources, state, transport).await;
+            let cluster = join(options, limit, state, transport).await?;
+            return complete_join(options.group, resources, state, cluster, None).await;
         }
         BootstrapMode::Discover(nodes) => return discover(options, nodes, limit, resources, state, transport).await,
     };
@@ -113,6 +117,31 @@ pub(crate) async fn bootstrap(
         Err(_) => return Err(timed_out(limit, &state.bootstrap.with_founding(|founding| founding.missing()))),
     };
     complete_formation(options.group, resources, state, first, &membership).await
+}
+
+/// Brings a deleted replica back. Only an explicit join does so: bootstrapping would silently replace the group's data
+/// with an empty cluster.
+///
+/// # Errors
+/// Returns an error if the options do not ask to join, the cluster refuses this node, or nothing is decided within
+/// `limit`.
+pub(crate) async fn rejoin(
+    options: &GroupOptions,
+    limit: Duration,
+    deletion: Deletion,
+    resources: &Resources,
+    state: &Arc<SharedNodeState>,
+    transport: &Arc<dyn Transport>,
+) -> Result<(), StartError> {
+    let group = options.group;
+    if !deletion.is_finished {
+        return Err(Configuration::DeletionUnfinished { group }.into());
+    }
+    if !matches!(options.founding, BootstrapMode::Join(_) | BootstrapMode::Standby) {
+        return Err(Configuration::ReplicaDeleted { group }.into());
+    }
+    let cluster = join(options, limit, state, transport).await?;
+    complete_join(group, resources, state, cluster, Some(deletion)).await
 }
 
 /// Joins the cluster of the nodes that discovery finds, or bootstraps a new one with them.
@@ -130,7 +159,7 @@ async fn discover(
             Found::New(first, membership) => {
                 complete_formation(options.group, resources, state, first, &membership).await
             }
-            Found::Existing(cluster) => complete_join(options.group, resources, state, cluster).await,
+            Found::Existing(cluster) => complete_join(options.group, resources, state, cluster, None).await,
         },
         Err(_) => Err(timed_out(limit, &state.bootstrap.missing())),
     }
@@ -154,14 +183,13 @@ async fn complete_formation(
     Ok(())
 }
 
-/// Joins a cluster whose members are known, or that invites this node.
+/// Waits until a cluster whose members are known accepts this node, or any cluster invites it.
 async fn join(
     options: &GroupOptions,
     limit: Duration,
-    resources: &Resources,
     state: &Arc<SharedNodeState>,
     transport: &Arc<dyn Transport>,
-) -> Result<(), StartError> {
+) -> Result<ClusterId, StartError> {
     if let BootstrapMode::Join(members) = &options.founding
         && members.iter().all(|address| state.own().addresses.contains(&address.to_string()))
     {
@@ -174,11 +202,10 @@ async fn join(
         _ => Vec::new(),
     };
     let joining = join_cluster::join_cluster(&state.bootstrap, &**transport, options, &mut missing);
-    let cluster = match timeout(limit, joining).await {
-        Ok(joined) => joined?,
-        Err(_) => return Err(timed_out(limit, &missing)),
-    };
-    complete_join(options.group, resources, state, cluster).await
+    match timeout(limit, joining).await {
+        Ok(joined) => Ok(joined?),
+        Err(_) => Err(timed_out(limit, &missing)),
+    }
 }
 
 /// Persists the ID of the cluster that has accepted this node, which must not acknowledge anything before (C2).
@@ -187,9 +214,14 @@ async fn complete_join(
     resources: &Resources,
     state: &SharedNodeState,
     cluster: ClusterId,
+    deletion: Option<Deletion>,
 ) -> Result<(), StartError> {
     let machine = state.bootstrap.machine.clone();
-    resources.blocking(move |resources| Ok(persist::persist_join(resources, group, cluster, machine)?)).await?;
+    let persisting = resources.blocking(move |resources| match deletion {
+        Some(deletion) => Ok(persist::persist_rejoin(resources, group, cluster, machine, deletion)?),
+        None => Ok(persist::persist_join(resources, group, cluster, machine)?),
+    });
+    persisting.await?;
     tracing::info!(%cluster, "joining the cluster");
     state.set_membership(MembershipState::Joining);
     state.set_peers(BTreeMap::new());
@@ -285,10 +317,7 @@ fn decode_answer<A: Wire>(answer: &[u8]) -> Result<A, String> {
 }
 
 impl Background {
-    pub(crate) fn spawn_tasks(self, options: &GroupOptions, reserve: Option<DiskReserve>) {
-        if let Some(reserve) = reserve {
-            tokio::spawn(self.clone().measure_disk(reserve).in_current_span());
-        }
+    pub(crate) fn spawn_tasks(self, options: &GroupOptions) {
         let mode = &options.founding;
         if let BootstrapMode::Join(_) | BootstrapMode::Discover(_) = mode {
             tokio::spawn(self.clone().keep_joining(mode.clone(), options.join_role).in_current_span());

@@ -137,7 +137,8 @@ pub(super) struct MovedMembers {
     checks: JoinSet<()>,
     /// At most one search for members.
     search: JoinSet<()>,
-    searched_at: Option<Instant>,
+    /// Time of the next search, while there is no leader.
+    search_at: Option<Instant>,
     /// At most one change of the membership.
     change: JoinSet<()>,
     /// At most one announcement of this node's metadata.
@@ -147,7 +148,7 @@ pub(super) struct MovedMembers {
 impl MovedMembers {
     pub(super) fn new(mode: BootstrapMode) -> MovedMembers {
         let [checks, search, change, announcement] = [(); 4].map(|()| JoinSet::new());
-        MovedMembers { mode, checks, search, searched_at: None, change, announcement }
+        MovedMembers { mode, checks, search, search_at: None, change, announcement }
     }
 
     /// Begins everything that is due, in tasks that end with this value.
@@ -168,6 +169,7 @@ impl MovedMembers {
             metadata.forget_announcements();
         }
         let lacks_metadata = metadata.is_missing(status.id, &status.membership);
+        self.search_at.take_if(|_| status.leader.is_some());
         match status.leader {
             Some(leader) if leader == status.id => {
                 let has_changes =
@@ -182,10 +184,12 @@ impl MovedMembers {
                 }
             }
             None => {
-                let is_due = self.searched_at.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL);
+                // An ordinary election is over before the first search.
+                let now = Instant::now();
+                let is_due = now >= *self.search_at.get_or_insert(if has_moved { now } else { now + SEARCH_INTERVAL });
                 let given = self.mode.addresses();
                 if is_due && self.search.is_empty() && !given.is_empty() {
-                    self.searched_at = Some(Instant::now());
+                    self.search_at = Some(now + SEARCH_INTERVAL);
                     let search = node.clone().search(given, status.clone());
                     self.search.spawn(search.in_current_span());
                 }
@@ -195,13 +199,6 @@ impl MovedMembers {
 }
 
 impl Background {
-    /// Returns whether the membership has other addresses for this node.
-    fn has_moved(&self, status: &Status) -> bool {
-        let own = self.state.own();
-        let is_elsewhere = |record: &NodeRecord| record.addresses.iter().all(|at| !own.addresses.contains(at));
-        status.membership.node(own.id).is_some_and(is_elsewhere)
-    }
-
     /// Checks whether a process that claims to be a member is a copy.
     async fn check(self, claim: Claim) {
         let Claim { node, process, current } = claim;

@@ -4,12 +4,17 @@
 //! repaired from the log. The side log is written together with the group's log.
 
 use bytes::Bytes;
-use coracle_core::{Base, ClusterId, Entry, EntryBatch, EntryKind, GroupId, Index, Membership, Recovered, Term};
+use coracle_core::{
+    Base, ClusterId, Entry, EntryBatch, EntryKind, GroupId, Incarnation, Index, Membership, NodeId, Recovered, Term,
+};
 use coracle_replica::Founder;
 use coracle_storage::{LogBatch, LogStore, MachineId, RecoveredLog, StorageError};
 
 use crate::{
-    bootstrap::side_log::{SideLog, read_entry, replacing_batch},
+    bootstrap::{
+        side_log::{SideLog, read_entry, replacing_batch},
+        tombstone::Deletion,
+    },
     cluster::shared_state::MembershipState,
     error::{Configuration, StartError},
     io::{identity::format_log, resources::Resources},
@@ -58,7 +63,7 @@ pub(super) fn restore(
     let cluster = restore_cluster(resources, own, &recovered)?;
     // Without a known owner nothing is recorded: a wrong record would lock the right state machine out.
     let first = complete_side_log(&*log, own.group, &recovered, &side, owner.map(|_| machine.clone()))?;
-    let membership = membership_state(own, &recovered);
+    let membership = membership_state(own.id, own.incarnation, &recovered);
     let latest = recovered.memberships.pop().map(|(_, membership)| membership).or(recovered.base.membership);
     Ok(Some(Restored { cluster, first, latest: latest.ok_or_else(no_membership)?, membership }))
 }
@@ -93,6 +98,22 @@ pub(super) fn persist_join(
     persist_cluster(resources, group, cluster)
 }
 
+/// Persists the cluster that a deleted replica joins, with a hard state that sets it apart from its former self (C32).
+pub(super) fn persist_rejoin(
+    resources: &Resources,
+    group: GroupId,
+    cluster: ClusterId,
+    machine: MachineId,
+    deletion: Deletion,
+) -> Result<(), StorageError> {
+    // The replica stays deleted until its log is written, so that comes last.
+    persist_cluster(resources, group, cluster)?;
+    let log = resources.store.log();
+    log.write(&[SideLog { first: None, machine: Some(machine), deletion: Some(deletion) }.batch(group)])?;
+    let Recovered { base, hard_state, .. } = deletion.tombstone.rejoin(cluster);
+    log.write(&[LogBatch { hard_state: Some(hard_state), base: Some(base), ..LogBatch::append(group, Vec::new()) }])
+}
+
 /// Writes the cluster's ID to the store's identity, which all groups of the process share.
 fn persist_cluster(resources: &Resources, group: GroupId, cluster: ClusterId) -> Result<(), StorageError> {
     resources.identity.set_cluster(&*resources.store, group, cluster)
@@ -110,7 +131,7 @@ fn restore_cluster(resources: &Resources, own: &Founder, recovered: &RecoveredLo
         }
         None => {
             let is_joining = base.is_some_and(|membership| membership.nodes.is_empty());
-            if !is_listed(own, first) && !is_joining {
+            if !is_listed(own.id, own.incarnation, first) && !is_joining {
                 return Err(Configuration::NotInLog { node: own.id.to_string() }.into());
             }
             persist_cluster(resources, own.group, first.cluster)?;
@@ -128,7 +149,7 @@ fn complete_side_log(
     stored: &SideLog,
     machine: Option<MachineId>,
 ) -> Result<Option<Bytes>, StorageError> {
-    let mut side = SideLog { first: stored.first.clone(), machine, deletion: stored.deletion.clone() };
+    let mut side = SideLog { first: stored.first.clone(), machine, deletion: stored.deletion };
     if side.first.is_none() && recovered.base.index == Index::ZERO && recovered.last_index > Index::ZERO {
         let first = read_entry(log, group, Index(1))?;
         side.first = first.filter(|entry| entry.kind == EntryKind::Membership).map(|entry| entry.data);
@@ -164,22 +185,23 @@ fn repair_first_entry(
 
 /// Derives the node's relation to its cluster from its log. A log without any trace of the node most likely belongs to
 /// a removed one; a node that is only catching up soon receives the later entries.
-fn membership_state(own: &Founder, recovered: &RecoveredLog) -> MembershipState {
+pub(crate) fn membership_state(node: NodeId, incarnation: Incarnation, recovered: &RecoveredLog) -> MembershipState {
     let Base { membership: first, index: base, .. } = &recovered.base;
     let commit_index = recovered.hard_state.commit_index.max(*base);
     let committed = recovered.memberships.iter().filter(|(index, _)| *index <= commit_index);
-    let committed: Vec<&Membership> = first.iter().chain(committed.map(|(_, membership)| membership)).collect();
-    match committed.last() {
-        Some(latest) if is_listed(own, latest) => MembershipState::Member,
-        Some(_) if *base > Index::ZERO || committed.iter().any(|earlier| is_listed(own, earlier)) => {
-            MembershipState::Removed
-        }
+    let committed = first.iter().chain(committed.map(|(_, membership)| membership));
+    let listed: Vec<bool> = committed.map(|membership| is_listed(node, incarnation, membership)).collect();
+    match listed.last() {
+        // These memberships may describe a replica that was deleted (C32).
+        _ if recovered.hard_state.is_rejoining() => MembershipState::Joining,
+        Some(true) => MembershipState::Member,
+        Some(false) if *base > Index::ZERO || listed.contains(&true) => MembershipState::Removed,
         _ => MembershipState::Joining,
     }
 }
 
-fn is_listed(own: &Founder, membership: &Membership) -> bool {
-    membership.node(own.id).is_some_and(|node| node.incarnation == own.incarnation)
+fn is_listed(node: NodeId, incarnation: Incarnation, membership: &Membership) -> bool {
+    membership.node(node).is_some_and(|record| record.incarnation == incarnation)
 }
 
 fn no_membership() -> StorageError {

@@ -1,14 +1,14 @@
-//! The side log of a group, which is never compacted: a copy of the cluster's first entry, and the state machine that
-//! owns the data (C28).
+//! The side log of a group, which is never compacted: a copy of the cluster's first entry, the state machine that owns
+//! the data (C28), and the tombstone of a deleted replica (C32).
 //!
-//! Either entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
+//! Any entry may be missing. Older versions read only a membership at index 1, and leave the rest alone.
 
 use bytes::Bytes;
 use coracle_core::{Entry, EntryBatch, EntryKind, GroupId, HardState, Index, LogRead, Term};
 use coracle_replica::Wire;
 use coracle_storage::{LogBatch, LogStore, MachineId, StorageError};
 
-use crate::options::SIDE_LOGS;
+use crate::{bootstrap::tombstone::Deletion, options::SIDE_LOGS};
 
 /// Returns the state machine that the store records as the owner of a group's data.
 /// Returns `None` if the data was written by an older version or restored from a backup, or if the record is corrupt.
@@ -40,7 +40,7 @@ pub(super) struct SideLog {
     /// Data of the cluster's first entry. Peers may ask for it after the group's log is compacted.
     pub(super) first: Option<Bytes>,
     pub(super) machine: Option<MachineId>,
-    pub(super) deletion: Option<Bytes>,
+    pub(super) deletion: Option<Deletion>,
 }
 
 impl SideLog {
@@ -50,7 +50,7 @@ impl SideLog {
         for index in 1..=log.recover(side, 0)?.last_index.0.min(3) {
             match read_entry(log, side, Index(index))? {
                 Some(Entry { kind: EntryKind::Membership, data }) => found.first = Some(data),
-                Some(Entry { kind: EntryKind::Noop, data }) => found.deletion = Some(data),
+                Some(Entry { kind: EntryKind::Noop, data }) => found.deletion = Deletion::decode(&data).ok(),
                 Some(Entry { data, .. }) => found.machine = MachineId::decode(&data).ok(),
                 None => {}
             }
@@ -62,7 +62,8 @@ impl SideLog {
     pub(super) fn batch(&self, group: GroupId) -> LogBatch {
         let first = self.first.clone().map(|data| Entry { kind: EntryKind::Membership, data });
         let machine = self.machine.as_ref().map(|machine| Entry::command(machine.encode()));
-        replacing_batch(GroupId(group.0 | SIDE_LOGS), first.into_iter().chain(machine).collect())
+        let deletion = self.deletion.map(|deletion| Entry { kind: EntryKind::Noop, data: deletion.encode() });
+        replacing_batch(GroupId(group.0 | SIDE_LOGS), first.into_iter().chain(machine).chain(deletion).collect())
     }
 }
 

@@ -4,21 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use coracle_core::Status;
 use coracle_transport::Transport;
-use tokio::{sync::watch, task};
-use tracing::Span;
+use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    cluster::shared_state::SharedNodeState,
-    inbox::{Inbox, Item},
-    io::disk_reserve::DiskReserve,
+    cluster::shared_state::{Activity, MembershipState, SharedNodeState},
+    inbox::Inbox,
 };
-
-/// Time between two disk measurements. The leader admits a part of the last reported room, so this bounds the write
-/// rate.
-const DISK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Room below which the interval is a tenth as long.
-const TIGHT_BYTES: u64 = 2 << 30;
 
 /// Context of the tasks that run beside a node's event loop, and end with it.
 #[derive(Clone)]
@@ -26,30 +17,44 @@ pub(crate) struct Background {
     pub(crate) state: Arc<SharedNodeState>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) inbox: Arc<Inbox>,
-    /// Closed when the event loop ends.
     pub(crate) status: watch::Receiver<Arc<Status>>,
 }
 
 impl Background {
-    /// Waits for `duration`. Returns false as soon as the event loop has ended.
+    /// Waits for `duration`, and then for as long as the group hibernates and its member records need no attention.
+    /// Returns false as soon as the event loop has ended.
     pub(crate) async fn wait(&mut self, duration: Duration) -> bool {
-        let ended = async { while self.status.changed().await.is_ok() {} };
-        tokio::time::timeout(duration, ended).await.is_err()
-    }
-
-    /// Passes disk measurements to the event loop until it ends. They run off the loop, because the system call can
-    /// block (C30).
-    pub(crate) async fn measure_disk(mut self, reserve: DiskReserve) {
-        loop {
-            // Read first: the measurement covers at least these entries.
-            let applied = self.status.borrow().applied_index;
-            let (room, span) = (reserve.room.clone(), Span::current());
-            let room = task::spawn_blocking(move || span.in_scope(|| room())).await.ok().flatten();
-            self.inbox.push(room.map(|bytes| Item::DiskRoom { bytes, applied }));
-            let is_tight = room.is_some_and(|bytes| bytes < TIGHT_BYTES);
-            if !self.wait(if is_tight { DISK_INTERVAL / 10 } else { DISK_INTERVAL }).await {
-                return;
+        let state = &self.state;
+        let mut activity = state.activity.subscribe();
+        if timeout(duration, activity.wait_for(|activity| *activity == Activity::Ended)).await.is_ok() {
+            return false;
+        }
+        // These come before the check, so that no change in between is missed.
+        let (claimed, changed) = (state.moves.claimed.notified(), state.metadata.changed.notified());
+        if !self.has_record_work() {
+            tokio::select! {
+                _ = activity.wait_for(|activity| *activity != Activity::Hibernating) => {}
+                () = claimed => {}
+                () = changed => {}
             }
         }
+        state.activity() != Activity::Ended
+    }
+
+    /// Returns whether a member is joining, has moved or has new metadata.
+    fn has_record_work(&self) -> bool {
+        let (state, status) = (&self.state, self.status.borrow().clone());
+        state.membership() == MembershipState::Joining
+            || state.moves.is_pending()
+            || self.has_moved(&status)
+            || state.metadata.has_announcements()
+            || state.metadata.is_missing(status.id, &status.membership)
+    }
+
+    /// Returns whether the membership has other addresses for this node.
+    pub(crate) fn has_moved(&self, status: &Status) -> bool {
+        let own = self.state.own();
+        let record = status.membership.node(own.id);
+        record.is_some_and(|record| record.addresses.iter().all(|at| !own.addresses.contains(at)))
     }
 }

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, mem};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_core::{ClusterId, GroupId, Incarnation, Membership, NodeId, NodeRecord};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::{
     cluster::{background::Background, moves::same_role, shared_state::SharedNodeState},
@@ -56,7 +57,11 @@ impl From<MetadataError> for Configuration {
 
 /// Metadata that this node sets, and that other members have announced to it.
 #[derive(Default)]
-pub(crate) struct OwnMetadata(Mutex<State>);
+pub(crate) struct OwnMetadata {
+    state: Mutex<State>,
+    /// Notified when there is new metadata to announce or record.
+    pub(crate) changed: Notify,
+}
 
 #[derive(Default)]
 struct State {
@@ -70,16 +75,17 @@ struct State {
 
 impl OwnMetadata {
     pub(crate) fn set(&self, metadata: Bytes) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         (state.own, state.problem) = (Some(metadata), None);
+        self.changed.notify_waiters();
     }
 
     pub(crate) fn get(&self) -> Option<Bytes> {
-        self.0.lock().own.clone()
+        self.state.lock().own.clone()
     }
 
     pub(crate) fn problem(&self) -> String {
-        self.0
+        self.state
             .lock()
             .problem
             .clone()
@@ -88,25 +94,25 @@ impl OwnMetadata {
 
     /// Returns whether `membership` has other metadata for this node, whose ID is `id`.
     pub(crate) fn is_missing(&self, id: NodeId, membership: &Membership) -> bool {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let record = membership.node(id);
         record.is_some_and(|node| state.own.as_ref().is_some_and(|own| *own != node.metadata))
     }
 
     /// Returns whether other members have announced their metadata.
     pub(crate) fn has_announcements(&self) -> bool {
-        !self.0.lock().announced.is_empty()
+        !self.state.lock().announced.is_empty()
     }
 
     /// Forgets what other members have announced. This node may lead again when it is outdated.
     pub(crate) fn forget_announcements(&self) {
-        self.0.lock().announced.clear();
+        self.state.lock().announced.clear();
     }
 
     /// Returns the records of the members with new metadata, this node with the ID `id` among them. Forgets the
     /// announcements.
     pub(crate) fn take_changes(&self, id: NodeId, membership: &Membership) -> Vec<NodeRecord> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let mut wanted = mem::take(&mut state.announced);
         wanted.extend(state.own.clone().map(|own| (id, own)));
         drop(state);
@@ -126,7 +132,8 @@ impl SharedNodeState {
         let is_member = self.peer(member).is_some_and(|record| record.incarnation == incarnation);
         let is_valid = Some(cluster) == self.bootstrap.cluster() && is_member && check(&metadata).is_ok();
         if is_leader && is_valid {
-            self.metadata.0.lock().announced.insert(member, metadata);
+            self.metadata.state.lock().announced.insert(member, metadata);
+            self.metadata.changed.notify_waiters();
         }
         is_leader && is_valid
     }
@@ -151,7 +158,7 @@ impl Background {
             };
             break;
         }
-        state.metadata.0.lock().problem = Some(problem);
+        state.metadata.state.lock().problem = Some(problem);
     }
 }
 
@@ -232,8 +239,8 @@ mod tests {
         let membership = Membership::new(ClusterId(5), [1, 2, 3].map(record).into());
         assert!(!own.is_missing(id, &membership) && own.take_changes(id, &membership).is_empty());
         own.set(Bytes::from_static(b"rack 1"));
-        own.0.lock().announced.insert(NodeId(2), Bytes::from_static(b"rack 2"));
-        own.0.lock().announced.insert(NodeId(9), Bytes::from_static(b"not a member"));
+        own.state.lock().announced.insert(NodeId(2), Bytes::from_static(b"rack 2"));
+        own.state.lock().announced.insert(NodeId(9), Bytes::from_static(b"not a member"));
         let with = |id, metadata: &'static str| NodeRecord { metadata: metadata.into(), ..record(id) };
         assert!(own.is_missing(id, &membership));
         assert_eq!(own.take_changes(id, &membership), [with(1, "rack 1"), with(2, "rack 2")]);

@@ -12,7 +12,7 @@ use std::{
 use coracle_core::{MemberRole, Membership, MembershipChange, NodeId, NodeRecord};
 use coracle_transport::{Address, Refusal};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 /// Time after which a copy is checked again: the other process may have stopped.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,7 +35,11 @@ pub(crate) struct Claim {
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Moves(Mutex<State>);
+pub(crate) struct Moves {
+    state: Mutex<State>,
+    /// Notified when a process has to be checked.
+    pub(crate) claimed: Notify,
+}
 
 #[derive(Default)]
 struct State {
@@ -69,7 +73,7 @@ impl Moves {
     /// [`Refusal::Moved`] until the process was checked, and [`Refusal::Copied`] if it is a copy.
     pub(crate) fn admit(&self, record: &NodeRecord, process: Announced) -> Result<(), Refusal> {
         let node = record.id;
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let is_known = match state.members.get(&node).and_then(|moved| moved.current.as_ref()) {
             Some(current) => current.boot_nonce == process.boot_nonce,
             None => shares_address(record, &process.addresses),
@@ -88,13 +92,14 @@ impl Moves {
             }
             _ => moved.claimant = Some((process, Check::Due)),
         }
+        self.claimed.notify_waiters();
         Err(Refusal::Moved { node })
     }
 
     /// Returns the processes whose check is due. The caller checks them, and reports each result.
     pub(crate) fn begin_checks(&self) -> Vec<Claim> {
         let mut claims = Vec::new();
-        for (node, moved) in &mut self.0.lock().members {
+        for (node, moved) in &mut self.state.lock().members {
             if let Some((process, check @ Check::Due)) = &mut moved.claimant {
                 *check = Check::Running;
                 let current = moved.current.iter().flat_map(|current| current.addresses.clone()).collect();
@@ -107,7 +112,7 @@ impl Moves {
     /// Ends the check of a process that claims to be the member with this record. Unless it is a copy, it acts as the
     /// member from here on.
     pub(crate) fn end_check(&self, record: &NodeRecord, is_copy: bool) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let Some(moved) = state.members.get_mut(&record.id) else { return };
         let Some((process, _)) = moved.claimant.take() else { return };
         if is_copy {
@@ -121,22 +126,28 @@ impl Moves {
 
     /// Forgets a node that is not a member any more. If it becomes one again, its process is checked again.
     pub(crate) fn forget(&self, node: NodeId) {
-        self.0.lock().members.remove(&node);
+        self.state.lock().members.remove(&node);
     }
 
     /// Returns the process that acts as a member that has moved.
     pub(crate) fn current(&self, node: NodeId) -> Option<Announced> {
-        self.0.lock().members.get(&node)?.current.clone()
+        self.state.lock().members.get(&node)?.current.clone()
     }
 
     /// Returns whether a member has moved, and the membership does not have its new addresses.
     pub(crate) fn is_any(&self) -> bool {
-        self.0.lock().members.values().any(|moved| moved.current.is_some())
+        self.state.lock().members.values().any(|moved| moved.current.is_some())
+    }
+
+    /// Returns whether a process waits for its check, or a member for the record of its new addresses.
+    pub(crate) fn is_pending(&self) -> bool {
+        let is_pending = |moved: &Moved| moved.current.is_some() || matches!(moved.claimant, Some((_, Check::Due)));
+        self.state.lock().members.values().any(is_pending)
     }
 
     /// Returns the members whose new addresses the transport needs.
     pub(crate) fn take_changed(&self) -> BTreeSet<NodeId> {
-        mem::take(&mut self.0.lock().changed)
+        mem::take(&mut self.state.lock().changed)
     }
 
     /// Returns the addresses to dial for a member: the announced ones, and then the recorded ones.
@@ -149,7 +160,7 @@ impl Moves {
 
     /// Forgets the members that are removed, or whose records have their new addresses.
     pub(crate) fn update(&self, records: &BTreeMap<NodeId, NodeRecord>) {
-        self.0.lock().members.retain(|node, moved| {
+        self.state.lock().members.retain(|node, moved| {
             let Some(record) = records.get(node) else { return false };
             moved.current.take_if(|current| shares_address(record, &current.addresses));
             moved.current.is_some() || moved.claimant.is_some()

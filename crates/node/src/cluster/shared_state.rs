@@ -8,7 +8,7 @@ use std::{
 use coracle_core::{ClusterId, Fatal, GroupId, Index, NodeId, NodeRecord, Status, Term};
 use coracle_replica::Founder;
 use coracle_storage::MachineId;
-use coracle_transport::{Address, GroupHello, LogLimit, Refusal, Transport, links::LOG_INTERVAL};
+use coracle_transport::{Address, GroupHello, LogLimit, Refusal, links::LOG_INTERVAL};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -24,6 +24,7 @@ use crate::{
     io::external::ExternalLink,
     observe::{
         connections::{Connections, Handshake},
+        event::EventChannel,
         measurements::Meter,
         message_totals::MessageTotals,
         observation::Observation,
@@ -44,6 +45,10 @@ pub(crate) struct SharedNodeState {
     /// Limits log lines about members that have moved, and about copies.
     pub(crate) moved_log: LogLimit,
     pub(crate) state_questions: StateQuestions,
+    pub(crate) activity: watch::Sender<Activity>,
+    pub(crate) events: EventChannel,
+    /// Voters to which this node may hand its leadership. Empty unless it leads a group that can be balanced.
+    pub(crate) successors: Mutex<Vec<NodeId>>,
     /// Last applied index, for subscriptions to committed commands. Updated only while there is one.
     pub(crate) applied: watch::Sender<Index>,
     /// The Raft error that stopped the node.
@@ -51,6 +56,15 @@ pub(crate) struct SharedNodeState {
     /// Connection to the state machine if its state is outside of the store.
     external: OnceLock<Arc<ExternalLink>>,
     state: Mutex<State>,
+}
+
+/// Activity of a node's event loop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    Awake,
+    /// The group is idle and has no timers (C17).
+    Hibernating,
+    Ended,
 }
 
 /// Relation of a node to its cluster.
@@ -114,6 +128,9 @@ impl SharedNodeState {
             moves: Moves::default(),
             moved_log: LogLimit::new(1, LOG_INTERVAL),
             state_questions: StateQuestions::default(),
+            activity: watch::Sender::new(Activity::Awake),
+            events: EventChannel::default(),
+            successors: Mutex::default(),
             applied: watch::Sender::new(Index::ZERO),
             fatal: OnceLock::new(),
             external: OnceLock::new(),
@@ -128,6 +145,14 @@ impl SharedNodeState {
 
     pub(crate) fn group(&self) -> GroupId {
         self.own().group
+    }
+
+    pub(crate) fn activity(&self) -> Activity {
+        *self.activity.borrow()
+    }
+
+    pub(crate) fn is_hibernating(&self) -> bool {
+        self.activity() == Activity::Hibernating
     }
 
     pub(crate) fn set_log_end(&self, log_end: (Term, Index)) {
@@ -299,10 +324,10 @@ impl SharedNodeState {
         self.state.lock().rejected_by.clear();
     }
 
-    /// Removes the group's peers from a transport that other groups still use.
-    pub(crate) fn remove_peers(&self, transport: &dyn Transport) {
-        let peers = self.state.lock().peers.clone().unwrap_or_default();
-        peers.into_keys().for_each(|id| transport.remove_peer(self.group(), id));
+    /// Returns the other nodes that may connect to this one.
+    pub(crate) fn peer_ids(&self) -> Vec<NodeId> {
+        let state = self.state.lock();
+        state.peers.iter().flat_map(BTreeMap::keys).copied().filter(|id| *id != self.own().id).collect()
     }
 
     pub(crate) fn hello(&self) -> GroupHello {

@@ -1,5 +1,7 @@
 //! The event loop: the one task that owns a group's replica.
 
+mod hibernation;
+mod leadership;
 mod long_queries;
 mod peers;
 mod reads;
@@ -16,13 +18,15 @@ use coracle_core::{CalledOff, Config, Event, Fatal, NodeId, RejectReason, Role, 
 use coracle_replica::{Completion, Consistency, Effect, Input, Replica, RequestError, RequestId, RequestMap};
 use coracle_storage::Store;
 use coracle_transport::Transport;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::watch;
 
 use crate::{
     clock::Clock,
     cluster::{known_peers::KnownPeers, moves::is_current, shared_state::SharedNodeState},
     error::StopReason,
     event_loop::{
+        hibernation::Hibernation,
+        leadership::Balancing,
         reads::SharedReads,
         refresh::Refresh,
         report::Reported,
@@ -64,7 +68,8 @@ pub(crate) struct EventLoop {
     clock: Clock,
     pub(crate) published: watch::Sender<Arc<Status>>,
     pub(crate) leadership: watch::Sender<Leadership>,
-    pub(crate) events: broadcast::Sender<NodeEvent>,
+    hibernation: Hibernation,
+    balancing: Balancing,
     reported: Reported,
     shutdown_grace: Duration,
     /// All requests in flight, except those in `reads`.
@@ -122,7 +127,8 @@ impl EventLoop {
             clock: process.clock,
             published: watch::Sender::new(Arc::new(status)),
             leadership,
-            events: broadcast::Sender::new(options.events_max.max(1)),
+            hibernation: Hibernation::new(process.host.neighbors.clone(), &options.replica.raft),
+            balancing: Balancing::new(process.host.neighbors.clone()),
             reported,
             shutdown_grace: options.shutdown_grace,
             pending: RequestMap::default(),
@@ -146,7 +152,7 @@ impl EventLoop {
 
     /// Runs until the node is shut down or fails. All references to the store are dropped by then, except those of
     /// unfinished storage work.
-    pub(crate) async fn run(mut self) -> Finished {
+    pub(crate) async fn run(mut self: Box<Self>) -> Finished {
         let mut items = Vec::new();
         let mut end_at = None;
         let mut alarm = Alarm::new(self.clock);
@@ -156,7 +162,7 @@ impl EventLoop {
             let (lifecycle, unreachable) = self.inbox.take(&mut items);
             let wake = self.turn(&mut items, unreachable);
             if let Some(reason) = self.fatal.take() {
-                return self.end(reason).await;
+                return Box::pin(self.end(reason)).await;
             }
             if lifecycle >= Lifecycle::ShuttingDown {
                 let now = self.clock.now();
@@ -170,9 +176,10 @@ impl EventLoop {
                 let is_busy = self.replica.raft().is_transferring() || self.replica.is_saving_time();
                 let is_idle = self.pending.is_empty() && !self.reads.has_waiters() && !is_busy;
                 if is_idle || end_at.is_some_and(|at| now >= at) {
-                    return self.end(StopReason::Shutdown).await;
+                    return Box::pin(self.end(StopReason::Shutdown)).await;
                 }
             }
+            self.track_hibernation(&mut items);
             let publish_at = self.is_changed.then(|| self.published_at.plus(PUBLISH_INTERVAL));
             let expire_at = self.known_peers.next_deadline();
             let wake = [wake, publish_at, end_at, expire_at].into_iter().flatten().min();
@@ -273,8 +280,11 @@ impl EventLoop {
             }
             Item::Input(Input::Done(completion)) => return self.complete(now, completion),
             Item::Input(Input::Message(message)) => {
+                let from = message.from;
                 self.note_received(now, &message);
-                Input::Message(message)
+                self.note_alive(now, from);
+                self.replica.handle(now, Input::Message(message));
+                return self.continue_hand_over(now, from);
             }
             Item::Input(input) => input,
             Item::Timeouts(timeouts) => return self.set_timeouts(&timeouts),
@@ -286,6 +296,9 @@ impl EventLoop {
             Item::Control(Control::StateFailing) => return self.report_state_failure(),
             Item::Control(Control::StateQuestioned) => return self.answer_state_questions(),
             Item::DiskRoom { bytes, applied } => return self.replica.set_disk_room(now, bytes, applied),
+            Item::PeerProcess { peer, is_down } => return self.set_peer_down(now, peer, is_down),
+            Item::LeaderPriority(priority) => return self.replica.set_leader_priority(now, priority),
+            Item::HandOver(to) => return self.begin_hand_over(now, to),
             Item::Reclaim(request) => return self.replica.reclaim_with(request),
             Item::Refresh(step) => return self.continue_refresh(now, *step),
             Item::LongQuery(step) => return self.continue_long_queries(now, *step),
@@ -314,8 +327,9 @@ impl EventLoop {
         let Config { heartbeat_interval, election_timeout_min, election_timeout_max, .. } = *timeouts;
         // The handle has checked the values.
         if let Err(error) = self.replica.set_timeouts(heartbeat_interval, election_timeout_min, election_timeout_max) {
-            tracing::warn!(%error, "ignored invalid timeouts");
+            return tracing::warn!(%error, "ignored invalid timeouts");
         }
+        self.set_process_timing(timeouts);
     }
 
     /// Returns whether a change of a member's record fits the membership in force. Only this task can decide this,
@@ -498,13 +512,14 @@ impl EventLoop {
     fn publish(&mut self, now: Time) {
         self.state.set_log_end(self.replica.raft().log_end());
         self.state.set_vote(self.replica.raft().vote());
+        self.publish_successors();
         self.published.send_replace(Arc::new(self.replica.status()));
         self.published_at = now;
         self.is_changed = false;
     }
 
     /// Completes all requests, and lets the storage finish.
-    async fn end(mut self, reason: StopReason) -> Finished {
+    async fn end(mut self: Box<Self>, reason: StopReason) -> Finished {
         self.inbox.close();
         let now = self.clock.now();
         self.publish(now);

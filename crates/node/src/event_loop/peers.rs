@@ -20,6 +20,7 @@ impl EventLoop {
         let changes = self.known_peers.update(membership, *membership_index, *commit_index, now);
         self.state.set_format(status.format());
         self.update_transport_peers(changes);
+        self.enable_process_heartbeats(status.format());
         self.update_membership_state(now, &status);
     }
 
@@ -35,6 +36,7 @@ impl EventLoop {
                 PeerChange::Set(node) => self.set_transport_peer(&node),
                 PeerChange::Remove(id) => {
                     self.transport.remove_peer(group, id);
+                    self.unwatch_process(id);
                     self.state.connections.remove(id);
                     self.state.message_totals.remove(id);
                     self.reported.forget(id);
@@ -43,11 +45,16 @@ impl EventLoop {
         }
     }
 
+    /// Returns the transport's description of a member.
+    pub(super) fn transport_peer(&self, node: &NodeRecord) -> Peer {
+        let addresses = self.state.moves.addresses(node.id, parse_addresses(node));
+        Peer { group: self.state.group(), id: node.id, incarnation: node.incarnation, addresses }
+    }
+
     fn set_transport_peer(&self, node: &NodeRecord) {
         let peer = node.id;
-        let addresses = self.state.moves.addresses(peer, parse_addresses(node));
-        let group = self.state.group();
-        self.transport.set_peer(Peer { group, id: peer, incarnation: node.incarnation, addresses });
+        self.transport.set_peer(self.transport_peer(node));
+        self.watch_process(node);
         self.state.observers.publish(Detail::Changes, || Observation::PeerConnecting { peer });
     }
 
@@ -67,7 +74,8 @@ impl EventLoop {
 
     /// Derives from the membership, if it is committed, whether this node is a member.
     pub(super) fn update_membership_state(&mut self, now: Time, status: &Status) {
-        if status.membership_index > status.commit_index {
+        // A rejoining replica replays the memberships of its former self (C32).
+        if status.membership_index > status.commit_index || self.replica.raft().is_rejoining() {
             return;
         }
         let own = self.state.own();

@@ -12,7 +12,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl EventLoop {
     /// Polls the state machine if that is due, so that an idle node repairs itself too. Heartbeat timers keep the loop
-    /// turning.
+    /// turning, or disk measurements while the group hibernates.
     pub(crate) fn poll_state_health(&mut self, now: Time) {
         if now.since(self.state_checked_at) >= CHECK_INTERVAL {
             self.state_checked_at = now;

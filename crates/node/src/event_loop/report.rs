@@ -59,8 +59,7 @@ impl EventLoop {
             NodeEvent::Replica(Event::MembershipCommitted { .. }) => self.report_members(),
             event => self.state.observers.publish(Detail::Changes, || observation(event)),
         }
-        // An error means that nobody has subscribed.
-        let _ = self.events.send(event);
+        self.state.events.send(event);
     }
 
     fn report_role(&mut self, role: Role, term: Term, leader: Option<NodeId>) {

@@ -6,6 +6,7 @@ pub(crate) mod forward;
 mod inspect;
 pub(crate) mod members;
 pub(crate) mod pipeline;
+mod placement;
 mod subscription;
 
 use std::{
@@ -24,7 +25,7 @@ use coracle_replica::{Consistency, Input, Reply, RequestError, RequestId};
 use coracle_transport::{Address, Transport};
 use tokio::{
     runtime::Handle,
-    sync::{broadcast, oneshot, watch},
+    sync::{oneshot, watch},
     time::timeout,
 };
 
@@ -33,7 +34,7 @@ use crate::{
     error::{Configuration, StopReason},
     inbox::{Inbox, Item, Lifecycle},
     io::resources::StoreInfo,
-    observe::{event::NodeEvent, status::Leadership},
+    observe::status::Leadership,
     options::GroupOptions,
     request::{Request, Waiter},
 };
@@ -61,7 +62,6 @@ pub(crate) struct Shared {
     pub(crate) addresses: Vec<Address>,
     pub(crate) status: watch::Receiver<Arc<Status>>,
     pub(crate) leadership: watch::Receiver<Leadership>,
-    pub(crate) events: broadcast::Sender<NodeEvent>,
     pub(crate) options: GroupOptions,
     pub(crate) stopped: watch::Receiver<Option<StopReason>>,
     pub(crate) next_request: AtomicU64,

@@ -81,6 +81,11 @@ impl SharedIdentity {
         self.copy.lock().clusters.get(&group).copied()
     }
 
+    /// Returns the number of entries: one for each group, and one for the format.
+    pub(crate) fn len(&self) -> usize {
+        self.copy.lock().clusters.len()
+    }
+
     /// Returns the groups that have ever had a replica in the store.
     pub(crate) fn groups(&self) -> Vec<GroupId> {
         self.copy.lock().groups().map(|(group, _)| group).collect()

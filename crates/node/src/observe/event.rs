@@ -1,6 +1,9 @@
 //! Events that a node publishes to its subscribers.
 
+use std::sync::OnceLock;
+
 use coracle_core::{Event, Index, NodeId};
+use tokio::sync::broadcast;
 
 use crate::error::StopReason;
 
@@ -53,4 +56,22 @@ pub struct StateFailure {
     pub attempts: u32,
     /// The error from the latest attempt.
     pub error: String,
+}
+
+/// The channel behind the deprecated `Node::events`. Its buffer is allocated for the first subscriber, because most
+/// groups never have one.
+#[derive(Default)]
+pub(crate) struct EventChannel(OnceLock<broadcast::Sender<NodeEvent>>);
+
+impl EventChannel {
+    pub(crate) fn subscribe(&self, events_max: usize) -> broadcast::Receiver<NodeEvent> {
+        self.0.get_or_init(|| broadcast::Sender::new(events_max.max(1))).subscribe()
+    }
+
+    pub(crate) fn send(&self, event: NodeEvent) {
+        if let Some(sender) = self.0.get() {
+            // An error means that all subscribers have gone.
+            let _ = sender.send(event);
+        }
+    }
 }

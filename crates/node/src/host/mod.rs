@@ -1,8 +1,10 @@
 //! Receiver of the transport's frames and questions, which passes them to the groups of the process.
 
+mod answers;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt, iter,
+    fmt, iter, mem,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -11,23 +13,19 @@ use std::{
 
 use bytes::Bytes;
 use coracle_core::{FORMAT_MAX, GroupId, Message, NodeId};
-use coracle_replica::{Envelope, Inquiry, InviteAnswer, JoinAnswer, JoinRefusal, Wire};
-use coracle_storage::MachineId;
 use coracle_transport::{Address, Frame, GroupHello, Hello, Host, Introduction, PROTOCOL_VERSION, Refusal};
 use parking_lot::RwLock;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::{
-    bootstrap::join_requests::JoinRequests,
+    bootstrap::{join_requests::JoinRequests, tombstone::Deletion},
     cluster::{
-        applied::{AppliedQuestion, encode_answer},
-        member_requests::MemberRequest,
-        metadata::{ACCEPTED, Announcement},
         moves::Announced,
+        neighbors::{Neighbors, PROCESS_GROUP},
         shared_state::SharedNodeState,
-        state_questions::StateQuestion,
     },
     error::Configuration,
+    handle::{Node, WeakNode},
     inbox::{Control, Inbox},
 };
 
@@ -41,6 +39,10 @@ pub(crate) struct GroupHost {
     group_count: watch::Sender<usize>,
     /// Number of frames for groups that are not hosted.
     misdirected: AtomicU64,
+    /// `None` in a process with a single group, which never hibernates.
+    pub(crate) neighbors: Option<Arc<Neighbors>>,
+    /// Notified when `State::suspects` has grown.
+    has_suspects: Notify,
 }
 
 #[derive(Default)]
@@ -49,6 +51,10 @@ struct State {
     /// Groups that have ended before their storage work was finished. It may still be carried out.
     unfinished: BTreeSet<GroupId>,
     reserved: BTreeSet<GroupId>,
+    /// Replicas that are deleted, and have not rejoined.
+    deleted: BTreeMap<GroupId, Deletion>,
+    /// Hosted groups that another process has reported as deleted.
+    suspects: BTreeSet<GroupId>,
     /// Number of registrations so far.
     registrations: u64,
 }
@@ -66,18 +72,21 @@ impl State {
 }
 
 #[derive(Clone)]
-struct HostedGroup {
-    state: Arc<SharedNodeState>,
-    inbox: Arc<Inbox>,
+pub(crate) struct HostedGroup {
+    pub(crate) state: Arc<SharedNodeState>,
+    pub(crate) inbox: Arc<Inbox>,
+    /// `None` while the group starts.
+    node: Option<WeakNode>,
     join_requests: Arc<JoinRequests>,
     /// Distinguishes this start of the group from earlier ones.
     registration: u64,
 }
 
 impl GroupHost {
-    pub(crate) fn new(boot_nonce: u64) -> GroupHost {
+    pub(crate) fn new(boot_nonce: u64, neighbors: Option<Arc<Neighbors>>) -> GroupHost {
         let (group_count, _) = watch::channel(0);
-        GroupHost { boot_nonce, state: RwLock::default(), group_count, misdirected: AtomicU64::new(0) }
+        let (misdirected, has_suspects) = (AtomicU64::new(0), Notify::new());
+        GroupHost { boot_nonce, state: RwLock::default(), group_count, misdirected, neighbors, has_suspects }
     }
 
     /// Reserves a group that is not hosted, until the reservation is dropped.
@@ -106,7 +115,7 @@ impl GroupHost {
         let join_requests = Arc::new(JoinRequests::new());
         state.registrations += 1;
         let registration = state.registrations;
-        state.groups.insert(group, HostedGroup { state: node, inbox, join_requests, registration });
+        state.groups.insert(group, HostedGroup { state: node, inbox, node: None, join_requests, registration });
         self.group_count.send_replace(state.groups.len());
         drop(state);
         Ok(Registration { host: self, group, is_unfinished: false })
@@ -116,8 +125,46 @@ impl GroupHost {
         self.state.read().groups.keys().copied().collect()
     }
 
-    pub(crate) fn inboxes(&self) -> Vec<Arc<Inbox>> {
-        self.state.read().groups.values().map(|hosted| hosted.inbox.clone()).collect()
+    /// Returns the hosted groups that `is_wanted` accepts.
+    pub(crate) fn select(&self, is_wanted: impl Fn(&SharedNodeState) -> bool) -> Vec<HostedGroup> {
+        self.state.read().groups.values().filter(|hosted| is_wanted(&hosted.state)).cloned().collect()
+    }
+
+    /// Returns a running group's node.
+    pub(crate) fn node(&self, group: GroupId) -> Option<Node> {
+        self.hosted(group)?.node?.upgrade().filter(Node::is_running)
+    }
+
+    pub(crate) fn is_deleted(&self, group: GroupId) -> bool {
+        self.state.read().deleted.contains_key(&group)
+    }
+
+    pub(crate) fn is_group_deleted(&self, group: GroupId) -> bool {
+        self.state.read().deleted.get(&group).is_some_and(|deletion| deletion.is_group_deleted)
+    }
+
+    pub(crate) fn set_deleted(&self, group: GroupId, deletion: Deletion) {
+        self.state.write().deleted.insert(group, deletion);
+    }
+
+    fn suspect_deletion(&self, group: GroupId) {
+        let mut state = self.state.write();
+        if self.neighbors.is_some() && state.groups.contains_key(&group) && state.suspects.insert(group) {
+            self.has_suspects.notify_one();
+        }
+    }
+
+    /// Waits until other processes report hosted groups as deleted, and returns those groups.
+    pub(crate) async fn suspects(&self) -> BTreeSet<GroupId> {
+        self.has_suspects.notified().await;
+        mem::take(&mut self.state.write().suspects)
+    }
+
+    /// Waits until this start of a group is no longer hosted.
+    pub(crate) async fn wait_until_gone(&self, hosted: &HostedGroup) {
+        let is_hosted = || self.hosted(hosted.state.group()).is_some_and(|now| now.registration == hosted.registration);
+        let mut changes = self.group_count.subscribe();
+        while is_hosted() && changes.changed().await.is_ok() {}
     }
 
     /// Waits until no group is hosted.
@@ -135,24 +182,25 @@ impl GroupHost {
         self.misdirected.load(Ordering::Relaxed)
     }
 
-    fn hosted(&self, group: GroupId) -> Option<HostedGroup> {
+    pub(crate) fn hosted(&self, group: GroupId) -> Option<HostedGroup> {
         self.state.read().groups.get(&group).cloned()
     }
 
-    /// Answers a bootstrap question, an invitation or a join request.
-    fn answer_inquiry(&self, question: Envelope) -> Envelope {
-        let inquiry = Inquiry::decode(&question.message)
-            .inspect_err(|error| tracing::debug!(%error, "ignored an invalid request from another process"));
-        let Some((hosted, inquiry)) = inquiry.ok().and_then(|inquiry| Some((self.hosted(inquiry.group())?, inquiry)))
-        else {
-            return Envelope { machine: None, message: Bytes::new() };
-        };
-        let refusal = question.machine.and_then(|theirs| hosted.refuse_machine(&inquiry, theirs));
-        let message = refusal.or_else(|| hosted.answer(inquiry)).unwrap_or_default();
-        Envelope { machine: Some(hosted.state.bootstrap.machine.clone()), message }
+    /// Returns the table that handles `group` if that is the group of the process heartbeats.
+    fn process_group(&self, group: GroupId) -> Option<&Neighbors> {
+        self.neighbors.as_deref().filter(|_| group == PROCESS_GROUP)
+    }
+
+    fn hear(&self, frame: Option<&Frame>) {
+        if let (Some(neighbors), Some(frame)) = (&self.neighbors, frame) {
+            neighbors.hear(frame.message.from);
+        }
     }
 
     fn deliver(&self, group: GroupId, messages: impl Iterator<Item = Message>) {
+        if let Some(neighbors) = self.process_group(group) {
+            return messages.for_each(|message| neighbors.receive(&message));
+        }
         let inbox = self.state.read().groups.get(&group).map(|hosted| hosted.inbox.clone());
         match inbox {
             Some(inbox) => inbox.push_messages(messages),
@@ -188,6 +236,17 @@ pub(crate) struct Registration {
     pub(crate) is_unfinished: bool,
 }
 
+impl Registration {
+    /// Records that the group runs as `node`.
+    pub(crate) fn set_running(&self, node: WeakNode) {
+        let mut state = self.host.state.write();
+        state.deleted.remove(&self.group);
+        if let Some(hosted) = state.groups.get_mut(&self.group) {
+            hosted.node = Some(node);
+        }
+    }
+}
+
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut state = self.host.state.write();
@@ -206,13 +265,16 @@ impl Drop for Registration {
 
 impl Host for GroupHost {
     fn hello(&self) -> Hello {
-        self.hello_for(&self.groups())
+        let mut groups = self.groups();
+        groups.push(PROCESS_GROUP);
+        self.hello_for(&groups)
     }
 
     fn hello_for(&self, groups: &[GroupId]) -> Hello {
+        let process = groups.iter().find_map(|group| Some(self.process_group(*group)?.own.clone()));
         let groups: Vec<HostedGroup> = groups.iter().filter_map(|group| self.hosted(*group)).collect();
         let format_max = groups.iter().map(|hosted| hosted.state.bootstrap.format_max).min().unwrap_or(FORMAT_MAX);
-        let groups = groups.iter().map(|hosted| hosted.state.hello()).collect();
+        let groups = groups.iter().map(|hosted| hosted.state.hello()).chain(process).collect();
         Hello { version: PROTOCOL_VERSION, features: u64::from(format_max), boot_nonce: self.boot_nonce, groups }
     }
 
@@ -223,29 +285,40 @@ impl Host for GroupHost {
     }
 
     fn hosts(&self, group: GroupId) -> Option<NodeId> {
-        let node = self.state.read().groups.get(&group).map(|hosted| hosted.state.own().id);
-        if node.is_none() {
-            self.misdirected.fetch_add(1, Ordering::Relaxed);
-        }
-        node
+        self.replica(group).map(|(node, _)| node)
     }
 
     fn replica(&self, group: GroupId) -> Option<(NodeId, u64)> {
+        if let Some(neighbors) = self.process_group(group) {
+            return Some((neighbors.own.node, 0));
+        }
         let state = self.state.read();
-        let HostedGroup { state, registration, .. } = state.groups.get(&group)?;
+        let Some(HostedGroup { state, registration, .. }) = state.groups.get(&group) else {
+            self.misdirected.fetch_add(1, Ordering::Relaxed);
+            return None;
+        };
         Some((state.own().id, 2 * registration + u64::from(state.bootstrap.has_cluster())))
     }
 
     fn admit(&self, theirs: &GroupHello) -> Result<(), Refusal> {
-        self.hosted(theirs.group).ok_or(Refusal::NoGroup)?.state.admit(theirs)
+        match self.process_group(theirs.group) {
+            Some(neighbors) => neighbors.admit(theirs),
+            None => self.hosted(theirs.group).ok_or(Refusal::NoGroup)?.state.admit(theirs),
+        }
     }
 
     fn admit_process(&self, theirs: &GroupHello, boot_nonce: u64, addresses: &[Address]) -> Result<(), Refusal> {
+        if let Some(neighbors) = self.process_group(theirs.group) {
+            return neighbors.admit_process(theirs.node, boot_nonce, addresses);
+        }
         let hosted = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
         hosted.state.admit_process(theirs, Announced { boot_nonce, addresses: addresses.to_vec() })
     }
 
     fn admit_format(&self, theirs: &GroupHello, format_max: u32) -> Result<(), Refusal> {
+        if self.process_group(theirs.group).is_some() {
+            return Ok(());
+        }
         let hosted = self.hosted(theirs.group).ok_or(Refusal::NoGroup)?;
         if hosted.state.admit_format(theirs, format_max)? {
             hosted.inbox.push_control(Control::PeerFormatChanged);
@@ -255,10 +328,14 @@ impl Host for GroupHost {
     }
 
     fn addresses(&self, group: GroupId, node: NodeId) -> Vec<Address> {
-        self.hosted(group).map(|hosted| hosted.state.addresses_of(node)).unwrap_or_default()
+        match self.process_group(group) {
+            Some(neighbors) => neighbors.addresses(node),
+            None => self.hosted(group).map(|hosted| hosted.state.addresses_of(node)).unwrap_or_default(),
+        }
     }
 
     fn receive(&self, mut frames: Vec<Frame>) {
+        self.hear(frames.first());
         // A stable sort keeps each group's frames in order.
         frames.sort_by_key(|frame| frame.group);
         let mut frames = frames.into_iter().peekable();
@@ -272,6 +349,7 @@ impl Host for GroupHost {
     }
 
     fn receive_one(&self, frame: Frame) {
+        self.hear(Some(&frame));
         self.deliver(frame.group, iter::once(frame.message));
     }
 
@@ -306,72 +384,7 @@ impl Host for GroupHost {
     }
 
     fn answer(&self, question: Bytes) -> Bytes {
-        if let Some(StateQuestion { group, leader, position }) = StateQuestion::decode(&question) {
-            let hosted = self.hosted(group).filter(|hosted| hosted.state.own().id == leader);
-            return hosted.map(|it| it.state.state_questions.ask(position, &it.inbox)).unwrap_or_default();
-        }
-        if let Some(question) = AppliedQuestion::decode(&question) {
-            let applied = self.hosted(question.group).and_then(|hosted| hosted.state.applied_index(question));
-            return applied.map(encode_answer).unwrap_or_default();
-        }
-        if let Some(announcement) = Announcement::decode(question.clone()) {
-            let hosted = self.hosted(announcement.group);
-            let is_accepted = hosted.is_some_and(|hosted| hosted.state.accept_metadata(announcement));
-            return Bytes::from_static(if is_accepted { ACCEPTED } else { b"" });
-        }
-        if let Some(request) = MemberRequest::decode(question.clone()) {
-            let hosted = self.hosted(request.group);
-            return hosted.map(|hosted| hosted.state.answer_member(request)).unwrap_or_default();
-        }
-        match Envelope::decode(&question) {
-            Ok(envelope) => self.answer_inquiry(envelope).encode(),
-            Err(_) => self.answer_inquiry(Envelope { machine: None, message: question }).message,
-        }
-    }
-}
-
-impl HostedGroup {
-    /// Returns the refusal of an invitation or a join request from a node with a different state machine (C28).
-    /// A different cluster name takes precedence, and in a bootstrap the asking node decides.
-    fn refuse_machine(&self, inquiry: &Inquiry, theirs: MachineId) -> Option<Bytes> {
-        let (ours, name) = (self.state.bootstrap.machine.clone(), &self.state.own().cluster_name);
-        match inquiry {
-            _ if ours.is_compatible(&theirs) => None,
-            Inquiry::Invite(invite) if invite.cluster_name == *name => {
-                Some(InviteAnswer::Refused(JoinRefusal::StateMachine { node: ours, cluster: theirs }).encode())
-            }
-            Inquiry::Join(request) if request.cluster_name == *name && self.state.bootstrap.cluster().is_some() => {
-                Some(JoinAnswer::Refused(JoinRefusal::StateMachine { node: theirs, cluster: ours }).encode())
-            }
-            _ => None,
-        }
-    }
-
-    /// Answers another node's question about a bootstrap. Returns `None` while the group is not ready to answer.
-    fn answer(&self, inquiry: Inquiry) -> Option<Bytes> {
-        match inquiry {
-            Inquiry::Founding(question) => {
-                let answer = self.state.bootstrap.answer(&question)?;
-                let own = self.state.own();
-                if (question.id, question.incarnation) == (own.id, own.incarnation)
-                    && question.addresses != own.addresses
-                {
-                    self.state.report_copy(&question.addresses);
-                }
-                Some(answer.encode())
-            }
-            Inquiry::Invite(invite) => {
-                let (answer, is_new) = self.state.bootstrap.answer_invite(&invite)?;
-                if is_new {
-                    self.inbox.push_control(Control::PeersHinted);
-                }
-                Some(answer.encode())
-            }
-            Inquiry::Join(request) => {
-                let status = self.state.status()?;
-                Some(self.join_requests.answer(&self.state, &self.inbox, &status, request).encode())
-            }
-        }
+        self.answer_question(question)
     }
 }
 
@@ -404,7 +417,7 @@ mod tests {
 
     #[test]
     fn frames_reach_their_groups_in_order() {
-        let (host, inboxes) = (Arc::new(GroupHost::new(1)), [Arc::new(open_inbox()), Arc::new(open_inbox())]);
+        let (host, inboxes) = (Arc::new(GroupHost::new(1, None)), [Arc::new(open_inbox()), Arc::new(open_inbox())]);
         let limits = InboxLimits { messages_max: 1, message_bytes_max: 1, requests_max: 1, request_bytes_max: 1 };
         let starting = Arc::new(Inbox::new(limits));
         let register = |group, inbox: &Arc<Inbox>| {
@@ -421,7 +434,7 @@ mod tests {
 
     #[test]
     fn c01_each_group_admits_only_its_own_members() {
-        let host = Arc::new(GroupHost::new(1));
+        let host = Arc::new(GroupHost::new(1, None));
         let register = |group, members: [u64; 2]| {
             let state = Arc::new(node_state(group, 1, None));
             state.set_peers(members.map(|id| (NodeId(id), record(id))).into());

@@ -1,0 +1,98 @@
+//! Disk measurements for the reserves of all groups in a process (C30).
+
+use std::{mem, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::Notify,
+    task,
+    time::{Instant, timeout_at},
+};
+use tracing::Span;
+
+use crate::{
+    cluster::shared_state::{Activity, SharedNodeState},
+    inbox::{Inbox, Item},
+    io::disk_reserve::DiskReserve,
+};
+
+/// Time between two measurements. The leader admits a part of the last reported room, so this bounds the write rate.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Room below which the interval is a tenth as long.
+const TIGHT_BYTES: u64 = 2 << 30;
+/// A hibernating group is measured in one of this many rounds. The turn that follows also checks its state's health.
+const HIBERNATING_ROUNDS: u64 = 60;
+
+/// See the module. One task and one blocking call serve all groups.
+#[derive(Default)]
+pub(crate) struct DiskWatch {
+    /// Groups that have not been measured yet.
+    added: Mutex<Vec<Arc<Watched>>>,
+    has_added: Notify,
+}
+
+struct Watched {
+    reserve: DiskReserve,
+    state: Arc<SharedNodeState>,
+    inbox: Arc<Inbox>,
+    span: Span,
+}
+
+impl DiskWatch {
+    /// Passes measurements to a group until it ends, starting at once.
+    pub(crate) fn watch(&self, reserve: DiskReserve, state: Arc<SharedNodeState>, inbox: Arc<Inbox>) {
+        self.added.lock().push(Arc::new(Watched { reserve, state, inbox, span: Span::current() }));
+        self.has_added.notify_one();
+    }
+
+    pub(crate) async fn run(&self) {
+        let (mut groups, mut is_tight) = (Vec::new(), false);
+        for round in 0_u64.. {
+            let began = Instant::now();
+            loop {
+                if groups.is_empty() {
+                    self.has_added.notified().await;
+                } else {
+                    let due = began + if is_tight { INTERVAL / 10 } else { INTERVAL };
+                    if Instant::now() >= due || timeout_at(due, self.has_added.notified()).await.is_err() {
+                        break;
+                    }
+                }
+                let added = mem::take(&mut *self.added.lock());
+                groups.extend(added.iter().cloned());
+                is_tight = measure(added).await.unwrap_or_default() || is_tight;
+            }
+            let (mut due, mut position) = (Vec::new(), round);
+            groups.retain(|group| {
+                position += 1;
+                let activity = group.state.activity();
+                if activity == Activity::Awake
+                    || activity == Activity::Hibernating && position % HIBERNATING_ROUNDS == 0
+                {
+                    due.push(group.clone());
+                }
+                activity != Activity::Ended
+            });
+            is_tight = measure(due).await.unwrap_or(is_tight);
+        }
+    }
+}
+
+/// Measures the room of each group, on another thread because the system call can block. Returns whether any is short
+/// of space, or `None` if nothing was measured.
+async fn measure(groups: Vec<Arc<Watched>>) -> Option<bool> {
+    if groups.is_empty() {
+        return None;
+    }
+    let measuring = task::spawn_blocking(move || {
+        let rooms = groups.iter().filter_map(|group| {
+            // Read first: the measurement covers at least these entries.
+            let applied = group.state.status()?.applied_index;
+            let bytes = group.span.in_scope(|| (group.reserve.room)())?;
+            group.inbox.push([Item::DiskRoom { bytes, applied }]);
+            Some(bytes)
+        });
+        rooms.min().is_some_and(|bytes| bytes < TIGHT_BYTES)
+    });
+    measuring.await.ok()
+}

@@ -1,0 +1,104 @@
+//! The event loop's part in hibernation (C17): it tells the replica about its peers' processes, and the node's other
+//! tasks about the replica's sleep.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use coracle_core::{Config, NodeId, NodeRecord, Time};
+use coracle_replica::HIBERNATION_FORMAT;
+
+use crate::{
+    cluster::{
+        neighbors::{Neighbors, Timing},
+        shared_state::Activity,
+    },
+    event_loop::EventLoop,
+    inbox::Item,
+};
+
+pub(super) struct Hibernation {
+    /// `None` in a process with a single group.
+    neighbors: Option<Arc<Neighbors>>,
+    /// Whether all members understand process heartbeats.
+    is_enabled: bool,
+    timing: Timing,
+    /// Peers that the replica takes to be down.
+    down: BTreeSet<NodeId>,
+    is_hibernating: bool,
+}
+
+impl Hibernation {
+    pub(super) fn new(neighbors: Option<Arc<Neighbors>>, config: &Config) -> Hibernation {
+        Hibernation {
+            neighbors,
+            is_enabled: false,
+            timing: Timing::of(config),
+            down: BTreeSet::new(),
+            is_hibernating: false,
+        }
+    }
+}
+
+impl EventLoop {
+    pub(super) fn enable_process_heartbeats(&mut self, format: u32) {
+        if format >= HIBERNATION_FORMAT && !self.hibernation.is_enabled {
+            self.hibernation.is_enabled = true;
+            self.watch_all_processes();
+        }
+    }
+
+    pub(super) fn set_process_timing(&mut self, config: &Config) {
+        self.hibernation.timing = Timing::of(config);
+        self.watch_all_processes();
+    }
+
+    fn watch_all_processes(&self) {
+        self.known_peers.records().values().for_each(|node| self.watch_process(node));
+    }
+
+    pub(super) fn watch_process(&self, node: &NodeRecord) {
+        if let Hibernation { neighbors: Some(neighbors), is_enabled: true, timing, .. } = &self.hibernation {
+            neighbors.watch(&*self.transport, self.transport_peer(node), &self.inbox, *timing);
+        }
+    }
+
+    pub(super) fn unwatch_process(&mut self, peer: NodeId) {
+        if let Some(neighbors) = &self.hibernation.neighbors {
+            neighbors.unwatch(self.state.group(), peer);
+        }
+        self.set_peer_down(self.clock.now(), peer, false);
+    }
+
+    pub(super) fn set_peer_down(&mut self, now: Time, peer: NodeId, is_down: bool) {
+        let down = &mut self.hibernation.down;
+        if if is_down { down.insert(peer) } else { down.remove(&peer) } {
+            self.replica.set_peer_down(now, peer, is_down);
+        }
+    }
+
+    /// Notes a message from `peer`, which shows that its replica runs. Whether the process can be watched again is up
+    /// to the process heartbeats.
+    #[inline]
+    pub(super) fn note_alive(&mut self, now: Time, peer: NodeId) {
+        let Hibernation { neighbors, down, .. } = &self.hibernation;
+        if down.contains(&peer) && neighbors.as_ref().is_some_and(|neighbors| !neighbors.is_down(peer)) {
+            self.set_peer_down(now, peer, false);
+        }
+    }
+
+    /// Publishes a change between sleeping and waking. A sleeping group gives up the buffers of its busy times.
+    #[inline]
+    pub(super) fn track_hibernation(&mut self, items: &mut Vec<Item>) {
+        let is_hibernating = self.replica.is_hibernating();
+        if is_hibernating == self.hibernation.is_hibernating {
+            return;
+        }
+        self.hibernation.is_hibernating = is_hibernating;
+        if is_hibernating {
+            self.publish(self.clock.now());
+            items.shrink_to_fit();
+            self.inbox.shrink();
+            self.pending.shrink_to_fit();
+        }
+        self.state.activity.send_replace(if is_hibernating { Activity::Hibernating } else { Activity::Awake });
+    }
+}

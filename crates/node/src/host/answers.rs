@@ -1,0 +1,122 @@
+//! Answers to the questions that other processes ask outside of any group's log.
+
+use bytes::Bytes;
+use coracle_core::{ClusterId, GroupId, NodeId};
+use coracle_replica::{Envelope, Inquiry, InviteAnswer, JoinAnswer, JoinRefusal, Wire};
+use coracle_storage::MachineId;
+
+use crate::{
+    cluster::{
+        applied::{AppliedQuestion, encode_answer},
+        member_requests::MemberRequest,
+        metadata::{ACCEPTED, Announcement},
+        removal::{RemovalMessage, Standing},
+        state_questions::StateQuestion,
+    },
+    host::{GroupHost, HostedGroup},
+    inbox::Control,
+};
+
+impl GroupHost {
+    /// Returns an empty answer if the question is unknown, or its group is not ready.
+    pub(super) fn answer_question(&self, question: Bytes) -> Bytes {
+        match RemovalMessage::from_question(&question) {
+            Some(RemovalMessage::Ask { group, cluster, node }) => {
+                return self.standing(group, cluster, node).map(|standing| standing.encode()).unwrap_or_default();
+            }
+            Some(RemovalMessage::GroupDeleted { group }) => {
+                self.suspect_deletion(group);
+                return Bytes::new();
+            }
+            None => {}
+        }
+        if let Some(StateQuestion { group, leader, position }) = StateQuestion::decode(&question) {
+            let hosted = self.hosted(group).filter(|hosted| hosted.state.own().id == leader);
+            return hosted.map(|it| it.state.state_questions.ask(position, &it.inbox)).unwrap_or_default();
+        }
+        if let Some(question) = AppliedQuestion::decode(&question) {
+            let applied = self.hosted(question.group).and_then(|hosted| hosted.state.applied_index(question));
+            return applied.map(encode_answer).unwrap_or_default();
+        }
+        if let Some(announcement) = Announcement::decode(question.clone()) {
+            let hosted = self.hosted(announcement.group);
+            let is_accepted = hosted.is_some_and(|hosted| hosted.state.accept_metadata(announcement));
+            return Bytes::from_static(if is_accepted { ACCEPTED } else { b"" });
+        }
+        if let Some(request) = MemberRequest::decode(question.clone()) {
+            let hosted = self.hosted(request.group);
+            return hosted.map(|hosted| hosted.state.answer_member(request)).unwrap_or_default();
+        }
+        match Envelope::decode(&question) {
+            Ok(envelope) => self.answer_inquiry(envelope).encode(),
+            Err(_) => self.answer_inquiry(Envelope { machine: None, message: question }).message,
+        }
+    }
+
+    fn standing(&self, group: GroupId, cluster: ClusterId, node: NodeId) -> Option<Standing> {
+        let deletion = self.state.read().deleted.get(&group).copied();
+        if deletion.is_some_and(|deletion| deletion.is_group_deleted && deletion.tombstone.cluster == cluster) {
+            return Some(Standing::GroupDeleted);
+        }
+        let status = self.hosted(group)?.state.status().filter(|status| status.membership.cluster == cluster)?;
+        Some(Standing::new(node, &status.membership, status.membership_index, status.commit_index))
+    }
+
+    /// Answers a bootstrap question, an invitation or a join request.
+    fn answer_inquiry(&self, question: Envelope) -> Envelope {
+        let inquiry = Inquiry::decode(&question.message)
+            .inspect_err(|error| tracing::debug!(%error, "ignored an invalid request from another process"));
+        let Some((hosted, inquiry)) = inquiry.ok().and_then(|inquiry| Some((self.hosted(inquiry.group())?, inquiry)))
+        else {
+            return Envelope { machine: None, message: Bytes::new() };
+        };
+        let refusal = question.machine.and_then(|theirs| hosted.refuse_machine(&inquiry, theirs));
+        let message = refusal.or_else(|| hosted.answer(inquiry)).unwrap_or_default();
+        Envelope { machine: Some(hosted.state.bootstrap.machine.clone()), message }
+    }
+}
+
+impl HostedGroup {
+    /// Returns the refusal of an invitation or a join request from a node with a different state machine (C28).
+    /// A different cluster name takes precedence, and in a bootstrap the asking node decides.
+    fn refuse_machine(&self, inquiry: &Inquiry, theirs: MachineId) -> Option<Bytes> {
+        let (ours, name) = (self.state.bootstrap.machine.clone(), &self.state.own().cluster_name);
+        match inquiry {
+            _ if ours.is_compatible(&theirs) => None,
+            Inquiry::Invite(invite) if invite.cluster_name == *name => {
+                Some(InviteAnswer::Refused(JoinRefusal::StateMachine { node: ours, cluster: theirs }).encode())
+            }
+            Inquiry::Join(request) if request.cluster_name == *name && self.state.bootstrap.cluster().is_some() => {
+                Some(JoinAnswer::Refused(JoinRefusal::StateMachine { node: theirs, cluster: ours }).encode())
+            }
+            _ => None,
+        }
+    }
+
+    /// Answers another node's question about a bootstrap. Returns `None` while the group is not ready to answer.
+    fn answer(&self, inquiry: Inquiry) -> Option<Bytes> {
+        match inquiry {
+            Inquiry::Founding(question) => {
+                let answer = self.state.bootstrap.answer(&question)?;
+                let own = self.state.own();
+                if (question.id, question.incarnation) == (own.id, own.incarnation)
+                    && question.addresses != own.addresses
+                {
+                    self.state.report_copy(&question.addresses);
+                }
+                Some(answer.encode())
+            }
+            Inquiry::Invite(invite) => {
+                let (answer, is_new) = self.state.bootstrap.answer_invite(&invite)?;
+                if is_new {
+                    self.inbox.push_control(Control::PeersHinted);
+                }
+                Some(answer.encode())
+            }
+            Inquiry::Join(request) => {
+                let status = self.state.status()?;
+                Some(self.join_requests.answer(&self.state, &self.inbox, &status, request).encode())
+            }
+        }
+    }
+}
