@@ -1,9 +1,11 @@
-//! `cargo xtask bench groups`: many groups on three nodes, compared with one group in the same run.
+//! `cargo xtask bench groups`: the throughput of many groups compared with one, and the cost of thousands.
 //!
-//! Three nodes run inside this process, with a network in memory and one store each. Each client proposes 100 bytes to
-//! the leader of its group, waits for the result, and repeats.
+//! For throughput, three nodes run inside this process, with a network in memory and one store each. Each client
+//! proposes 100 bytes to the leader of its group, waits for the result, and repeats. `scale` has the second part.
 
 mod cluster;
+pub mod host;
+mod scale;
 mod store;
 
 use std::{
@@ -18,16 +20,19 @@ use cpu_time::ProcessTime;
 use self::cluster::Cluster;
 use crate::{machine, measure::Spread};
 
-/// Many Raft groups versus one, on three nodes in one process: throughput, CPU time and log writes, in memory and on
-/// disk.
+/// Many Raft groups: throughput compared with one group, then idle cost, failover and leader balancing with thousands
+/// of groups on three processes.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Do one short run, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Number of groups.
-    #[arg(long, default_value_t = 100, value_parser = crate::number::<NUMBER_MAX>)]
-    groups: usize,
+    /// Run only this part.
+    #[arg(long)]
+    only: Option<Part>,
+    /// Number of groups. The throughput part uses at most 100 [default: 10000, or 100 with --quick].
+    #[arg(long, value_parser = crate::number::<GROUPS_MAX>)]
+    groups: Option<usize>,
     /// Number of clients per group.
     #[arg(long, default_value_t = 4, value_parser = crate::number::<NUMBER_MAX>)]
     clients: usize,
@@ -39,11 +44,22 @@ pub struct Options {
     dir: PathBuf,
 }
 
-/// Maximum number of groups, clients and runs. A larger number is probably a mistake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Part {
+    Throughput,
+    Scale,
+}
+
+/// Maximum number of groups that a process can host.
+const GROUPS_MAX: usize = 100_000;
+/// Maximum number of groups under load.
+const BUSY_GROUPS_MAX: usize = 100;
+/// Maximum number of clients and runs. A larger number is probably a mistake.
 const NUMBER_MAX: usize = 1000;
 
 /// Settings of a benchmark run.
 struct Plan {
+    only: Option<Part>,
     groups: usize,
     clients: usize,
     runs: usize,
@@ -55,10 +71,11 @@ struct Plan {
 
 impl From<Options> for Plan {
     fn from(options: Options) -> Plan {
-        let Options { quick, groups, clients, runs, dir } = options;
+        let Options { quick, only, groups, clients, runs, dir } = options;
         let (usual_runs, duration) = if quick { (1, 500) } else { (5, 3000) };
         Plan {
-            groups,
+            only,
+            groups: groups.unwrap_or(if quick { BUSY_GROUPS_MAX } else { 10_000 }),
             clients,
             runs: runs.unwrap_or(usual_runs),
             warm_up: Duration::from_millis(500),
@@ -107,8 +124,6 @@ struct Run {
     writes: f64,
     /// Number of groups in each call.
     groups_written: f64,
-    /// Part of a CPU core that the nodes use without any requests, for heartbeats.
-    rest: f64,
 }
 
 /// Runs the benchmark and prints a table.
@@ -117,14 +132,25 @@ struct Run {
 /// If the nodes cannot be started, or the output cannot be written.
 pub fn run(options: Options) -> io::Result<()> {
     let plan = &Plan::from(options);
+    if plan.only != Some(Part::Scale) {
+        compare_throughput(plan)?;
+    }
+    if plan.only != Some(Part::Throughput) {
+        scale::run(plan.groups, &plan.dir)?;
+    }
+    Ok(())
+}
+
+fn compare_throughput(plan: &Plan) -> io::Result<()> {
+    let groups = plan.groups.min(BUSY_GROUPS_MAX);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let mut out = io::stdout();
     writeln!(out, "Three nodes in one process, in-memory network, 100-byte commands, clients on the leaders.")?;
     writeln!(out, "{}. {} alternating runs of {:?} each, medians.\n", machine::describe(), plan.runs, plan.duration)?;
     for engine in [Engine::Memory, Engine::Sled] {
         let load = |groups, clients| Load { engine, groups, clients };
-        let all = plan.groups * plan.clients;
-        let loads = [load(1, plan.clients), load(1, all), load(plan.groups, plan.clients)];
+        let all = groups * plan.clients;
+        let loads = [load(1, plan.clients), load(1, all), load(groups, plan.clients)];
         let mut results = vec![Vec::new(); loads.len()];
         for _ in 0..plan.runs {
             for (load, results) in loads.iter().zip(&mut results) {
@@ -140,9 +166,6 @@ pub fn run(options: Options) -> io::Result<()> {
 /// Measures one run on new nodes, so that earlier runs have no influence.
 async fn measure(plan: &Plan, load: Load) -> io::Result<Run> {
     let cluster = Cluster::start(load.engine, &plan.dir, load.groups).await.map_err(io::Error::other)?;
-    let (start, cpu) = (Instant::now(), ProcessTime::now());
-    tokio::time::sleep(plan.warm_up).await;
-    let rest = cpu.elapsed().as_secs_f64() / start.elapsed().as_secs_f64();
     let clients = cluster.clients(load.clients);
     tokio::time::sleep(plan.warm_up).await;
     let (start, cpu, before) = (Instant::now(), ProcessTime::now(), cluster.counted());
@@ -156,14 +179,13 @@ async fn measure(plan: &Plan, load: Load) -> io::Result<Run> {
         cpu: cpu.as_secs_f64() * 1e6 / operations,
         writes: writes / operations,
         groups_written: (after.groups_written - before.groups_written) as f64 / writes,
-        rest,
     })
 }
 
 /// Renders the results of all loads on one kind of store. Compares them with the first load.
 fn render(loads: &[Load], results: &[Vec<Run>]) -> String {
     let mut out = String::from(
-        "| Store | Groups | Clients per group | Ops/s (min to max) | Ratio to one group | CPU per op (µs) | Log writes per op, all nodes | Groups per write | Idle CPU |\n|---|---|---|---|---|---|---|---|---|\n",
+        "| Store | Groups | Clients per group | Ops/s (min to max) | Ratio to one group | CPU per op (µs) | Log writes per op, all nodes | Groups per write |\n|---|---|---|---|---|---|---|---|\n",
     );
     let throughput = |runs: &[Run]| Spread::new(runs.iter().map(|run| run.throughput));
     let median = |runs: &[Run], of: fn(&Run) -> f64| Spread::new(runs.iter().map(of)).median;
@@ -173,7 +195,7 @@ fn render(loads: &[Load], results: &[Vec<Run>]) -> String {
         // Writing to a string does not fail.
         let _ = writeln!(
             out,
-            "| {} | {} | {} | {middle:.0} ({min:.0} to {max:.0}) | {:.2} | {:.0} | {:.3} | {:.1} | {:.1} % |",
+            "| {} | {} | {} | {middle:.0} ({min:.0} to {max:.0}) | {:.2} | {:.0} | {:.3} | {:.1} |",
             load.engine.name(),
             load.groups,
             load.clients,
@@ -181,7 +203,6 @@ fn render(loads: &[Load], results: &[Vec<Run>]) -> String {
             median(runs, |run| run.cpu),
             median(runs, |run| run.writes),
             median(runs, |run| run.groups_written),
-            median(runs, |run| run.rest * 100.0),
         );
     }
     out
@@ -206,10 +227,10 @@ mod tests {
 
     #[test]
     fn row_shows_the_ratio_to_one_group() {
-        let run = |throughput| Run { throughput, cpu: 10.0, writes: 0.5, groups_written: 2.0, rest: 0.03 };
+        let run = |throughput| Run { throughput, cpu: 10.0, writes: 0.5, groups_written: 2.0 };
         let load = |groups| Load { engine: Engine::Sled, groups, clients: 4 };
         let text = render(&[load(1), load(100)], &[vec![run(100.0)], vec![run(250.0)]]);
-        assert!(text.contains("| sled | 100 | 4 | 250 (250 to 250) | 2.50 | 10 | 0.500 | 2.0 | 3.0 % |"), "{text}");
+        assert!(text.contains("| sled | 100 | 4 | 250 (250 to 250) | 2.50 | 10 | 0.500 | 2.0 |"), "{text}");
     }
 
     #[test]

@@ -32,6 +32,10 @@ enum Benchmark {
     Groups(coracle_bench::groups::Options),
     #[cfg(feature = "durable")]
     Durable(coracle_bench::durable::Options),
+    /// Run as a process of `groups`.
+    #[cfg(feature = "groups")]
+    #[command(hide = true)]
+    GroupsHost(coracle_bench::groups::host::Options),
     /// Run as a helper process of `cluster`.
     #[cfg(feature = "cluster")]
     #[command(hide = true)]
@@ -68,6 +72,8 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Flush(options) => coracle_bench::flush::run(options),
         #[cfg(feature = "groups")]
         Benchmark::Groups(options) => coracle_bench::groups::run(options),
+        #[cfg(feature = "groups")]
+        Benchmark::GroupsHost(options) => coracle_bench::groups::host::run(options),
         #[cfg(feature = "durable")]
         Benchmark::Durable(options) => coracle_bench::durable::run(options),
         #[cfg(feature = "cluster")]

@@ -145,7 +145,7 @@ async fn start_group(processes: &[Groups], number: u64) -> Result<Vec<Node>, Fai
         let process = process.clone();
         let mut options = GroupOptions::new(GroupId(number));
         options.founding = BootstrapMode::Peers((1..=3).map(Address::memory).collect());
-        starting.spawn(async move { process.start(options, Box::new(InMemory::new(Sum::default()))).await });
+        starting.spawn(async move { process.start(options, Box::new(InMemory::new(Sum::default()).inline())).await });
     }
     let started: Result<Vec<Node>, _> = starting.join_all().await.into_iter().collect();
     let nodes = started?;

@@ -43,6 +43,10 @@ impl Store for CountingStore {
         self.store.set_identity(identity)
     }
 
+    fn set_cluster(&self, group: GroupId, cluster: coracle_core::ClusterId) -> Result<()> {
+        self.store.set_cluster(group, cluster)
+    }
+
     fn log(&self) -> Arc<dyn LogStore> {
         Arc::new(CountingLog { log: self.store.log(), writes: self.writes.clone() })
     }
