@@ -1,4 +1,7 @@
-//! Requests between the programs of two members: a follower forwards those that only the leader can serve.
+//! Requests between the services of two members: for the leader's member list, and for measurements.
+//!
+//! The node forwards membership changes and transfers by itself. Version 0.1.1 forwards them here instead, so they are
+//! still answered, and still sent to a leader of that version.
 
 use std::{sync::Arc, time::Duration};
 
@@ -62,6 +65,20 @@ impl LocalNode {
             Err(MemberRequestError::Unsupported { .. }) => None,
             Err(error) => Some(Err(Error::Unknown(error.to_string()).into())),
         }
+    }
+
+    /// Returns `result`, unless the node could not forward the request. The leader's service may still accept it then.
+    pub(super) async fn or_ask_older_leader<A: Message + Default, T>(
+        &self,
+        result: OperatorResult<T>,
+        kind: u8,
+        request: &impl Message,
+        convert: impl FnOnce(A) -> T,
+    ) -> OperatorResult<T> {
+        if !matches!(result, Err(ClusterError::Call(Error::NotLeader { .. }))) {
+            return result;
+        }
+        self.ask_leader(kind, request).await.map_or(result, |answer| answer.map(convert))
     }
 
     /// Requests the measurements of another member. Returns `None` if it does not answer in time, or has a version

@@ -14,7 +14,7 @@ use coracle::{
         ClusterError, Refusal, RefusalKind,
         pb::{self, Member, MemberMetadata, MembersResponse, MetadataResponse, Role, StatusResponse},
     },
-    core::{CallOff, CalledOff, Index, MemberRole, NodeId, RejectReason, Term},
+    core::{CallOff, CalledOff, Index, NodeId, RejectReason, Term},
     level::{Error, ReadAt, Revision, machine::Comparison},
     storage::Durability,
     transport::Address,
@@ -78,25 +78,19 @@ impl NodeControl for LocalNode {
 
     async fn join(&self, address: Address, learner: bool) -> OperatorResult<NodeId> {
         let request = pb::JoinRequest { address: address.to_string(), learner };
-        match self.ask_leader::<pb::JoinResponse>(forward::JOIN, &request).await {
-            Some(joined) => Ok(NodeId(joined?.node_id)),
-            None => self.add_member(&address, learner).await,
-        }
+        let joined = self.add_member(&address, learner).await;
+        self.or_ask_older_leader(joined, forward::JOIN, &request, |it: pb::JoinResponse| NodeId(it.node_id)).await
     }
 
     async fn leave(&self, id: NodeId) -> OperatorResult<()> {
-        match self.ask_leader::<pb::LeaveResponse>(forward::LEAVE, &pb::LeaveRequest { node_id: id.0 }).await {
-            Some(left) => left.map(drop),
-            None => self.remove_member(id).await,
-        }
+        let (left, request) = (self.remove_member(id).await, pb::LeaveRequest { node_id: id.0 });
+        self.or_ask_older_leader(left, forward::LEAVE, &request, |_: pb::LeaveResponse| ()).await
     }
 
     async fn transfer(&self, to: Option<NodeId>) -> OperatorResult<NodeId> {
-        let request = pb::TransferRequest { node_id: to.map(|to| to.0) };
-        match self.ask_leader::<pb::TransferResponse>(forward::TRANSFER, &request).await {
-            Some(transferred) => Ok(NodeId(transferred?.leader_id)),
-            None => self.hand_over(to).await,
-        }
+        let (leader, request) = (self.hand_over(to).await, pb::TransferRequest { node_id: to.map(|to| to.0) });
+        let convert = |it: pb::TransferResponse| NodeId(it.leader_id);
+        self.or_ask_older_leader(leader, forward::TRANSFER, &request, convert).await
     }
 
     async fn start_comparison(&self, trusts_majority: bool) -> Result<Revision, Error> {
@@ -168,45 +162,40 @@ impl LocalNode {
     }
 
     async fn add_member(&self, address: &Address, learner: bool) -> OperatorResult<NodeId> {
+        self.check_leader_known()?;
         let role = if learner { JoinRole::Learner } else { JoinRole::Voter };
         self.node.join(address, role).await.map_err(|error| self.not_joined(error))
     }
 
     async fn remove_member(&self, id: NodeId) -> OperatorResult<()> {
-        let status = self.leader_status()?;
-        if status.members.iter().all(|member| member.id != id) {
-            return Err(not_member(id));
-        }
+        self.check_leader_known()?;
         match self.node.leave(id).await {
             Ok(_) => Ok(()),
+            Err(RequestError::Rejected(RejectReason::Membership { .. } | RejectReason::ChangeInProgress))
+                if self.node.raft_status().membership.node(id).is_none() =>
+            {
+                Err(not_member(id))
+            }
             Err(error) => Err(self.failed(&error)),
         }
     }
 
     async fn hand_over(&self, to: Option<NodeId>) -> OperatorResult<NodeId> {
-        let status = self.leader_status()?;
-        match to.map(|to| (to, status.members.iter().find(|member| member.id == to))) {
-            Some((to, None)) => return Err(not_member(to)),
-            Some((to, Some(_))) if to == status.id => return Ok(to),
-            Some((to, Some(member))) if member.role() != Some(MemberRole::Voter) => {
-                return Err(refused(
-                    RefusalKind::Refused,
-                    format!("node {to} is a {}; only voters can become leader", member.role),
-                ));
-            }
-            _ => {}
-        }
+        self.check_leader_known()?;
         self.node.transfer(to).await.map_err(|error| match error {
             TransferError::NotLeader { .. } => self.not_leader(),
+            TransferError::NotMember { node } => not_member(node),
+            TransferError::NotVoter { .. } => refused(RefusalKind::Refused, error.to_string()),
             TransferError::Nobody => refused(RefusalKind::NotTakenOver, "no other voter is reachable and up to date"),
+            TransferError::Stopped => Error::Closed.into(),
             _ => refused(RefusalKind::NotTakenOver, error.to_string()),
         })
     }
 
-    /// Returns the status if this node is the leader.
-    fn leader_status(&self) -> OperatorResult<NodeStatus> {
-        let status = self.node.status();
-        if status.role() == Some(NodeRole::Leader) { Ok(status) } else { Err(self.not_leader()) }
+    /// Fails if no leader is known. The client then tries other nodes, which is faster than waiting for an election
+    /// that this node may be cut off from.
+    fn check_leader_known(&self) -> OperatorResult<()> {
+        self.node.raft_status().leader.map(drop).ok_or_else(|| self.not_leader())
     }
 
     fn not_leader(&self) -> ClusterError {
