@@ -16,6 +16,7 @@ use serde_json::{Value as Json, json};
 use super::{
     as_json, describe, open,
     source::{directory, read},
+    warn_of_other_groups,
 };
 use crate::common::{
     connect::ClusterArgs,
@@ -66,6 +67,7 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
         RecoveryError::Incomplete { .. } => Failure::from(error),
         error => with_steps(Failure::from(error), path),
     })?;
+    warn_of_other_groups(&node);
     let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())).map_err(RecoveryError::from));
     let free = coracle::storage::files::disk_space(path).ok().map(|disk| disk.free_bytes);
     let mut problems = problems(&Known { node: &node, url: &url, path }, data.as_ref().err());

@@ -84,6 +84,18 @@ fn open(url: &StorageUrl) -> Result<StoppedNode, RecoveryError> {
     opened
 }
 
+fn has_other_groups(node: &StoppedNode) -> bool {
+    node.identity().groups().any(|(group, _)| group.0 != 1)
+}
+
+fn warn_of_other_groups(node: &StoppedNode) {
+    if has_other_groups(node) {
+        out::message(format_args!(
+            "warning: this directory holds several groups, and only group 1 is read; use Node::backup and coracle::Recovery in the application for the others"
+        ));
+    }
+}
+
 /// Gives the contents of a directory that belong to root to the owner of `existing`. An administrator often runs these
 /// commands, and a user with fewer rights the node.
 fn give_to_owner(new: &Path, existing: &Path) -> io::Result<()> {

@@ -9,6 +9,7 @@ use std::{
 
 use clap::Args;
 use coracle::{
+    RecoveryError,
     client::{ClientOptions, pb},
     core::{ClusterId, Index, Membership, NodeId, Term},
     level::{Error, Revision, machine::BackupSummary},
@@ -19,6 +20,7 @@ use tokio::time::sleep;
 use super::{
     RevisionArgs, as_json, blocking, describe,
     exchange::{finish, names, replace},
+    has_other_groups,
     interrupted::half_recovered,
     open,
     source::directory,
@@ -84,6 +86,10 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     let url = directory(&path)?;
     let opened = url.clone();
     let node = blocking(move || Ok(open(&opened)?)).await?;
+    if has_other_groups(&node) {
+        // Replacing the directory would drop them.
+        return Err(RecoveryError::OtherGroups { place: url.to_string() }.into());
+    }
     let members = node.membership().cloned().unwrap_or_else(|| Membership::of_voters([]));
     let survey =
         Survey { own: node.identity().node, end: node.end(), is_complete: node.log().damaged.is_empty(), members };

@@ -1,7 +1,7 @@
 //! Places of backups: files, standard input, and the data of stopped nodes.
 
 use std::{
-    io::{BufReader, Read},
+    io::{BufRead, BufReader, Read},
     path::Path,
 };
 
@@ -11,7 +11,7 @@ use coracle::{
     storage::{Result, StorageError},
 };
 
-use super::{PIECE_BYTES, open};
+use super::{PIECE_BYTES, open, warn_of_other_groups};
 use crate::{
     commands::progress,
     common::{
@@ -46,6 +46,7 @@ impl Source {
             }
             _ => error.into(),
         })?;
+        warn_of_other_groups(&node);
         let input = Input { name: name.to_owned(), reader: Box::new(node.backup()?), bytes: None };
         Ok(Source { input, _node: Some(node) })
     }
@@ -64,7 +65,16 @@ pub(super) fn read(
     visit: impl FnMut(BackupKey) -> Result<()>,
 ) -> Result<BackupSummary> {
     let bar = progress::of_file(bytes);
-    let read = read_backup(&mut BufReader::with_capacity(PIECE_BYTES, bar.wrap_read(from)), visit);
+    let mut from = BufReader::with_capacity(PIECE_BYTES, bar.wrap_read(from));
+    let read = match from.fill_buf().map(coracle::is_library_backup) {
+        Ok(false) => read_backup(&mut from, visit),
+        Ok(true) => Err(StorageError::Engine {
+            place: "the backup".to_owned(),
+            found: "a custom or named state machine".to_owned(),
+            expected: "the key-value store".to_owned(),
+        }),
+        Err(error) => Err(StorageError::io("read the backup", error)),
+    };
     bar.finish_and_clear();
     read
 }
@@ -80,6 +90,8 @@ pub(super) fn unreadable(name: &str, error: &StorageError) -> Failure {
         StorageError::Damaged { what, .. } => {
             Failure::new(Code::Damaged, format!("{name} is not a complete backup: {what}"))
         }
+        StorageError::Engine { .. } => Failure::new(Code::Configuration, format!("cannot read {name}: {error}"))
+            .hint("Restore it from the application that wrote it, with coracle::Recovery::restore."),
         error => Failure::new(Code::Io, format!("could not read {name}: {error}")),
     }
 }
