@@ -1,7 +1,9 @@
-//! `cargo xtask check-alone`: compiles each published crate by itself.
+//! `cargo xtask check-alone`: compiles each published crate and each example crate by itself.
 //!
 //! A build of the whole workspace unifies the features of dependencies. It therefore hides when a crate needs a feature
 //! that it does not enable.
+
+use std::path::Path;
 
 use anyhow::Result;
 use clap::Args;
@@ -34,13 +36,15 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Returns the arguments of `cargo check`: one for each published package, and one for each feature of the integration
-/// crate.
+/// Returns the arguments of `cargo check`: one for each published package or example, and one for each feature of the
+/// integration crate.
 fn checks(metadata: &Value) -> Vec<Vec<String>> {
     let mut checks = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let is_published = package["publish"].is_null();
-        let Some(name) = package["name"].as_str().filter(|_| is_published) else { continue };
+        let manifest = Path::new(package["manifest_path"].as_str().unwrap_or_default());
+        let is_example = manifest.starts_with(root().join("examples"));
+        let Some(name) = package["name"].as_str().filter(|_| is_published || is_example) else { continue };
         let arguments = |rest: &[&str]| [&["--package", name], rest].concat().into_iter().map(str::to_owned).collect();
         checks.push(arguments(&[]));
         if name == "coracle" {
@@ -60,14 +64,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn published_packages_and_single_features_are_checked() {
+    fn published_packages_examples_and_single_features_are_checked() {
         let metadata = json!({ "packages": [
             { "name": "xtask", "publish": [], "features": {} },
+            { "name": "demo", "publish": [], "manifest_path": root().join("examples/demo/Cargo.toml") },
             { "name": "coracle-core", "publish": null, "features": { "default": [], "serde": [] } },
             { "name": "coracle", "publish": null, "features": { "default": ["tcp"], "tcp": [] } },
         ] });
         let checks: Vec<String> = checks(&metadata).iter().map(|arguments| arguments.join(" ")).collect();
         let one_feature = "--package coracle --no-default-features --features tcp";
-        assert_eq!(checks, ["--package coracle-core", "--package coracle", one_feature]);
+        assert_eq!(checks, ["--package demo", "--package coracle-core", "--package coracle", one_feature]);
     }
 }

@@ -133,6 +133,7 @@ mod tests {
             (&["--quick"], "core", &["--quick"]),
             (&["cluster", "--help"], "cluster", &["--help"]),
             (&["growth"], "growth", &[]),
+            (&["groups", "--groups", "10000"], "groups", &["--groups", "10000"]),
             (&["--help"], "help", &[]),
         ] {
             assert_eq!(split_name(args(given)), (name.into(), args(rest)));

@@ -57,7 +57,7 @@ enum Task {
     Semver(semver::Options),
     /// Build and run the examples of every release against the current crates
     CheckExamples,
-    /// Compile each published crate on its own, and `coracle` with each feature on its own
+    /// Compile each published crate and example on its own, and `coracle` with each feature on its own
     CheckAlone(alone::Options),
     /// Print the path of a Redis server for tests, downloading one if necessary
     Redis,

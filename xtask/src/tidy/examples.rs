@@ -1,7 +1,8 @@
-//! Checks the examples in README files: each is the text of a file that is compiled and run.
+//! Checks the examples in README files and guides: each is the text of a file that is compiled and run.
 //!
 //! A comment that holds nothing but the file's path stands before the code block.
 //! From an example, the block has the whole file; from a library, the first code block of its documentation.
+//! `path#name` selects one function.
 
 use std::fs;
 
@@ -10,11 +11,11 @@ use anyhow::{Context, Result};
 use super::{Findings, tracked};
 use crate::process::root;
 
-const MARK: &str = "<!-- crates/";
+const MARKS: [&str; 2] = ["<!-- crates/", "<!-- examples/"];
 
 /// Compares the blocks with their files, or writes them again.
 pub(super) fn check(findings: &mut Findings, writes: bool) -> Result<()> {
-    for page in tracked(&["README.md", "crates/*/README.md"])? {
+    for page in tracked(&["README.md", "crates/*/README.md", "docs/guides/*.md"])? {
         let path = root().join(&page);
         let readme = fs::read_to_string(&path).with_context(|| format!("cannot read {page}"))?;
         let expected = filled(&page, &readme, |name| fs::read_to_string(root().join(name)).ok(), findings);
@@ -39,11 +40,17 @@ fn filled(page: &str, readme: &str, read: impl Fn(&str) -> Option<String>, findi
         out.push_str(line);
         out.push('\n');
         let Some(name) = line.strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->")) else { continue };
-        if !line.starts_with(MARK) {
+        if !MARKS.iter().any(|mark| line.starts_with(mark)) {
             continue;
         }
         let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-        let code = read(name).map(|text| if name.ends_with("/lib.rs") { doc_example(&text) } else { code(&text) });
+        let code = match name.split_once('#') {
+            Some((path, name)) => read(path).and_then(|text| function(&text, name)),
+            None if name.starts_with("crates/") && name.ends_with("/lib.rs") => {
+                read(name).map(|text| doc_example(&text))
+            }
+            None => read(name).map(|text| code(&text)),
+        };
         match code.filter(|code| !code.is_empty()) {
             Some(code) => out.push_str(&format!("```rust\n{code}```\n")),
             None => {
@@ -59,6 +66,14 @@ fn filled(page: &str, readme: &str, read: impl Fn(&str) -> Option<String>, findi
 fn code(text: &str) -> String {
     let is_header = |line: &&str| line.starts_with("//!") || line.trim().is_empty();
     text.lines().skip_while(is_header).flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Returns a top-level function with its attributes and comments.
+fn function(text: &str, name: &str) -> Option<String> {
+    let signature = text.find(&format!("fn {name}("))?;
+    let start = text[..signature].rfind("\n\n").map_or(0, |blank| blank + 2);
+    let len = text[start..].find("\n}\n")? + 3;
+    Some(text[start..start + len].to_owned())
 }
 
 /// Returns the first code block in the documentation of a library, without the lines that rustdoc hides.
@@ -97,6 +112,23 @@ mod tests {
         let (text, faults) = fill(&readme, Some(library));
         assert!(text.contains("```rust\nf();\n\n#[a]\n```\nmore\n"), "{text}");
         assert_eq!(faults, Vec::<String>::new());
+    }
+
+    #[test]
+    fn block_has_the_named_function() {
+        let file = "fn a() {\n}\n\n#[test]\nfn b() {\n    {\n    }\n\n}\n\nfn c() {\n}\n";
+        let (text, _) = fill(&README.replace("a.rs", "a.rs#b"), Some(file));
+        assert!(text.contains("```rust\n#[test]\nfn b() {\n    {\n    }\n\n}\n```\nmore\n"), "{text}");
+        assert_eq!(fill(&README.replace("a.rs", "a.rs#d"), Some(file)).1.len(), 1);
+    }
+
+    #[test]
+    fn all_code_in_the_tutorial_comes_from_its_crate() {
+        let read = |name: &str| fs::read_to_string(root().join(name)).ok();
+        let (page, mut findings) = (read("docs/guides/tutorial.md").unwrap(), Findings::default());
+        assert_eq!(page.matches("```rust").count(), page.matches("<!-- examples/tutorial/").count());
+        assert!(filled("the tutorial", &page, read, &mut findings) == page, "run `cargo xtask tidy --write`");
+        assert_eq!(findings.faults, Vec::<String>::new());
     }
 
     #[test]

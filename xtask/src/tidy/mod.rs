@@ -26,7 +26,7 @@ pub(crate) struct Findings {
 /// Options of `cargo xtask tidy`.
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Update the examples in all README files
+    /// Update the examples in the README files and guides
     #[arg(long)]
     write: bool,
 }
