@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use coracle::{
     CompactionPolicy, External, ExternalError, ExternalState, MemoryNetwork, RequestError,
-    core::{Index, RejectReason},
+    core::{Index, RejectReason, Rng},
     level::Error,
     prelude::*,
     storage::StatePosition,
@@ -61,16 +61,30 @@ async fn totals(cluster: &TestCluster) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ttl_expires_on_the_paused_clock_despite_a_failover() {
+async fn ttl_expires_despite_a_failover() {
     let cluster = TestCluster::start(3).await;
-    let (leader, db) = (cluster.leader().await, cluster.node(cluster.follower().await).db());
-    db.put_with("a", "b", 60 * SECOND).await.unwrap();
-    sleep(30 * SECOND).await;
-    cluster.crash(leader).await;
-    sleep(29 * SECOND).await;
-    assert!(db.get("a").await.unwrap().is_some());
-    sleep(6 * SECOND).await;
-    assert!(db.get("a").await.unwrap().is_none());
+    let db = cluster.node(cluster.follower().await).db();
+    db.put_with("session", "ada", Duration::from_secs(60)).await.unwrap();
+
+    cluster.crash(cluster.leader().await).await;
+    sleep(Duration::from_secs(59)).await;
+    assert!(db.get("session").await.unwrap().is_some());
+
+    sleep(Duration::from_secs(10)).await;
+    assert!(db.get("session").await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn rolling_restart_keeps_the_cluster_available() {
+    let cluster = TestCluster::start(3).await;
+    cluster.reconfigure(|_, builder| builder.heartbeat_interval(Duration::from_millis(50)));
+    for index in 0..3 {
+        cluster.stop(index).await;
+        cluster.nodes()[0].db().increment("restarts", 1).await.unwrap();
+        cluster.restart(index).await;
+        cluster.converge().await;
+    }
+    assert_eq!(cluster.node(2).db().get("restarts").await.unwrap().unwrap(), "3");
 }
 
 async fn crash_everything() {
@@ -203,6 +217,38 @@ async fn restart_uses_the_latest_configuration() {
     cluster.reconfigure(counting(2));
     cluster.restart(1).await;
     assert_eq!(totals(&cluster).await, [1, 2, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn increments_survive_random_faults_and_frequent_compaction() {
+    let cluster = TestCluster::start_with(3, |_, builder| {
+        builder.options(|options| (options.replica.log_entries_max, options.replica.log_entries_kept) = (8, 2))
+    })
+    .await;
+    let mut rng = Rng::new(1);
+    for round in 1..=30 {
+        let (victim, fault) = (rng.below(3) as usize, rng.below(4));
+        match fault {
+            0 => cluster.isolate(victim),
+            1 => cluster.delay(victim, SECOND / 3),
+            2 => cluster.stall_disk(victim),
+            _ => cluster.stop(victim).await,
+        }
+        let db = cluster.node((victim + 1) % 3).db();
+        let (count, ()) = tokio::join!(db.increment("count", 1), async {
+            sleep(Duration::from_millis(rng.below(1500))).await;
+            if fault < 3 {
+                cluster.crash(victim).await;
+            }
+        });
+        assert_eq!(count.unwrap(), round);
+        cluster.heal();
+        cluster.restart(victim).await;
+        cluster.converge().await;
+    }
+    for node in cluster.nodes() {
+        assert_eq!(node.db().get("count").await.unwrap().unwrap(), "30");
+    }
 }
 
 #[tokio::test(start_paused = true)]

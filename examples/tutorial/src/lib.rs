@@ -1,0 +1,61 @@
+//! The replicated state of a seat reservation service.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use coracle::{prelude::*, typed::LogTime};
+use serde::{Deserialize, Serialize};
+
+/// How long a customer has to confirm a seat.
+pub const HOLD_TIME: Duration = Duration::from_secs(60);
+
+/// Every seat that is not free, by number.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Seats(BTreeMap<u8, Booking>);
+
+/// A customer's claim on a seat.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Booking {
+    /// The customer's name.
+    pub customer: String,
+    /// When the hold expires, or `None` once the seat is sold.
+    pub deadline: Option<LogTime>,
+}
+
+/// A request to change a seat, with the seat's number and the customer's name.
+#[derive(Serialize, Deserialize)]
+pub enum Command {
+    /// Holds a free seat for [`HOLD_TIME`].
+    Hold(u8, String),
+    /// Buys a seat that the customer holds.
+    Confirm(u8, String),
+}
+
+impl TypedMachine for Seats {
+    type Command = Command;
+    type Reply = Result<(), String>;
+    type Query = u8;
+    type Answer = Option<Booking>;
+
+    fn apply(&mut self, command: Command, context: &mut ApplyContext) -> Result<(), String> {
+        match command {
+            Command::Hold(seat, _) if self.0.contains_key(&seat) => return Err(format!("seat {seat} is taken")),
+            Command::Hold(seat, customer) => {
+                let deadline = Some(context.wake_after(HOLD_TIME));
+                self.0.insert(seat, Booking { customer, deadline });
+            }
+            Command::Confirm(seat, customer) => match self.0.get_mut(&seat) {
+                Some(booking) if booking.customer == customer => booking.deadline = None,
+                _ => return Err(format!("{customer} does not hold seat {seat}")),
+            },
+        }
+        Ok(())
+    }
+
+    fn wake(&mut self, context: &mut ApplyContext) {
+        self.0.retain(|_, booking| booking.deadline.is_none_or(|deadline| deadline > context.time()));
+    }
+
+    fn query(&self, seat: u8) -> Option<Booking> {
+        self.0.get(&seat).cloned()
+    }
+}
