@@ -10,11 +10,10 @@ use super::{Findings, read, tracked};
 const DEFINITIONS: [(char, &str); 3] = [('P', "| "), ('C', "### "), ('H', "- **")];
 
 /// Codes without a test of their own name, and how they are covered instead.
-const EXCEPTIONS: [(&str, &str); 5] = [
+const EXCEPTIONS: [(&str, &str); 4] = [
     ("P4", "invariants I1 to I5, which the simulator and the model checker check in every state"),
     ("P8", "each limit has its own test, and `cargo xtask bench growth --only memory` measures a whole process"),
     ("P10", "`cargo xtask check-nostd` proves that the core has no clock"),
-    ("C17", "not implemented: groups do not hibernate"),
     ("H44", "the same scenario as H5"),
 ];
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use coracle_core::{GroupId, Index, LogRead};
+use coracle_core::{ClusterId, GroupId, Index, LogRead};
 use coracle_node::NodeRuntime;
 use coracle_storage::{
     Durability, Identity, KvBatch, KvStore, LogBatch, LogStore, Page, RecoveredLog, Result, ScanRange, SnapshotStore,
@@ -65,6 +65,20 @@ impl Store for Disk {
 
     fn set_identity(&self, identity: &Identity) -> Result<()> {
         self.synced.set_identity(identity)
+    }
+
+    fn set_cluster(&self, group: GroupId, cluster: ClusterId) -> Result<()> {
+        self.synced.set_cluster(group, cluster)
+    }
+
+    fn can_delete_groups(&self) -> bool {
+        self.synced.can_delete_groups()
+    }
+
+    fn delete_group(&self, group: GroupId) -> Result<()> {
+        check_power(*self.power.borrow())?;
+        self.kv.lock().remove(&group);
+        self.synced.delete_group(group)
     }
 
     fn log(&self) -> Arc<dyn LogStore> {
