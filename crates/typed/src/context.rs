@@ -15,6 +15,7 @@ pub struct ApplyContext {
 
 impl ApplyContext {
     /// Creates a context, for testing state machines.
+    #[inline]
     pub fn new(index: Index, time: LogTime, version: u32) -> ApplyContext {
         ApplyContext { index, time, version, deadlines: Vec::new() }
     }

@@ -123,7 +123,7 @@ impl<M: TypedMachine> StateMachine for Typed<M> {
     }
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
-        Ok(match self.ledger.query(self.applied.applied, query) {
+        Ok(match self.ledger.query(query) {
             Ok(query) => Ledger::answer(self.applied.applied, &self.machine.query(query)),
             Err(response) => response,
         })

@@ -75,7 +75,8 @@ pub struct Call {
     pub migrations: RangeInclusive<u32>,
     /// The command's context.
     pub context: ApplyContext,
-    once: IdempotencyKey,
+    /// `None` for a command without a session.
+    once: Option<IdempotencyKey>,
 }
 
 impl Ledger {
@@ -233,15 +234,13 @@ impl Ledger {
         let done = || Response::Done(&[]).encode();
         let reply = match Command::decode(data) {
             Some(Command::Apply { once, version, payload }) => {
-                let step = match self.admit(index, once) {
-                    Some(reply) => Step::Reply(reply),
-                    None => self.begin(index, once, version, payload)?,
+                let Some(reply) = self.admit(index, once) else {
+                    return self.begin(index, Some(once), version, payload);
                 };
-                if matches!(step, Step::Reply(_)) {
-                    self.skip(index);
-                }
-                return Ok(step);
+                self.skip(index);
+                reply
             }
+            Some(Command::Single { version, payload }) => return self.begin(index, None, version, payload),
             Some(Command::Open(limits)) => {
                 self.sessions.open(index, limits);
                 done()
@@ -273,7 +272,7 @@ impl Ledger {
     fn begin<C: DeserializeOwned>(
         &mut self,
         index: Index,
-        once: IdempotencyKey,
+        once: Option<IdempotencyKey>,
         version: u32,
         payload: &[u8],
     ) -> Result<Step<C>> {
@@ -294,9 +293,12 @@ impl Ledger {
         Ok(Step::Apply(command, Call { migrations: state.saturating_add(1)..=version, context, once }))
     }
 
-    fn reject<C>(&mut self, index: Index, once: IdempotencyKey, response: Response<'_>) -> Step<C> {
+    fn reject<C>(&mut self, index: Index, once: Option<IdempotencyKey>, response: Response<'_>) -> Step<C> {
         let reply = response.encode();
-        self.sessions.keep_reply(index, once, &reply);
+        if let Some(once) = once {
+            self.sessions.keep_reply(index, once, &reply);
+        }
+        self.skip(index);
         Step::Reply(reply)
     }
 
@@ -314,10 +316,11 @@ impl Ledger {
 
     /// Records an executed command, and returns its encoded reply. The replies of a batch share `buffer`.
     pub fn finish(&mut self, call: Call, reply: &impl Serialize, buffer: &mut BytesMut) -> Bytes {
-        let (index, once) = (call.context.index(), call.once);
+        self.schedule(&call.context);
+        let Some(once) = call.once else { return respond(reply, DIRECT_REPLY_BYTES_MAX, buffer) };
+        let index = call.context.index();
         let reply = respond(reply, REPLY_BYTES_MAX, buffer);
         self.sessions.keep_reply(index, once, &reply);
-        self.schedule(&call.context);
         if let Some(observer) = self.link.observer.get() {
             observer(index, once);
         }
@@ -325,6 +328,7 @@ impl Ledger {
     }
 
     /// Records the deadlines that the application has requested.
+    #[inline]
     pub fn schedule(&mut self, context: &ApplyContext) {
         for deadline in context.deadlines() {
             if self.deadlines.insert(deadline.as_millis()) {
@@ -337,7 +341,7 @@ impl Ledger {
     ///
     /// # Errors
     /// Returns the complete response to any other query.
-    pub fn query<Q: DeserializeOwned>(&self, applied: Index, query: &[u8]) -> std::result::Result<Q, Bytes> {
+    pub fn query<Q: DeserializeOwned>(&self, query: &[u8]) -> std::result::Result<Q, Bytes> {
         Err(match Query::decode(query) {
             Some(Query::Ask(payload)) => return codec::decode(payload).map_err(|_| Response::Undecodable.encode()),
             Some(Query::Version) => respond(&self.versions.accepted().0, usize::MAX, &mut BytesMut::new()),
@@ -347,7 +351,7 @@ impl Ledger {
             }
             Some(Query::Skipped(from, to)) => {
                 let indexes = self.skipped.range(from.0..).copied().take_while(|index| *index <= to.0);
-                let skipped: Skipped = (applied.0, self.skipped_from, indexes.collect());
+                let skipped: Skipped = (self.skipped_from, indexes.collect());
                 respond(&skipped, usize::MAX, &mut BytesMut::new())
             }
             None => Response::Undecodable.encode(),
@@ -377,6 +381,7 @@ fn respond(result: &impl Serialize, bytes_max: usize, buffer: &mut BytesMut) -> 
 }
 
 /// Replaces a large reply with a note that the client should fetch it from its own replica.
+#[inline]
 fn direct(reply: Bytes) -> Bytes {
     if reply.len() <= DIRECT_REPLY_BYTES_MAX { reply } else { Response::Stored.encode() }
 }

@@ -1,1 +1,233 @@
-//! Tests.
+//! Tests of [`Typed`], driven directly with log entries.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_core::{Entry, EntryBatch, EntryKind, Index, LogTime, Membership, NodeId, Term};
+use coracle_level::store::{IdempotencyKey, SessionId, SessionLimits};
+use coracle_storage::{KvOp, Result, StateMachine};
+use proptest::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ApplyContext, Typed, TypedMachine, codec,
+    ledger::{Ledger, Rows, Step},
+    link::Link,
+    wire::{self, Command, Query, Response, Skipped},
+};
+
+/// Records everything that happens to it. Each command sets a deadline in that many seconds, unless it is zero.
+#[derive(Default, Serialize, Deserialize)]
+struct Diary<const VERSION: u32>(Vec<String>);
+
+impl<const VERSION: u32> TypedMachine for Diary<VERSION> {
+    type Command = u64;
+    type Reply = usize;
+    type Query = ();
+    type Answer = Vec<String>;
+    const VERSION: u32 = VERSION;
+
+    fn apply(&mut self, seconds: u64, context: &mut ApplyContext) -> usize {
+        if seconds > 0 {
+            context.wake_after(Duration::from_secs(seconds));
+        }
+        self.0.push(format!("{seconds} v{}", context.version()));
+        self.0.len()
+    }
+
+    fn query(&self, (): ()) -> Vec<String> {
+        self.0.clone()
+    }
+
+    fn wake(&mut self, context: &mut ApplyContext) {
+        self.0.push(format!("woken at {}", context.time()));
+    }
+
+    fn migrate(&mut self, version: u32) {
+        self.0.push(format!("migrated to {version}"));
+    }
+}
+
+fn members(ids: &[u64]) -> Entry {
+    Entry { kind: EntryKind::Membership, data: Membership::of_voters(ids.iter().copied().map(NodeId)).encode() }
+}
+
+/// The entries that every test starts with: members 1 and 2, and session 2.
+fn prelude() -> [Entry; 2] {
+    [members(&[1, 2]), Entry::command(Command::Open(SessionLimits::default()).encode())]
+}
+
+fn command(sequence: u64, version: u32, value: impl Serialize) -> Entry {
+    let once = IdempotencyKey { session: SessionId(2), sequence, floor: sequence.saturating_sub(10) };
+    Entry::command(Command::Apply { once, version, payload: &codec::encode_checked(&value).unwrap() }.encode())
+}
+
+fn announce(node: u64, version: u32) -> Entry {
+    Entry::command(Command::Announce(NodeId(node), version).encode())
+}
+
+fn time(millis: u64) -> Entry {
+    Entry::time(LogTime::from_millis(millis))
+}
+
+fn started<const VERSION: u32>() -> Typed<Diary<VERSION>> {
+    let mut machine = Typed::new(Diary::default());
+    apply(&mut machine, prelude()).unwrap();
+    machine
+}
+
+fn apply(machine: &mut dyn StateMachine, entries: impl IntoIterator<Item = Entry>) -> Result<Vec<Bytes>> {
+    let mut replies = Vec::new();
+    machine.apply(&[EntryBatch::new(machine.applied().applied.next(), Term(1), entries)], &mut replies)?;
+    Ok(replies)
+}
+
+fn ask<T: serde::de::DeserializeOwned>(machine: &mut dyn StateMachine, query: Query<'_>) -> T {
+    let response = machine.query(&query.encode()).unwrap();
+    let Some(Response::Done(answer)) = Response::decode(&response) else { panic!("unexpected {response:?}") };
+    codec::decode(answer).unwrap()
+}
+
+fn diary(machine: &mut dyn StateMachine) -> Vec<String> {
+    ask::<(u64, _)>(machine, Query::Ask(b"\xc0")).1
+}
+
+fn snapshot(machine: &mut dyn StateMachine) -> Bytes {
+    machine.snapshot().unwrap().read(usize::MAX).unwrap().unwrap()
+}
+
+fn copy<const VERSION: u32>(machine: &mut dyn StateMachine) -> Result<Typed<Diary<VERSION>>> {
+    let mut copy = Typed::new(Diary::default());
+    copy.install(machine.applied().applied, &mut &snapshot(machine)[..]).map(|()| copy)
+}
+
+#[test]
+fn c22_retry_gets_the_first_reply_even_after_a_snapshot() {
+    let mut machine = started::<1>();
+    let first = apply(&mut machine, [command(2, 1, 0), command(1, 1, 0)]).unwrap();
+    let mut copy = copy::<1>(&mut machine).unwrap();
+    assert_eq!(copy.state_hash(), machine.state_hash());
+    assert_eq!(apply(&mut copy, [command(2, 1, 0), command(1, 1, 0)]).unwrap(), first);
+    assert_eq!(diary(&mut copy).len(), 2);
+    assert_eq!(ask::<Skipped>(&mut copy, Query::Skipped(Index(1), Index(9))), (0, vec![5, 6]));
+}
+
+#[test]
+fn c27_each_deadline_wakes_the_machine_once() {
+    let mut machine = started::<1>();
+    apply(&mut machine, [time(500), command(1, 1, 5), command(2, 1, 1), time(1599)]).unwrap();
+    let mut machine = copy::<1>(&mut machine).unwrap();
+    assert_eq!(machine.next_deadline(), Some(LogTime::from_millis(1600)));
+    apply(&mut machine, [time(1600), time(1700), time(9000), time(9100)]).unwrap();
+    assert_eq!(diary(&mut machine)[2..], ["woken at 1600 ms", "woken at 9000 ms"]);
+    assert_eq!(machine.next_deadline(), None);
+}
+
+#[test]
+fn c20_old_and_new_code_reject_a_version_until_all_members_support_it() {
+    let entries = [announce(2, 3), command(1, 3, 0), announce(1, 3), command(1, 3, 0), command(2, 1, 0)];
+    let (mut old, mut new) = (started::<1>(), started::<3>());
+    let replies = apply(&mut new, entries.clone()).unwrap();
+    assert_eq!(apply(&mut old, entries).unwrap(), replies);
+    let rejection = Response::Unsupported { node: NodeId(1), supported: 1 }.encode();
+    assert_eq!([&replies[1], &replies[3]], [&rejection; 2], "the session keeps the rejection");
+    copy::<1>(&mut new).expect("the new code's snapshot still has the old version");
+
+    apply(&mut new, [command(3, 3, 0), command(4, 1, 0)]).unwrap();
+    assert_eq!(diary(&mut new), ["0 v1", "migrated to 2", "migrated to 3", "0 v3", "0 v1"]);
+    for error in [apply(&mut old, [command(3, 3, 0)]).unwrap_err(), copy::<1>(&mut new).err().unwrap()] {
+        assert!(error.to_string().contains("version 3, but this node supports up to 1"), "{error}");
+    }
+}
+
+#[test]
+fn c20_versions_follow_members_and_never_fall_below_the_state() {
+    let mut machine = started::<3>();
+    let mut accepted = |entries: Vec<Entry>| {
+        apply(&mut machine, entries).unwrap();
+        ask::<u32>(&mut machine, Query::Version)
+    };
+    assert_eq!(accepted(vec![announce(1, 3), announce(9, 3)]), 1);
+    assert_eq!(accepted(vec![members(&[1])]), 3, "the old member has left");
+    assert_eq!(accepted(vec![announce(1, 2)]), 2, "a downgrade");
+    assert_eq!(accepted(vec![command(1, 2, 0), announce(1, 3), members(&[1, 9])]), 2, "a new member");
+    assert_eq!(accepted(vec![announce(9, 3)]), 3);
+}
+
+#[test]
+fn c20_undecodable_commands_get_an_error_and_change_nothing() {
+    let mut machine = started::<1>();
+    let replies = apply(&mut machine, [command(1, 1, "text"), Entry::command("raw bytes")]).unwrap();
+    assert_eq!(replies, [Response::Undecodable.encode(), Response::Undecodable.encode()]);
+    assert!(diary(&mut machine).is_empty());
+}
+
+#[test]
+fn commands_without_a_session_are_checked_but_not_deduplicated() {
+    let single = |version| Entry::command(Command::Single { version, payload: &[0] }.encode());
+    let mut machine = started::<2>();
+    apply(&mut machine, [single(1), single(1), single(2)]).unwrap();
+    assert_eq!(diary(&mut machine), ["0 v1", "0 v1"]);
+    assert_eq!(ask::<Skipped>(&mut machine, Query::Skipped(Index(1), Index(9))), (0, vec![5]));
+}
+
+#[test]
+fn stored_bytes_never_change() {
+    let key = "0000000000000002 0000000000000001 0000000000000000";
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    assert_eq!(hex(&command(1, 1, 7).data), format!("c154 00 {key} 00000001 07").replace(' ', ""));
+    let snapshot = snapshot(&mut Typed::new(Diary::<1>::default()));
+    let rows = "00000001 43 00000010 00000000000000000000000000000000 00000001 56 00000004 00000001";
+    assert_eq!(hex(&snapshot), format!("c174797065640001 00000001 00000002 {rows} 90").replace(' ', ""));
+    assert!(wire::is_snapshot(&snapshot));
+}
+
+fn any_entry() -> impl Strategy<Value = Entry> {
+    prop_oneof![
+        4 => (1..40u64, 1..3u32, 0..3u64).prop_map(|(sequence, version, seconds)| command(sequence, version, seconds)),
+        1 => (1..3u64, 1..3u32).prop_map(|(node, version)| announce(node, version)),
+        1 => (0..9000u64).prop_map(time),
+        1 => (0..5u8, prop::collection::vec(any::<u8>(), 0..300))
+            .prop_map(|(kind, rest)| Entry::command([&[0xc1, b'T', kind][..], &rest].concat())),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn c22_changed_rows_add_up_to_the_ledger(batches in prop::collection::vec(prop::collection::vec(any_entry(), 1..9), 1..9)) {
+        let load = |rows| Ledger::load(Link::new::<Diary<2>>(2), rows, true).unwrap();
+        let (mut ledger, mut stored, mut index) = (load(Rows::new()), Rows::new(), Index::ZERO);
+        for batch in [prelude().to_vec()].into_iter().chain(batches) {
+            for entry in batch {
+                index = index.next();
+                if let Ok(Step::Apply(seconds, mut call)) = ledger.step(index, &entry) {
+                    call.context.wake_after(Duration::from_secs(seconds));
+                    ledger.finish(call, &"x".repeat(200 * (seconds % 3) as usize), &mut bytes::BytesMut::new());
+                }
+            }
+            for change in ledger.take_changes() {
+                match change {
+                    KvOp::Put(key, value) => stored.insert(key, value),
+                    KvOp::Delete(key) => stored.remove(&key),
+                };
+            }
+            prop_assert_eq!(load(stored.clone()).rows(), ledger.rows());
+        }
+    }
+
+    #[test]
+    fn arbitrary_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..400), at: prop::sample::Index) {
+        let mut machine = started::<1>();
+        let once = IdempotencyKey { session: SessionId(2), sequence: 1, floor: 0 };
+        let entries = [Command::Apply { once, version: 1, payload: &bytes }.encode(), bytes.clone().into()];
+        prop_assert_eq!(apply(&mut machine, entries.map(Entry::command)).unwrap().len(), 2);
+        for query in [Query::Ask(&bytes).encode(), [&[0xc1, b'T'][..], &bytes].concat().into()] {
+            prop_assert!(Response::decode(&machine.query(&query).unwrap()).is_some());
+        }
+        let _ = Response::decode(&bytes);
+        let mut damaged = snapshot(&mut machine).to_vec();
+        let at = at.index(damaged.len());
+        damaged[at..].iter_mut().zip(&bytes).take(4).for_each(|(old, new)| *old = *new);
+        let _ = machine.install(Index(9), &mut &damaged[..]);
+    }
+}

@@ -9,7 +9,7 @@ use coracle_level::store::{IdempotencyKey, SessionId, SessionLimits};
 
 /// First bytes of a command or query.
 const MARK: [u8; 2] = [0xc1, b'T'];
-/// Size of the envelope around an application's command.
+/// Maximum size of the envelope around an application's command.
 const ENVELOPE_BYTES: usize = MARK.len() + 1 + 24 + 4;
 /// Maximum size of an encoded reply. Sessions keep replies until the client has them.
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
@@ -28,6 +28,13 @@ pub enum Command<'a> {
         /// The encoded command.
         payload: &'a [u8],
     },
+    /// Executes an application's command that is never retried, and so needs no session.
+    Single {
+        /// The version that the command requires.
+        version: u32,
+        /// The encoded command.
+        payload: &'a [u8],
+    },
     /// Opens a session, whose ID is the entry's index.
     Open(SessionLimits),
     /// Checks that a session is still open.
@@ -37,10 +44,19 @@ pub enum Command<'a> {
 }
 
 impl<'a> Command<'a> {
+    /// Returns the version and the encoding of an application's command.
+    #[inline]
+    pub fn payload(&self) -> Option<(u32, &'a [u8])> {
+        match *self {
+            Command::Apply { version, payload, .. } | Command::Single { version, payload } => Some((version, payload)),
+            _ => None,
+        }
+    }
+
     /// Encodes the command.
+    #[inline]
     pub fn encode(&self) -> Bytes {
-        let payload_bytes = if let Command::Apply { payload, .. } = self { payload.len() } else { 0 };
-        let mut out = Vec::with_capacity(ENVELOPE_BYTES + payload_bytes);
+        let mut out = Vec::with_capacity(ENVELOPE_BYTES + self.payload().map_or(0, |(_, payload)| payload.len()));
         out.put_slice(&MARK);
         match *self {
             Command::Apply { once, version, payload } => {
@@ -63,11 +79,17 @@ impl<'a> Command<'a> {
                 out.put_u64(node.0);
                 out.put_u32(version);
             }
+            Command::Single { version, payload } => {
+                out.put_u8(4);
+                out.put_u32(version);
+                out.put_slice(payload);
+            }
         }
         out.into()
     }
 
     /// Decodes a command.
+    #[inline]
     pub fn decode(bytes: &'a [u8]) -> Option<Command<'a>> {
         let (kind, mut rest) = bytes.strip_prefix(&MARK)?.split_first()?;
         Some(match (kind, rest.len()) {
@@ -77,6 +99,7 @@ impl<'a> Command<'a> {
             }
             (2, 24) => Command::Touch(get_key(&mut rest)),
             (3, 12) => Command::Announce(NodeId(rest.get_u64()), rest.get_u32()),
+            (4, 4..) => Command::Single { version: rest.get_u32(), payload: rest },
             _ => return None,
         })
     }
@@ -88,6 +111,7 @@ fn put_key(once: IdempotencyKey, out: &mut Vec<u8>) {
     out.put_u64(once.floor);
 }
 
+#[inline]
 fn get_key(bytes: &mut &[u8]) -> IdempotencyKey {
     IdempotencyKey { session: SessionId(bytes.get_u64()), sequence: bytes.get_u64(), floor: bytes.get_u64() }
 }
@@ -105,8 +129,8 @@ pub enum Query<'a> {
     Skipped(Index, Index),
 }
 
-/// The applied index, the first index for which the record of skipped commands is complete, and their indexes.
-pub type Skipped = (u64, u64, Vec<u64>);
+/// The first index for which the record of skipped commands is complete, and their indexes.
+pub type Skipped = (u64, Vec<u64>);
 
 impl<'a> Query<'a> {
     /// Encodes the query.
@@ -159,6 +183,7 @@ pub enum Response<'a> {
 
 impl<'a> Response<'a> {
     /// Appends the response.
+    #[inline]
     pub(crate) fn put(&self, out: &mut impl BufMut) {
         match *self {
             Response::Done(result) => {
@@ -189,6 +214,7 @@ impl<'a> Response<'a> {
     }
 
     /// Decodes a response.
+    #[inline]
     pub fn decode(bytes: &'a [u8]) -> Option<Response<'a>> {
         let (kind, mut rest) = bytes.split_first()?;
         Some(match (kind, rest.len()) {

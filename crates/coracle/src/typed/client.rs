@@ -44,14 +44,14 @@ impl TypedClient {
     }
 
     /// Executes a command once, and returns the response that its session holds.
-    pub(super) async fn propose(
+    pub(super) fn propose(
         &self,
         version: u32,
         payload: &[u8],
         options: &HandleOptions,
-    ) -> std::result::Result<Bytes, TypedError> {
-        let attempt = |once| self.attempt(once, Command::Apply { once, version, payload }.encode());
-        self.sessions.send(&*self.backend, options, attempt).await.map_err(TypedError::from_attempt)
+    ) -> impl Future<Output = Result<Bytes>> {
+        let attempt = move |once| self.attempt(once, Command::Apply { once, version, payload }.encode());
+        self.sessions.send(&*self.backend, options, attempt)
     }
 
     async fn attempt(&self, once: IdempotencyKey, command: Bytes) -> Result<Bytes> {
@@ -78,7 +78,7 @@ impl TypedClient {
 }
 
 /// Converts an error for the retry loop that typed handles share with the key-value store.
-fn failed(error: RequestError) -> Error {
+pub(super) fn failed(error: RequestError) -> Error {
     match error {
         RequestError::Rejected(RejectReason::Stopped) => Error::Closed,
         RequestError::Rejected(RejectReason::NotLeader { .. }) => Error::Unavailable("no leader".to_owned()),

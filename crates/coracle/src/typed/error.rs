@@ -1,6 +1,6 @@
 //! The error of typed commands and queries.
 
-use coracle_core::NodeId;
+use coracle_core::{Index, NodeId};
 use coracle_level::Error;
 
 /// An error from a [`TypedHandle`](super::TypedHandle). The handle retries temporary failures, so it returns an error
@@ -54,6 +54,14 @@ pub enum TypedError {
     /// The [external state](super::TypedExternalState) failed the query.
     #[error("{0}")]
     Query(String),
+    /// A subscription's next command is no longer available on this node.
+    #[error("index {requested} has been compacted; subscribe from index {first_available} or later")]
+    Compacted {
+        /// The index that the subscription needed next.
+        requested: Index,
+        /// The first index that is still available.
+        first_available: Index,
+    },
     /// The node has stopped. Use another node.
     #[error("the node has stopped")]
     Stopped,

@@ -263,7 +263,7 @@ impl<S: TypedExternalState> StateMachine for TypedExternal<S> {
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes, StorageError> {
         let Stored { state, ledger, position } = &mut self.stored;
-        match ledger.query(position.index, query) {
+        match ledger.query(query) {
             Ok(query) => {
                 let answer = self.driver.once("query the external state", state.query(query))?;
                 Ok(Ledger::answer(position.index, &answer))

@@ -8,12 +8,12 @@ use coracle_node::Consistency;
 use coracle_typed::{
     Protocol,
     internal::{decode, encode_checked},
-    wire::{Query, Response},
+    wire::{Command, Query, Response},
 };
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
-use super::{TypedClient, TypedError};
+use super::{TypedClient, TypedError, client::failed};
 
 /// Time that a rejected command waits for the members' versions to reach the log. A node announces its version only
 /// after it has started, so a command that directly follows an upgrade would otherwise fail.
@@ -60,22 +60,38 @@ impl<M: Protocol> TypedHandle<M> {
     pub fn propose(&self, command: M::Command) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
         let (version, payload) = (M::required_version(&command), encode_checked(&command));
         async move {
-            let payload = payload.map_err(|why| TypedError::Codec(format!("cannot serialize the command: {why}")))?;
+            let payload = payload.map_err(unserializable)?;
             let start = (version > 1).then(Instant::now);
-            let mut response = self.client.propose(version, &payload, &self.options).await?;
-            if let (Some(Response::Unsupported { .. }), Some(start)) = (Response::decode(&response), start)
+            let mut response = self.client.propose(version, &payload, &self.options).await;
+            if let Some(start) = start
+                && response.as_ref().is_ok_and(|it| matches!(Response::decode(it), Some(Response::Unsupported { .. })))
                 && let Some(options) = Box::pin(self.wait_for_version(version, start)).await
             {
-                response = Box::pin(self.client.propose(version, &payload, &options)).await?;
+                response = Box::pin(self.client.propose(version, &payload, &options)).await;
             }
-            match Response::decode(&response) {
-                Some(Response::Done(reply)) => decode(reply).map_err(TypedError::Reply),
-                Some(Response::Unencodable(why)) => Err(TypedError::Reply(why.to_owned())),
-                Some(Response::Unsupported { node, supported }) => {
-                    Err(TypedError::UnsupportedVersion { version, supported, node })
-                }
-                Some(Response::Undecodable) => Err(undecodable("command")),
-                _ => Err(TypedError::Unknown("the leader sent an invalid response".to_owned())),
+            decode_reply(version, &response.map_err(TypedError::from_attempt)?)
+        }
+    }
+
+    /// Replicates a command in a single attempt and without a session, which is cheaper than
+    /// [`propose`](TypedHandle::propose). It suits commands that are idempotent or may be lost, such as samples.
+    ///
+    /// Nothing is retried, so the handle's timeout does not apply, but the node's
+    /// [command timeout](crate::Builder::command_timeout) does. The reply is limited to 1 MiB.
+    ///
+    /// # Errors
+    /// Fails with [`TypedError::Unknown`] or [`TypedError::Unavailable`] when the leader changes. See [`TypedError`]
+    /// for the other cases.
+    pub fn propose_at_most_once(
+        &self,
+        command: M::Command,
+    ) -> impl Future<Output = Result<M::Reply, TypedError>> + Send {
+        let version = M::required_version(&command);
+        let command = encode_checked(&command).map(|payload| Command::Single { version, payload: &payload }.encode());
+        async move {
+            match self.client.node().propose(command.map_err(unserializable)?).await {
+                Ok(response) => decode_reply(version, &response.data),
+                Err(error) => Err(TypedError::from_attempt(failed(error))),
             }
         }
     }
@@ -137,6 +153,22 @@ impl<M: Protocol> TypedHandle<M> {
             _ => Err(undecodable("query")),
         }
     }
+}
+
+fn decode_reply<T: DeserializeOwned>(version: u32, response: &[u8]) -> Result<T, TypedError> {
+    match Response::decode(response) {
+        Some(Response::Done(reply)) => decode(reply).map_err(TypedError::Reply),
+        Some(Response::Unencodable(why)) => Err(TypedError::Reply(why.to_owned())),
+        Some(Response::Unsupported { node, supported }) => {
+            Err(TypedError::UnsupportedVersion { version, supported, node })
+        }
+        Some(Response::Undecodable) => Err(undecodable("command")),
+        _ => Err(TypedError::Unknown("the leader sent an invalid response".to_owned())),
+    }
+}
+
+fn unserializable(why: String) -> TypedError {
+    TypedError::Codec(format!("cannot serialize the command: {why}"))
 }
 
 fn undecodable(what: &str) -> TypedError {

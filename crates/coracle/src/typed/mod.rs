@@ -12,6 +12,7 @@ mod client;
 mod error;
 mod external;
 mod handle;
+mod subscription;
 
 pub use coracle_core::{Index, LogTime};
 pub use coracle_typed::{ApplyContext, CustomSnapshot, Protocol, SnapshotError, Typed, TypedMachine};
@@ -21,4 +22,5 @@ pub use self::{
     error::TypedError,
     external::{Record, RecordChange, TypedExternal, TypedExternalState},
     handle::TypedHandle,
+    subscription::{AppliedCommand, TypedSubscription},
 };

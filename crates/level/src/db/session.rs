@@ -1,6 +1,6 @@
 //! Sessions, whose sequence numbers make a write take effect once, however often it is retried (C22).
 
-use std::{collections::VecDeque, fmt, mem, sync::Arc, time::Duration};
+use std::{collections::VecDeque, fmt, mem, pin::pin, sync::Arc, time::Duration};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
@@ -102,11 +102,15 @@ impl Sessions {
         mut attempt: impl FnMut(IdempotencyKey) -> F,
     ) -> Result<T> {
         let mut attempts = Attempts::new(options);
-        let write = self.pool.begin(kv, 1, &mut attempts).await?;
+        // Boxing the rare path and pinning each attempt keep this future small, because every write moves it.
+        let write = match self.pool.try_begin(1, Instant::now()) {
+            Some(write) => write,
+            None => Box::pin(self.pool.begin(kv, 1, &mut attempts)).await?,
+        };
         let mut may_have_committed = false;
         loop {
             let key = write.idempotency_key();
-            let error = match attempts.call(attempt(key)).await {
+            let error = match attempts.call(pin!(attempt(key))).await {
                 Ok(response) => return Ok(response),
                 // The write had no effect. The replies to others are deleted when all earlier writes have ended, so the
                 // oldest one would wait in vain.

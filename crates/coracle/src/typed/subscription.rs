@@ -1,0 +1,127 @@
+//! Change data capture for typed state machines.
+
+use std::{
+    fmt,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use coracle_core::Index;
+use coracle_node::{CommittedCommand, Consistency, SubscriptionError};
+use coracle_typed::{
+    Protocol,
+    internal::decode,
+    wire::{Command, Query, Skipped},
+};
+use futures_util::{Stream, StreamExt, stream};
+
+use super::{TypedError, TypedHandle};
+
+/// Maximum number of commands that share one lookup of the skipped commands.
+const BATCH_MAX: usize = 256;
+
+/// A command that took effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AppliedCommand<C> {
+    /// The index of the entry that executed the command.
+    pub index: Index,
+    /// The version that the command was proposed with.
+    pub version: u32,
+    /// The command.
+    pub command: C,
+}
+
+/// A command that took effect, still encoded.
+type Effective = Result<CommittedCommand, TypedError>;
+
+/// A stream of the commands that took effect, from [`TypedHandle::subscribe`]. It ends after its first error, and never
+/// without one.
+#[must_use = "a subscription does nothing until it is polled"]
+pub struct TypedSubscription<M> {
+    /// `None` after an error.
+    commands: Option<Pin<Box<dyn Stream<Item = Effective> + Send>>>,
+    machine: std::marker::PhantomData<fn() -> M>,
+}
+
+impl<M: Protocol> TypedHandle<M> {
+    /// Subscribes to the commands that took effect at index `from` and later, for change data capture.
+    ///
+    /// The stream yields each command once and in log order, after this node has applied it. It omits retries and
+    /// rejected commands, and does not report [wake-ups](super::TypedMachine::wake). Indexes are the same on every
+    /// node, so a consumer can resume anywhere after the last index that it has processed. To start from a copy of the
+    /// state, take it with [`query_with_index`](TypedHandle::query_with_index).
+    ///
+    /// A subscription does not prevent log compaction: a consumer that falls too far behind receives
+    /// [`TypedError::Compacted`].
+    pub fn subscribe(&self, from: Index) -> TypedSubscription<M> {
+        let (handle, batches) = (self.clone(), self.client.node().subscribe(from).ready_chunks(BATCH_MAX));
+        let commands = batches.then(move |batch| handle.clone().effective(batch)).flat_map(stream::iter);
+        TypedSubscription { commands: Some(Box::pin(commands)), machine: std::marker::PhantomData }
+    }
+
+    /// Removes the commands that had no effect from a batch that this node has applied.
+    async fn effective(self, batch: Vec<Result<CommittedCommand, SubscriptionError>>) -> Vec<Effective> {
+        let mut batch: Vec<Effective> = batch.into_iter().map(|command| command.map_err(ended)).collect();
+        batch.retain(|command| command.as_ref().map_or(true, |command| payload(command).is_some()));
+        let indexes = batch.iter().flatten().map(|command| command.index);
+        let (Some(first), Some(last)) = (indexes.clone().min(), indexes.max()) else { return batch };
+        match self.ask::<Skipped>(Query::Skipped(first, last), Consistency::Stale).await {
+            Ok((known_from, _)) if first.0 < known_from => {
+                vec![Err(TypedError::Compacted { requested: first, first_available: Index(known_from) })]
+            }
+            Ok((_, skipped)) => {
+                batch.retain(|command| !command.as_ref().is_ok_and(|it| skipped.binary_search(&it.index.0).is_ok()));
+                batch
+            }
+            Err(error) => vec![Err(error)],
+        }
+    }
+}
+
+/// Returns the version and the encoding of an application's command.
+fn payload(command: &CommittedCommand) -> Option<(u32, &[u8])> {
+    Command::decode(&command.data)?.payload()
+}
+
+fn ended(error: SubscriptionError) -> TypedError {
+    match error {
+        SubscriptionError::Compacted { requested, first_available } => {
+            TypedError::Compacted { requested, first_available }
+        }
+        SubscriptionError::Stopped => TypedError::Stopped,
+        error => TypedError::Unavailable(error.to_string()),
+    }
+}
+
+impl<M: Protocol> TypedSubscription<M> {
+    /// Waits for the next command. Returns `None` only after an error. This method is cancel safe.
+    pub async fn next(&mut self) -> Option<Result<AppliedCommand<M::Command>, TypedError>> {
+        StreamExt::next(self).await
+    }
+}
+
+impl<M: Protocol> Stream for TypedSubscription<M> {
+    type Item = Result<AppliedCommand<M::Command>, TypedError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Some(commands) = &mut self.commands else { return Poll::Ready(None) };
+        let next = std::task::ready!(commands.poll_next_unpin(context)).map(|committed| {
+            let committed = committed?;
+            let (index, (version, encoded)) = (committed.index, payload(&committed).unwrap_or_default());
+            let undecodable =
+                |why| TypedError::Codec(format!("cannot deserialize the command at index {index}: {why}"));
+            Ok(AppliedCommand { index, version, command: decode(encoded).map_err(undecodable)? })
+        });
+        if !matches!(next, Some(Ok(_))) {
+            self.commands = None;
+        }
+        Poll::Ready(next)
+    }
+}
+
+impl<M> fmt::Debug for TypedSubscription<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TypedSubscription").finish_non_exhaustive()
+    }
+}

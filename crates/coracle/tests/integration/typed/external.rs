@@ -1,0 +1,142 @@
+//! Typed states outside the node's store, whose transactions fail at every step.
+
+use std::{
+    collections::BTreeMap,
+    io::{Cursor, Read},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use coracle::{
+    ExternalError,
+    prelude::*,
+    testing::TestCluster,
+    typed::{Record, RecordChange, TypedError, TypedExternal, TypedExternalState},
+};
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+
+/// The durable part of a database, which outlives its node.
+#[derive(Default)]
+struct Disk {
+    count: u64,
+    records: BTreeMap<Bytes, Bytes>,
+    /// Steps that fail once, from the back.
+    faults: Vec<&'static str>,
+    /// Most records that one commit has written.
+    written_max: usize,
+}
+
+struct Database {
+    disk: Arc<Mutex<Disk>>,
+    uncommitted: u64,
+}
+
+impl Database {
+    fn step(&self, name: &str) -> Result<(), ExternalError> {
+        self.disk.lock().faults.pop_if(|fault| *fault == name).map_or(Ok(()), |fault| Err(fault.into()))
+    }
+}
+
+impl TypedExternalState for Database {
+    type Command = u64;
+    type Reply = u64;
+    type Query = ();
+    type Answer = u64;
+
+    async fn recover(&mut self) -> Result<Vec<Record>, ExternalError> {
+        self.step("recover")?;
+        self.uncommitted = 0;
+        Ok(self.disk.lock().records.clone().into_iter().collect())
+    }
+
+    async fn apply(&mut self, amount: u64, _: &mut ApplyContext) -> Result<u64, ExternalError> {
+        self.uncommitted += amount;
+        self.step("apply")?;
+        Ok(self.disk.lock().count + self.uncommitted)
+    }
+
+    async fn commit(&mut self, records: &[RecordChange]) -> Result<(), ExternalError> {
+        let has_command = self.uncommitted > 0;
+        if has_command {
+            self.step("before the commit")?;
+        }
+        let mut disk = self.disk.lock();
+        disk.count += std::mem::take(&mut self.uncommitted);
+        disk.written_max = disk.written_max.max(records.len());
+        for (key, value) in records.iter().cloned() {
+            match value {
+                Some(value) => disk.records.insert(key, value),
+                None => disk.records.remove(&key),
+            };
+        }
+        drop(disk);
+        if has_command { self.step("after the commit") } else { Ok(()) }
+    }
+
+    async fn query(&mut self, (): ()) -> Result<u64, ExternalError> {
+        self.step("query").map(|()| self.disk.lock().count)
+    }
+
+    async fn save(&mut self) -> Result<Box<dyn Read + Send>, ExternalError> {
+        Ok(Box::new(Cursor::new(self.disk.lock().count.to_string())))
+    }
+
+    async fn load(&mut self, snapshot: &mut dyn Read, records: &[Record]) -> Result<(), ExternalError> {
+        let count = std::io::read_to_string(snapshot)?.parse()?;
+        self.step("load")?;
+        let mut disk = self.disk.lock();
+        (disk.count, disk.records) = (count, records.iter().cloned().collect());
+        Ok(())
+    }
+}
+
+async fn start() -> (TestCluster, [Arc<Mutex<Disk>>; 3]) {
+    let disks: [Arc<Mutex<Disk>>; 3] = Default::default();
+    let shared = disks.clone();
+    let cluster = TestCluster::start_with(3, move |index, builder| {
+        let database = Database { disk: shared[index].clone(), uncommitted: 0 };
+        let machine = TypedExternal::open(database).now_or_never().unwrap().unwrap();
+        builder.state_machine(machine).options(|options| options.replica.log_entries_kept = 0)
+    });
+    (cluster.await, disks)
+}
+
+fn handle(cluster: &TestCluster, index: usize) -> TypedHandle<TypedExternal<Database>> {
+    cluster.node(index).typed().unwrap().with_timeout(Duration::from_secs(60))
+}
+
+#[tokio::test(start_paused = true)]
+async fn c22_replies_survive_failed_and_half_failed_transactions() {
+    let (cluster, disks) = start().await;
+    let leader = cluster.leader().await;
+    let counter = handle(&cluster, leader);
+    disks[leader].lock().faults = vec!["query", "recover", "after the commit", "before the commit", "recover", "apply"];
+    assert_eq!(counter.propose(5).await, Ok(5));
+    assert!(matches!(counter.query(()).await, Err(TypedError::Query(why)) if why.ends_with("query")));
+    for count in 6..100 {
+        assert_eq!(counter.propose(1).await, Ok(count));
+    }
+    let disk = disks[leader].lock();
+    assert!(disk.faults.is_empty() && disk.records.len() < 10 && disk.written_max < 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn c22_sessions_survive_restarts_and_a_retried_snapshot_installation() {
+    let (cluster, disks) = start().await;
+    let (leader, behind) = (cluster.leader().await, cluster.follower().await);
+    let (counter, third) = (handle(&cluster, leader), 3 - leader - behind);
+    cluster.crash(behind).await;
+    assert_eq!(counter.propose(5).await, Ok(5));
+    cluster.node(leader).snapshot().await.unwrap();
+    disks[behind].lock().faults = vec!["load", "load"];
+    cluster.restart(behind).await;
+    cluster.crash(third).await;
+    cluster.restart(third).await;
+    assert_eq!(counter.propose(2).await, Ok(7));
+    for index in 0..3 {
+        assert_eq!(handle(&cluster, index).query(()).await, Ok(7));
+    }
+    assert!(disks[behind].lock().faults.is_empty());
+}
