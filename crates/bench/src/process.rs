@@ -7,6 +7,8 @@
 mod openraft;
 mod ours;
 mod table;
+#[cfg(feature = "typed")]
+mod typed;
 
 use std::{
     error::Error,
@@ -28,6 +30,8 @@ use tokio::{
 
 #[cfg(feature = "peers")]
 use self::openraft::OpenRaft;
+#[cfg(feature = "typed")]
+use self::typed::TypedNodes;
 use self::{ours::Ours, table::Row};
 use crate::{counting, machine, measure::Spread, payload};
 
@@ -100,6 +104,12 @@ impl Threads {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Ours,
+    #[cfg(feature = "typed")]
+    TypedInline,
+    #[cfg(feature = "typed")]
+    TypedSessions,
+    #[cfg(feature = "typed")]
+    Typed,
     #[cfg(feature = "peers")]
     OpenRaft,
 }
@@ -107,6 +117,12 @@ enum Kind {
 /// All implementations, in the order of the table.
 const KINDS: &[Kind] = &[
     Kind::Ours,
+    #[cfg(feature = "typed")]
+    Kind::TypedInline,
+    #[cfg(feature = "typed")]
+    Kind::TypedSessions,
+    #[cfg(feature = "typed")]
+    Kind::Typed,
     #[cfg(feature = "peers")]
     Kind::OpenRaft,
 ];
@@ -115,6 +131,12 @@ impl Kind {
     fn name(self) -> &'static str {
         match self {
             Kind::Ours => table::OURS,
+            #[cfg(feature = "typed")]
+            Kind::TypedInline => "coracle, typed, inline, no sessions",
+            #[cfg(feature = "typed")]
+            Kind::TypedSessions => "coracle, typed, inline, sessions",
+            #[cfg(feature = "typed")]
+            Kind::Typed => "coracle, typed, own thread, sessions",
             #[cfg(feature = "peers")]
             Kind::OpenRaft => "openraft 0.9",
         }
@@ -123,6 +145,12 @@ impl Kind {
     fn time(self, plan: &Plan, threads: Threads, clients: usize) -> Result<Run, Failure> {
         match self {
             Kind::Ours => time::<Ours>(plan, threads, clients),
+            #[cfg(feature = "typed")]
+            Kind::TypedInline => time::<TypedNodes<true, false>>(plan, threads, clients),
+            #[cfg(feature = "typed")]
+            Kind::TypedSessions => time::<TypedNodes<true, true>>(plan, threads, clients),
+            #[cfg(feature = "typed")]
+            Kind::Typed => time::<TypedNodes<false, true>>(plan, threads, clients),
             #[cfg(feature = "peers")]
             Kind::OpenRaft => time::<OpenRaft>(plan, threads, clients),
         }
@@ -131,6 +159,12 @@ impl Kind {
     fn count(self, threads: Threads, clients: usize, operations: usize) -> Result<Counted, Failure> {
         match self {
             Kind::Ours => count::<Ours>(threads, clients, operations),
+            #[cfg(feature = "typed")]
+            Kind::TypedInline => count::<TypedNodes<true, false>>(threads, clients, operations),
+            #[cfg(feature = "typed")]
+            Kind::TypedSessions => count::<TypedNodes<true, true>>(threads, clients, operations),
+            #[cfg(feature = "typed")]
+            Kind::Typed => count::<TypedNodes<false, true>>(threads, clients, operations),
             #[cfg(feature = "peers")]
             Kind::OpenRaft => count::<OpenRaft>(threads, clients, operations),
         }
@@ -143,7 +177,7 @@ pub struct Options {
     /// Do one short run, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only Coracle (useful for profiling).
+    /// Measure only Coracle's untyped API (useful for profiling).
     #[arg(long)]
     alone: bool,
     /// Number of clients [default: 1, then 64, then 1024].

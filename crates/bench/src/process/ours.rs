@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use super::{Failure, Settings, Subject};
 
 /// Maximum time for the first election.
-const DEADLINE: Duration = Duration::from_secs(30);
+pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 
 /// A state machine that adds up the sizes of its commands.
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl Subject for Ours {
             let options = options(settings, at);
             let (store, transport) = (Arc::new(MemoryStore::new()), Arc::new(network.transport()));
             starting.spawn(async move {
-                Node::start(options, store, transport, Box::new(InMemory::new(Sum::default()))).await
+                Node::start(options, store, transport, Box::new(InMemory::new(Sum::default()).inline())).await
             });
         }
         let nodes: Result<Vec<Node>, _> = starting.join_all().await.into_iter().collect();

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::Counted;
 use crate::measure::Spread;
 
-/// Name of Coracle in the table.
+/// Name of Coracle in the table. The names of its typed rows start with it.
 pub(super) const OURS: &str = "coracle";
 
 /// Results of one implementation with one load.
@@ -52,8 +52,8 @@ pub(super) fn render(rows: &[Row]) -> String {
 
 /// Returns Coracle's throughput as a multiple of openraft's with the same load. Returns `None` for openraft's own rows.
 fn ratio(row: &Row, rows: &[Row]) -> Option<f64> {
-    let peer = rows.iter().find(|peer| peer.clients == row.clients && peer.name != OURS)?;
-    (row.name == OURS).then(|| row.throughput.median / peer.throughput.median)
+    let peer = rows.iter().find(|peer| peer.clients == row.clients && !peer.name.starts_with(OURS))?;
+    row.name.starts_with(OURS).then(|| row.throughput.median / peer.throughput.median)
 }
 
 #[cfg(test)]
