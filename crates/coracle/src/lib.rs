@@ -41,10 +41,12 @@
 //! | Read, write, scan and watch keys, with transactions, TTLs and leases | [`Node::db`] and the [`level`] module |
 //! | Check a node's state, or follow its events | [`status`](coracle_node::Node::status), [`observe`](coracle_node::Node::observe) and [`Node::metrics`] |
 //! | Add and remove members | [`Builder::join`], [`join`](coracle_node::Node::join) and [`leave`](coracle_node::Node::leave) |
-//! | Replicate your own state machine | [`Builder::state_machine`], and [`ExternalState`] to keep it in your own file or database |
+//! | Replicate your own state machine | The [`typed`] module, or [`Builder::state_machine`] with raw bytes |
+//! | Test your application under crashes and partitions | The `testing` module |
 //! | Run many Raft groups in one process | [`Groups`] |
 //! | Plug in your own storage or transport | [`Builder::store`] and [`Builder::transport`] |
-//! | Recover from a backup | [`restore`] and [`StoppedNode`] |
+//! | Back up, restore, or recover from quorum loss | [`Node::backup`] and [`Recovery`] |
+//! | Stream committed commands to another system | [`subscribe`](coracle_node::Node::subscribe) |
 //!
 //! # Serving clients
 //!
@@ -119,7 +121,12 @@ pub use metrics::{Labels, Metric, Metrics, Samples};
 pub use node::Node;
 pub use open::{StoreOptions, TransportOptions, open_store, open_store_with, open_transport};
 pub use prepared::PreparedNode;
-pub use recovery::*;
+#[doc(hidden)]
+pub use recovery::is_library_backup;
+pub use recovery::{
+    Backup, BackupError, BackupReader, Recovery, RecoveryError, RestoredCluster, RestoredGroup, StoppedNode,
+    StoredGroup, restore, restore_at,
+};
 pub use space::{Defragmented, DiskUsage};
 pub use storage_url::{StateEngine, StorageUrl, StorageUrlError};
 

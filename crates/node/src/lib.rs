@@ -87,10 +87,15 @@ pub use coracle_replica::{Consistency, FoundingRefusal, JoinRefusal, JoinRole, L
 pub use deletion::DeleteError;
 pub use error::{Configuration, StartError, StopReason};
 pub use groups::{GroupState, Groups};
-pub use handle::*;
+pub use handle::{
+    AppliedError, CommittedCommand, MemberRequestError, Node, Pipeline, StoredSnapshots, Subscription,
+    SubscriptionError, TransferError, WeakNode,
+};
 pub use host::Reservation;
 pub use io::disk_reserve::DiskReserve;
-pub use io::external::*;
+#[doc(hidden)]
+pub use io::external::ExternalDriver;
+pub use io::external::{External, ExternalError, ExternalState};
 pub use io::identity::IdGenerator;
 pub use observe::event::{NodeEvent, StateFailure};
 pub use observe::measurements::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements};

@@ -206,15 +206,14 @@ impl Starting {
         recovered: Start,
     ) -> Result<(Replica, Storage), StartError> {
         let Starting { options, process, resources, state, inbox, .. } = self;
-        let (clock, boot_nonce) = (process.clock, process.boot_nonce);
-        // With equal seeds, one process would campaign first in all groups. The factor, 2^64 divided by the golden
-        // ratio, spreads consecutive group numbers.
-        let seed = boot_nonce.wrapping_add(options.group.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        // A group can restart in a running process, and numbers its requests from 0 again. With the process's nonce,
+        // peers would take them for repetitions (C24), and one process would campaign first in all groups.
+        let (clock, boot_nonce) = (process.clock, identity::random()?);
         options.replica.boot_nonce = boot_nonce;
         options.replica.raft.id = process.identity.node;
-        options.replica.raft.seed = seed;
+        options.replica.raft.seed = boot_nonce;
         let (engine, incarnation) = (process.store.engine, process.identity.incarnation);
-        tracing::info!(seed, boot_nonce, %incarnation, engine, "starting the replica");
+        tracing::info!(seed = boot_nonce, boot_nonce, %incarnation, engine, "starting the replica");
         let mut replica = Replica::new(options.replica.clone(), recovered, clock.now()).map_err(Configuration::from)?;
         let snapshots = identity::format_snapshots(&resources.store, &resources.identity, options.group)?;
         let storage = Storage::new(&resources.threads, options.group, snapshots, machine, inbox.clone())

@@ -271,7 +271,8 @@ mod tests {
         let failure = Failure::Rejected(RejectReason::Membership { why: "at least one voter must remain" });
         let is_operation = |bytes: &[u8]| Operation::decode(bytes).is_ok_and(|decoded| decoded == operation);
         let is_answer = |bytes: &[u8]| Answer::<Index>::decode(bytes).is_ok_and(|it| it.0 == Err(failure.clone()));
-        let cases: [(_, &dyn Fn(&[u8]) -> bool); 2] =
+        type Check<'a> = &'a dyn Fn(&[u8]) -> bool;
+        let cases: [(_, Check<'_>); 2] =
             [(operation.encode(), &is_operation), (Answer::<Index>(Err(failure.clone())).encode(), &is_answer)];
         for (bytes, is_original) in cases {
             assert!(is_original(&bytes));

@@ -202,7 +202,7 @@ impl Node {
             member,
             sender: own.id,
             incarnation: own.incarnation,
-            boot_nonce: own.boot_nonce,
+            boot_nonce: self.shared.options.replica.boot_nonce,
             number: self.next_request().0,
             request,
         };

@@ -192,7 +192,9 @@ impl World {
             return Ok(());
         };
         running.pace.serving = Some((Witness { term, floor: floor.max(logged) }, slowest));
-        let can_write = applied == raft.last_index() && !raft.is_transferring() && !raft.is_full();
+        // Format 1 has no time entries, although a typed state machine can have deadlines in it.
+        let has_time = self.ghost.format_at(applied) > 1;
+        let can_write = has_time && applied == raft.last_index() && !raft.is_transferring() && !raft.is_full();
         let Some(deadline) = machine.next_deadline().filter(|_| can_write) else { return Ok(()) };
         let due = duration(deadline).clamp(logged + TIME_RESOLUTION, logged + UNLOGGED_MAX - 2 * LOSS_MAX);
         if floor < due {
