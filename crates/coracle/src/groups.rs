@@ -127,7 +127,7 @@ impl Groups {
     ///
     /// # Errors
     /// Fails if the group has no quorum. If the call fails or is cancelled after it has removed the other members, the
-    /// group lives on in this process alone; call it again.
+    /// group lives on in this process alone; start it if it has stopped, and call this again.
     pub async fn delete_group(&self, number: u64) -> Result<(), DeleteError> {
         self.groups.delete_group(GroupId(number)).await.inspect(|()| self.forget_if_stopped(number))
     }
@@ -143,8 +143,8 @@ impl Groups {
         self.groups.abandon_replica(GroupId(number)).await.inspect(|()| self.forget_if_stopped(number))
     }
 
-    /// Turns [leader balancing](GroupsBuilder::balance_leaders) on or off, for example to drain a process for
-    /// maintenance.
+    /// Turns [leader balancing](GroupsBuilder::balance_leaders) on or off. A process without it gives no leaders away
+    /// but still receives them, so turn it off in all processes before you drain one.
     pub fn set_leader_balancing(&self, is_on: bool) {
         self.groups.set_leader_balancing(is_on);
     }

@@ -159,3 +159,7 @@ struct BackupGuide;
 #[cfg(all(doctest, feature = "memory"))]
 #[doc = include_str!("../../../docs/guides/change-data-capture.md")]
 struct ChangeDataCaptureGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guides/groups.md")]
+struct GroupsGuide;

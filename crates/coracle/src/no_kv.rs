@@ -10,7 +10,8 @@ pub(crate) struct NoKv;
 
 fn unsupported() -> Error {
     Error::Unsupported(
-        "the node has a custom state machine and no key-value store; use Node::propose and Node::query".to_owned(),
+        "the node has a custom state machine and no key-value store; use Node::typed, or Node::propose and Node::query"
+            .to_owned(),
     )
 }
 

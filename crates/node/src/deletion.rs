@@ -11,7 +11,7 @@ use coracle_replica::{RequestError, Tombstone};
 use coracle_storage::{RecoveredLog, StorageError};
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use crate::{
@@ -61,8 +61,10 @@ pub enum DeleteError {
         /// The group.
         group: GroupId,
     },
-    /// Deleting a whole group needs a running replica.
-    #[error("group {group} is not running in this process; start it first, or delete it from another member")]
+    /// Deleting a whole group needs a running replica that is a member.
+    #[error(
+        "this process is not a running member of group {group}; start the group first, or delete it from another member"
+    )]
     NotRunning {
         /// The group.
         group: GroupId,
@@ -111,7 +113,7 @@ impl Groups {
     /// State that your state machine keeps outside the node's store is yours to delete afterwards.
     ///
     /// # Errors
-    /// Returns [`DeleteError::NotRemoved`], and changes nothing, unless the removal is committed.
+    /// Returns [`DeleteError::NotRemoved`], and deletes nothing, unless the removal is committed.
     pub async fn delete_replica(&self, group: GroupId) -> Result<(), DeleteError> {
         let process = &self.process;
         check_support(process)?;
@@ -144,7 +146,7 @@ impl Groups {
     ///
     /// # Errors
     /// Fails if the group has no quorum. If the call fails or is cancelled after the others were removed, the group
-    /// lives on in this process alone; call it again.
+    /// lives on in this process alone; start it if it has stopped, and call this again.
     pub async fn delete_group(&self, group: GroupId) -> Result<(), DeleteError> {
         let (process, own) = (&self.process, self.id());
         check_support(process)?;
@@ -155,6 +157,10 @@ impl Groups {
             };
         };
         let failed = |source| DeleteError::Members { group, source };
+        // A replica that is catching up does not know the members yet, and would take itself for the last one.
+        if hosted.state.membership() != MembershipState::Member {
+            return Err(DeleteError::NotRunning { group });
+        }
         let members = node.raft_status().membership.clone();
         let remove: Vec<NodeId> = members.nodes.iter().map(|node| node.id).filter(|id| *id != own).collect();
         if !remove.is_empty() {
@@ -202,7 +208,8 @@ fn check_support(process: &Process) -> Result<(), DeleteError> {
 }
 
 fn is_last_member(status: &Status) -> bool {
-    status.membership_index <= status.commit_index && status.membership.nodes.iter().all(|node| node.id == status.id)
+    status.membership_index <= status.commit_index
+        && matches!(&status.membership.nodes[..], [only] if only.id == status.id)
 }
 
 async fn stop(process: &Process, hosted: &HostedGroup) {
@@ -273,9 +280,8 @@ impl Stopped {
         let reading = resources.blocking(move |resources| {
             let log = resources.store.log();
             if let Some((deletion, true)) = tombstone::read(&*log, group)? {
-                if !deletion.is_finished {
-                    tombstone::finish(resources, group, deletion)?;
-                }
+                // Even after a finished deletion, a refused start may have opened the state machine's data again.
+                tombstone::finish(resources, group, deletion)?;
                 return Ok(None);
             }
             let log = log.recover(group, 0)?;
@@ -319,11 +325,12 @@ impl Stopped {
 /// Deletes the running replicas of groups that another process has deleted. It checks those that were reported, and
 /// those that stay without a leader, since this process may have missed the report.
 pub(crate) async fn delete_orphans(process: Weak<Process>, host: Arc<GroupHost>) {
-    let mut leaderless = BTreeSet::new();
+    let (mut leaderless, mut due) = (BTreeSet::new(), Instant::now() + ORPHAN_INTERVAL);
     loop {
-        let suspects = match timeout(ORPHAN_INTERVAL, host.suspects()).await {
+        let suspects = match timeout_at(due, host.suspects()).await {
             Ok(reported) => reported,
             Err(_) => {
+                due = Instant::now() + ORPHAN_INTERVAL;
                 let earlier = std::mem::replace(&mut leaderless, leaderless_groups(&host));
                 &earlier & &leaderless
             }

@@ -53,6 +53,9 @@ pub(super) fn restore(
         return Ok(None);
     }
     let side = SideLog::read(&*log, own.group)?;
+    if side.deletion.is_some_and(|deletion| !deletion.is_finished) {
+        return Err(Configuration::DeletionUnfinished { group: own.group }.into());
+    }
     let owner = side.machine.clone().or(inferred);
     if let Some(found) = owner.clone().filter(|owner| !machine.may_open(owner)) {
         return Err(Configuration::StateMachine { group: own.group, found, expected: machine.clone() }.into());

@@ -4,12 +4,18 @@ use std::{sync::Arc, time::Duration};
 
 use coracle_core::Status;
 use coracle_transport::Transport;
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use crate::{
     cluster::shared_state::{Activity, MembershipState, SharedNodeState},
     inbox::Inbox,
 };
+
+/// Longest wait of a hibernating leader's tasks while a member does not respond.
+const SILENT_PEER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Context of the tasks that run beside a node's event loop, and end with it.
 #[derive(Clone)]
@@ -32,7 +38,10 @@ impl Background {
         // These come before the check, so that no change in between is missed.
         let (claimed, changed) = (state.moves.claimed.notified(), state.metadata.changed.notified());
         if !self.has_record_work() {
+            // A silent member may need an invitation before it can accept the leader, let alone wake it.
+            let has_silent_peer = self.status.borrow().peers.iter().any(|peer| !peer.is_active);
             tokio::select! {
+                () = sleep(SILENT_PEER_INTERVAL), if has_silent_peer => {}
                 _ = activity.wait_for(|activity| *activity != Activity::Hibernating) => {}
                 () = claimed => {}
                 () = changed => {}

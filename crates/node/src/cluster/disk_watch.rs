@@ -20,7 +20,7 @@ use crate::{
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Room below which the interval is a tenth as long.
 const TIGHT_BYTES: u64 = 2 << 30;
-/// A hibernating group is measured in one of this many rounds. The turn that follows also checks its state's health.
+/// A hibernating group is measured once in this many intervals. The turn that follows also checks its state's health.
 const HIBERNATING_ROUNDS: u64 = 60;
 
 /// See the module. One task and one blocking call serve all groups.
@@ -63,12 +63,11 @@ impl DiskWatch {
                 is_tight = measure(added).await.unwrap_or_default() || is_tight;
             }
             let (mut due, mut position) = (Vec::new(), round);
+            let period = HIBERNATING_ROUNDS * if is_tight { 10 } else { 1 };
             groups.retain(|group| {
                 position += 1;
                 let activity = group.state.activity();
-                if activity == Activity::Awake
-                    || activity == Activity::Hibernating && position % HIBERNATING_ROUNDS == 0
-                {
+                if activity == Activity::Awake || activity == Activity::Hibernating && position % period == 0 {
                     due.push(group.clone());
                 }
                 activity != Activity::Ended

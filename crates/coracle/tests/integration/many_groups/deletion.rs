@@ -110,6 +110,16 @@ async fn c32_a_deleted_group_disappears_everywhere_even_from_a_process_that_was_
 }
 
 #[tokio::test(start_paused = true)]
+async fn c32_a_replica_that_has_not_caught_up_cannot_delete_its_group() {
+    let processes = Processes::open(4).await;
+    processes.create([1]).await;
+    let joiner = processes.all[3].group(1).join(THREE).start().await.unwrap();
+    processes.network.isolate(4);
+    assert_eq!(joiner.status().role, "joining");
+    assert!(matches!(processes.all[3].delete_group(1).await, Err(DeleteError::NotRunning { .. })));
+}
+
+#[tokio::test(start_paused = true)]
 async fn c32_an_abandoned_replica_can_join_another_cluster() {
     let processes = Processes::open(4).await;
     processes.create([1]).await;
