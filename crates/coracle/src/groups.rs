@@ -34,8 +34,8 @@ const OPENING_MAX: usize = 16;
 /// Multiple Raft groups in one process, sharing one store and one transport. Each group has its own leader, log and
 /// data.
 ///
-/// The groups share connections, threads and disk syncs, and idle groups [hibernate](GroupBuilder::hibernate_after), so a process can host many thousands.
-/// Cloning is cheap. Dropping the last clone does not stop running groups.
+/// The groups share connections, threads and disk syncs, and idle groups [hibernate](GroupBuilder::hibernate_after), so
+/// a process can host many thousands. Cloning is cheap. Dropping the last clone does not stop running groups.
 ///
 /// ```
 /// use coracle::Groups;
@@ -258,8 +258,8 @@ impl GroupBuilder {
     /// Sets the idle time after which the group hibernates, or `None` to keep it awake. Default: 1 s.
     ///
     /// A hibernating group sends no heartbeats; one heartbeat per process stands in for all of them. The first request
-    /// wakes the group, and a leader whose process fails is still replaced. A group with a pending TTL or deadline stays
-    /// awake.
+    /// wakes the group, and a leader whose process fails is still replaced. A group with a pending TTL or deadline
+    /// stays awake.
     pub fn hibernate_after(mut self, idle: Option<Duration>) -> GroupBuilder {
         self.group.start.hibernate_after = idle;
         self

@@ -20,7 +20,8 @@ impl ApplyContext {
         ApplyContext { index, time, version, deadlines: Vec::new() }
     }
 
-    /// Returns the entry's index. Indexes strictly increase, so they make good IDs and fencing tokens.
+    /// Returns the entry's index. Indexes strictly increase, so they make good IDs and fencing tokens. A
+    /// cluster that is restored from a backup reuses the indexes after that backup.
     pub fn index(&self) -> Index {
         self.index
     }

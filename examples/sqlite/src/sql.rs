@@ -159,9 +159,12 @@ fn is_allowed(context: &AuthContext<'_>) -> bool {
     let is_public = |table: &str| ![RECORDS, "dbstat"].iter().any(|private| table.eq_ignore_ascii_case(private));
     match context.action {
         Select | Recursive | Function { .. } | Reindex { .. } | DropView { .. } => true,
+        // An exhausted AUTOINCREMENT fails like a full disk, which every replica would retry forever.
+        CreateTable { table_name: "sqlite_sequence" } => false,
+        // A trigger named `temp.x` is reported under its table's database, and shows only as an insert into `temp`.
+        Insert { table_name } => is_public(table_name) && context.database_name == Some("main"),
         CreateTable { .. } | CreateView { .. } => context.database_name == Some("main"),
         Read { table_name, .. }
-        | Insert { table_name }
         | Update { table_name, .. }
         | Delete { table_name }
         | AlterTable { table_name, .. }

@@ -39,6 +39,8 @@ async fn invalid_command_leaves_the_rest_of_its_batch_intact() {
         "INSERT INTO t (n) SELECT * FROM pragma_page_count",
         "DROP TABLE _CORACLE",
         "CREATE TABLE temp.other (n)",
+        "CREATE TRIGGER temp.x AFTER INSERT ON t BEGIN SELECT 1; END",
+        "CREATE TABLE counted (id INTEGER PRIMARY KEY AUTOINCREMENT)",
         "ATTACH ':memory:' AS other",
         "COMMIT",
         "RELEASE command",

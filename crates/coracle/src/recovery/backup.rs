@@ -67,8 +67,8 @@ impl Node {
 
 /// A group's state at one log index, ready to be written out. Created by [`Node::backup`].
 ///
-/// The data is streamed in pieces of about 1 MiB. A key-value backup retains overwritten values and keeps the store open,
-/// so write it promptly or drop it.
+/// The data is streamed in pieces of about 1 MiB. A key-value backup retains overwritten values and keeps the store
+/// open, so write it promptly or drop it.
 #[must_use = "a backup has to be saved or written"]
 pub struct Backup {
     index: Index,

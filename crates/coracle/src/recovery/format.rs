@@ -1,8 +1,8 @@
 //! The file format for backups of any state machine.
 //!
 //! A backup is `magic "CRCLBKUP", version u8`, followed by frames of `length u32, payload, checksum u32`, with
-//! little-endian integers. Each checksum (CRC-32, IEEE) covers the lengths and payloads of all frames so far, so it also
-//! detects missing and reordered frames.
+//! little-endian integers. Each checksum (CRC-32, IEEE) covers the lengths and payloads of all frames so far, so it
+//! also detects missing and reordered frames.
 //!
 //! The first frame holds the [`Header`]. The state machine's snapshot follows in frames, and an empty frame ends the
 //! backup. A key-value snapshot has its own checksums, so it follows the header as it is. Without a name to record, it

@@ -178,8 +178,8 @@ impl Recovery {
         self.recover_one(group, None)
     }
 
-    /// Like [`Recovery::recover`], for a group with a custom state machine. Create `machine` exactly as for starting the
-    /// node, on the same files or database if it has any.
+    /// Like [`Recovery::recover`], for a group with a custom state machine. Create `machine` exactly as for starting
+    /// the node, on the same files or database if it has any.
     ///
     /// # Errors
     /// See [`Recovery::recover`]. Also fails if the data belongs to another kind of state machine.

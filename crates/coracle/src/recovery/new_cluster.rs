@@ -33,7 +33,8 @@ impl Target {
         format!("group {group} of {}", self.place)
     }
 
-    /// Returns the membership of a new cluster whose only member is this node. The node adds its addresses when it leads.
+    /// Returns the membership of a new cluster whose only member is this node. The node adds its addresses when it
+    /// leads.
     pub(super) fn new_membership(&self, format: u32) -> Result<Membership, StorageError> {
         let record = NodeRecord {
             id: self.identity.node,

@@ -89,7 +89,8 @@ pub fn restore_at(
     }
 }
 
-/// Creates a store at the empty location `url`, fills it and closes it. A new directory appears only if `fill` succeeds.
+/// Creates a store at the empty location `url`, fills it and closes it. A new directory appears only if `fill`
+/// succeeds.
 pub(super) fn with_new_store<T>(
     url: &StorageUrl,
     options: &StoreOptions,

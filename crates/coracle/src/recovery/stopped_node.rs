@@ -138,8 +138,8 @@ pub(super) fn apply_log(
     Ok(())
 }
 
-/// Opens the key-value data of a stopped group. If it is damaged, and a start would rebuild it, returns empty data and a
-/// description of the damage.
+/// Opens the key-value data of a stopped group. If it is damaged, and a start would rebuild it, returns empty data and
+/// a description of the damage.
 pub(super) fn open_data(store: &dyn Store, group: GroupId) -> Result<(Overlay, Option<String>), StorageError> {
     let mut kv = store.kv(group);
     let is_rebuilt = store.engine() == "file";

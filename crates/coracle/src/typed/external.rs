@@ -133,7 +133,7 @@ struct Stored<S> {
 
 impl<S: TypedExternalState> TypedExternal<S> {
     /// Creates a state machine from a state and the records stored with it. The state's futures run on a dedicated
-    /// thread, in the context of the current tokio runtime.
+    /// thread, in the context of the current tokio runtime. Only `recover` runs here, in the calling task.
     ///
     /// # Errors
     /// Fails if the records cannot be read, or a newer version of the application has migrated the state.

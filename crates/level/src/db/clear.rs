@@ -52,9 +52,9 @@ impl Clear {
         Clear { level, range, limit: None, reverse: false, snapshot: None, has_key_hooks: false }
     }
 
-    /// Runs the handle's `before_write` hooks, if it has any, for each key.
+    /// Runs the handle's `before_write` hooks for each key, if a sublevel has added any.
     pub(super) fn with_key_hooks(self) -> Clear {
-        Clear { has_key_hooks: self.level.hooks.has_before(), ..self }
+        Clear { has_key_hooks: self.level.hooks.has_sublevel_before(), ..self }
     }
 
     /// Deletes at most `limit` keys, from the start of the range.

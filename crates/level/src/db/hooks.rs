@@ -168,6 +168,11 @@ impl Hooks {
         self.iter().any(|hook| hook.is_before())
     }
 
+    /// Returns whether a sublevel, rather than the whole store, has a hook that runs before writes.
+    pub(super) fn has_sublevel_before(&self) -> bool {
+        self.iter().any(|hook| hook.is_before() && !hook.prefix.is_empty())
+    }
+
     /// Returns these hooks with another one that runs before each write to a key with `prefix`.
     pub(super) fn with_before<K: KeyCodec, V: Codec>(
         &self,

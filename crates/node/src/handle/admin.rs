@@ -77,7 +77,9 @@ impl Node {
                 Err(Failure::Unknown) if is_own_removal && self.is_removed() => {
                     return Ok(self.raft_status().membership_index);
                 }
-                Err(Failure::Rejected(reason)) => return Err(RequestError::Rejected(reason)),
+                Err(Failure::Rejected(reason)) if !attempts.may_have_effect => {
+                    return Err(RequestError::Rejected(reason));
+                }
                 Err(_) => return Err(RequestError::Unknown),
             }
         };

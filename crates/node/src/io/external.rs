@@ -23,6 +23,11 @@ use coracle_storage::{
 pub use self::driver::ExternalDriver;
 pub(crate) use self::link::ExternalLink;
 
+/// Error of a state without snapshots. Retrying cannot help, so it stops the node.
+#[derive(Debug, thiserror::Error)]
+#[error("snapshots are not supported: implement ExternalState::{0} or ExternalState::{0}_stream")]
+struct NotImplemented(&'static str);
+
 /// Error returned by an [`ExternalState`]. Any error converts into it with `?`.
 pub type ExternalError = Box<dyn Error + Send + Sync>;
 
@@ -66,20 +71,20 @@ pub trait ExternalState: Send + 'static {
 
     /// Serializes the whole state for a snapshot, which [`load`](ExternalState::load) restores on another node.
     fn save(&mut self) -> impl Future<Output = Result<Bytes, ExternalError>> {
-        ready(Err("cannot take a snapshot: implement ExternalState::save or ExternalState::save_stream".into()))
+        ready(Err(NotImplemented("save").into()))
     }
 
     /// Atomically replaces the state with one serialized by [`save`](ExternalState::save), and stores `position` with
     /// it.
     fn load(&mut self, state: &[u8], position: &StatePosition) -> impl Future<Output = Result<(), ExternalError>> {
         let _ = (state, position);
-        ready(Err("cannot install a snapshot: implement ExternalState::load or ExternalState::load_stream".into()))
+        ready(Err(NotImplemented("load").into()))
     }
 
     /// Returns a reader for a snapshot of the state as of this call, such as an open file or a read transaction.
     ///
     /// The node drains the reader on another thread while later commands are applied, and they must not change what it
-    /// yields. An error from the reader stops the node, unless it is [`StorageFull`](io::ErrorKind::StorageFull).
+    /// yields. An error from the reader stops the node, unless it is [`StorageFull`](std::io::ErrorKind::StorageFull).
     ///
     /// The default implementation calls [`save`](ExternalState::save).
     fn save_stream(&mut self) -> impl Future<Output = Result<Box<dyn Read + Send>, ExternalError>> {

@@ -153,7 +153,7 @@ impl ExternalDriver {
             Err(error) => error,
         };
         // Before the node runs, the caller of its start gets the error.
-        if self.link.is_attached() && attempts < self.attempts_max {
+        if self.link.is_attached() && attempts < self.attempts_max && !error.is::<super::NotImplemented>() {
             if attempts.is_power_of_two() {
                 tracing::warn!(operation, %index, attempts, %error, "external state call failed; retrying before applying more entries");
             }
