@@ -2,12 +2,14 @@
 
 use std::{error::Error, fs, io, path::PathBuf, time::Duration};
 
-use coracle::{Groups, Node};
+use coracle::{GroupBuilder, Groups, Node};
 use cpu_time::ProcessTime;
 use tokio::{runtime::Runtime, task::JoinSet};
 
 /// Number of groups that start, or are written to, at a time.
 const CONCURRENCY: usize = 512;
+/// Longest wait for one group.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -38,7 +40,7 @@ fn serve(Options { address, dir, groups: count }: Options) -> Result<(), Failure
         match words.next() {
             Some("start") => {
                 let peers: Vec<&str> = words.collect();
-                let start = |number| groups.group(number).peers(&peers).keep_running().start();
+                let start = |number| start(groups.group(number).peers(&peers).keep_running());
                 runtime.block_on(for_each(count, start))?;
                 println!();
             }
@@ -77,11 +79,17 @@ where
     }
 }
 
+/// Starts a group and waits for its leader, so that only a limited number of groups hold elections at a time.
+async fn start(group: GroupBuilder) -> Result<(), Failure> {
+    let leader = group.start().await?.wait_for_leader(TIMEOUT).await;
+    leader.map(drop).ok_or_else(|| "a group has no leader".into())
+}
+
 /// Writes to a group. It keeps trying, so that a slow failover shows as a figure rather than as an error.
 async fn write(node: Option<Node>) -> Result<(), Failure> {
     let db = node.ok_or("a group has stopped")?.db();
     let writing = async { while db.put("key", [b'x'; 100]).await.is_err() {} };
-    Ok(tokio::time::timeout(Duration::from_secs(120), writing).await?)
+    Ok(tokio::time::timeout(TIMEOUT, writing).await?)
 }
 
 fn resident_kib() -> Result<u64, Failure> {
