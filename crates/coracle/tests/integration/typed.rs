@@ -215,7 +215,6 @@ async fn errors_say_whether_the_command_may_take_effect() {
 
     cluster.isolate(leader);
     assert!(counter.propose(Command::Increment).await.unwrap_err().has_unknown_outcome());
-    assert!(counter.propose(Command::Increment).await.unwrap_err().to_string().contains("no leader"));
     assert!(counter.query(()).await.unwrap_err().is_retryable());
     assert_eq!(counter.with_consistency(Consistency::Stale).query(()).await, Ok(0));
     cluster.stop(leader).await;

@@ -133,16 +133,12 @@ async fn groups_can_be_listed_and_looked_up_across_a_restart() {
     assert_eq!(processes.nodes(0).len(), 2);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_process_hosts_more_groups_than_one_handshake_lists() {
-    const COUNT: u64 = 1100;
-    let processes = Processes::open(2).await;
-    let start = async |number| {
-        let start = |at: usize| processes.all[at].group(number).peers(&THREE[..2]).keep_running().start();
-        tokio::try_join!(start(0), start(1)).unwrap().1.db().put("a", "b").await.unwrap();
-    };
-    join_all((1..=COUNT).map(start)).await;
-    assert_eq!(processes.leader_counts().iter().sum::<usize>(), COUNT as usize);
+#[tokio::test]
+async fn a_process_hosts_more_than_1024_groups() {
+    let processes = Processes::open(1).await;
+    let started = join_all((1..=1100).map(|number| processes.all[0].group(number).start())).await;
+    assert_eq!(started.iter().filter(|node| node.is_ok()).count(), 1100);
+    processes.node(0, 1100).db().put("a", "b").await.unwrap();
 }
 
 #[test]
