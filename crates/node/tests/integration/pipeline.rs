@@ -346,10 +346,6 @@ async fn query_that_arrives_during_a_round_waits_for_no_timer() {
     let mut waits = 0;
     tokio::time::pause();
     for _ in 0..ATTEMPTS {
-        // The node sets its timers by the real clock. They would fire at once while the paused clock is ahead.
-        while Instant::now() < tokio::time::Instant::now().into_std() {
-            tokio::task::yield_now().await;
-        }
         let mut observer = node.observe(Detail::Traffic);
         let late = async {
             while !matches!(observer.next().await.unwrap(), Observation::MessageSent(_)) {}

@@ -206,7 +206,8 @@ pub(crate) async fn start<S: Store + 'static>(
     store: &Arc<S>,
     options: NodeOptions,
 ) -> std::result::Result<Node, StartError> {
-    let machine = Box::new(InMemory::new(Count::default()));
+    // Some tests pause the clock after the start, and it would jump while a worker thread answers.
+    let machine = Box::new(InMemory::new(Count::default()).inline());
     let starting = Node::start(options, store.clone(), Arc::new(network.transport()), machine);
     tokio::time::timeout(DEADLINE, starting).await.expect("the start ends in time")
 }
