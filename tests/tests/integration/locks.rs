@@ -56,6 +56,7 @@ async fn contend(db: Level, client: usize, resource: Arc<Resource>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_clients_take_turns_while_leaders_are_killed() {
+    let _crowd = crate::presence::CROWD.lock().await;
     let mut cluster = Cluster::start(&[]);
     let resource = Arc::new(Resource {
         is_in_use: AtomicBool::new(false),

@@ -21,6 +21,9 @@ const PROCESSES: usize = 50;
 /// two requests.
 const SILENCE_MAX_MS: u64 = 1400;
 
+/// Held by each test with 50 processes or clients, because two of them would starve each other.
+pub(crate) static CROWD: Mutex<()> = Mutex::const_new(());
+
 fn options(id: &str) -> Options {
     Options { node_id: id.to_owned(), ..Options::default() }
 }
@@ -99,9 +102,7 @@ async fn expect_each_death_once<S>(
     server: &mut S,
     (stop, start, disturb): Steps<S>,
 ) {
-    // Two tests with 50 processes each would only slow each other down.
-    static RUNNING: Mutex<()> = Mutex::const_new(());
-    let _running = RUNNING.lock().await;
+    let _crowd = CROWD.lock().await;
     let (_reporters, mut deaths) = start_reporters(store).await;
     let observer = Observer::start(store, options("observer")).await.unwrap();
     let mut events = observer.events();
