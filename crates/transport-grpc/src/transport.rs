@@ -89,7 +89,7 @@ struct GrpcAdapter {
     questions: Questions,
 }
 
-/// What all connections share.
+/// State shared by all connections.
 pub(crate) struct Grpc {
     pub(crate) options: GrpcOptions,
     pub(crate) security: Security,

@@ -104,7 +104,7 @@ struct TcpAdapter {
     questions: Questions,
 }
 
-/// What all connections share.
+/// State shared by all connections.
 pub(crate) struct Tcp {
     pub(crate) options: TcpOptions,
     pub(crate) resolver: Arc<dyn Resolve>,

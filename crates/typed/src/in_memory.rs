@@ -48,7 +48,7 @@ impl<M: TypedMachine> Typed<M> {
         M: Serialize + DeserializeOwned,
     {
         let load: Load<M> = |machine, _, snapshot| {
-            // Whatever depth could be saved must also load.
+            // Any depth that could be saved must also load.
             let mut deserializer = rmp_serde::Deserializer::new(snapshot);
             deserializer.set_max_depth(usize::MAX);
             *machine = M::deserialize(&mut deserializer)?;

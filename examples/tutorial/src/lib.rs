@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use coracle::{prelude::*, typed::LogTime};
 use serde::{Deserialize, Serialize};
 
-/// How long a customer has to confirm a seat.
+/// Time that a customer has to confirm a seat.
 pub const HOLD_TIME: Duration = Duration::from_secs(60);
 
 /// Every seat that is not free, by number.

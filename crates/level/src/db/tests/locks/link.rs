@@ -5,7 +5,7 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::{api::backend::Backend, db::tests::support::*};
 
-/// What happens to the next conditional or leased write.
+/// Fate of the next conditional or leased write.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Trouble {
     /// The write is applied, but the client learns only that its session has expired.
