@@ -10,12 +10,14 @@ use std::{
     time::Duration,
 };
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use coracle_core::RejectReason;
 use coracle_level::{
     Error, ReadAt, Result, Revision,
     auth::{UserId, Users},
     machine::{BackupFeed, ChangeFeed, UserFeed},
+    procedure::{Leadership, LocalReplica, ProcedureFeed, StateReader},
     store::{
         Answer, Backend, Call, ChangeStream, KvPipeline, Limits, Pipeline, ReadRequest, SessionLimits, WatchSpec,
         ended_watch,
@@ -58,6 +60,7 @@ pub struct LocalKv {
     pinned: Arc<PinnedRevisions>,
     changes: Option<ChangeFeed>,
     backups: Option<BackupFeed>,
+    procedures: Option<Arc<ProcedureFeed>>,
     /// Whether this node has applied the switch to a cluster format with updates and watches.
     has_updates: Arc<AtomicBool>,
     pub(crate) users: Option<UserFeed>,
@@ -76,7 +79,19 @@ impl LocalKv {
         let has_updates = Arc::default();
         let (changes, backups, users, user) = (None, None, None, UserId::PROGRAM);
         let awaited_since = Arc::default();
-        LocalKv { node, awaited_since, limits, session_limits, pinned, changes, backups, has_updates, users, user }
+        LocalKv {
+            node,
+            procedures: None,
+            awaited_since,
+            limits,
+            session_limits,
+            pinned,
+            changes,
+            backups,
+            has_updates,
+            users,
+            user,
+        }
     }
 
     /// Enables watches. Get `changes` from the node's state machine with
@@ -98,6 +113,11 @@ impl LocalKv {
     #[must_use]
     pub fn with_users(self, users: UserFeed) -> LocalKv {
         LocalKv { users: Some(users), ..self }
+    }
+
+    /// Enables procedures.
+    pub(crate) fn with_procedures(self, procedures: Arc<ProcedureFeed>) -> LocalKv {
+        LocalKv { procedures: Some(procedures), ..self }
     }
 
     /// Checks a call against the limits, and encodes it.
@@ -327,6 +347,36 @@ impl Backend for LocalKv {
     fn users(&self) -> Option<Arc<dyn Users>> {
         let users: Arc<dyn Users> = Arc::new(self.clone());
         self.users.is_some().then_some(users)
+    }
+
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        Some(Arc::new(Replica { state: self.procedures.clone()?, kv: self.clone() }))
+    }
+}
+
+/// The node's replica, for procedures.
+struct Replica {
+    kv: LocalKv,
+    state: Arc<ProcedureFeed>,
+}
+
+#[async_trait]
+impl LocalReplica for Replica {
+    fn state(&self) -> Arc<dyn StateReader> {
+        self.state.clone()
+    }
+
+    fn user(&self) -> UserId {
+        self.kv.user
+    }
+
+    fn leadership(&self) -> Leadership {
+        let status = self.kv.node.raft_status();
+        Leadership { term: status.term.0, is_leader: status.leader == Some(status.id) }
+    }
+
+    async fn wait_for_support(&self) {
+        while !self.state.is_supported() && self.kv.wait_for_switch(Error::Unsupported(String::new())).await.is_ok() {}
     }
 }
 

@@ -10,6 +10,7 @@ use coracle_core::{GroupId, NodeId};
 use coracle_level::{
     internal::{ComparisonFeed, SizeFeed},
     machine::{BackupFeed, ChangeFeed, LevelMachine, LevelOptions, UserFeed},
+    procedure::ProcedureFeed,
     store::Limits,
 };
 use coracle_node::{Configuration, StartOptions};
@@ -20,8 +21,8 @@ use crate::{BuildError, stored_machine};
 
 /// The parts that a running state machine shares with its node.
 pub(crate) enum MachineChanges {
-    /// Changes that a key-value store applies, and its users, backups and comparisons.
-    KeyValue(ChangeFeed, UserFeed, BackupFeed, ComparisonFeed),
+    /// Changes that a key-value store applies, and its users, backups, procedures and comparisons.
+    KeyValue(ChangeFeed, UserFeed, BackupFeed, Arc<ProcedureFeed>, ComparisonFeed),
     Typed(Arc<Link>),
     Custom,
 }
@@ -37,9 +38,13 @@ impl Machine {
     pub(crate) fn new<M: StateMachine + 'static>(machine: M) -> Machine {
         let level = (&machine as &dyn Any).downcast_ref::<LevelMachine>();
         let changes = match level {
-            Some(level) => {
-                MachineChanges::KeyValue(level.changes(), level.users(), level.backups(), level.comparisons())
-            }
+            Some(level) => MachineChanges::KeyValue(
+                level.changes(),
+                level.users(),
+                level.backups(),
+                level.procedures(),
+                level.comparisons(),
+            ),
             None => Link::of(&machine).map_or(MachineChanges::Custom, MachineChanges::Typed),
         };
         Machine { size: level.map(LevelMachine::size), machine: Box::new(machine), changes }

@@ -94,9 +94,9 @@ impl Node {
         let KvOptions { limits, session_limits, handle, comparer, .. } = options;
         let (mut local, mut comparisons, mut typed) = (None, None, None);
         match changes {
-            MachineChanges::KeyValue(changes, users, backups, feed) => {
+            MachineChanges::KeyValue(changes, users, backups, procedures, feed) => {
                 node.runtime().spawn(compare::run(node.downgrade(), feed.clone(), comparer));
-                let kv = LocalKv::new(node.clone(), limits, session_limits);
+                let kv = LocalKv::new(node.clone(), limits, session_limits).with_procedures(procedures);
                 local = Some(Arc::new(kv.with_changes(changes).with_users(users).with_backups(backups)));
                 comparisons = Some(feed);
             }

@@ -103,7 +103,9 @@ const VERSION: u8 = 1;
 /// stores add page checksums.
 ///
 /// Format 6 adds the messages for hibernation and leader priorities, and replicas that rejoin after a deletion.
-pub const FORMAT_MAX: u32 = 6;
+///
+/// Format 7 adds procedures to the key-value store, and collections whose elements it garbage-collects.
+pub const FORMAT_MAX: u32 = 7;
 
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them
 /// continues after this ID.

@@ -111,6 +111,15 @@ pub mod wire {
     };
 }
 
+/// Procedures and collections, for the Redis port.
+#[doc(hidden)]
+pub mod procedure {
+    pub use crate::{
+        api::{collection::*, procedure::*},
+        machine::procedure_feed::ProcedureFeed,
+    };
+}
+
 /// Helpers for other Coracle crates.
 #[doc(hidden)]
 pub mod internal {

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use coracle_storage::SnapshotSource;
 
 use crate::api::{
-    Answer, Call, ChangeStream, Committed, Error, IdempotencyKey, Kv, Pipeline, ReadAt, ReadRequest, ReadResponse,
-    Result, Revision, ScanPage, ScanSpec, SessionId, Txn, Users, Value, Versioned, WatchSpec, WriteRequest,
-    WriteResponse, ended_watch,
+    Answer, Call, ChangeStream, Committed, Error, IdempotencyKey, Kv, LocalReplica, Pipeline, ReadAt, ReadRequest,
+    ReadResponse, Result, Revision, ScanPage, ScanSpec, SessionId, Txn, Users, Value, Versioned, WatchSpec,
+    WriteRequest, WriteResponse, ended_watch,
 };
 
 /// The trait to implement for a new store or a wrapper around one. Every `Backend` is a [`Kv`].
@@ -55,6 +55,12 @@ pub trait Backend: Send + Sync {
 
     /// Implements [`Kv::users`]. The default is `None`.
     fn users(&self) -> Option<Arc<dyn Users>> {
+        None
+    }
+
+    /// Implements [`Kv::replica`]. The default is `None`.
+    #[doc(hidden)]
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
         None
     }
 }
@@ -120,5 +126,9 @@ impl<B: Backend> Kv for B {
 
     fn users(&self) -> Option<Arc<dyn Users>> {
         Backend::users(self)
+    }
+
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        Backend::replica(self)
     }
 }

@@ -8,8 +8,8 @@ use coracle_storage::SnapshotSource;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{
-    Answer, Call, ChangeStream, Committed, Error, Pipeline, ReadRequest, ReadResponse, Result, Txn, Users, WatchSpec,
-    WriteRequest, WriteResponse, ended_watch,
+    Answer, Call, ChangeStream, Committed, Error, LocalReplica, Pipeline, ReadRequest, ReadResponse, Result, Txn,
+    Users, WatchSpec, WriteRequest, WriteResponse, ended_watch,
 };
 
 /// A version of the store: the index of the log entry that produced it. Revisions increase with every write, but are
@@ -209,6 +209,13 @@ pub trait Kv: Send + Sync {
 
     /// Returns the store's users, or `None` if the store is remote or does not support users.
     fn users(&self) -> Option<Arc<dyn Users>> {
+        None
+    }
+
+    /// Returns the replica behind the store, or `None` if it does not run in this process. Its state can be read
+    /// without calling the store, so a wrapper that restricts reads should keep the default.
+    #[doc(hidden)]
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
         None
     }
 }

@@ -5,13 +5,18 @@ use std::{ops::Bound, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Call, Condition, Error, Expiry, KeyRange, Result, Step, Transaction, WriteRequest};
+use crate::api::{
+    Call, Condition, Effect, Effects, Error, Expiry, KeyRange, Result, Step, Transaction, WriteRequest,
+    collection::is_client_key,
+};
 
 /// Longest time to live of a key or a lease: ten years.
 const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Longest time until a replicated pin ends, unless it is renewed: a day. The history of a pin takes space on every
 /// node.
 const PIN_MAX: Duration = Duration::from_secs(86_400);
+/// Maximum number of keys that a procedure expects and writes. The size of a log entry limits them too.
+const EFFECTS_MAX: usize = 1_000_000;
 /// Maximum snapshot idle timeout.
 pub(crate) const HOLD_MAX: Duration = Duration::from_secs(3600);
 /// Name of the limit on the number of responses that a session caches. Errors carry it over the wire.
@@ -105,8 +110,25 @@ impl Limits {
             WriteRequest::Grant(ttl) => check_duration("ttl", *ttl, TTL_MAX),
             WriteRequest::KeepAlive(leases) => within("batch_ops_max", self.batch_ops_max, leases.len()),
             WriteRequest::Pin { hold, .. } => check_duration("pin", *hold, PIN_MAX),
-            WriteRequest::Revoke(_) | WriteRequest::Unpin(_) => Ok(()),
+            WriteRequest::Effects(effects) => self.check_effects(effects),
+            WriteRequest::Revoke(_) | WriteRequest::Unpin(_) | WriteRequest::Signal(_) => Ok(()),
         }
+    }
+
+    fn check_effects(&self, effects: &Effects) -> Result<()> {
+        within("batch_ops_max", EFFECTS_MAX, effects.expected.len() + effects.conditions.len() + effects.writes.len())?;
+        for (key, effect) in &effects.writes {
+            // An element's row contains its collection's key and its own name.
+            let limits = if is_client_key(key) { self } else { &Limits::CEILING };
+            within("key_bytes_max", limits.key_bytes_max, key.len())?;
+            if let Effect::Put(value, _) = effect {
+                within("value_bytes_max", self.value_bytes_max, value.len())?;
+            }
+            if let Effect::Put(_, Expiry::After(ttl)) | Effect::Expire(Expiry::After(ttl)) = effect {
+                check_duration("ttl", *ttl, TTL_MAX)?;
+            }
+        }
+        Ok(())
     }
 
     fn check_transaction(&self, transaction: &Transaction) -> Result<()> {
@@ -192,9 +214,11 @@ pub(crate) fn fields(transaction: &Transaction) -> impl Iterator<Item = [(usize,
         Condition::Unchanged(range, _) => range_fields(range),
     });
     let steps = transaction.then.iter().chain(&transaction.otherwise).map(move |step| match step {
-        Step::Get(key) | Step::Delete(key) | Step::Increment(key, _) | Step::Expire { key, .. } => {
-            one(key, &Bytes::new())
-        }
+        Step::Get(key)
+        | Step::Delete(key)
+        | Step::Increment(key, _)
+        | Step::TryIncrement(key, _)
+        | Step::Expire { key, .. } => one(key, &Bytes::new()),
         Step::Put { key, value, .. } => one(key, value),
         Step::Clear { range, .. } => range_fields(range),
         Step::Create { key, value, elements } | Step::DeleteEmpty { key, value, elements } => {

@@ -3,12 +3,14 @@
 pub(crate) mod backend;
 mod backoff;
 mod call;
+pub(crate) mod collection;
 mod compat;
 mod error;
 mod kv;
 pub(crate) mod limits;
 mod list;
 mod pipeline;
+pub(crate) mod procedure;
 mod range;
 mod ranking;
 mod steps;
@@ -16,7 +18,6 @@ mod transaction;
 mod user;
 mod watch;
 
-pub(crate) use self::steps::copy;
 pub use self::{
     backoff::*,
     call::*,
@@ -31,4 +32,8 @@ pub use self::{
     transaction::*,
     user::*,
     watch::*,
+};
+pub(crate) use self::{
+    procedure::{Effect, Effects, LocalReplica},
+    steps::copy,
 };

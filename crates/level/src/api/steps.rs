@@ -78,6 +78,7 @@ impl Step {
             Step::Put { key, .. }
             | Step::Delete(key)
             | Step::Increment(key, _)
+            | Step::TryIncrement(key, _)
             | Step::Expire { key, .. }
             | Step::Create { key, .. }
             | Step::DeleteEmpty { key, .. } => Some(key),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{KeyRange, Ranked, Revision, ScanPage, ScanSpec, Score, Value};
+use crate::api::{Effects, KeyRange, Ranked, Revision, ScanPage, ScanSpec, Score, Value};
 
 /// Identifies a lease. The ID is the revision at which the lease was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -164,6 +164,10 @@ pub enum Step {
         /// Whether to return the removed members, in score order.
         values: bool,
     },
+    /// Like [`Step::Increment`], but returns [`StepResult::Value`] instead of failing the transaction. Requires cluster
+    /// format 7 and a store in this process.
+    #[doc(hidden)]
+    TryIncrement(Bytes, i64),
 }
 
 /// An if/then/else transaction, applied atomically as one log entry.
@@ -221,6 +225,12 @@ pub enum WriteRequest {
     },
     /// Releases a pin. Releasing an unknown pin is not an error. Returns [`WriteResponse::Unpinned`].
     Unpin(Revision),
+    /// Commits a procedure's effects. Returns [`WriteResponse::Completed`] or [`WriteResponse::Conflict`].
+    #[doc(hidden)]
+    Effects(Box<Effects>),
+    /// Delivers a message to every replica's subscribers, and changes nothing. Returns [`WriteResponse::Signaled`].
+    #[doc(hidden)]
+    Signal(Bytes),
 }
 
 /// The response to a [`WriteRequest`].
@@ -240,6 +250,16 @@ pub enum WriteResponse {
     Pinned(Revision),
     /// The pin was released.
     Unpinned,
+    /// The effects were applied. For a retry, these are the revision and the reply of the attempt that was applied.
+    #[doc(hidden)]
+    Completed(Revision, Bytes),
+    /// The effects were rejected because this key was not as expected, or with `None` because a condition failed. A
+    /// session does not keep this response, so the procedure can run again under the same idempotency key.
+    #[doc(hidden)]
+    Conflict(Option<Bytes>),
+    /// The signal was delivered.
+    #[doc(hidden)]
+    Signaled,
 }
 
 /// The result of a [`Transaction`].

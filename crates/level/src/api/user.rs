@@ -6,7 +6,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Call, Condition, Error, KeyRange, Kv, ReadRequest, Result, ScanSpec, Step, WriteRequest};
+use crate::api::{
+    Call, Condition, Effects, Error, KeyRange, Kv, ReadRequest, Result, ScanSpec, Step, WriteRequest,
+    collection::is_client_key,
+};
 
 /// Identifies a user. The ID is the revision that added the user, so a user that is removed and added again gets a new
 /// ID.
@@ -144,7 +147,8 @@ impl User {
     }
 
     /// Returns whether the user may read and change all keys.
-    pub(crate) fn writes_everything(&self) -> bool {
+    #[doc(hidden)]
+    pub fn writes_everything(&self) -> bool {
         self.roles.iter().any(|role| match role {
             UserRole::Admin => true,
             UserRole::Write(prefix) => prefix.is_empty(),
@@ -161,7 +165,9 @@ impl User {
         })
     }
 
-    pub(crate) fn check_key(&self, key: &[u8], is_write: bool) -> Result<()> {
+    /// Checks that the user may read or write a key.
+    #[doc(hidden)]
+    pub fn check_key(&self, key: &[u8], is_write: bool) -> Result<()> {
         let is_of_collection = |prefix: &[u8]| collection(key).is_some_and(|(_, owner)| owner.starts_with(prefix));
         let covers = |prefix: &[u8]| key.starts_with(prefix) || is_of_collection(prefix);
         if self.may(is_write, covers) { Ok(()) } else { Err(denied(is_write)) }
@@ -215,23 +221,20 @@ impl User {
     pub fn check_update(&self, update: &WriteRequest) -> Result<()> {
         let transaction = match update {
             WriteRequest::Transaction(transaction) => transaction,
-            WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Revoke(_) => {
+            WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Revoke(_) | WriteRequest::Signal(_) => {
                 return self.check_writer();
             }
             WriteRequest::Pin { .. } | WriteRequest::Unpin(_) => return self.check_reader(),
+            WriteRequest::Effects(effects) => return self.check_effects(effects),
         };
-        transaction.conditions.iter().try_for_each(|condition| match condition {
-            Condition::Exists(key)
-            | Condition::Absent(key)
-            | Condition::RevisionIs(key, _)
-            | Condition::ValueIs(key, _) => self.check_key(key, false),
-            Condition::Unchanged(range, _) => self.check_keys_between(range, false),
-        })?;
+        self.check_conditions(&transaction.conditions)?;
         transaction.then.iter().chain(&transaction.otherwise).try_for_each(|step| match step {
             Step::Get(key) => self.check_key(key, false),
-            Step::Put { key, .. } | Step::Delete(key) | Step::Increment(key, _) | Step::Expire { key, .. } => {
-                self.check_key(key, true)
-            }
+            Step::Put { key, .. }
+            | Step::Delete(key)
+            | Step::Increment(key, _)
+            | Step::TryIncrement(key, _)
+            | Step::Expire { key, .. } => self.check_key(key, true),
             Step::Clear { range, .. } => self.check_keys_between(range, true),
             Step::Create { key, elements, .. } | Step::DeleteEmpty { key, elements, .. } => {
                 self.check_key(key, true).and_then(|()| self.check_keys_between(elements, true))
@@ -241,6 +244,25 @@ impl User {
             | Step::Rank { ranking: prefix, .. }
             | Step::Unrank { ranking: prefix, .. } => self.check_keys_between(&KeyRange::prefix(prefix), true),
         })
+    }
+
+    fn check_conditions(&self, conditions: &[Condition]) -> Result<()> {
+        conditions.iter().try_for_each(|condition| match condition {
+            Condition::Exists(key)
+            | Condition::Absent(key)
+            | Condition::RevisionIs(key, _)
+            | Condition::ValueIs(key, _) => self.check_key(key, false),
+            Condition::Unchanged(range, _) => self.check_keys_between(range, false),
+        })
+    }
+
+    /// Checks only clients' keys. A procedure is trusted code, which changes a collection's key along with its elements.
+    fn check_effects(&self, effects: &Effects) -> Result<()> {
+        self.check_conditions(&effects.conditions)?;
+        let read = effects.expected.iter().map(|expected| (&expected.key, false));
+        let mut keys =
+            read.chain(effects.writes.iter().map(|(key, _)| (key, true))).filter(|(key, _)| is_client_key(key));
+        keys.try_for_each(|(key, is_write)| self.check_key(key, is_write))
     }
 
     /// Checks that the user has some read access, which snapshots require.

@@ -97,6 +97,10 @@ impl Estimate<'_> {
                 })?;
                 transaction.then.iter().chain(&transaction.otherwise).try_for_each(|step| self.step(step))
             }
+            Ok((WriteRequest::Effects(effects), _)) => {
+                self.may_have_deleted = true;
+                self.charge(effects.expected.len() + effects.writes.len())
+            }
             Ok((WriteRequest::Revoke(lease), _)) => {
                 self.may_have_deleted = true;
                 self.lease(lease)
@@ -111,10 +115,13 @@ impl Estimate<'_> {
     }
 
     fn step(&mut self, step: &Step) -> Option<()> {
-        let only_adds = matches!(step, Step::Get(_) | Step::Put { .. } | Step::Increment(..) | Step::Push { .. });
+        let only_adds = matches!(
+            step,
+            Step::Get(_) | Step::Put { .. } | Step::Increment(..) | Step::TryIncrement(..) | Step::Push { .. }
+        );
         self.may_have_deleted |= !only_adds && !matches!(step, Step::Create { .. });
         match step {
-            Step::Put { .. } | Step::Delete(_) | Step::Increment(..) => Some(()),
+            Step::Put { .. } | Step::Delete(_) | Step::Increment(..) | Step::TryIncrement(..) => Some(()),
             Step::Get(_) | Step::Expire { .. } | Step::Push { .. } | Step::Rank { .. } | Step::DeleteEmpty { .. } => {
                 self.charge(READ)
             }

@@ -26,6 +26,8 @@ pub(super) const QUOTA: u32 = 5;
 const CHECKSUMS: u32 = 5;
 /// First format without a limit on expiring keys, in which a time entry deletes few keys and hides the rest.
 pub(super) const MASS_EXPIRY: u32 = 5;
+/// First format with procedures, and with collections whose elements the state machine garbage-collects.
+pub(super) const PROCEDURES: u32 = 7;
 /// Key of the row, and its kind.
 pub(super) const ROW: u8 = b'f';
 
@@ -59,6 +61,16 @@ pub(super) fn needs_collections(update: &WriteRequest) -> bool {
     })
 }
 
+/// Returns whether replicas of format 6 cannot decode an update.
+pub(super) fn needs_procedures(update: &WriteRequest) -> bool {
+    match update {
+        WriteRequest::Transaction(transaction) => {
+            transaction.then.iter().chain(&transaction.otherwise).any(|step| matches!(step, Step::TryIncrement(..)))
+        }
+        update => matches!(update, WriteRequest::Effects(_) | WriteRequest::Signal(_)),
+    }
+}
+
 /// Returns the error for a part of format 3, before the cluster has that format.
 pub(super) fn unsupported(part: &str) -> Error {
     Error::Unsupported(format!(
@@ -90,6 +102,7 @@ impl LevelMachine {
             self.size.start_empty();
         }
         self.publish_size();
+        self.publish_for_procedures();
         if format >= CHECKSUMS {
             self.kv.enable_checksums();
         }

@@ -14,7 +14,7 @@ use coracle_core::LogTime;
 use coracle_storage::Result;
 
 use super::layout::{VERSION, after_version, damaged};
-use crate::api::{Revision, Value};
+use crate::api::{Expiry, LeaseId, Revision, Value};
 
 /// Version of the rows of keys that expire.
 pub(super) const EXPIRING: u8 = 3;
@@ -54,6 +54,16 @@ impl KeyExpiry {
             AT => Some(KeyExpiry::At(LogTime::from_millis(number))),
             WITH_LEASE => Some(KeyExpiry::Lease(number)),
             _ => None,
+        }
+    }
+}
+
+impl From<KeyExpiry> for Expiry {
+    fn from(expiry: KeyExpiry) -> Expiry {
+        match expiry {
+            KeyExpiry::Never => Expiry::Never,
+            KeyExpiry::At(deadline) => Expiry::At(deadline.since(LogTime::ZERO)),
+            KeyExpiry::Lease(id) => Expiry::Lease(LeaseId(id)),
         }
     }
 }

@@ -13,6 +13,7 @@ pub(crate) mod comparison;
 mod cost;
 pub(crate) mod deadlines;
 mod deletions;
+mod effects;
 mod expiry;
 mod format;
 #[cfg(feature = "fuzzing")]
@@ -27,6 +28,7 @@ pub(crate) mod map_store;
 pub(crate) mod memory;
 mod owners;
 mod pins;
+pub(crate) mod procedure_feed;
 mod put;
 mod queries;
 mod read;
@@ -73,13 +75,14 @@ use self::{
     expiry::Expiry,
     owners::Actor,
     pins::Pins,
+    procedure_feed::ProcedurePublisher,
     sessions::{Admission, Sessions},
     size::{Size, SizeFeed},
     sweep::Sweep,
     transaction::{Transaction, separate},
     users::Users,
 };
-use crate::api::{Committed, Error, IdempotencyKey, Limits, Revision, SessionId};
+use crate::api::{Committed, Error, IdempotencyKey, Limits, Revision, SessionId, UserId};
 
 /// Kinds of the rows of tables that are also in memory.
 const TABLES: [u8; 11] = [
@@ -140,7 +143,10 @@ pub struct LevelMachine {
     size_feed: SizeFeed,
     /// Sender of the command that is being executed.
     actor: Actor,
+    /// User named by the command that is being executed.
+    author: UserId,
     changes: ChangeRecorder,
+    procedures: ProcedurePublisher,
     backups: BackupFeed,
     health: rebuild::Health,
     comparisons: Comparisons,
@@ -166,7 +172,7 @@ impl LevelMachine {
             kv.replace_end(Index::ZERO)?;
         }
         let flushed = kv.flush()?;
-        let pins = Pins::default();
+        let pins = Arc::new(Pins::default());
         pins.load(&*kv)?;
         let sweep = Sweep::open(&*kv, &pins, flushed)?;
         layout::check_version(&*kv)?;
@@ -178,13 +184,15 @@ impl LevelMachine {
             size: Size::load(&*kv)?,
             size_feed: SizeFeed::default(),
             actor: Actor::Anyone,
+            author: UserId::ANYONE,
             changes: ChangeRecorder::new(flushed.0),
             backups: BackupFeed::default(),
             health: rebuild::Health::default(),
             comparisons: Comparisons::default(),
             format: 1,
             options: LevelOptions { limits: options.limits.clamped(), ..options },
-            pins: Arc::new(pins),
+            procedures: ProcedurePublisher::new(&kv, pins.clone()),
+            pins,
             applied: flushed,
             flushed,
             batch: Batch::new(kv.is_durable()),
@@ -279,6 +287,18 @@ impl LevelMachine {
         execute: impl FnOnce(&mut LevelMachine) -> Result<Bytes>,
         encode_error: impl FnOnce(Error) -> Bytes,
     ) -> Result<Bytes> {
+        self.execute_in_session(index, once, reply_bytes, |machine| Ok((execute(machine)?, true)), encode_error)
+    }
+
+    /// Executes a command unless its session has a reply. `execute` also returns whether the session keeps its reply.
+    fn execute_in_session(
+        &mut self,
+        index: u64,
+        once: IdempotencyKey,
+        reply_bytes: usize,
+        execute: impl FnOnce(&mut LevelMachine) -> Result<(Bytes, bool)>,
+        encode_error: impl FnOnce(Error) -> Bytes,
+    ) -> Result<Bytes> {
         // Another user's session would reveal that user's replies, and could suppress its writes.
         if !self.actor.may_use(|| self.sessions.owner(once.session.0)) {
             return Ok(encode_error(Error::SessionExpired(once.session)));
@@ -287,8 +307,10 @@ impl LevelMachine {
             Admission::Repeated(reply) => Ok(reply),
             Admission::Rejected(error) => Ok(encode_error(error)),
             Admission::Execute => {
-                let reply = execute(self)?;
-                self.sessions.keep_reply(index, once, &reply, &mut self.batch);
+                let (reply, is_final) = execute(self)?;
+                if is_final {
+                    self.sessions.keep_reply(index, once, &reply, &mut self.batch);
+                }
                 if let Actor::Writer(user) | Actor::Limited(user) = self.actor {
                     self.sessions.enforce_budget(user, &mut self.batch);
                 }
@@ -385,6 +407,7 @@ impl StateMachine for LevelMachine {
         // A watch checks the users before it returns changes.
         self.users.publish();
         self.publish_size();
+        self.publish_for_procedures();
         self.changes.publish(self.applied.0);
         self.publish_if_rebuilt();
         Ok(())
@@ -405,6 +428,7 @@ impl StateMachine for LevelMachine {
 
     fn set_current_time(&mut self, time: Option<LogTime>) {
         self.expiry.current = time;
+        time.inspect(|time| self.procedures.set_current_time(*time));
     }
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
@@ -439,6 +463,7 @@ impl StateMachine for LevelMachine {
         let mut reader = snapshot::Reader::open(snapshot)?;
         reader.check_revision(index.0)?;
         self.comparisons.feed.forget_copy();
+        self.procedures.hide();
         self.pins.clear();
         self.kv.replace_begin()?;
         let mut expiring = Page::new();

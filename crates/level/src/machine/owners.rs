@@ -155,7 +155,9 @@ impl LevelMachine {
                     return Err(foreign("pin", revision.0).into());
                 }
             }
-            WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } => {}
+            // Effects only ever move a lease from one key to another, which needs write access to both.
+            WriteRequest::Effects(_) => {}
+            WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } | WriteRequest::Signal(_) => {}
         }
         Ok(())
     }

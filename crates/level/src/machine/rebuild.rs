@@ -24,6 +24,13 @@ pub(super) struct Health {
     pub(super) has_diverged: bool,
 }
 
+impl Health {
+    /// Returns whether a rebuild is in progress.
+    pub(super) fn is_hidden(&self) -> bool {
+        self.hidden_until.is_some()
+    }
+}
+
 fn check(damage: &OnceLock<(String, String)>) -> Result<()> {
     damage.get().map_or(Ok(()), |(place, what)| Err(StorageError::damaged(place, what)))
 }
@@ -72,6 +79,7 @@ impl LevelMachine {
         self.health.hidden_until = Some(Index::MAX);
         std::mem::take(&mut self.health.damage).get_or_init(|| ("the state".to_owned(), reason.to_owned()));
         self.changes.pause();
+        self.procedures.hide();
         // An empty user table would admit anonymous clients.
         self.users.feed().set_paused(true);
         // Readers on other threads check their pin after each read, so they never use the empty store.
@@ -102,5 +110,6 @@ impl LevelMachine {
         self.users.publish_again();
         let keeps_history = !std::mem::take(&mut self.health.is_history_suspect);
         self.changes.resume((self.format >= format::UPDATES).then_some(self.applied.0), keeps_history);
+        self.publish_for_procedures();
     }
 }

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     api::{
         Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest, WriteResponse,
-        limits::within,
+        limits::within, procedure::Notice,
     },
     machine::command,
 };
@@ -87,11 +87,18 @@ impl LevelMachine {
             Ok((update, _)) if self.format < format::COLLECTIONS && format::needs_collections(&update) => {
                 return Ok(command::encode_updated(&Err(format::unsupported("steps for collections"))));
             }
+            Ok((update, _)) if self.format < format::PROCEDURES && format::needs_procedures(&update) => {
+                let why = format!("procedures require cluster format {}; upgrade all members", format::PROCEDURES);
+                return Ok(command::encode_updated(&Err(Error::Unsupported(why))));
+            }
             Ok(decoded) => decoded,
             Err(error) => return Ok(command::encode_updated(&Err(error))),
         };
         if reads_ranges(&update) || self.renewal_reads_keys(&update) {
             self.write_pending()?;
+        }
+        if let WriteRequest::Effects(effects) = &update {
+            return self.execute_effects(index, &update, effects, once);
         }
         let execute = |machine: &mut LevelMachine| {
             let updated = separate(machine.update(index, &update))?;
@@ -105,7 +112,7 @@ impl LevelMachine {
         }
     }
 
-    fn update(&mut self, index: u64, update: &WriteRequest) -> std::result::Result<WriteResponse, Failure> {
+    pub(super) fn update(&mut self, index: u64, update: &WriteRequest) -> std::result::Result<WriteResponse, Failure> {
         Limits::CEILING.check_update(update)?;
         self.check_owners(update)?;
         Ok(match update {
@@ -127,6 +134,11 @@ impl LevelMachine {
             WriteRequest::Unpin(revision) => {
                 self.pins.unpin(revision.0, &mut self.batch);
                 WriteResponse::Unpinned
+            }
+            WriteRequest::Effects(effects) => self.apply_effects(index, effects)?,
+            WriteRequest::Signal(data) => {
+                self.procedures.notify(|| Notice::Signal { author: self.author, data: data.clone() });
+                WriteResponse::Signaled
             }
         })
     }
@@ -152,18 +164,9 @@ impl LevelMachine {
         index: u64,
         transaction: &crate::api::Transaction,
     ) -> std::result::Result<Outcome, Failure> {
-        let mut checked = Checked::default();
-        let mut held = true;
-        for condition in &transaction.conditions {
-            if !self.holds(condition, &mut checked)? {
-                held = false;
-                break;
-            }
-        }
-        // The client may have read an expired key before its deadline. Deleting it now lets the retry succeed.
-        let held = held && checked.expired.is_empty();
+        let (held, expired) = self.check_conditions(&transaction.conditions)?;
         let steps = if held { &transaction.then } else { &transaction.otherwise };
-        let (results, changes) = self.run_steps(index, &checked.expired, steps)?;
+        let (results, changes) = self.run_steps(index, &expired, steps)?;
         self.expiry.check_room(&changes, self.actor)?;
         self.size.check(&changes)?;
         let clears = steps.iter().any(|step| {
@@ -172,6 +175,22 @@ impl LevelMachine {
         let is_changed = self.commit(index, changes, if clears { Cause::Ranges } else { Cause::Steps })?;
         let revision = Revision(if is_changed { index } else { index - 1 });
         Ok(Outcome { revision, held, results })
+    }
+
+    /// Returns whether all conditions hold, and the expired keys that the entry must delete.
+    ///
+    /// The client may have read an expired key before its deadline. Deleting it now lets the retry succeed.
+    pub(super) fn check_conditions(
+        &self,
+        conditions: &[Condition],
+    ) -> std::result::Result<(bool, Vec<Bytes>), Failure> {
+        let mut checked = Checked::default();
+        for condition in conditions {
+            if !self.holds(condition, &mut checked)? {
+                return Ok((false, checked.expired));
+            }
+        }
+        Ok((checked.expired.is_empty(), checked.expired))
     }
 
     /// Returns whether a condition holds. Adds the keys that it reads to `checked`.
@@ -197,7 +216,7 @@ impl LevelMachine {
     }
 
     /// Calls `inspect` with the current header and value of a key. Returns the result.
-    fn current<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
+    pub(super) fn current<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
         self.stored(key, |found| inspect(found.filter(|(head, _)| !head.is_expired(self.expiry.expired_at()))))
     }
 
@@ -253,6 +272,21 @@ impl LevelMachine {
         Ok((results, transaction.into_changes()))
     }
 
+    /// Changes a key's expiry. Returns whether the key exists.
+    pub(super) fn set_expiry(
+        &self,
+        transaction: &mut Transaction<'_>,
+        key: &[u8],
+        expiry: crate::api::Expiry,
+    ) -> std::result::Result<bool, Failure> {
+        let Some(found) = transaction.get(key)? else { return Ok(false) };
+        let expiry = self.expiry.key_expiry(expiry, || Ok(found.head.expiry))?;
+        if expiry != found.head.expiry {
+            transaction.put(key, &found.value, expiry)?;
+        }
+        Ok(true)
+    }
+
     fn run_step(
         &self,
         transaction: &mut Transaction<'_>,
@@ -268,22 +302,17 @@ impl LevelMachine {
             }
             Step::Delete(key) => StepResult::Removed(u64::from(transaction.delete(key)?)),
             Step::Increment(key, by) => StepResult::Integer(transaction.increment(key, *by)?),
+            Step::TryIncrement(key, by) => match transaction.increment(key, *by) {
+                Err(Failure::Rejected(_)) => totals.value(transaction.get(key)?)?,
+                sum => StepResult::Integer(sum?),
+            },
             Step::Clear { range, limit, reverse } => {
                 let limit = limit.map_or(usize::MAX, |limit| limit as usize);
                 let removed = transaction.clear(range, limit.min(totals.clear_room() + 1), *reverse)?;
                 totals.add_cleared(removed)?;
                 StepResult::Removed(removed as u64)
             }
-            Step::Expire { key, expiry } => {
-                let found = transaction.get(key)?;
-                if let Some(found) = &found {
-                    let expiry = self.expiry.key_expiry(*expiry, || Ok(found.head.expiry))?;
-                    if expiry != found.head.expiry {
-                        transaction.put(key, &found.value, expiry)?;
-                    }
-                }
-                StepResult::Found(found.is_some())
-            }
+            Step::Expire { key, expiry } => StepResult::Found(self.set_expiry(transaction, key, *expiry)?),
             Step::Create { key, value, elements } => {
                 let before = transaction.create(key, value, elements, totals)?;
                 totals.value(before)?
@@ -308,19 +337,17 @@ fn reads_ranges(update: &WriteRequest) -> bool {
     match update {
         WriteRequest::Transaction(transaction) => {
             let mut steps = transaction.then.iter().chain(&transaction.otherwise);
-            let reads_range = |condition: &Condition| match condition {
-                Condition::Unchanged(range, _) => range.single_key().is_none(),
-                _ => false,
-            };
             let is_range = |step: &Step| {
                 let is_of_collection = matches!(step, Step::Create { .. } | Step::DeleteEmpty { .. });
                 is_of_collection || matches!(step, Step::Clear { .. } | Step::Trim { .. } | Step::Unrank { .. })
             };
             steps.any(is_range) || transaction.conditions.iter().any(reads_range)
         }
-        WriteRequest::Revoke(_) => true,
-        WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Pin { .. } | WriteRequest::Unpin(_) => {
-            false
-        }
+        WriteRequest::Effects(effects) => effects.conditions.iter().any(reads_range),
+        update => matches!(update, WriteRequest::Revoke(_)),
     }
+}
+
+fn reads_range(condition: &Condition) -> bool {
+    matches!(condition, Condition::Unchanged(range, _) if range.single_key().is_none())
 }

@@ -225,7 +225,7 @@ impl LevelMachine {
 
     /// Checks that a user may execute the command in the entry at `index`, and sets the actor for its execution.
     pub(super) fn admit(&mut self, index: u64, user: Option<UserId>, command: &[u8]) -> crate::api::Result<()> {
-        self.actor = Actor::Anyone;
+        (self.actor, self.author) = (Actor::Anyone, user.unwrap_or(UserId::ANYONE));
         let Some(id) = user else {
             if self.users.is_empty() {
                 return Ok(());
@@ -283,6 +283,7 @@ impl LevelMachine {
                 self.check_owner(user, revision.0)?;
             }
             WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } => return Ok(true),
+            WriteRequest::Effects(_) | WriteRequest::Signal(_) => {}
         }
         Ok(false)
     }

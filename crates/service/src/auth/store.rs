@@ -13,6 +13,7 @@ use std::{
 use coracle::level::{
     Changes, Error, KeyRange, Result, Step, Transaction, Versioned,
     auth::User,
+    procedure::LocalReplica,
     store::{self, Answer, Call, ChangeStream, Kv, Pipeline, ReadResponse, WatchSpec, WriteRequest, ended_watch},
 };
 use futures_util::{Stream, future::BoxFuture};
@@ -116,6 +117,11 @@ impl store::Backend for CheckedKv {
             }
             Err(error) => ended_watch(error),
         }
+    }
+
+    /// Only the Redis port uses the replica, and it checks each key against the caller's roles.
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        self.kv.replica()
     }
 }
 

@@ -6,7 +6,7 @@ use super::{
     Command, CommandReply, Query, QueryReply, decode_answer, decode_found, decode_reply, decode_updated,
     encode_command_of, encode_lookup_of, encode_query, encode_query_of, encode_update_of,
 };
-use crate::api::{Answer, Call, Error, ReadAt, Result, SessionLimits, UserId};
+use crate::api::{Answer, Call, Error, ReadAt, Result, SessionLimits, UserId, WriteRequest};
 
 /// Decodes the state machine's response to an [`EncodedCall`].
 pub type Decode = fn(&[u8]) -> Result<Answer>;
@@ -45,6 +45,10 @@ pub fn encode_call(call: Call, author: Option<UserId>, holder: UserId, limits: S
         Call::OpenSession => command(Command::OpenSession { limits }),
         Call::CloseSession(session) => command(Command::CloseSession { session }),
         Call::Update { update, once } => {
+            let author = match &update {
+                WriteRequest::Effects(effects) if author == Some(UserId::PROGRAM) => Some(effects.author),
+                _ => author,
+            };
             let command = encode_update_of(author, &update, once);
             EncodedCall::Command(command, |bytes| decode_updated(bytes).map(Answer::Updated))
         }

@@ -8,7 +8,7 @@ use super::{
     BUFFER_BYTES, CommandRef, OpRef, decode, decode_update, encode, is_update, read_command, read_put, split_previous,
     split_user,
 };
-use crate::api::{Result, Step, WriteRequest};
+use crate::api::{Effect, Result, Step, WriteRequest};
 
 /// First byte of the command.
 const QUOTA: u8 = 7;
@@ -40,8 +40,13 @@ pub fn may_grow(command: &[u8]) -> bool {
         return true;
     }
     if is_update(command) {
-        let Ok((WriteRequest::Transaction(transaction), _)) = decode_update(command) else { return false };
-        return steps_may_grow(&transaction.then) || steps_may_grow(&transaction.otherwise);
+        return match decode_update(command) {
+            Ok((WriteRequest::Transaction(it), _)) => steps_may_grow(&it.then) || steps_may_grow(&it.otherwise),
+            Ok((WriteRequest::Effects(effects), _)) => {
+                effects.writes.iter().any(|(_, it)| matches!(it, Effect::Put(..)))
+            }
+            _ => false,
+        };
     }
     let Ok(CommandRef::Txn { ops, .. }) = read_command(command) else { return false };
     ops.iter().any(|op| !matches!(op, OpRef::Delete { .. }))
@@ -60,7 +65,12 @@ fn steps_may_grow(steps: &[Step]) -> bool {
             | Step::Unrank { .. }
             | Step::Rank { score: None, .. } => removals += 1,
             Step::Put { value, .. } if value.len() <= BOOKKEEPING_BYTES_MAX => short_puts += 1,
-            Step::Put { .. } | Step::Increment(..) | Step::Create { .. } | Step::Push { .. } | Step::Rank { .. } => {
+            Step::Put { .. }
+            | Step::Increment(..)
+            | Step::TryIncrement(..)
+            | Step::Create { .. }
+            | Step::Push { .. }
+            | Step::Rank { .. } => {
                 return true;
             }
         }

@@ -14,8 +14,10 @@ use tokio::time::Instant;
 use self::watch::ExpiringWatch;
 use crate::{
     api::{
-        Answer, Call, ChangeStream, Error, Expiry, Kv, Limits, ReadRequest, Result, Revision, SessionLimits,
-        UserCommand, UserId, UserTable, Users, WatchSpec, WriteRequest, backend, limits::expiries,
+        Answer, Call, ChangeStream, Effect, Error, Expiry, Kv, Limits, LocalReplica, ReadRequest, Result, Revision,
+        SessionLimits, UserCommand, UserId, UserTable, Users, WatchSpec, WriteRequest, backend,
+        limits::expiries,
+        procedure::{Leadership, StateReader},
     },
     machine::{
         LevelMachine, LevelOptions, UserFeed,
@@ -185,6 +187,27 @@ impl backend::Backend for MemoryKv {
     fn users(&self) -> Option<Arc<dyn Users>> {
         Some(Arc::new(self.of_user(UserId::PROGRAM)))
     }
+
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        Some(Arc::new(self.of_user(self.user)))
+    }
+}
+
+#[async_trait]
+impl LocalReplica for MemoryKv {
+    fn state(&self) -> Arc<dyn StateReader> {
+        self.lock().machine.procedures()
+    }
+
+    fn user(&self) -> UserId {
+        self.user
+    }
+
+    fn leadership(&self) -> Leadership {
+        Leadership { term: 1, is_leader: true }
+    }
+
+    async fn wait_for_support(&self) {}
 }
 
 #[async_trait]
@@ -218,7 +241,11 @@ fn has_deadline(update: &WriteRequest) -> bool {
             expiries(transaction).any(|expiry| matches!(expiry, Expiry::After(_)))
         }
         WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Pin { .. } => true,
-        WriteRequest::Revoke(_) | WriteRequest::Unpin(_) => false,
+        WriteRequest::Effects(effects) => effects
+            .writes
+            .iter()
+            .any(|(_, effect)| matches!(effect, Effect::Put(_, Expiry::After(_)) | Effect::Expire(Expiry::After(_)))),
+        WriteRequest::Revoke(_) | WriteRequest::Unpin(_) | WriteRequest::Signal(_) => false,
     }
 }
 

@@ -142,6 +142,7 @@ impl Model {
 
     fn update(&mut self, index: u64, update: WriteRequest, state: &mut State) -> crate::api::Result<WriteResponse> {
         Ok(match update {
+            WriteRequest::Effects(_) | WriteRequest::Signal(_) => unreachable!("the model runs no procedures"),
             WriteRequest::Transaction(transaction) => {
                 WriteResponse::Transaction(self.transact(index, transaction, state)?)
             }
@@ -225,6 +226,7 @@ impl Model {
 
     fn step(&self, index: u64, step: Step, state: &mut State) -> crate::api::Result<StepResult> {
         Ok(match step {
+            Step::TryIncrement(..) => unreachable!("the model generates no such step"),
             Step::Get(key) => StepResult::Value(state.get(&key).map(|(value, _)| value.clone())),
             Step::Put { key, value, expiry } => {
                 let ends = self.ends(expiry, &key, state)?;

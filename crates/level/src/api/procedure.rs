@@ -1,0 +1,220 @@
+//! Procedures: code that one node runs against its replica, and whose effects go through the log. They require cluster
+//! format 7, and are available only in the process that runs the replica.
+//!
+//! A procedure reads through a [`StateReader`], and commits [`Effects`] that are conditional on what it has read.
+//! Safety therefore does not depend on which node runs it, or on how current that node's state is.
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::api::{Condition, Expiry, IdempotencyKey, KeyRange, Result, Revision, ScanPage, UserId};
+
+/// The writes of a procedure, and the state on which they depend.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Effects {
+    /// The user whose roles and session apply, if the embedding application proposes the effects.
+    #[serde(skip, default = "program")]
+    pub author: UserId,
+    /// The keys that the procedure has read.
+    pub expected: Vec<Expected>,
+    /// Further preconditions.
+    pub conditions: Vec<Condition>,
+    /// The writes, at most one per key. They encode most compactly if neighbors share a prefix.
+    #[serde(with = "packed")]
+    pub writes: Vec<(Bytes, Effect)>,
+    /// The procedure's reply, which the session keeps for retries.
+    pub reply: Bytes,
+    /// Whether every replica publishes the reply as a [`Notice::Completed`].
+    pub is_announced: bool,
+}
+
+fn program() -> UserId {
+    UserId::PROGRAM
+}
+
+/// A key as a procedure has seen it.
+///
+/// It is compared by content, because the revision of an uncommitted write is not known yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expected {
+    /// The key.
+    pub key: Bytes,
+    /// The value's [`fingerprint`], or `None` if the key was absent.
+    pub value: Option<u64>,
+    /// The key's expiry, if the procedure has read it. [`Expiry::After`] matches any deadline.
+    pub expiry: Option<Expiry>,
+}
+
+/// Returns the hash by which [`Expected`] identifies a value.
+pub fn fingerprint(value: &[u8]) -> u64 {
+    xxh3_64(value)
+}
+
+/// A procedure's write to one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Effect {
+    /// Sets the value and the expiry.
+    Put(Bytes, Expiry),
+    /// Changes the expiry of an existing key.
+    Expire(Expiry),
+    /// Deletes the key.
+    Delete,
+    /// Deletes a collection's head or guard without garbage-collecting any elements.
+    Release,
+}
+
+/// A key in the replica's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredKey {
+    /// The value.
+    pub value: Bytes,
+    /// The revision of the last write.
+    pub modified: Revision,
+    /// [`Expiry::Never`], [`Expiry::At`] or [`Expiry::Lease`].
+    pub expiry: Expiry,
+}
+
+/// Number of keys in a key space.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyCount {
+    /// All keys.
+    pub keys: u64,
+    /// Keys with a deadline or a lease.
+    pub expiring: u64,
+}
+
+/// An applied entry that concerns procedures.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// A [`WriteRequest::Signal`](crate::store::WriteRequest::Signal).
+    Signal {
+        /// The user who proposed it.
+        author: UserId,
+        /// Its content.
+        data: Bytes,
+    },
+    /// Announced [`Effects`] were applied, by this entry or by an earlier attempt.
+    Completed {
+        /// Their idempotency key.
+        once: IdempotencyKey,
+        /// The revision of the attempt that was applied.
+        revision: Revision,
+        /// Its reply.
+        reply: Bytes,
+    },
+    /// [`Effects`] were rejected because this key differed from what they expected.
+    Conflict(Bytes),
+}
+
+/// Synchronous reads of a replica's state from any thread, while entries continue to be applied.
+///
+/// Without a revision, each read shows the newest state, so two reads may see different revisions. Once a read has
+/// shown one write of an entry, later reads show them all. Reads are not checked against any user's roles.
+pub trait StateReader: Send + Sync {
+    /// Returns whether the replica has applied the switch to cluster format 7.
+    fn is_supported(&self) -> bool;
+
+    /// Returns a number that changes whenever the state is replaced, or `None` while it is incomplete. Reads are valid
+    /// only if it is the same before and after them.
+    fn epoch(&self) -> Option<u64>;
+
+    /// Returns whether the next read will not block on a device.
+    fn is_quick(&self) -> bool;
+
+    /// Reads a key, optionally at a pinned revision.
+    ///
+    /// # Errors
+    /// Fails if the storage does, or if the revision is not pinned.
+    fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<StoredKey>>;
+
+    /// Reads up to `limit` keys and values of a range, and about 1 MiB at most.
+    ///
+    /// # Errors
+    /// Same as [`StateReader::get`].
+    fn page(&self, range: &KeyRange, reverse: bool, limit: usize, at: Option<Revision>) -> Result<ScanPage>;
+
+    /// Returns the number of keys in a key space, or `None` if they have not been counted yet.
+    fn key_count(&self, space: u32) -> Option<KeyCount>;
+
+    /// Returns the time of the last time entry. Only this clock decides that a deadline has passed (C27).
+    fn log_time(&self) -> Duration;
+
+    /// Returns the log time that has probably been reached. An idle group rarely writes time entries.
+    fn probable_time(&self) -> Duration;
+
+    /// Subscribes to notices, which arrive after their entries can be read. A snapshot installation skips them.
+    fn subscribe(&self) -> broadcast::Receiver<Arc<[Notice]>>;
+}
+
+/// A node's view of the current leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leadership {
+    /// The current term.
+    pub term: u64,
+    /// Whether this node leads it.
+    pub is_leader: bool,
+}
+
+/// The replica behind a store that runs in this process. Returned by [`Kv::replica`](crate::store::Kv::replica).
+#[async_trait]
+pub trait LocalReplica: Send + Sync {
+    /// Returns the replica's state.
+    fn state(&self) -> Arc<dyn StateReader>;
+
+    /// Returns the user on whose behalf the store acts.
+    fn user(&self) -> UserId;
+
+    /// Returns the term and this node's role in it.
+    fn leadership(&self) -> Leadership;
+
+    /// Waits until procedures are supported, if the cluster is new and about to switch its format.
+    async fn wait_for_support(&self);
+}
+
+/// Encodes each key as the length of the prefix that it shares with the previous key, and the rest.
+mod packed {
+    use bincode::config;
+    use bytes::Bytes;
+    use serde::{Deserialize, Deserializer, Serializer, de, ser};
+
+    use super::Effect;
+
+    /// Maximum total size of the decoded keys.
+    const KEY_BYTES_MAX: usize = 256 << 20;
+
+    type Packed = Vec<(usize, Bytes, Effect)>;
+
+    pub(super) fn serialize<S: Serializer>(writes: &[(Bytes, Effect)], serializer: S) -> Result<S::Ok, S::Error> {
+        let mut previous: &[u8] = &[];
+        let mut packed = Vec::with_capacity(writes.len());
+        for (key, effect) in writes {
+            let shared = previous.iter().zip(key).take_while(|(one, other)| one == other).count();
+            packed.push((shared, key.slice(shared..), effect));
+            previous = key;
+        }
+        serializer
+            .serialize_bytes(&bincode::serde::encode_to_vec(packed, config::standard()).map_err(ser::Error::custom)?)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(Bytes, Effect)>, D::Error> {
+        let bytes = Bytes::deserialize(deserializer)?;
+        let config = config::standard().with_limit::<KEY_BYTES_MAX>();
+        let (packed, _): (Packed, _) = bincode::serde::decode_from_slice(&bytes, config).map_err(de::Error::custom)?;
+        let (mut previous, mut total) = (Bytes::new(), 0);
+        let unpack = |(shared, rest, effect): (usize, Bytes, Effect)| {
+            let prefix = previous.get(..shared).ok_or_else(|| de::Error::custom("invalid key prefix"))?;
+            total += shared + rest.len();
+            if total > KEY_BYTES_MAX {
+                return Err(de::Error::custom("keys too large"));
+            }
+            previous = if shared == 0 { rest } else { [prefix, &rest].concat().into() };
+            Ok((previous.clone(), effect))
+        };
+        packed.into_iter().map(unpack).collect()
+    }
+}

@@ -1,0 +1,195 @@
+//! Shares a replica's state with the threads that run procedures.
+
+use std::{
+    fmt, mem,
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use coracle_core::{LogTime, TIME_RESOLUTION};
+use coracle_storage::{KvStore, StorageError};
+use parking_lot::Mutex;
+use tokio::{sync::broadcast, time::Instant};
+
+use super::{
+    LevelMachine, format,
+    pins::Pins,
+    read::{Budget, PageLimits, Pager, PinnedRevision, View},
+};
+use crate::api::{
+    Error, KeyRange, Result, Revision, ScanPage,
+    procedure::{KeyCount, Notice, StateReader, StoredKey},
+};
+
+/// Number of applied batches whose notices a slow subscriber can still receive.
+const BATCHES_MAX: usize = 4096;
+/// Approximate maximum size of a page.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// The [`StateReader`] of a [`LevelMachine`].
+pub struct ProcedureFeed {
+    /// The store must close along with its machine.
+    kv: Weak<dyn KvStore>,
+    pins: Arc<Pins>,
+    is_supported: AtomicBool,
+    /// Odd while the state is incomplete.
+    epoch: AtomicU64,
+    clock: Mutex<Clock>,
+    /// Allocated by the first subscriber.
+    notices: OnceLock<broadcast::Sender<Arc<[Notice]>>>,
+}
+
+#[derive(Clone, Copy)]
+struct Clock {
+    /// Time of the last time entry.
+    time: LogTime,
+    /// See [`View::expired_at`].
+    expired_at: Option<LogTime>,
+    /// The latest known log time, and the moment at which it was current.
+    reading: (LogTime, Instant),
+}
+
+impl fmt::Debug for ProcedureFeed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ProcedureFeed").finish_non_exhaustive()
+    }
+}
+
+impl ProcedureFeed {
+    fn read<T>(&self, at: Option<Revision>, read: impl FnOnce(View<'_>) -> coracle_storage::Result<T>) -> Result<T> {
+        let kv = self.kv.upgrade().ok_or(Error::Closed)?;
+        let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
+        let expired_at = at.map_or_else(|| self.clock.lock().expired_at, |revision| self.pins.expired_at(revision.0));
+        let found = read(View { kv: &*kv, pinned, expired_at });
+        // The read may have seen a part of a batch. The next read must see all of it.
+        drop(self.pins.lock_write());
+        match at {
+            Some(revision) if !self.pins.is_readable(revision.0) => Err(Error::SnapshotGone(revision)),
+            _ => found.map_err(|error: StorageError| Error::Unavailable(error.to_string())),
+        }
+    }
+}
+
+impl StateReader for ProcedureFeed {
+    fn is_supported(&self) -> bool {
+        self.is_supported.load(Ordering::Acquire)
+    }
+
+    fn epoch(&self) -> Option<u64> {
+        Some(self.epoch.load(Ordering::SeqCst)).filter(|epoch| epoch.is_multiple_of(2))
+    }
+
+    fn is_quick(&self) -> bool {
+        self.kv.upgrade().is_none_or(|kv| kv.is_quick(0))
+    }
+
+    fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<StoredKey>> {
+        let found = self.read(at, |view| view.get(key))?;
+        Ok(found.map(|it| StoredKey { value: it.value, modified: it.head.modified, expiry: it.head.expiry.into() }))
+    }
+
+    fn page(&self, range: &KeyRange, reverse: bool, limit: usize, at: Option<Revision>) -> Result<ScanPage> {
+        let mut pager =
+            Pager::new(range.clone(), reverse, PageLimits { entries: limit, bytes: PAGE_BYTES, values: true });
+        let more = self.read(at, |view| pager.advance(view, Budget { rows: usize::MAX, bytes: usize::MAX }))?;
+        let entries = pager.take_entries().into_iter().map(|(key, stored)| (key, stored.value)).collect();
+        Ok(ScanPage { entries, more: more.unwrap_or(true) })
+    }
+
+    fn key_count(&self, _space: u32) -> Option<KeyCount> {
+        None
+    }
+
+    fn log_time(&self) -> Duration {
+        self.clock.lock().time.since(LogTime::ZERO)
+    }
+
+    fn probable_time(&self) -> Duration {
+        let Clock { time, reading: (reading, read_at), .. } = *self.clock.lock();
+        let intervals = (reading.since(time) + read_at.elapsed()).as_millis() / TIME_RESOLUTION.as_millis();
+        time.since(LogTime::ZERO) + TIME_RESOLUTION.saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX))
+    }
+
+    fn subscribe(&self) -> broadcast::Receiver<Arc<[Notice]>> {
+        self.notices.get_or_init(|| broadcast::Sender::new(BATCHES_MAX)).subscribe()
+    }
+}
+
+/// Writer of a [`ProcedureFeed`], which belongs to the machine.
+pub(super) struct ProcedurePublisher {
+    feed: Arc<ProcedureFeed>,
+    /// Notices of entries that are not in the store yet.
+    notices: Vec<Notice>,
+}
+
+impl ProcedurePublisher {
+    pub(super) fn new(kv: &Arc<dyn KvStore>, pins: Arc<Pins>) -> ProcedurePublisher {
+        let clock = Clock { time: LogTime::ZERO, expired_at: None, reading: (LogTime::ZERO, Instant::now()) };
+        let feed = ProcedureFeed {
+            kv: Arc::downgrade(kv),
+            pins,
+            is_supported: AtomicBool::new(false),
+            epoch: AtomicU64::new(0),
+            clock: Mutex::new(clock),
+            notices: OnceLock::new(),
+        };
+        ProcedurePublisher { feed: Arc::new(feed), notices: Vec::new() }
+    }
+
+    pub(super) fn has_subscribers(&self) -> bool {
+        self.feed.notices.get().is_some_and(|sender| sender.receiver_count() > 0)
+    }
+
+    pub(super) fn notify(&mut self, notice: impl FnOnce() -> Notice) {
+        if self.has_subscribers() {
+            self.notices.push(notice());
+        }
+    }
+
+    /// Invalidates all reads until the state is published again.
+    pub(super) fn hide(&self) {
+        self.feed.epoch.fetch_or(1, Ordering::SeqCst);
+    }
+
+    /// Records the replica's reading of the log's clock.
+    pub(super) fn set_current_time(&self, time: LogTime) {
+        if self.feed.notices.get().is_some() {
+            self.feed.clock.lock().reading = (time, Instant::now());
+        }
+    }
+}
+
+impl LevelMachine {
+    /// Returns the reader for procedures on this replica.
+    #[doc(hidden)]
+    pub fn procedures(&self) -> Arc<ProcedureFeed> {
+        self.procedures.feed.clone()
+    }
+
+    /// Publishes the applied entries, which must be in the store.
+    pub(super) fn publish_for_procedures(&mut self) {
+        let ProcedurePublisher { feed, notices } = &mut self.procedures;
+        let (notices, time) = (mem::take(notices), self.expiry.time());
+        if self.health.is_hidden() {
+            return;
+        }
+        {
+            let mut clock = feed.clock.lock();
+            if clock.time != time {
+                (clock.time, clock.reading) = (time, (time, Instant::now()));
+            }
+            clock.expired_at = self.expiry.expired_at();
+        }
+        feed.is_supported.store(self.format >= format::PROCEDURES, Ordering::Release);
+        if feed.epoch().is_none() {
+            feed.epoch.fetch_add(1, Ordering::SeqCst);
+        }
+        if let Some(sender) = feed.notices.get().filter(|_| !notices.is_empty()) {
+            // The last subscriber may have left.
+            let _ = sender.send(notices.into());
+        }
+    }
+}
