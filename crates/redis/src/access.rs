@@ -3,7 +3,8 @@
 use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
-use coracle_level::{Result, auth::User, store::Kv};
+use bytes::Bytes;
+use coracle_level::{KeyRange, Result, auth::User, store::Kv};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -58,5 +59,36 @@ impl fmt::Debug for Credentials {
     /// Omits the password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// A connection's permissions. Without [`Rights`], it may do everything.
+#[derive(Clone, Default)]
+pub(crate) struct Access(pub(crate) Option<Arc<dyn Rights>>);
+
+impl Access {
+    /// Returns the client's user with its current roles.
+    pub(crate) fn user(&self) -> Result<Arc<User>> {
+        self.0.as_ref().map_or_else(|| Ok(Arc::new(User::anyone())), |rights| rights.user())
+    }
+
+    /// Returns the client's user, unless it may read and write all keys.
+    pub(crate) fn limited_user(&self) -> Result<Option<Arc<User>>> {
+        Ok(self.0.as_ref().map(|rights| rights.user()).transpose()?.filter(|user| !user.writes_everything()))
+    }
+
+    /// Checks that the client may read keys.
+    pub(crate) fn check_keys(&self, keys: &[Bytes]) -> Result<()> {
+        self.0.as_ref().map_or(Ok(()), |rights| rights.user()?.check_keys(keys))
+    }
+
+    /// Checks that the client may read all keys in a range.
+    pub(crate) fn check_range(&self, range: &KeyRange) -> Result<()> {
+        self.0.as_ref().map_or(Ok(()), |rights| rights.user()?.check_range(range))
+    }
+
+    /// Returns whether the client may change any key, which it needs for a session.
+    pub(crate) fn is_writer(&self) -> bool {
+        self.0.as_ref().is_none_or(|rights| rights.user().is_ok_and(|user| user.check_writer().is_ok()))
     }
 }

@@ -11,11 +11,22 @@ use coracle_level::{
     collections::{ListPositions, RankingKeys, Score},
 };
 
-pub use crate::layout::Collection;
-use crate::{
-    layout::{Kind, MESSAGES, RESERVED},
-    sweeper::SWEPT,
+use crate::data::{
+    Kind,
+    keys::{self, MESSAGES, RESERVED, SWEPT},
 };
+
+/// Type and key of a collection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Collection {
+    kind: Kind,
+    key: Bytes,
+}
+
+fn names_prefix(kind: Kind, key: &[u8]) -> Vec<u8> {
+    let prefix = keys::first_layout_prefix(kind, key);
+    if kind == Kind::SortedSet { RankingKeys(&prefix).member(b"").into() } else { prefix }
+}
 
 /// Meaning of a stored key-value pair to the Redis port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,8 +44,8 @@ pub enum Row {
 impl Row {
     /// Classifies a key-value pair.
     pub fn of(key: &Bytes, value: &[u8]) -> Row {
-        if let Some(collection) = Collection::of_element(key) {
-            Row::Element(collection)
+        if let Some((kind, key)) = keys::first_layout_owner(key) {
+            Row::Element(Collection { kind, key })
         } else if key.strip_prefix(MESSAGES).is_some_and(is_number) || key == SWEPT {
             Row::Transient
         } else {
@@ -60,12 +71,12 @@ impl Collection {
 
     /// Returns the range of all rows other than the marker.
     pub fn rows(&self) -> KeyRange {
-        self.kind.elements(&self.key)
+        KeyRange::prefix(self.summary_key())
     }
 
     /// Returns the key of the row in which a list stores its positions, and a sorted set its size.
     pub fn summary_key(&self) -> Bytes {
-        self.kind.elements_prefix(&self.key).into()
+        keys::first_layout_prefix(self.kind, &self.key).into()
     }
 
     /// Returns the number of elements, given the value at [`summary_key`](Collection::summary_key). Hashes and sets
@@ -74,7 +85,7 @@ impl Collection {
         match self.kind {
             Kind::List => u64::try_from(ListPositions::decode(summary).len()).ok(),
             Kind::SortedSet => str::from_utf8(summary).ok()?.parse().ok(),
-            Kind::Hash | Kind::Set => None,
+            Kind::Hash | Kind::Set | Kind::Stream => None,
         }
     }
 
@@ -83,7 +94,7 @@ impl Collection {
     pub fn elements(&self, summary: &[u8]) -> KeyRange {
         match self.kind {
             Kind::List => ListPositions::decode(summary).keys(&self.summary_key()),
-            _ => KeyRange::prefix(self.kind.names_prefix(&self.key)),
+            _ => KeyRange::prefix(names_prefix(self.kind, &self.key)),
         }
     }
 }
@@ -129,11 +140,11 @@ impl Copier {
             steps.push(Step::clear(self.target.rows()));
         }
         steps.push(Step::Put { key: key.clone(), value: kind.marker(), expiry });
-        let (summary, name_at) = (self.target.summary_key(), kind.names_prefix(&self.source.key).len());
+        let (summary, name_at) = (self.target.summary_key(), names_prefix(*kind, &self.source.key).len());
         for (row, value) in elements {
             let (name, value) = (row.get(name_at..).unwrap_or_default(), value.clone());
             match kind {
-                Kind::Hash | Kind::Set => steps.push(put(kind.element(key, name), value)),
+                Kind::Hash | Kind::Set | Kind::Stream => steps.push(put([&summary, name].concat().into(), value)),
                 Kind::List => steps.push(put(ListPositions::key(&summary, self.positions.push(false)), value)),
                 Kind::SortedSet => {
                     let (keys, Some(score)) = (RankingKeys(&summary), Score::decode(&value)) else { continue };
@@ -143,7 +154,7 @@ impl Copier {
             }
         }
         match kind {
-            Kind::Hash | Kind::Set => {}
+            Kind::Hash | Kind::Set | Kind::Stream => {}
             Kind::List => steps.push(put(summary, self.positions.encode())),
             Kind::SortedSet => steps.push(put(summary, self.members.to_string().into())),
         }

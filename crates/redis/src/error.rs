@@ -6,11 +6,15 @@ use coracle_level::Error;
 
 use crate::resp::Reply;
 
+/// Maximum length of the names and arguments in an error.
+pub(crate) const SHOWN_BYTES: usize = 128;
+
 pub(crate) const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 pub(crate) const SYNTAX: &str = "ERR syntax error";
 pub(crate) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 pub(crate) const OVERFLOW: &str = "ERR increment or decrement would overflow";
+pub(crate) const INVALID_DATABASE: &str = "ERR DB index is out of range";
 pub(crate) const RESERVED_KEY: &str = "ERR keys starting with !redis! are reserved";
 pub(crate) const RESERVED_VALUE: &str = "ERR this value is reserved as a collection marker";
 pub(crate) const FORGOTTEN_DELETIONS: &str =
@@ -28,6 +32,16 @@ pub(crate) fn syntax() -> Reply {
 /// Returns the reply for an expiry in the past or beyond the range of integers.
 pub(crate) fn invalid_expiry(command: &str) -> Reply {
     Reply::error(format!("ERR invalid expire time in '{command}' command"))
+}
+
+pub(crate) fn wrong_number(command: &str) -> Reply {
+    Reply::error(format!("ERR wrong number of arguments for '{command}' command"))
+}
+
+/// Returns the error for an unknown second word of a command. `command` is in upper case.
+pub(crate) fn unknown_subcommand(name: &[u8], command: &str) -> Reply {
+    let name = name[..name.len().min(SHOWN_BYTES)].escape_ascii();
+    Reply::error(format!("ERR unknown subcommand '{name}'. Try {command} HELP."))
 }
 
 /// Checks a size in bytes against one of the port's limits.

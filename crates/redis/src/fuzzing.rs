@@ -1,15 +1,10 @@
 //! Fuzz target for requests.
 
-use std::sync::{Arc, LazyLock};
-
 use bytes::BytesMut;
-use coracle_level::MemoryKv;
 
 use crate::{
-    Options, command,
-    node::Node,
-    resp::{Decoder, Protocol, Request, RequestLimits},
-    work::Work,
+    command,
+    resp::{Decoder, Request, RequestLimits},
 };
 
 const LIMITS: RequestLimits = RequestLimits { words_max: 1000, bytes_max: 1 << 16 };
@@ -19,16 +14,12 @@ const LIMITS: RequestLimits = RequestLimits { words_max: 1000, bytes_max: 1 << 1
 /// # Panics
 /// If the pieces give other requests than the whole input.
 pub fn requests(data: &[u8]) {
-    static NODE: LazyLock<Node> = LazyLock::new(|| Node::new(Arc::new(MemoryKv::new()), Options::default()));
     let Some((size, data)) = data.split_first() else { return };
     let whole = decode([data]);
     assert_eq!(decode(data.chunks(usize::from(*size).max(1))), whole, "pieces give other requests");
     for request in whole {
-        if let Work::Reply(reply) = command::work(&NODE, request) {
-            let mut out = Vec::new();
-            reply.encode(Protocol::Two, &mut out);
-            reply.encode(Protocol::Three, &mut out);
-            assert!(out.ends_with(b"\r\n"));
+        if let Ok(spec) = command::find(&request) {
+            assert!(spec.keys.positions(&request).unwrap_or_default().iter().all(|at| *at < request.len()));
         }
     }
 }

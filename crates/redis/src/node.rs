@@ -6,36 +6,30 @@ use std::{
     ops::Deref,
     sync::{
         Arc,
-        atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use bytes::Bytes;
-use coracle_level::{
-    Error, KeyRange, Level, Outcome, ReadAt, Transaction,
-    auth::{User, UserId},
-    handle::Sessions,
-    store::{Kv, OrderedWriter, WriteRequest},
-};
+use coracle_level::{Error, Level, ReadAt, auth::UserId, handle::Sessions, store::Kv};
 use coracle_listener::Slots;
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::time::Instant;
 
 use crate::{
-    Options, access::Rights, blocking::Waiting, command, cpu::Scheduler, cursors::Cursors, error, layout::MESSAGES,
-    pubsub::Hub, resp::Reply, script::Scripts, work,
+    access::{Access, Rights},
+    command::Services,
+    cpu::Scheduler,
+    cursors::Cursors,
+    data::Clock,
+    error,
+    options::Options,
+    procedure::{Caller, Procedures},
+    pubsub::Hub,
+    resp::Reply,
+    script::Scripts,
 };
 
-/// Number of keys that published messages overwrite in turn. Messages of one transaction need different keys.
-const MESSAGE_KEYS: u64 = 1024;
-/// Maximum number of messages in a transaction. Their keys differ, although other connections publish at the same time.
-pub(crate) const MESSAGES_MAX: usize = 500;
-/// Maximum number of commands that keep much data in memory at the same time.
-const LARGE_READS_MAX: usize = 4;
-/// Difference from which on a new distance between the Unix time and the log's time replaces the earlier one, in
-/// milliseconds.
-const CLOCK_MILLIS: u64 = 500;
 /// Idle time after which a connection can be evicted. Its client reconnects when it needs to.
 const IDLE_TIME_MIN: Duration = Duration::from_secs(5);
 
@@ -45,15 +39,10 @@ const POOLS_MAX: usize = 20_000;
 
 /// The store with the rights of a client, and the state of the server.
 pub(crate) struct Node {
-    /// The store, for reads.
-    pub(crate) db: Level,
-    /// Orders the writes of the client's connection.
-    pub(crate) writer: OrderedWriter,
+    pub(crate) caller: Arc<Caller>,
     /// Number of retryable or unknown errors in the current pipeline: of a write, and of the commands rejected behind
     /// it.
     failures: AtomicUsize,
-    /// Rights of the client; `None` if it may do everything.
-    rights: Option<Arc<dyn Rights>>,
     shared: Arc<Shared>,
 }
 
@@ -61,11 +50,8 @@ pub(crate) struct Node {
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) scheduler: Arc<Scheduler>,
-    pub(crate) hub: Arc<Hub>,
-    pub(crate) cursors: Arc<Cursors>,
-    pub(crate) scripts: Scripts,
-    /// Clients that wait for lists.
-    pub(crate) waiting: Waiting,
+    pub(crate) services: Arc<Services>,
+    pub(crate) procedures: Arc<Procedures>,
     pub(crate) started: Instant,
     /// Open connections.
     pub(crate) slots: Slots,
@@ -75,11 +61,6 @@ pub(crate) struct Shared {
     pub(crate) requests_total: AtomicU64,
     /// Size of the buffers of all connections.
     pub(crate) buffer_bytes: AtomicUsize,
-    /// Permits for commands that keep much data in memory.
-    pub(crate) large_reads: Arc<Semaphore>,
-    next_message: AtomicU64,
-    /// Unix time at the beginning of the log's time, in milliseconds.
-    log_start: AtomicI64,
     /// The store with all rights.
     kv: Arc<dyn Kv>,
     /// Session pool of each user, which all its connections share. Clients without a login have no user.
@@ -104,21 +85,19 @@ impl Node {
     /// Returns the node for clients that may do everything.
     pub(crate) fn new(kv: Arc<dyn Kv>, options: Options) -> Node {
         let scheduler = Arc::new(Scheduler::default());
+        let hub = Arc::new(Hub::new(Level::new(kv.clone()), scheduler.clone()));
+        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(true));
+        let services = Arc::new(Services { clock, cursors, hub, scripts });
         let shared = Shared {
-            hub: Arc::new(Hub::new(Level::new(kv.clone()), scheduler.clone())),
+            procedures: Arc::new(Procedures::new(kv.clone(), services.clone())),
+            services,
             scheduler,
             slots: Slots::new("Redis", options.connections_max, IDLE_TIME_MIN),
             options,
-            cursors: Arc::default(),
-            scripts: Scripts::default(),
-            waiting: Waiting::default(),
             started: Instant::now(),
             connections_total: AtomicU64::new(0),
             requests_total: AtomicU64::new(0),
             buffer_bytes: AtomicUsize::new(0),
-            large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
-            next_message: AtomicU64::new(0),
-            log_start: AtomicI64::new(0),
             kv,
             pools: Mutex::default(),
         };
@@ -139,47 +118,22 @@ impl Node {
     }
 
     fn of_client(shared: Arc<Shared>, rights: Option<Arc<dyn Rights>>, user: Option<UserId>) -> Node {
-        let kv = rights.as_ref().map_or_else(|| shared.kv.clone(), |rights| rights.kv());
-        let writer = {
+        let sessions = {
             let mut pools = shared.pools.lock();
             if pools.len() >= POOLS_MAX {
                 pools.clear();
             }
-            OrderedWriter::new(kv.clone(), pools.entry(user).or_insert_with(|| Sessions::new(shared.kv.clone())))
+            pools.entry(user).or_insert_with(|| Sessions::new(shared.kv.clone())).clone()
         };
-        Node { db: Level::new(kv), writer, failures: AtomicUsize::new(0), rights, shared }
-    }
-
-    /// Returns the client's user with its current roles.
-    pub(crate) fn user(&self) -> Result<Arc<User>, Error> {
-        self.rights.as_ref().map_or_else(|| Ok(Arc::new(User::anyone())), |rights| rights.user())
-    }
-
-    /// Checks that the client may read keys. The store would reject all reads that share a request.
-    pub(crate) fn check_keys(&self, keys: &[Bytes]) -> Result<(), Error> {
-        self.rights.as_ref().map_or(Ok(()), |rights| rights.user()?.check_keys(keys))
-    }
-
-    /// Checks that the client may read all keys in a range.
-    pub(crate) fn check_range(&self, range: &KeyRange) -> Result<(), Error> {
-        self.rights.as_ref().map_or(Ok(()), |rights| rights.user()?.check_range(range))
-    }
-
-    /// Returns whether the client may change any key, which it needs for a session.
-    pub(crate) fn is_writer(&self) -> bool {
-        self.rights.as_ref().is_none_or(|rights| rights.user().is_ok_and(|user| user.check_writer().is_ok()))
-    }
-
-    /// Executes a transaction exactly once, after all earlier writes of the connection.
-    pub(crate) async fn write(&self, transaction: Transaction) -> Result<Outcome, Error> {
-        work::outcome(self.writer.update(WriteRequest::Transaction(transaction)).await?)
+        let caller = Arc::new(Caller::new(shared.procedures.clone(), Access(rights), &sessions));
+        Node { caller, failures: AtomicUsize::new(0), shared }
     }
 
     /// Checks that the next command may use the store: it must not run behind a failed write of the same pipeline.
     /// Also fences earlier writes with an unknown outcome, unless reads with consistency `at` may miss them anyway.
     pub(crate) async fn admit(&self, at: ReadAt) -> Result<(), Error> {
         self.check_pipeline()?;
-        if matches!(at, ReadAt::Stale | ReadAt::Bounded(_)) { Ok(()) } else { self.writer.fence().await }
+        if matches!(at, ReadAt::Stale | ReadAt::Bounded(_)) { Ok(()) } else { self.caller.writer.fence().await }
     }
 
     /// Checks that no write of the current pipeline has failed.
@@ -207,26 +161,5 @@ impl Node {
     /// Admits commands again.
     pub(crate) fn forget_failures(&self) {
         self.failures.store(0, Ordering::Relaxed);
-    }
-
-    /// Returns the Unix time for the current time of the log, in milliseconds.
-    ///
-    /// A deadline has the same Unix time as long as the two clocks keep their distance, although the log's time is up
-    /// to 100 ms behind.
-    pub(crate) fn unix_millis(&self, log_time: Duration) -> i64 {
-        let log_time = i64::try_from(log_time.as_millis()).unwrap_or(i64::MAX);
-        let start = command::unix_millis().saturating_sub(log_time);
-        let known = self.log_start.load(Ordering::Relaxed);
-        if known.abs_diff(start) <= CLOCK_MILLIS {
-            return known + log_time;
-        }
-        self.log_start.store(start, Ordering::Relaxed);
-        start + log_time
-    }
-
-    /// Returns the key for the next published message.
-    pub(crate) fn message_key(&self) -> Bytes {
-        let number = self.next_message.fetch_add(1, Ordering::Relaxed) % MESSAGE_KEYS;
-        [MESSAGES, number.to_string().as_bytes()].concat().into()
     }
 }

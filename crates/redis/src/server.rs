@@ -12,10 +12,10 @@ use tokio::{
 };
 
 use crate::{
-    Options,
     access::{Login, Stream},
     connection::Connection,
     node::Node,
+    options::Options,
     sweeper,
 };
 
@@ -31,6 +31,8 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 pub async fn serve(listener: TcpListener, kv: Arc<dyn Kv>, options: Options, stop: impl Future<Output = ()>) {
     let node = Arc::new(Node::new(kv, options));
     let mut background = JoinSet::new();
+    background.spawn(node.procedures.run());
+    background.spawn(node.services.hub.clone().run());
     background.spawn(sweeper::run(Arc::downgrade(&node)));
     let secure = |stream| -> (Box<dyn Stream>, Option<Box<dyn Login>>) {
         let Some(gate) = &node.options.gate else { return (Box::new(stream), None) };

@@ -1,112 +1,118 @@
-//! Arguments of a command.
+//! A command's arguments.
 
-use std::{
-    time::{Duration, SystemTime, UNIX_EPOCH},
-    vec,
-};
+use std::{mem, time::Duration};
 
 use bytes::Bytes;
-use coracle_level::Expiry;
 
-use crate::{
-    error,
-    layout::{self, Kind},
-    number,
-    resp::Reply,
-    work::after,
-};
+use super::Spec;
+use crate::{data::keys::DATABASES, error, number, resp::Reply};
 
-/// Words after the name of a command.
-pub(crate) struct Arguments {
-    /// Name of the command, for errors.
+/// The words after a command's name that have not been consumed yet.
+#[derive(Clone, Copy)]
+pub(crate) struct Arguments<'a> {
+    /// The command's name in lower case.
     pub(crate) command: &'static str,
-    words: vec::IntoIter<Bytes>,
+    words: &'a [Bytes],
 }
 
-impl Arguments {
-    pub(crate) fn new(command: &'static str, words: vec::IntoIter<Bytes>) -> Arguments {
-        Arguments { command, words }
+impl<'a> Arguments<'a> {
+    pub(crate) fn of(spec: &Spec, request: &'a [Bytes]) -> Arguments<'a> {
+        Arguments { command: spec.name, words: request.get(1..).unwrap_or_default() }
     }
 
-    /// Returns the number of words that are left.
     pub(crate) fn len(&self) -> usize {
         self.words.len()
     }
 
-    /// Returns the next word, if there is one.
-    pub(crate) fn next(&mut self) -> Option<Bytes> {
-        self.words.next()
+    pub(crate) fn is_empty(&self) -> bool {
+        self.words.is_empty()
     }
 
-    /// Returns the next word.
-    ///
-    /// # Errors
-    /// A syntax error if there is none.
-    pub(crate) fn word(&mut self) -> Result<Bytes, Reply> {
-        self.words.next().ok_or_else(error::syntax)
+    /// Returns the remaining words without consuming them.
+    pub(crate) fn peek(&self) -> &'a [Bytes] {
+        self.words
+    }
+
+    /// Returns the next word, if there is one.
+    pub(crate) fn next(&mut self) -> Option<&'a Bytes> {
+        self.words.split_off_first()
+    }
+
+    /// Returns the next word, or a syntax error.
+    pub(crate) fn word(&mut self) -> Result<&'a Bytes, Reply> {
+        self.next().ok_or_else(error::syntax)
+    }
+
+    /// Returns the next `count` words, or a syntax error.
+    pub(crate) fn take(&mut self, count: usize) -> Result<&'a [Bytes], Reply> {
+        self.words.split_off(..count).ok_or_else(error::syntax)
     }
 
     /// Returns the next word in upper case, for the name of an option.
     pub(crate) fn option(&mut self) -> Option<String> {
-        self.words.next().map(|word| String::from_utf8_lossy(&word).to_ascii_uppercase())
+        self.next().map(|word| String::from_utf8_lossy(word).to_ascii_uppercase())
     }
 
-    pub(crate) fn key(&mut self) -> Result<Bytes, Reply> {
-        self.word().and_then(checked_key)
-    }
-
-    /// Returns all words that are left, as keys.
-    pub(crate) fn keys(&mut self) -> Result<Vec<Bytes>, Reply> {
-        self.words.by_ref().map(checked_key).collect()
-    }
-
-    /// Returns the next word, as the value of a string.
-    pub(crate) fn value(&mut self) -> Result<Bytes, Reply> {
-        self.word().and_then(checked_value)
+    /// Consumes the next word if it is this option, in any case.
+    pub(crate) fn accept(&mut self, option: &str) -> bool {
+        self.words.first().is_some_and(|word| word.eq_ignore_ascii_case(option.as_bytes())) && self.next().is_some()
     }
 
     pub(crate) fn integer(&mut self) -> Result<i64, Reply> {
-        number::integer(&self.word()?).ok_or_else(|| Reply::error(error::NOT_AN_INTEGER))
+        self.integer_or(error::NOT_AN_INTEGER)
     }
 
-    /// Returns all words that are left.
-    pub(crate) fn rest(&mut self) -> Vec<Bytes> {
-        self.words.by_ref().collect()
+    /// Like [`Arguments::integer`], with another error for a word that is not an integer.
+    pub(crate) fn integer_or(&mut self, error: &'static str) -> Result<i64, Reply> {
+        number::integer(self.word()?).ok_or_else(|| Reply::error(error))
     }
 
-    /// Returns pairs of all words that are left.
-    ///
-    /// # Errors
-    /// The error for a wrong number of arguments if a word has no partner.
-    pub(crate) fn pairs(&mut self) -> Result<Vec<(Bytes, Bytes)>, Reply> {
-        let mut pairs = Vec::with_capacity(self.words.len() / 2);
-        while let Some(first) = self.words.next() {
-            let second = self.words.next().ok_or_else(|| wrong_number(self.command))?;
-            pairs.push((first, second));
+    /// Returns the next word as an integer of at least `min`. Any other word gives `error`.
+    pub(crate) fn at_least(&mut self, min: u64, error: &'static str) -> Result<u64, Reply> {
+        u64::try_from(self.integer_or(error)?).ok().filter(|number| *number >= min).ok_or_else(|| Reply::error(error))
+    }
+
+    /// Parses the number of a database.
+    pub(crate) fn database(&mut self) -> Result<u32, Reply> {
+        let database = u32::try_from(self.integer()?).ok().filter(|database| *database < DATABASES);
+        database.ok_or_else(|| Reply::error(error::INVALID_DATABASE))
+    }
+
+    /// Parses the number of keys and the keys of a command such as `LMPOP`.
+    pub(crate) fn counted_keys(&mut self) -> Result<&'a [Bytes], Reply> {
+        let count = self.at_least(1, "ERR numkeys should be greater than 0")?;
+        self.take(usize::try_from(count).unwrap_or(usize::MAX))
+    }
+
+    /// Returns all remaining words.
+    pub(crate) fn rest(&mut self) -> &'a [Bytes] {
+        mem::take(&mut self.words)
+    }
+
+    /// Returns all remaining words in pairs, or the error for a wrong number of arguments.
+    pub(crate) fn pairs(&mut self) -> Result<&'a [[Bytes; 2]], Reply> {
+        match self.rest().as_chunks() {
+            (pairs, []) => Ok(pairs),
+            _ => Err(error::wrong_number(self.command)),
         }
-        Ok(pairs)
     }
 
-    /// Checks that no word is left.
-    pub(crate) fn end(&mut self) -> Result<(), Reply> {
-        if self.words.len() == 0 { Ok(()) } else { Err(error::syntax()) }
+    /// Checks that no word remains.
+    pub(crate) fn end(&self) -> Result<(), Reply> {
+        if self.is_empty() { Ok(()) } else { Err(error::syntax()) }
     }
 
-    /// Returns the expiry that the next word gives as a time to live in these units.
-    pub(crate) fn time_to_live(&mut self, unit: Unit) -> Result<Expiry, Reply> {
-        let time = self.integer()?;
-        let millis = unit.millis(time).filter(|millis| *millis > 0);
-        let millis = millis.ok_or_else(|| error::invalid_expiry(self.command))?;
-        Ok(after(Duration::from_millis(millis.unsigned_abs())))
-    }
-
-    /// Returns the expiry that the next word gives as a Unix time in these units.
-    pub(crate) fn expiry_time(&mut self, unit: Unit) -> Result<Expiry, Reply> {
-        let time = self.integer()?;
-        let millis = unit.millis(time).filter(|millis| *millis > 0);
-        let millis = millis.ok_or_else(|| error::invalid_expiry(self.command))?;
-        // A time in the past ends the key at the next opportunity.
-        Ok(after(Duration::from_millis((millis - unix_millis()).max(1).unsigned_abs())))
+    /// Parses a blocking command's timeout in seconds. Zero stands for none.
+    pub(crate) fn timeout(&mut self) -> Result<Option<Duration>, Reply> {
+        let seconds = number::float(self.word()?);
+        let millis = seconds.ok_or_else(|| Reply::error("ERR timeout is not a float or out of range"))? * 1000.0;
+        if millis < 0.0 {
+            return Err(Reply::error("ERR timeout is negative"));
+        }
+        if millis >= i64::MAX as f64 {
+            return Err(Reply::error("ERR timeout is out of range"));
+        }
+        Ok((millis > 0.0).then(|| Duration::from_millis(millis.ceil() as u64)))
     }
 }
 
@@ -133,23 +139,4 @@ impl Unit {
             Unit::Milliseconds => millis,
         }
     }
-}
-
-/// Returns the Unix time of this node's clock, in milliseconds.
-pub(crate) fn unix_millis() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.as_millis()).unwrap_or(i64::MAX)
-}
-
-/// Returns the error for a wrong number of arguments.
-pub(crate) fn wrong_number(command: &str) -> Reply {
-    Reply::error(format!("ERR wrong number of arguments for '{command}' command"))
-}
-
-pub(crate) fn checked_key(key: Bytes) -> Result<Bytes, Reply> {
-    if layout::is_reserved(&key) { Err(Reply::refusal(error::RESERVED_KEY)) } else { Ok(key) }
-}
-
-pub(crate) fn checked_value(value: Bytes) -> Result<Bytes, Reply> {
-    if Kind::of(&value).is_some() { Err(Reply::refusal(error::RESERVED_VALUE)) } else { Ok(value) }
 }

@@ -1,52 +1,63 @@
-//! Commands of Redis: their names and arguments, and their work on the store.
+//! Redis's commands. Each is a synchronous function on a [`Db`], registered next to its code.
 
 mod args;
+mod bitmaps;
 mod channels;
-mod collections;
+mod connection;
+pub(crate) mod direct;
+pub(crate) mod first_layout;
+mod geo;
 mod hashes;
+mod hyperloglog;
 mod keys;
 mod lists;
+mod maintenance;
 mod scan;
-mod server;
+mod scripts;
 mod sets;
-mod sorted_ranges;
+mod sort;
 mod sorted_sets;
+mod spec;
+mod streams;
 mod strings;
 mod table;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
-use crate::{
-    cpu, error,
-    node::Node,
-    resp::{Reply, Request},
-    work::Work,
-};
-
 pub(crate) use self::{
-    args::{Arguments, checked_key, unix_millis, wrong_number},
-    server::{REDIS_VERSION, unknown_subcommand},
-    table::{Run, SessionCommand, Spec},
+    args::{Arguments, Unit},
+    spec::{Flags, Group, Keys, Run, Spec},
+    table::all,
+};
+use crate::{
+    cpu,
+    cursors::Cursors,
+    data::{Clock, Db, Failure},
+    error::{self, SHOWN_BYTES},
+    pubsub::Hub,
+    resp::Reply,
+    script::Scripts,
 };
 
-/// Work of a command, or the reply for wrong arguments.
-pub(crate) type Parsed = Result<Work, Reply>;
+/// A command's reply, or the reason why it has none.
+pub(crate) type Outcome = Result<Reply, Failure>;
 
-/// Maximum length of the names and arguments in an error.
-const SHOWN_BYTES: usize = 128;
 /// Maximum [`size`] of a request. The store accepts nothing close to it.
 const SIZE_MAX: usize = 32 << 20;
 
-/// Returns the approximate memory that a request needs once it is parsed.
+/// The state that a node keeps for commands.
+pub(crate) struct Services {
+    pub(crate) clock: Clock,
+    pub(crate) cursors: Cursors,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) scripts: Scripts,
+}
+
+/// Returns the approximate memory that a request needs.
 pub(crate) fn size(request: &[Bytes]) -> usize {
-    let words: usize = request.iter().map(|word| size_of::<Bytes>() + word.len()).sum();
-    match request {
-        // The store key of each field or member repeats the collection's key.
-        [name, key, rest @ ..] if rest.len() > 3 && table::find(name).is_some_and(|spec| spec.keys == table::ONE) => {
-            words.saturating_add(key.len().saturating_mul(rest.len()))
-        }
-        _ => words,
-    }
+    request.iter().map(|word| size_of::<Bytes>() + word.len()).sum()
 }
 
 /// Returns the [cost](cpu) of parsing a request.
@@ -54,51 +65,53 @@ pub(crate) fn cost(request: &[Bytes]) -> usize {
     size(request).saturating_add(cpu::ITEM * request.len())
 }
 
-/// Returns the command of a request, and its arguments.
+/// Returns the command of a request.
 ///
 /// # Errors
 /// The reply for an unknown command, a wrong number of arguments, or a request that is too large.
-pub(crate) fn find(request: Request) -> Result<(&'static Spec, Arguments), Reply> {
-    error::check_size("request", size(&request), SIZE_MAX)?;
-    let count = request.len();
-    let mut words = request.into_iter();
-    let name = words.next().unwrap_or_default();
-    let Some(spec) = table::find(&name) else { return Err(unknown(&name, words.as_slice())) };
+pub(crate) fn find(request: &[Bytes]) -> Result<&'static Spec, Reply> {
+    error::check_size("request", size(request), SIZE_MAX)?;
+    let (name, words) = request.split_first().map_or((&[][..], request), |(name, words)| (name, words));
+    let spec = table::find(name).filter(|spec| !spec.has(Flags::INTERNAL)).ok_or_else(|| unknown(name, words))?;
     let arity = usize::from(spec.arity.unsigned_abs());
-    if count < arity || spec.arity > 0 && count > arity {
-        return Err(match (spec.name, words.as_slice()) {
-            ("zrank" | "zrevrank", [_, _, option]) if option.eq_ignore_ascii_case(b"withscore") => {
-                Reply::refusal("ERR the option WITHSCORE is not supported by Coracle")
-            }
-            _ => wrong_number(spec.name),
-        });
+    if request.len() < arity || spec.arity > 0 && request.len() > arity {
+        return Err(error::wrong_number(spec.name));
     }
-    Ok((spec, Arguments::new(spec.name, words)))
+    Ok(spec)
+}
+
+/// Like [`find`], for a request that the node has already accepted or made itself.
+pub(crate) fn find_accepted(request: &[Bytes]) -> Result<&'static Spec, Reply> {
+    request.first().and_then(|name| table::find(name)).map_or_else(|| find(request), Ok)
+}
+
+/// Executes a command. If it fails, its writes are undone and the error is its reply, so the result is never
+/// [`Failure::Command`]. Within a transaction or script, it does not block either.
+pub(crate) fn call(db: &mut Db<'_>, services: &Services, spec: &'static Spec, request: &[Bytes]) -> Outcome {
+    db.spend(cost(request))?;
+    let (savepoint, args) = (db.begin_command(), Arguments::of(spec, request));
+    let outcome = match spec.run {
+        Run::Constant(run) => run(args).map_err(Failure::Command),
+        Run::Data(run) => run(db, args),
+        Run::Serviced(run) => run(db, services, args),
+        Run::Connection(_) => Err(not_in_script().into()),
+    };
+    match outcome {
+        Err(Failure::Command(reply)) => {
+            db.roll_back(savepoint);
+            Ok(reply)
+        }
+        Err(Failure::Blocked(_, reply)) if db.is_nested => Ok(reply),
+        outcome => outcome,
+    }
 }
 
 /// Returns whether a request is a line of an HTTP request, as in Redis.
 ///
 /// A web page can send any text to a port of its reader's machine, in the body of such a request. The line with the
 /// host comes before the body.
-pub(crate) fn is_http(request: &Request) -> bool {
+pub(crate) fn is_http(request: &[Bytes]) -> bool {
     request.first().is_some_and(|name| name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:"))
-}
-
-/// Returns the work of a request. Commands that change the connection have none.
-pub(crate) fn work(node: &Node, request: Request) -> Work {
-    let parsed = find(request).and_then(|(spec, args)| match spec.run {
-        Run::Store(run) => run(node, args),
-        Run::Session(SessionCommand::Flush | SessionCommand::ReadOnly | SessionCommand::ReadWrite) => {
-            Err(not_in_transaction())
-        }
-        Run::Session(_) => Err(not_in_script()),
-    });
-    parsed.unwrap_or_else(Work::Reply)
-}
-
-/// Returns the reply for a command that a transaction cannot have.
-pub(crate) fn not_in_transaction() -> Reply {
-    Reply::refusal("ERR Command not allowed inside a transaction")
 }
 
 /// Returns the reply for a command that Redis forbids in scripts.

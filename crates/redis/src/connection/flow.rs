@@ -2,12 +2,13 @@
 //!
 //! The commands take effect in their order, as in Redis, although many are in flight at a time:
 //!
-//! - Writes follow each other at once. They share a write to the log and its sync, and each has an entry of its own.
-//!   The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across elections, exactly once and in
-//!   order.
-//! - Consecutive reads of keys are one request, and consecutive procedures that only read run at the same time.
-//! - A read waits for the writes before it. If another write follows, a read of few keys goes through the log, where it
-//!   has its place between the two. With more keys, the write waits for the read.
+//! - Direct writes follow each other at once, and so do procedures. They share a write to the log and its sync, and each
+//!   has an entry of its own. The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across elections,
+//!   exactly once and in order.
+//! - A procedure waits for the direct requests before it, and all commands that follow it run as procedures too.
+//! - Consecutive direct reads are one request, and consecutive queries share a read barrier.
+//! - A read waits for the writes before it. If another write follows, a few reads go through the log, where they have
+//!   their place between the two. After more reads, the write waits.
 
 use std::{
     collections::VecDeque,
@@ -18,30 +19,43 @@ use std::{
 
 use bytes::Bytes;
 use coracle_level::{
-    Error, ReadAt, Step, Transaction,
+    Error, ReadAt, Step, StepResult, Transaction,
     store::{Answer, Call, KvPipeline, Pipeline, WriteRequest},
 };
-use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::{FutureExt, future::BoxFuture};
 use tokio::time::Instant;
 
 use crate::{
-    blocking::{Blocking, Wait},
-    error, execute,
+    command::direct::{Direct, Read, Write, Written},
+    error,
     node::Node,
+    procedure::{Invocation, Outcome, Wait},
     resp::Reply,
-    work::{self, Procedure, Read, Work, Write, Written},
 };
 
 /// Maximum number of commands whose replies were not taken.
 const COMMANDS_MAX: usize = 256;
-/// Maximum number of procedures that run at the same time. The reply of each may be large.
-const PROCEDURES_MAX: usize = 8;
 /// Maximum number of keys in a request for several reads. The store permits more.
 const KEYS_MAX: usize = 5000;
-/// Maximum number of keys that reads get in the log, where an answer of several large values could be too long.
+/// Maximum number of keys or queries that reads get in the log, where an answer of several large values could be too long.
 const LOGGED_KEYS_MAX: usize = 8;
 /// No further command starts while the replies that are ready have at least this size.
 const READY_BYTES_MAX: usize = 1 << 20;
+
+/// The work of a command.
+pub(super) enum Work {
+    /// The reply does not depend on the store.
+    Reply(Reply),
+    Direct(Direct),
+    /// A procedure that can be pipelined. One that only reads is a query.
+    Procedure(Invocation),
+    Blocking(Invocation),
+}
+
+/// Queries with the numbers of their slots.
+type Queries = VecDeque<(u64, Invocation)>;
+/// The outcomes of queries, and the queries that have not run yet.
+type Queried = (Vec<(u64, Result<Outcome, Error>)>, Queries);
 
 /// See the module.
 pub(crate) struct Flow {
@@ -62,14 +76,16 @@ pub(crate) struct Flow {
     ready_bytes: usize,
     /// Reads that were not sent yet, with the numbers of their slots.
     reads: VecDeque<(u64, Read)>,
-    /// Procedures that only read, and that have not started, with the numbers of their slots. They come after `reads`.
-    procedures: Vec<(u64, Box<dyn Procedure>)>,
+    /// Queries that have not started. They come after `reads`.
+    queries: Queries,
     /// Maximum number of reads in the next request. It falls when an answer would be too large.
     reads_max: usize,
     reads_in_flight: usize,
     writes_in_flight: usize,
-    /// Procedures that run, with the replies and the numbers of their slots as the result.
-    running: FuturesUnordered<BoxFuture<'static, Vec<(u64, Reply)>>>,
+    /// Number of the writes in flight that are procedures.
+    procedures_in_flight: usize,
+    /// Queries that are running. They count as one read in flight.
+    running: Option<BoxFuture<'static, Queried>>,
     /// Blocking command, with the number of its slot. No other command is in flight.
     wait: Option<(u64, Wait)>,
 }
@@ -80,9 +96,10 @@ enum Slot {
     Waiting,
     /// Reply with its size.
     Ready(Reply, usize),
-    Write(Box<dyn FnOnce(Written) -> Reply + Send>, Option<Box<dyn Procedure>>),
+    Write(Box<dyn FnOnce(Written) -> Reply + Send>),
+    Procedure,
     /// Read that was sent alone, with the number of its keys.
-    Read(usize, Box<dyn FnOnce(Vec<Option<Bytes>>) -> Reply + Send>),
+    Read(usize, fn(Vec<Option<Bytes>>) -> Reply),
     /// Reads that were sent together. The first of them has this slot.
     Reads {
         reads: Vec<(u64, Read)>,
@@ -94,7 +111,7 @@ impl Flow {
     pub(crate) fn new(node: Arc<Node>) -> Flow {
         Flow {
             pipeline: pipeline(&node),
-            writes: node.writer.pipeline(),
+            writes: node.caller.writer.pipeline(),
             node,
             at: ReadAt::Linearizable,
             answers: Vec::new(),
@@ -102,11 +119,12 @@ impl Flow {
             first: 0,
             ready_bytes: 0,
             reads: VecDeque::new(),
-            procedures: Vec::new(),
+            queries: VecDeque::new(),
             reads_max: COMMANDS_MAX,
             reads_in_flight: 0,
             writes_in_flight: 0,
-            running: FuturesUnordered::new(),
+            procedures_in_flight: 0,
+            running: None,
             wait: None,
         }
     }
@@ -114,7 +132,7 @@ impl Flow {
     /// Uses a node with other rights from now on. No command is in flight.
     pub(crate) fn set_node(&mut self, node: Arc<Node>) {
         self.pipeline = pipeline(&node);
-        self.writes = node.writer.pipeline();
+        self.writes = node.caller.writer.pipeline();
         self.node = node;
     }
 
@@ -130,7 +148,7 @@ impl Flow {
 
     /// Returns whether all commands have a reply.
     pub(crate) fn is_idle(&self) -> bool {
-        self.reads.is_empty() && self.procedures.is_empty() && !self.is_in_flight() && self.wait.is_none()
+        self.reads.is_empty() && self.queries.is_empty() && !self.is_in_flight() && self.wait.is_none()
     }
 
     /// Returns whether the store has to answer a request.
@@ -161,41 +179,62 @@ impl Flow {
         *self.slot(number) = Slot::Ready(reply, bytes);
     }
 
-    /// Starts a command. Returns its work if it has to wait: for those before it, or, if it is a procedure with writes,
-    /// for the caller to run it alone.
-    pub(crate) fn start(&mut self, work: Work) -> Option<Work> {
+    /// Returns whether the next command may be a direct request. It would have to wait for the procedures before it.
+    pub(super) fn accepts_direct(&self) -> bool {
+        self.procedures_in_flight == 0 && self.queries.is_empty() && self.running.is_none()
+    }
+
+    /// Starts a command. Returns its work if it has to wait: for those before it, or, if it is a procedure that cannot
+    /// be pipelined, for the caller to run it alone.
+    pub(super) fn start(&mut self, work: Work) -> Option<Work> {
         match work {
             work if self.wait.is_some() => return Some(work),
             Work::Reply(reply) => self.reply(reply),
-            Work::Read(read) if self.procedures.is_empty() => match self.node.check_keys(&read.keys) {
+            // The store would reject all reads that share a request.
+            Work::Direct(Direct::Read(read)) => match self.node.caller.access.check_keys(&read.keys) {
                 Ok(()) => {
                     let number = self.add(Slot::Waiting);
                     self.reads.push_back((number, read));
                 }
                 Err(error) => self.reply(error::from_store(&error)),
             },
-            Work::Write(write) if self.can_write() => self.write(write),
-            Work::Procedure(procedure) if procedure.is_read() && self.procedures.len() < PROCEDURES_MAX => {
+            Work::Direct(Direct::Write(write)) if self.can_write() => self.write(write),
+            Work::Procedure(query) if query.is_read => {
                 let number = self.add(Slot::Waiting);
-                self.procedures.push((number, procedure));
+                self.queries.push_back((number, query));
+            }
+            Work::Procedure(procedure) if self.can_invoke() => {
+                let number = self.add(Slot::Waiting);
+                self.queries.push_back((number, procedure));
+                while let Some((number, procedure)) = self.queries.pop_front() {
+                    *self.slot(number) = Slot::Procedure;
+                    self.writes.push(number, procedure.call());
+                    self.writes_in_flight += 1;
+                    self.procedures_in_flight += 1;
+                }
+            }
+            Work::Blocking(procedure) if self.is_idle() => {
+                let number = self.add(Slot::Waiting);
+                self.wait = Some((number, Wait::new(self.node.caller.clone(), self.at, procedure)));
             }
             work => return Some(work),
         }
         None
     }
 
-    /// Returns whether a write can follow the commands so far at once.
+    /// Returns whether a direct write can follow the commands so far at once.
     fn can_write(&self) -> bool {
         let keys: usize = self.reads.iter().map(|(_, read)| read.keys.len()).sum();
-        let can_log_reads =
-            keys == 0 || keys <= LOGGED_KEYS_MAX && self.pipeline.supports_order() && self.node.is_writer();
-        self.reads_in_flight == 0 && self.procedures.is_empty() && can_log_reads
+        let can_log_reads = keys == 0
+            || keys <= LOGGED_KEYS_MAX && self.pipeline.supports_order() && self.node.caller.access.is_writer();
+        self.reads_in_flight == 0 && can_log_reads
     }
 
-    /// Starts a blocking command. No other command is in flight.
-    pub(crate) fn wait(&mut self, command: Box<dyn Blocking>) {
-        let number = self.add(Slot::Waiting);
-        self.wait = Some((number, Wait::new(self.node.clone(), command)));
+    /// Returns whether a procedure can follow the commands so far at once.
+    fn can_invoke(&self) -> bool {
+        let has_direct = self.writes_in_flight > self.procedures_in_flight || !self.reads.is_empty();
+        let is_next = !has_direct && self.reads_in_flight == 0 && self.queries.len() <= LOGGED_KEYS_MAX;
+        is_next && self.node.caller.has_executor() && self.node.caller.access.is_writer()
     }
 
     /// Ends the wait of a blocking command, if there is one. Returns whether this was the case.
@@ -224,21 +263,15 @@ impl Flow {
         while !self.reads.is_empty() {
             self.send_reads(true);
         }
-        let Write { change, reply, diagnosis } = write;
-        let number = self.add(Slot::Write(reply, diagnosis));
-        self.writes.push(number, change.into_call());
+        let number = self.add(Slot::Write(write.reply));
+        self.writes.push(number, write.call);
         self.writes_in_flight += 1;
     }
 
-    /// Runs procedures that only read.
-    fn run(&mut self, procedures: Vec<(u64, Box<dyn Procedure>)>) {
-        let (node, at) = (self.node.clone(), self.at);
-        let (numbers, procedures): (Vec<u64>, Vec<Box<dyn Procedure>>) = procedures.into_iter().unzip();
+    fn run_queries(&mut self) {
+        let (caller, at, mut queries) = (self.node.caller.clone(), self.at, mem::take(&mut self.queries));
         self.reads_in_flight += 1;
-        self.running.push(Box::pin(async move {
-            let replies = execute::run_reads(&node, at, &procedures).await;
-            numbers.into_iter().zip(replies).collect::<Vec<_>>()
-        }));
+        self.running = Some(Box::pin(async move { (caller.query(at, &mut queries, READY_BYTES_MAX).await, queries) }));
     }
 
     /// Sends the waiting reads, as one request. With `is_logged`, they are an entry in the log.
@@ -282,13 +315,12 @@ impl Flow {
             if let Err(error) = self.node.check_pipeline() {
                 // The failed write may still take effect, after a read that has missed it.
                 let reads = mem::take(&mut self.reads).into_iter().map(|(number, _)| number);
-                let procedures = mem::take(&mut self.procedures).into_iter().map(|(number, _)| number);
-                reads.chain(procedures).for_each(|number| self.finish(number, self.node.fail(&error)));
+                let queries = mem::take(&mut self.queries).into_iter().map(|(number, _)| number);
+                reads.chain(queries).for_each(|number| self.finish(number, self.node.fail(&error)));
             } else if !self.reads.is_empty() {
                 self.send_reads(false);
-            } else if !self.procedures.is_empty() {
-                let procedures = mem::take(&mut self.procedures);
-                self.run(procedures);
+            } else if !self.queries.is_empty() && self.ready_bytes < READY_BYTES_MAX {
+                self.run_queries();
             }
         }
         if self.writes_in_flight > 0 {
@@ -308,13 +340,14 @@ impl Flow {
             answers.drain(..).for_each(|(number, answer)| self.complete(number, answer));
             self.answers = answers;
         }
-        // Most connections run no procedure, and polling an empty set takes as long as a lock.
-        while !self.running.is_empty()
-            && let Poll::Ready(Some(replies)) = self.running.poll_next_unpin(cx)
-        {
-            progress = Poll::Ready(());
+        if let Some(Poll::Ready((outcomes, mut rest))) = self.running.as_mut().map(|running| running.poll_unpin(cx)) {
+            (progress, self.running) = (Poll::Ready(()), None);
             self.reads_in_flight -= 1;
-            replies.into_iter().for_each(|(number, reply)| self.finish(number, reply));
+            rest.append(&mut self.queries);
+            self.queries = rest;
+            for (number, outcome) in outcomes {
+                self.finish(number, outcome.map_or_else(|error| error::from_store(&error), Outcome::into_reply));
+            }
         }
         if let Some((number, wait)) = &mut self.wait
             && let Poll::Ready(reply) = wait.poll(cx)
@@ -323,7 +356,7 @@ impl Flow {
             let number = *number;
             self.wait = None;
             match reply {
-                Some(reply) => self.finish(number, reply),
+                Some(reply) => self.finish(number, reply.unwrap_or_else(|error| self.node.fail(&error))),
                 // The connection closes after the replies to the commands before this one.
                 None => self.slots.truncate((number - self.first) as usize),
             }
@@ -333,13 +366,18 @@ impl Flow {
 
     fn complete(&mut self, number: u64, answer: Result<Answer, Error>) {
         match mem::replace(self.slot(number), Slot::Waiting) {
-            Slot::Write(reply, diagnosis) => {
+            Slot::Write(reply) => {
                 self.writes_in_flight -= 1;
-                match (answer.and_then(work::written), diagnosis) {
-                    (Err(Error::NotAnInteger { .. }), Some(diagnosis)) => self.run(vec![(number, diagnosis)]),
-                    (Ok(written), _) => self.finish(number, reply(written)),
-                    (Err(error), _) => self.finish(number, self.node.fail(&error)),
-                }
+                self.finish(
+                    number,
+                    answer.and_then(Written::try_from).map_or_else(|error| self.node.fail(&error), reply),
+                );
+            }
+            Slot::Procedure => {
+                self.writes_in_flight -= 1;
+                self.procedures_in_flight -= 1;
+                let outcome = answer.and_then(|answer| self.node.caller.outcome(answer));
+                self.finish(number, outcome.map_or_else(|error| self.node.fail(&error), Outcome::into_reply));
             }
             Slot::Read(keys, reply) => {
                 self.reads_in_flight -= 1;
@@ -401,7 +439,7 @@ impl Flow {
 }
 
 fn pipeline(node: &Node) -> Box<dyn Pipeline> {
-    let kv = node.db.kv();
+    let kv = node.caller.db.kv();
     kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone())))
 }
 
@@ -414,7 +452,10 @@ fn values(answer: Answer, keys: usize) -> Result<Vec<Option<Bytes>>, Error> {
             values.extend(read.value.into_iter().map(|value| value.map(|value| value.value)));
             values
         }
-        answer => work::written(answer)?.results.into_iter().map(execute::value).collect(),
+        answer => {
+            let value = |result| if let StepResult::Value(Some(found)) = result { Some(found.value) } else { None };
+            Written::try_from(answer)?.results.into_iter().map(value).collect()
+        }
     };
-    if values.len() == keys { Ok(values) } else { Err(work::mismatched()) }
+    if values.len() == keys { Ok(values) } else { Err(Error::Protocol("unexpected number of values".to_owned())) }
 }

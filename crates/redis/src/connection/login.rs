@@ -60,8 +60,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Executes AUTH.
-    pub(super) async fn auth(&mut self, mut args: Arguments) -> Result<(), Reply> {
-        match (args.next(), args.next(), args.len()) {
+    pub(super) async fn auth(&mut self, mut args: Arguments<'_>) -> Result<(), Reply> {
+        match (args.next().cloned(), args.next().cloned(), args.len()) {
             (Some(password), None, _) => self.authenticate(None, password).await,
             (Some(user), Some(password), 0) => self.authenticate(Some(user), password).await,
             _ => Err(error::syntax()),

@@ -1,10 +1,14 @@
 //! Connection of a client: reads requests, executes them in order, and writes the replies.
 
+mod dispatch;
 mod flow;
 mod login;
+mod server;
 mod session;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
+mod transaction;
 mod usage;
 
 use std::{
@@ -17,26 +21,24 @@ use std::{
 };
 
 use bytes::BytesMut;
-use coracle_level::{Error, ReadAt};
+use coracle_level::Error;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     task::coop::{consume_budget, unconstrained},
     time::{Instant, timeout},
 };
 
-use self::{flow::Flow, session::Session, usage::Usage};
+use self::{dispatch::Next, flow::Flow, session::Session, transaction::Transaction, usage::Usage};
 use crate::{
     access::Login,
-    command::{self, Arguments, SessionCommand},
-    cpu, error, execute,
+    command, cpu, error,
     node::Node,
     pubsub::Mailbox,
     resp::{DecodeError, Decoder, Reply, RequestLimits},
-    work::Work,
 };
 
 /// Limits of a request. A transaction of the largest size fits.
-const REQUEST: RequestLimits = RequestLimits { words_max: 1 << 17, bytes_max: 9 << 20 };
+const REQUEST: RequestLimits = RequestLimits { words_max: 1 << 20, bytes_max: 9 << 20 };
 /// Limits of a request before the login, so that strangers cannot fill the memory.
 const FIRST_REQUEST: RequestLimits = RequestLimits { words_max: 64, bytes_max: 16 << 10 };
 /// Free space in the input buffer before a read. It grows while the client fills it.
@@ -63,6 +65,7 @@ pub(crate) struct Connection<S> {
     /// End of the time for the login.
     login_end: Instant,
     session: Session,
+    transaction: Transaction,
     flow: Flow,
     decoder: Decoder,
     input: BytesMut,
@@ -82,13 +85,6 @@ pub(crate) struct Connection<S> {
     counted_bytes: usize,
 }
 
-/// Next command.
-enum Next {
-    Work(Work),
-    /// Command that changes the connection. It waits until all others are complete.
-    Session(SessionCommand, Arguments),
-}
-
 impl<S> Drop for Connection<S> {
     fn drop(&mut self) {
         self.node.buffer_bytes.fetch_sub(self.counted_bytes, Ordering::Relaxed);
@@ -102,6 +98,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let mut connection = Connection {
             stream,
             session: Session::new(id),
+            transaction: Transaction::default(),
             flow: Flow::new(node.clone()),
             node,
             login,
@@ -146,6 +143,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 continue;
             }
             let has_progress = self.write_replies().await?;
+            // Queries wait until the replies before them are written.
+            self.flow.submit();
             let is_done = self.is_closing || self.input_closed.is_some() && self.waiting.is_none() && !was_full;
             if is_done && self.flow.is_empty() {
                 // The client may have closed the connection already.
@@ -214,38 +213,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
-    /// Starts a command. Returns it if it has to wait.
-    async fn start(&mut self, next: Next) -> Option<Next> {
-        let work = match next {
-            Next::Work(work) => work,
-            Next::Session(command, args) if self.flow.is_idle() => {
-                // The command may change the encoding of later replies.
-                self.encode_replies(usize::MAX);
-                self.execute(command, args).await;
-                return None;
-            }
-            next => return Some(next),
-        };
-        if !matches!(work, Work::Reply(_))
-            && let Err(error) = self.node.admit(self.flow.at).await
-        {
-            self.flow.reply(self.node.fail(&error));
-            return None;
-        }
-        match self.flow.start(work)? {
-            Work::Procedure(procedure) if !procedure.is_read() && self.flow.is_idle() => {
-                let (reply, _) = execute::run(&self.node, ReadAt::Linearizable, &*procedure).await;
-                self.flow.reply(reply);
-                None
-            }
-            Work::Blocking(command) if self.flow.is_idle() => {
-                self.flow.wait(command);
-                None
-            }
-            work => Some(Next::Work(work)),
-        }
-    }
-
     /// Encodes the replies that are ready, up to a size.
     fn encode_replies(&mut self, bytes_max: usize) {
         while self.output.len() < bytes_max
@@ -302,7 +269,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.input = BytesMut::new();
         }
         let topics = self.mailbox.as_ref().map_or(0, Mailbox::topic_bytes);
-        let held = self.session.bytes() + self.flow.held_bytes() + topics;
+        let held = self.transaction.bytes() + self.flow.held_bytes() + topics;
         let bytes = self.input.capacity() + self.output.capacity() + held;
         let before = mem::replace(&mut self.counted_bytes, bytes);
         if bytes == before {
@@ -332,7 +299,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         if let Some(mailbox) = &mut self.mailbox {
             while self.output.len() < WRITE_BYTES
-                && let Poll::Ready(message) = mailbox.poll(&self.node, cx)
+                && let Poll::Ready(message) = mailbox.poll(&self.node.caller.access, cx)
             {
                 message?.encode(self.session.protocol, &mut self.output);
                 is_ready = true;

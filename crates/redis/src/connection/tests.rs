@@ -74,9 +74,9 @@ async fn only_expensive_requests_leave_the_runtime_thread() {
     let members: String = (0..8000).map(|number| format!(" {number}")).collect();
     let (long, slow) = ("a".repeat(1000), format!("*[{}]", "b".repeat(1000)));
     is_offloaded(&node, format!("SADD s {members}\r\nSADD one {long}\r\nSET {long} 1\r\n").as_bytes()).await;
-    let mut mailbox = Mailbox::new(node.hub.clone(), 0);
+    let mut mailbox = Mailbox::new(node.services.hub.clone(), 0);
     for topic in [Topic::Pattern(slow.clone().into()), Topic::Channel(long.clone().into())] {
-        mailbox.subscribe(&node, topic).await.unwrap();
+        mailbox.subscribe(&node.caller.access, topic).await.unwrap();
     }
     for cheap in [
         "GET a\r\nSET a 1\r\n".repeat(50),

@@ -12,10 +12,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Hub, KEYSPACE, State, Subscribers, mailbox::Sender};
+use super::{Hub, KEYSPACE, State, Subscribers, keyspace, mailbox::Sender};
 use crate::{
-    cpu, keyspace,
-    layout::{self, MESSAGES},
+    cpu,
+    data::keys::{self, MESSAGES},
 };
 
 /// Pause between two checks that the node still follows its cluster.
@@ -170,7 +170,7 @@ async fn deliver(hub: Weak<Hub>, source: Source, mut watch: Watch) {
 async fn send_messages(hub: &Hub, changes: Changes) {
     for change in changes.changes {
         if let Change::Put { value, .. } = change
-            && let Some((channel, message)) = layout::split_len(&value.value)
+            && let Some((channel, message)) = keys::split_len(&value.value)
         {
             hub.send(&value.value.slice_ref(channel), &value.value.slice_ref(message), None).await;
         }

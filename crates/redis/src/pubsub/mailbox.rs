@@ -16,7 +16,7 @@ use futures_util::task::AtomicWaker;
 use tokio::sync::mpsc;
 
 use super::{Hub, Topic, feed::Source};
-use crate::{error, node::Node, resp::Reply};
+use crate::{access::Access, error, resp::Reply};
 
 /// Maximum size of the messages that wait for a subscriber. A slower one is disconnected.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
@@ -108,10 +108,10 @@ impl Mailbox {
         self.sender.0.bytes.load(Ordering::Acquire)
     }
 
-    /// Subscribes the client of `node` to a topic. The connection receives all messages that are published later.
-    pub(crate) async fn subscribe(&mut self, node: &Node, topic: Topic) -> Result<(), Reply> {
+    /// Subscribes the client of `access` to a topic. The connection receives all messages that are published later.
+    pub(crate) async fn subscribe(&mut self, access: &Access, topic: Topic) -> Result<(), Reply> {
         let source = if topic.has_events() { Source::Events } else { Source::Messages };
-        node.check_range(&source.range()).map_err(|error| error::from_store(&error))?;
+        access.check_range(&source.range()).map_err(|error| error::from_store(&error))?;
         if self.topics.contains(&topic) {
             return Ok(());
         }
@@ -156,11 +156,11 @@ impl Mailbox {
         }
     }
 
-    /// Returns the next message for the client of `node` that has already arrived.
-    pub(crate) fn next(&mut self, node: &Node) -> Option<Reply> {
+    /// Returns the next message for the client of `access` that has already arrived.
+    pub(crate) fn next(&mut self, access: &Access) -> Option<Reply> {
         loop {
             let message = self.messages.try_recv().ok()?;
-            match self.open(node, message) {
+            match self.open(access, message) {
                 Ok(None) => {}
                 Ok(message) => return message,
                 Err(_) => {
@@ -171,16 +171,16 @@ impl Mailbox {
         }
     }
 
-    /// Returns the next message for the client of `node`.
+    /// Returns the next message for the client of `access`.
     ///
     /// # Errors
     /// If the connection has missed messages, or its user may no longer read them.
-    pub(crate) fn poll(&mut self, node: &Node, cx: &mut Context<'_>) -> Poll<io::Result<Reply>> {
+    pub(crate) fn poll(&mut self, access: &Access, cx: &mut Context<'_>) -> Poll<io::Result<Reply>> {
         self.sender.0.closed.register(cx.waker());
         while !self.sender.is_closed()
             && let Some(message) = ready!(self.messages.poll_recv(cx))
         {
-            if let Some(message) = self.open(node, message)? {
+            if let Some(message) = self.open(access, message)? {
                 return Poll::Ready(Ok(message));
             }
         }
@@ -188,10 +188,10 @@ impl Mailbox {
     }
 
     /// Checks a message against the user's current roles. Returns `None` for an event of a key that it may not read.
-    fn open(&self, node: &Node, (message, key): Message) -> io::Result<Option<Reply>> {
+    fn open(&self, access: &Access, (message, key): Message) -> io::Result<Option<Reply>> {
         self.sender.0.bytes.fetch_sub(message.bytes(), Ordering::AcqRel);
-        node.check_range(&self.range).map_err(io::Error::other)?;
-        Ok(key.is_none_or(|key| node.check_keys(slice::from_ref(&key)).is_ok()).then_some(message))
+        access.check_range(&self.range).map_err(io::Error::other)?;
+        Ok(key.is_none_or(|key| access.check_keys(slice::from_ref(&key)).is_ok()).then_some(message))
     }
 }
 

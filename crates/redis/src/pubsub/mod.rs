@@ -5,6 +5,7 @@
 //! connection.
 
 mod feed;
+mod keyspace;
 mod mailbox;
 
 use std::{
@@ -18,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Level, Revision};
+use coracle_level::{Error, Level, Revision};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::watch, time::timeout};
 
@@ -28,12 +29,15 @@ use self::{
     mailbox::Sender,
 };
 use crate::{
+    access::Access,
     cpu::{self, Scheduler},
+    data::{Event, Message, keys},
     glob::{Cost, Pattern},
-    node::Node,
     resp::Reply,
 };
 
+/// Number of keys that published messages overwrite in turn. Messages of one transaction need different keys.
+const MESSAGE_KEYS: u64 = 1024;
 /// Beginning of all channels with keyspace events.
 const EVENTS: &[u8] = b"__key";
 /// Beginning of the channel with the events of one key.
@@ -62,10 +66,10 @@ impl Topic {
 }
 
 /// Returns whether a client may learn that a channel has subscribers. The name of a keyspace channel reveals a key.
-pub(crate) fn is_visible(node: &Node, channel: &Bytes) -> bool {
+pub(crate) fn is_visible(access: &Access, channel: &Bytes) -> bool {
     match channel.strip_prefix(KEYSPACE) {
-        Some(key) => node.check_keys(&[channel.slice_ref(key)]).is_ok(),
-        None => node.check_range(&Source::Messages.range()).is_ok(),
+        Some(key) => access.check_keys(&[channel.slice_ref(key)]).is_ok(),
+        None => access.check_range(&Source::Messages.range()).is_ok(),
     }
 }
 
@@ -76,6 +80,7 @@ pub(crate) struct Hub {
     state: Mutex<State>,
     /// Revision of the last message that this node has published.
     published: AtomicU64,
+    next_message: AtomicU64,
     /// Revision up to which the subscribers of this node have all messages.
     delivered: watch::Sender<u64>,
 }
@@ -95,7 +100,32 @@ type Subscribers = BTreeMap<u64, Sender>;
 
 impl Hub {
     pub(crate) fn new(db: Level, scheduler: Arc<Scheduler>) -> Hub {
-        Hub { db, scheduler, state: Mutex::default(), published: AtomicU64::new(0), delivered: watch::Sender::new(0) }
+        Hub {
+            db,
+            scheduler,
+            state: Mutex::default(),
+            published: AtomicU64::new(0),
+            next_message: AtomicU64::new(0),
+            delivered: watch::Sender::new(0),
+        }
+    }
+
+    /// Runs the hub's background work until it is dropped.
+    pub(crate) async fn run(self: Arc<Hub>) {}
+
+    /// Returns whether `notify-keyspace-events` selects any events, so that commands must record them.
+    pub(crate) fn has_events(&self) -> bool {
+        false
+    }
+
+    /// Returns the rows that carry an entry's messages and events, in order. Their keys are distinct.
+    pub(crate) fn rows(&self, messages: Vec<Message>, _events: Vec<Event>) -> Result<Vec<(Bytes, Bytes)>, Error> {
+        let row = |Message { channel, payload, .. }| {
+            let number = self.next_message.fetch_add(1, Ordering::Relaxed) % MESSAGE_KEYS;
+            let value = [&keys::with_len(Vec::new(), &channel)[..], &payload].concat();
+            ([keys::MESSAGES, number.to_string().as_bytes()].concat().into(), value.into())
+        };
+        Ok(messages.into_iter().map(row).collect())
     }
 
     /// Records that this node has published a message.

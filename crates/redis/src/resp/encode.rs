@@ -14,6 +14,7 @@ impl Reply {
                 put_line(b'-', &text.replace(['\r', '\n'], " "), out);
             }
             Reply::Error(text) | Reply::Refusal(text) => put_line(b'-', text, out),
+            Reply::Encoded(bytes) => out.extend_from_slice(bytes),
             Reply::Integer(number) => put_number(b':', *number, out),
             Reply::Bulk(bytes) => put_bytes(bytes, out),
             Reply::Text(text) if is_three => {

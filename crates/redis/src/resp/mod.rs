@@ -9,11 +9,12 @@ mod words;
 use std::{borrow::Cow, mem};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 pub(crate) use self::decode::{DecodeError, Decoder, RequestLimits};
 
 /// Version of the protocol. A connection begins with version 2, and can change it with HELLO.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Protocol {
     #[default]
     Two,
@@ -27,7 +28,7 @@ pub(crate) type Request = Vec<Bytes>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     /// Short text, such as OK.
-    Status(&'static str),
+    Status(Cow<'static, str>),
     /// Error, which begins with a code such as ERR.
     Error(Cow<'static, str>),
     /// Error that Redis would not return, for a feature that Coracle lacks or for one of its limits. It undoes a
@@ -52,10 +53,16 @@ pub(crate) enum Reply {
     Set(Vec<Reply>),
     /// Message that belongs to no request. Array in version 2.
     Push(Vec<Reply>),
+    /// A reply that is already encoded in the connection's protocol.
+    Encoded(Bytes),
 }
 
 impl Reply {
-    pub(crate) const OK: Reply = Reply::Status("OK");
+    pub(crate) const OK: Reply = Reply::status("OK");
+
+    pub(crate) const fn status(text: &'static str) -> Reply {
+        Reply::Status(Cow::Borrowed(text))
+    }
 
     pub(crate) fn error(text: impl Into<Cow<'static, str>>) -> Reply {
         Reply::Error(text.into())
@@ -81,21 +88,21 @@ impl Reply {
     }
 
     /// Returns a count as an integer.
-    pub(crate) fn count(count: usize) -> Reply {
-        Reply::Integer(i64::try_from(count).unwrap_or(i64::MAX))
+    pub(crate) fn count(count: impl TryInto<i64>) -> Reply {
+        Reply::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
     /// Returns the approximate size of the reply in memory.
     pub(crate) fn bytes(&self) -> usize {
         let content = match self {
-            Reply::Bulk(bytes) => bytes.len(),
+            Reply::Bulk(bytes) | Reply::Encoded(bytes) => bytes.len(),
             Reply::Text(text) | Reply::Double(text) => text.len(),
             Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => items.iter().map(Reply::bytes).sum(),
             Reply::Map(entries) | Reply::Pairs(entries) => {
                 entries.iter().map(|(key, value)| key.bytes() + value.bytes()).sum()
             }
-            Reply::Error(text) | Reply::Refusal(text) => text.len(),
-            Reply::Status(_) | Reply::Integer(_) | Reply::Null | Reply::NullArray => 0,
+            Reply::Status(text) | Reply::Error(text) | Reply::Refusal(text) => text.len(),
+            Reply::Integer(_) | Reply::Null | Reply::NullArray => 0,
         };
         mem::size_of::<Reply>() + content
     }

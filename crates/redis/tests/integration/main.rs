@@ -1,18 +1,36 @@
 //! Integration tests in one binary, which links faster than one binary for each file.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
+mod bitmaps;
 mod blocking;
 mod collections;
 mod commands;
 mod common;
 mod connections;
+mod differential;
+mod events;
 mod failover;
 mod failures;
+mod functions;
+mod geo;
+mod hashes;
+mod hyperloglog;
+mod keys;
 mod library;
 mod limits;
+mod lists;
 mod logins;
 mod messages;
+mod migration;
 mod order;
+mod procedures;
 mod scripts;
+mod sentinel;
+mod server;
+mod sets;
 mod several_nodes;
 mod slow_store;
+mod sort;
+mod sorted_sets;
+mod streams;
+mod strings;

@@ -1,0 +1,5 @@
+//! Bitmap commands.
+
+use super::Spec;
+
+pub(super) const COMMANDS: &[Spec] = &[];

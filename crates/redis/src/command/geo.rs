@@ -1,0 +1,5 @@
+//! Geospatial commands.
+
+use super::Spec;
+
+pub(super) const COMMANDS: &[Spec] = &[];

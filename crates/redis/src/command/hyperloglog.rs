@@ -1,0 +1,5 @@
+//! HyperLogLog commands.
+
+use super::Spec;
+
+pub(super) const COMMANDS: &[Spec] = &[];

@@ -1,0 +1,5 @@
+//! Internal commands of the sweeper.
+
+use super::Spec;
+
+pub(super) const COMMANDS: &[Spec] = &[];

@@ -1,0 +1,5 @@
+//! Scripts and functions.
+
+use super::Spec;
+
+pub(super) const COMMANDS: &[Spec] = &[];

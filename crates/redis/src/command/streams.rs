@@ -1,0 +1,5 @@
+//! Stream commands.
+
+use super::Spec;
+
+pub(super) const COMMANDS: &[Spec] = &[];

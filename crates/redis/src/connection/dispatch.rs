@@ -1,0 +1,140 @@
+//! Decides how each request runs.
+
+use std::sync::atomic::Ordering;
+
+use coracle_level::Error;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::{Connection, flow::Work};
+use crate::{
+    command::{self, Arguments, Flags, Group, Run, Spec, direct},
+    error,
+    procedure::{Invocation, Outcome},
+    resp::{Protocol, Reply, Request},
+};
+
+/// A request that has been accepted.
+pub(super) enum Next {
+    Work(Work),
+    /// A command that the connection executes once all others are complete.
+    Connection(Group, &'static Spec, Request),
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
+    /// Returns the next command from a request. After `MULTI`, most requests are only queued.
+    pub(super) fn prepare(&mut self, request: Request) -> Next {
+        self.node.requests_total.fetch_add(1, Ordering::Relaxed);
+        let reply = |reply| Next::Work(Work::Reply(reply));
+        if command::is_http(&request) {
+            self.is_closing = true;
+            return reply(Reply::error("ERR HTTP request sent to the Redis port"));
+        }
+        let spec = match command::find(&request).and_then(|spec| self.check(spec)) {
+            Ok(spec) => spec,
+            Err(error) => return reply(self.transaction.reject(&request, error)),
+        };
+        let mut args = Arguments::of(spec, &request);
+        match spec.run {
+            _ if self.transaction.queues(spec) => reply(self.transaction.enqueue(spec, request)),
+            Run::Connection(group) => Next::Connection(group, spec, request),
+            _ if spec.name == "ping" && self.is_only_subscriber() => {
+                reply(Reply::Array(vec![Reply::copy("pong"), Reply::Bulk(args.next().cloned().unwrap_or_default())]))
+            }
+            _ if spec.name == "select" => reply(args.database().map_or_else(
+                |error| error,
+                |database| {
+                    self.session.database = database;
+                    Reply::OK
+                },
+            )),
+            Run::Constant(run) => reply(run(args).unwrap_or_else(|error| error)),
+            Run::Data(_) | Run::Serviced(_) => {
+                Next::Work(self.work(spec, request).unwrap_or_else(|error| Work::Reply(error::from_store(&error))))
+            }
+        }
+    }
+
+    /// Returns whether the connection can send only subscription commands, as in RESP2.
+    fn is_only_subscriber(&self) -> bool {
+        self.session.protocol == Protocol::Two && self.is_subscribed()
+    }
+
+    /// Checks that the connection's state allows a command.
+    fn check(&self, spec: &'static Spec) -> Result<&'static Spec, Reply> {
+        if let Some(denied) = self.denied.as_ref().filter(|_| !matches!(spec.name, "auth" | "hello" | "quit" | "reset"))
+        {
+            return Err(error::from_store(denied));
+        }
+        let is_for_subscribers = || spec.name.ends_with("subscribe") || matches!(spec.name, "ping" | "quit" | "reset");
+        if self.is_only_subscriber() && !is_for_subscribers() {
+            return Err(Reply::error(format!(
+                "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+                spec.name
+            )));
+        }
+        if spec.has(Flags::SCRIPTING) && !self.node.services.scripts.is_enabled {
+            return Err(Reply::error("ERR scripting is disabled on this server"));
+        }
+        Ok(spec)
+    }
+
+    fn work(&self, spec: &Spec, request: Request) -> Result<Work, Error> {
+        let find = |context: &direct::Context<'_>| direct::find(spec, &request, context);
+        if self.flow.accepts_direct()
+            && let Some(direct) = self.node.caller.with_context(self.session.database, find)
+        {
+            return Ok(Work::Direct(direct));
+        }
+        let invocation = self.invocation(vec![request], !spec.may_write())?;
+        Ok(if spec.has(Flags::BLOCKING) { Work::Blocking(invocation) } else { Work::Procedure(invocation) })
+    }
+
+    pub(super) fn invocation(&self, requests: Vec<Request>, is_read: bool) -> Result<Invocation, Error> {
+        let roles = self.node.caller.access.limited_user()?.map(|user| user.roles.clone());
+        let (database, protocol) = (self.session.database, self.session.protocol);
+        Ok(Invocation { requests, is_read, database, protocol, roles, ..Invocation::default() })
+    }
+
+    /// Starts a command. Returns it if it has to wait.
+    pub(super) async fn start(&mut self, next: Next) -> Option<Next> {
+        let work = match next {
+            Next::Work(work) => work,
+            Next::Connection(group, spec, request) if self.flow.is_idle() || spec.name == "multi" => {
+                // The command may change the encoding of later replies.
+                self.encode_replies(usize::MAX);
+                let replies = match spec.name {
+                    "exec" => vec![Box::pin(self.exec()).await],
+                    _ => Box::pin(self.execute(group, Arguments::of(spec, &request))).await,
+                };
+                replies.into_iter().for_each(|reply| self.flow.reply(reply));
+                return None;
+            }
+            next => return Some(next),
+        };
+        if !matches!(work, Work::Reply(_))
+            && let Err(error) = self.node.admit(self.flow.at).await
+        {
+            self.flow.reply(self.node.fail(&error));
+            return None;
+        }
+        match self.flow.start(work)? {
+            Work::Procedure(procedure) if self.flow.is_idle() => {
+                let outcome = Box::pin(self.node.caller.invoke(self.flow.at, procedure)).await;
+                self.flow.reply(outcome.map_or_else(|error| self.node.fail(&error), Outcome::into_reply));
+                None
+            }
+            work => Some(Next::Work(work)),
+        }
+    }
+
+    /// Executes a connection command other than `EXEC`. Returns its replies, which are several for several channels.
+    pub(super) async fn execute(&mut self, group: Group, args: Arguments<'_>) -> Vec<Reply> {
+        let reply = match group {
+            Group::Server => self.server_command(args).await,
+            Group::Session => self.session_command(args).await,
+            Group::Subscription => return self.subscription_command(args).await,
+            Group::Transaction => self.transaction_command(args).await,
+        };
+        vec![reply.unwrap_or_else(|error| error)]
+    }
+}

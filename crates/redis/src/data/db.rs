@@ -1,0 +1,309 @@
+//! A procedure's view of the store: what it has read, what it has written, and what that has cost.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use coracle_level::{
+    Error, Expiry, KeyRange,
+    auth::User,
+    procedure::{Effect, Expected, fingerprint},
+    store::ScanPage,
+};
+
+use super::{Clock, Failure, Overlay, Result, Source};
+use crate::{cpu, resp::Reply};
+
+/// Maximum memory for the data that one command collects, and for a procedure's reads and writes.
+const BYTES_MAX: usize = 256 << 20;
+/// Approximate size of a row in memory, besides its key and value.
+pub(super) const ROW_BYTES: usize = 64;
+/// [Cost](cpu) of a lookup or the start of a scan.
+const READ_COST: usize = 10 * cpu::ITEM;
+
+/// The layout of the collections that a procedure creates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Layout {
+    /// Markers, as before cluster format 7.
+    First,
+    /// Heads with a size and a version.
+    Versioned,
+}
+
+/// The circumstances in which a procedure runs.
+#[derive(Clone, Copy)]
+pub(crate) struct Settings<'a> {
+    pub(crate) source: &'a dyn Source,
+    pub(crate) clock: &'a Clock,
+    pub(crate) layout: Layout,
+    /// The client's user, or `None` if it may do everything.
+    pub(crate) user: Option<&'a User>,
+    /// Maximum [cost](cpu), above which the procedure fails with a conflict and runs again on another thread.
+    pub(crate) budget: usize,
+    /// Whether writes cannot be committed.
+    pub(crate) is_read_only: bool,
+    /// Whether to record keyspace events.
+    pub(crate) has_events: bool,
+    /// Returns how many of a key's elements are promised to clients that have been blocked for longer.
+    pub(crate) promised: &'a dyn Fn(&[u8]) -> u64,
+}
+
+/// A message published by a command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Message {
+    pub(crate) channel: Bytes,
+    pub(crate) payload: Bytes,
+    pub(crate) is_sharded: bool,
+}
+
+/// A keyspace event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Event {
+    /// The event's letter in `notify-keyspace-events`.
+    pub(crate) class: u8,
+    pub(crate) name: &'static str,
+    pub(crate) database: u32,
+    pub(crate) key: Bytes,
+}
+
+/// Everything that a procedure has read and done.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    pub(crate) expected: Vec<Expected>,
+    /// The ranges read in collections of the first layout, whose markers do not change with their elements.
+    pub(crate) ranges: Vec<KeyRange>,
+    /// The writes, in key order.
+    pub(crate) writes: Vec<(Bytes, Effect)>,
+    /// Row prefixes of the collections that the procedure has created.
+    pub(crate) created: Vec<Bytes>,
+    pub(crate) messages: Vec<Message>,
+    pub(crate) events: Vec<Event>,
+}
+
+/// A key as the procedure first read it.
+pub(super) struct Seen {
+    pub(super) value: Option<Bytes>,
+    expiry: Option<Expiry>,
+}
+
+/// A point to which a procedure can roll back.
+#[derive(Clone, Copy)]
+pub(crate) struct Savepoint {
+    undo: usize,
+    created: usize,
+    messages: usize,
+    events: usize,
+}
+
+/// The data as one procedure sees it, including its own writes. Nothing reaches the store until the procedure ends.
+pub(crate) struct Db<'a> {
+    pub(super) settings: Settings<'a>,
+    /// The selected database.
+    pub(super) database: u32,
+    /// Whether the current command is part of a transaction or script.
+    pub(crate) is_nested: bool,
+    pub(super) seen: BTreeMap<Bytes, Seen>,
+    pub(super) writes: Overlay,
+    /// The write that each write has replaced, oldest first.
+    undo: Vec<(Bytes, Option<Effect>)>,
+    pub(super) changes: Changes,
+    spent: usize,
+    kept_bytes: usize,
+    written_bytes: usize,
+}
+
+impl<'a> Db<'a> {
+    pub(crate) fn new(settings: Settings<'a>, database: u32) -> Db<'a> {
+        Db {
+            settings,
+            database,
+            is_nested: false,
+            seen: BTreeMap::new(),
+            writes: Overlay::default(),
+            undo: Vec::new(),
+            changes: Changes::default(),
+            spent: 0,
+            kept_bytes: 0,
+            written_bytes: 0,
+        }
+    }
+
+    pub(crate) fn finish(self) -> Changes {
+        let expected = |(key, seen): (Bytes, Seen)| Expected {
+            key,
+            value: seen.value.as_deref().map(fingerprint),
+            expiry: seen.expiry,
+        };
+        let expected = self.seen.into_iter().map(expected).collect();
+        Changes { expected, writes: self.writes.into_writes(), ..self.changes }
+    }
+
+    pub(crate) fn settings(&self) -> &Settings<'a> {
+        &self.settings
+    }
+
+    /// Returns the total [cost](cpu) so far.
+    pub(crate) fn spent(&self) -> usize {
+        self.spent
+    }
+
+    /// Announces work whose [cost](cpu) the client controls. Reads and writes announce their own.
+    pub(crate) fn spend(&mut self, cost: usize) -> Result<()> {
+        self.spent = self.spent.saturating_add(cost);
+        if self.spent > self.settings.budget { Err(Error::Conflict.into()) } else { Ok(()) }
+    }
+
+    /// Announces memory that the current command holds until it ends, such as its reply.
+    pub(crate) fn keep(&mut self, bytes: usize) -> Result<()> {
+        self.kept_bytes = self.kept_bytes.saturating_add(bytes);
+        within("bytes read per command", self.kept_bytes)?;
+        self.spend(bytes.saturating_mul(2))
+    }
+
+    /// Starts a command, which can be undone by rolling back to the result.
+    pub(crate) fn begin_command(&mut self) -> Savepoint {
+        self.kept_bytes = 0;
+        let Changes { created, messages, events, .. } = &self.changes;
+        Savepoint { undo: self.undo.len(), created: created.len(), messages: messages.len(), events: events.len() }
+    }
+
+    /// Discards the writes since a savepoint. The reads stay, because the reply depends on them.
+    pub(crate) fn roll_back(&mut self, savepoint: Savepoint) {
+        for (key, effect) in self.undo.drain(savepoint.undo..).rev() {
+            self.writes.replace(key, effect);
+        }
+        self.changes.created.truncate(savepoint.created);
+        self.changes.messages.truncate(savepoint.messages);
+        self.changes.events.truncate(savepoint.events);
+    }
+
+    /// Fails unless the cluster has format 7. `what` is a plural, such as "streams".
+    pub(crate) fn require_format(&self, what: &str) -> Result<()> {
+        match self.settings.layout {
+            Layout::Versioned => Ok(()),
+            Layout::First => {
+                Err(Reply::refusal(format!("ERR {what} require cluster format 7; upgrade all members")).into())
+            }
+        }
+    }
+
+    /// Checks that the user may read or write a store key.
+    pub(crate) fn check_access(&self, key: &[u8], is_write: bool) -> Result<()> {
+        Ok(self.settings.user.map_or(Ok(()), |user| user.check_key(key, is_write))?)
+    }
+
+    /// Records a keyspace event for a key in the selected database. `class` is its letter in `notify-keyspace-events`.
+    pub(crate) fn notify(&mut self, class: u8, name: &'static str, key: &Bytes) {
+        if self.settings.has_events {
+            self.changes.events.push(Event { class, name, database: self.database, key: key.clone() });
+        }
+    }
+
+    /// Publishes a message when the procedure commits.
+    pub(crate) fn publish(&mut self, message: Message) -> Result<()> {
+        self.count_write(message.channel.len() + message.payload.len())?;
+        self.changes.messages.push(message);
+        Ok(())
+    }
+
+    /// Returns the time of the log's last time entry. A deadline in log time has passed once this reaches it (C27).
+    pub(crate) fn log_time(&self) -> Result<Duration> {
+        Ok(self.settings.source.times()?.0)
+    }
+
+    /// Returns the log time that has probably been reached, in steps of 100 ms.
+    pub(crate) fn probable_time(&self) -> Result<Duration> {
+        Ok(self.settings.source.times()?.1)
+    }
+
+    /// Returns the Unix time of [`Db::probable_time`], in milliseconds. Add a TTL to it for a stable deadline.
+    pub(crate) fn probable_unix_millis(&self) -> Result<i64> {
+        Ok(self.settings.clock.unix_millis(self.probable_time()?))
+    }
+
+    /// Reads a row by its store key, without a permission check. The procedure commits only if it is unchanged.
+    pub(crate) fn read_row(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
+        self.spend(cpu::ITEM)?;
+        match self.writes.effect(key) {
+            Some(Effect::Put(value, _)) => Ok(Some(value.clone())),
+            Some(Effect::Delete | Effect::Release) => Ok(None),
+            Some(Effect::Expire(_)) | None => self.read_stored(key),
+        }
+    }
+
+    /// Reads a row as it was before the procedure.
+    pub(super) fn read_stored(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
+        if let Some(seen) = self.seen.get(key) {
+            return Ok(seen.value.clone());
+        }
+        let value = self.fetch(key)?;
+        self.count_write(key.len() + value.as_ref().map_or(0, Bytes::len))?;
+        self.seen.insert(key.clone(), Seen { value: value.clone(), expiry: None });
+        Ok(value)
+    }
+
+    /// Reads a row from the source, without depending on it.
+    pub(super) fn fetch(&mut self, key: &Bytes) -> Result<Option<Bytes>> {
+        let value = self.settings.source.get(key)?.map(|(value, _)| value);
+        self.spend(READ_COST + value.as_ref().map_or(0, Bytes::len))?;
+        Ok(value)
+    }
+
+    /// Returns a row's expiry, or `None` if the row is absent. It is never [`Expiry::Keep`].
+    pub(crate) fn row_expiry(&mut self, key: &Bytes) -> Result<Option<Expiry>> {
+        let is_put = match self.writes.effect(key) {
+            Some(Effect::Put(_, Expiry::Keep)) => true,
+            Some(Effect::Put(_, expiry) | Effect::Expire(expiry)) => return Ok(Some(*expiry)),
+            Some(Effect::Delete | Effect::Release) => return Ok(None),
+            None => false,
+        };
+        let exists = self.read_stored(key)?.is_some();
+        let Some(seen) = self.seen.get_mut(key).filter(|_| exists) else { return Ok(is_put.then_some(Expiry::Never)) };
+        if seen.expiry.is_none() {
+            seen.expiry = Some(self.settings.source.expiry(key)?.ok_or_else(Failure::inconsistent)?);
+        }
+        Ok(seen.expiry)
+    }
+
+    /// Writes a row by its store key, without a permission check.
+    pub(crate) fn write_row(&mut self, key: Bytes, effect: Effect) -> Result<()> {
+        self.count_write(key.len() + if let Effect::Put(value, _) = &effect { value.len() } else { 0 })?;
+        let previous = self.writes.write(key.clone(), effect, 0);
+        self.undo.push((key, previous));
+        Ok(())
+    }
+
+    /// Counts memory that the procedure holds until it ends.
+    fn count_write(&mut self, bytes: usize) -> Result<()> {
+        self.written_bytes += 2 * ROW_BYTES + bytes;
+        within("transaction or script size", self.written_bytes)?;
+        self.spend(cpu::ITEM)
+    }
+
+    /// Forgets the procedure's writes to the rows of a collection that it has removed.
+    pub(super) fn discard(&mut self, prefix: &[u8]) {
+        let keys: Vec<Bytes> = self.writes.range(&KeyRange::prefix(prefix)).map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            let previous = self.writes.replace(key.clone(), None);
+            self.undo.push((key, previous));
+        }
+    }
+
+    /// Returns the first rows of a range. If `is_new`, only the procedure's own writes count.
+    pub(super) fn page(&mut self, range: &KeyRange, reverse: bool, limit: usize, is_new: bool) -> Result<ScanPage> {
+        let (source, mut cost) = (self.settings.source, READ_COST);
+        let page = self.writes.page(range, reverse, limit, |range, limit| {
+            let page = if is_new { ScanPage::default() } else { source.page(range, reverse, limit)? };
+            cost += page.entries.iter().map(|(key, value)| 2 * cpu::ITEM + key.len() + value.len()).sum::<usize>();
+            Ok(page)
+        })?;
+        self.spend(cost + cpu::ITEM * page.entries.len())?;
+        Ok(page)
+    }
+}
+
+fn within(limit: &str, bytes: usize) -> Result<()> {
+    if bytes <= BYTES_MAX {
+        return Ok(());
+    }
+    Err(Error::LimitExceeded { limit: limit.to_owned(), max: BYTES_MAX as u64, got: bytes as u64 }.into())
+}

@@ -1,0 +1,1 @@
+//! Hashes, and the expiry of their fields.

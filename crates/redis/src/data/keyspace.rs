@@ -1,0 +1,207 @@
+//! The keys of the selected database. Every method checks the user's roles.
+
+use std::{ops::Bound, time::Duration};
+
+use bytes::Bytes;
+use coracle_level::{
+    Expiry, KeyRange,
+    procedure::{CollectionHead, Effect, KeyCount, elements_prefix},
+};
+
+use super::{
+    Block, Collection, Db, Failure, Head, Kind, Result, Rows, Scan,
+    keys::{self, RESERVED},
+};
+use crate::{error, resp::Reply};
+
+/// Time that the store adds to each TTL, because the log's time advances in steps.
+const EXPIRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The value of a key.
+pub(crate) enum Object {
+    String(Bytes),
+    Collection(Collection),
+}
+
+impl Db<'_> {
+    pub(crate) fn database(&self) -> u32 {
+        self.database
+    }
+
+    pub(crate) fn select(&mut self, database: u32) {
+        self.database = database;
+    }
+
+    /// Returns the store key of a client's key, if the user may access it.
+    pub(super) fn locate(&self, name: &Bytes, is_write: bool) -> Result<Bytes> {
+        if keys::is_reserved(name) {
+            return Err(Reply::refusal(error::RESERVED_KEY).into());
+        }
+        let key = keys::stored(self.database, name);
+        self.check_access(&key, is_write)?;
+        Ok(key)
+    }
+
+    /// Returns the stored value: a string, or a collection's head or marker. [`Kind::of`] tells which.
+    pub(crate) fn value(&mut self, name: &Bytes) -> Result<Option<Bytes>> {
+        self.read_row(&self.locate(name, false)?)
+    }
+
+    pub(crate) fn exists(&mut self, name: &Bytes) -> Result<bool> {
+        Ok(self.value(name)?.is_some())
+    }
+
+    pub(crate) fn object(&mut self, name: &Bytes) -> Result<Option<Object>> {
+        let Some(value) = self.value(name)? else { return Ok(None) };
+        Ok(Some(match Kind::of(&value) {
+            None => Object::String(value),
+            Some(kind) => Object::Collection(Collection::load(self, kind, name, &value)?),
+        }))
+    }
+
+    /// Returns a string, or fails with `WRONGTYPE`.
+    pub(crate) fn string(&mut self, name: &Bytes) -> Result<Option<Bytes>> {
+        match self.value(name)? {
+            Some(value) if Kind::of(&value).is_some() => Err(error::wrong_type().into()),
+            value => Ok(value),
+        }
+    }
+
+    /// Replaces a key of any type with a string.
+    pub(crate) fn set_string(&mut self, name: &Bytes, value: impl Into<Bytes>, expiry: Expiry) -> Result<()> {
+        let value = value.into();
+        if Kind::of(&value).is_some() || CollectionHead::parse(&value).is_some() {
+            return Err(Reply::refusal(error::RESERVED_VALUE).into());
+        }
+        self.replace(self.locate(name, true)?, Effect::Put(value, expiry))
+    }
+
+    /// Deletes a key of any type in constant time. Returns whether it existed.
+    pub(crate) fn delete(&mut self, name: &Bytes) -> Result<bool> {
+        let key = self.locate(name, true)?;
+        let exists = self.read_row(&key)?.is_some();
+        if exists {
+            self.replace(key, Effect::Delete)?;
+        }
+        Ok(exists)
+    }
+
+    /// Deletes a key without reading it, so that concurrent writes to it are no conflict.
+    pub(crate) fn erase(&mut self, name: &Bytes) -> Result<()> {
+        self.replace(self.locate(name, true)?, Effect::Delete)
+    }
+
+    /// Ends whatever a key holds. The store collects only the elements that it has, so the procedure drops its own.
+    pub(super) fn replace(&mut self, key: Bytes, effect: Effect) -> Result<()> {
+        if let Some(Effect::Put(value, _)) = self.writes.effect(&key)
+            && let Some(head) = Head::decode(value)
+        {
+            self.discard(&elements_prefix(&key, head.version));
+            if head.is_in_place {
+                self.discard(&keys::first_layout_prefix(head.kind, &key));
+            }
+        }
+        self.write_row(key, effect)
+    }
+
+    /// Returns a key's expiry, or `None` if the key is absent. Another key with this expiry expires at the same time.
+    pub(crate) fn expiry(&mut self, name: &Bytes) -> Result<Option<Expiry>> {
+        let key = self.locate(name, false)?;
+        Ok(match self.row_expiry(&key)? {
+            Some(Expiry::Lease(_)) => {
+                Some(Expiry::At(self.settings.source.lease_deadline(&key)?.ok_or_else(Failure::inconsistent)?))
+            }
+            expiry => expiry,
+        })
+    }
+
+    /// Changes the expiry of a key that exists.
+    pub(crate) fn set_expiry(&mut self, name: &Bytes, expiry: Expiry) -> Result<()> {
+        self.write_row(self.locate(name, true)?, Effect::Expire(expiry))
+    }
+
+    /// Returns `None` if a key is absent, `Some(None)` if it never expires, and otherwise its TTL of at least 1 ms.
+    pub(crate) fn time_to_live(&mut self, name: &Bytes) -> Result<Option<Option<Duration>>> {
+        Ok(match self.expiry(name)? {
+            None => None,
+            Some(Expiry::After(ttl)) => Some(Some(ttl)),
+            Some(Expiry::At(deadline)) => Some(Some(self.time_until(deadline)?)),
+            Some(_) => Some(None),
+        })
+    }
+
+    /// Returns the TTL that remains until a deadline in log time, which is at least 1 ms.
+    pub(crate) fn time_until(&self, deadline: Duration) -> Result<Duration> {
+        Ok(deadline.saturating_sub(self.probable_time()? + EXPIRY_DELAY).max(Duration::from_millis(1)))
+    }
+
+    /// Returns the deadline in log time for a TTL that starts now.
+    pub(crate) fn deadline_after(&self, ttl: Duration) -> Result<Duration> {
+        Ok((self.probable_time()? + EXPIRY_DELAY).saturating_add(ttl))
+    }
+
+    /// Scans the keys with a name in `range`, with their [values](Db::value). The procedure does not depend on them.
+    pub(crate) fn keys(&self, range: KeyRange, reverse: bool) -> Result<Scan> {
+        let rows = Rows::internal(keys::stored(self.database, &Bytes::new()));
+        let range = if self.database == 0 { range } else { rows.range(range) };
+        self.settings.user.map_or(Ok(()), |user| user.check_range(&range))?;
+        let mut ranges = if self.database == 0 { around_reserved(range) } else { vec![range] };
+        if !reverse {
+            ranges.reverse();
+        }
+        Ok(Scan::new(rows, ranges, reverse))
+    }
+
+    /// Returns the number of keys in the selected database.
+    pub(crate) fn key_count(&mut self) -> Result<u64> {
+        let mut all = self.keys(KeyRange::all(), false)?.expecting(usize::MAX);
+        let Some(KeyCount { mut keys, .. }) = self.settings.source.key_count(self.database)? else {
+            return all.skip(self, u64::MAX);
+        };
+        let is_counted = |key: &Bytes| keys::named(key).is_some_and(|(database, _)| database == self.database);
+        let all = KeyRange::all();
+        let written = self.writes.range(&all).filter(|(key, _)| is_counted(key));
+        for key in written.map(|(key, _)| key.clone()).collect::<Vec<Bytes>>() {
+            let (is, was) = (self.read_row(&key)?.is_some(), self.read_stored(&key)?.is_some());
+            keys = (keys + u64::from(is)).saturating_sub(u64::from(was));
+        }
+        Ok(keys)
+    }
+
+    /// Opens the first of some collections from which a blocking command may take an element.
+    pub(crate) fn first_ready(&mut self, kind: Kind, names: &[Bytes]) -> Result<Option<Collection>> {
+        for name in names {
+            let promised = if self.is_nested { 0 } else { (self.settings.promised)(&self.locate(name, true)?) };
+            if let Some(mut collection) = Collection::open(self, kind, name)?
+                && (promised == 0 || collection.len(self)? > promised)
+            {
+                return Ok(Some(collection));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns what a command waits for if it needs one of these keys to have, or add to, a collection of this type.
+    pub(crate) fn block(&mut self, kind: Kind, names: &[Bytes], timeout: Option<Duration>) -> Result<Box<Block>> {
+        let mut keys = Vec::with_capacity(names.len());
+        for name in names {
+            keys.push((self.locate(name, false)?, Head::signature(self.value(name)?.as_ref())));
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        Ok(Box::new(Block { kind, keys, timeout, request: None }))
+    }
+}
+
+/// Returns the parts of a range that lie before and after the reserved prefix.
+fn around_reserved(range: KeyRange) -> Vec<KeyRange> {
+    let Bound::Excluded(end) = KeyRange::prefix(RESERVED).to else { return vec![range] };
+    let (mut before, mut after) = (range.clone(), range);
+    if !matches!(&before.to, Bound::Included(to) | Bound::Excluded(to) if to[..] < *RESERVED) {
+        before.to = Bound::Excluded(Bytes::from_static(RESERVED));
+    }
+    if !matches!(&after.from, Bound::Included(from) | Bound::Excluded(from) if *from >= end) {
+        after.from = Bound::Included(end);
+    }
+    vec![before, after]
+}

@@ -1,0 +1,141 @@
+//! Rows under a common prefix, and scans over them.
+
+use std::{ops::Bound, vec};
+
+use bytes::Bytes;
+use coracle_level::{Expiry, KeyRange, procedure::Effect};
+
+use super::{Db, Result, db::ROW_BYTES};
+
+/// Number of rows in a scan's first page, and in its largest.
+const PAGE_LENS: (usize, usize) = (8, 1024);
+
+/// An ordered map within the store, such as a collection's elements. Its methods take and return the part of each key
+/// that follows the prefix.
+///
+/// A procedure does not depend on these rows individually, but on the head that changes with them.
+#[derive(Clone, Debug)]
+pub(crate) struct Rows {
+    pub(super) prefix: Bytes,
+    /// Whether the procedure has created the collection, so that the store has none of its rows.
+    pub(super) is_new: bool,
+    /// Whether there is no head, so that the procedure depends on each read.
+    pub(super) is_tracked: bool,
+}
+
+impl Rows {
+    /// Returns internal rows that belong to no collection. Read another row that changes with them to depend on them.
+    pub(crate) fn internal(prefix: impl Into<Bytes>) -> Rows {
+        Rows { prefix: prefix.into(), is_new: false, is_tracked: false }
+    }
+
+    fn key(&self, suffix: &[u8]) -> Bytes {
+        [&self.prefix[..], suffix].concat().into()
+    }
+
+    pub(crate) fn get(&self, db: &mut Db<'_>, suffix: &[u8]) -> Result<Option<Bytes>> {
+        let key = self.key(suffix);
+        match db.writes.effect(&key) {
+            Some(Effect::Put(value, _)) => return Ok(Some(value.clone())),
+            Some(Effect::Delete | Effect::Release) => return Ok(None),
+            _ if self.is_new => return Ok(None),
+            _ if self.is_tracked => db.changes.ranges.push(KeyRange::key(&key)),
+            _ => {}
+        }
+        db.fetch(&key)
+    }
+
+    pub(crate) fn put(&self, db: &mut Db<'_>, suffix: &[u8], value: impl Into<Bytes>) -> Result<()> {
+        db.write_row(self.key(suffix), Effect::Put(value.into(), Expiry::Never))
+    }
+
+    pub(crate) fn delete(&self, db: &mut Db<'_>, suffix: &[u8]) -> Result<()> {
+        db.write_row(self.key(suffix), Effect::Delete)
+    }
+
+    /// Starts a scan over a range of suffixes.
+    pub(crate) fn scan(&self, range: impl Into<KeyRange>, reverse: bool) -> Scan {
+        Scan::new(self.clone(), vec![self.range(range.into())], reverse)
+    }
+
+    /// Converts a range of suffixes to a range of store keys.
+    pub(super) fn range(&self, KeyRange { from, to }: KeyRange) -> KeyRange {
+        KeyRange {
+            from: match from {
+                Bound::Unbounded => Bound::Included(self.prefix.clone()),
+                from => from.map(|suffix| self.key(&suffix)),
+            },
+            to: match to {
+                Bound::Unbounded => KeyRange::prefix(&self.prefix).to,
+                to => to.map(|suffix| self.key(&suffix)),
+            },
+        }
+    }
+}
+
+/// A scan, which reads ahead in growing pages. It may miss writes that the procedure makes after it has started.
+pub(crate) struct Scan {
+    rows: Rows,
+    /// The ranges that remain, the next one last.
+    ranges: Vec<KeyRange>,
+    reverse: bool,
+    page: vec::IntoIter<(Bytes, Bytes)>,
+    page_len: usize,
+}
+
+impl Scan {
+    pub(super) fn new(rows: Rows, ranges: Vec<KeyRange>, reverse: bool) -> Scan {
+        Scan { rows, ranges, reverse, page: Vec::new().into_iter(), page_len: PAGE_LENS.0 }
+    }
+
+    /// Sets the number of rows that the caller will probably need.
+    pub(crate) fn expecting(self, rows: usize) -> Scan {
+        Scan { page_len: rows.clamp(1, PAGE_LENS.1), ..self }
+    }
+
+    /// Returns the next suffix and its value.
+    pub(crate) fn next(&mut self, db: &mut Db<'_>) -> Result<Option<(Bytes, Bytes)>> {
+        loop {
+            if let Some((key, value)) = self.page.next() {
+                return Ok(Some((key.slice(self.rows.prefix.len()..), value)));
+            }
+            let Some(mut range) = self.ranges.pop() else { return Ok(None) };
+            if range.is_empty() {
+                continue;
+            }
+            let page = db.page(&range, self.reverse, self.page_len, self.rows.is_new)?;
+            if let Some((last, _)) = page.entries.last().filter(|_| page.more) {
+                let mut rest = range.clone();
+                *(if self.reverse { &mut rest.to } else { &mut rest.from }) = Bound::Excluded(last.clone());
+                *(if self.reverse { &mut range.from } else { &mut range.to }) = Bound::Included(last.clone());
+                self.ranges.push(rest);
+            }
+            if self.rows.is_tracked && !self.rows.is_new {
+                db.changes.ranges.push(range);
+            }
+            (self.page, self.page_len) = (page.entries.into_iter(), PAGE_LENS.1.min(4 * self.page_len));
+        }
+    }
+
+    /// Returns the next `limit` rows, or all that remain, and counts them as [kept](Db::keep).
+    pub(crate) fn take(&mut self, db: &mut Db<'_>, limit: usize) -> Result<Vec<(Bytes, Bytes)>> {
+        let mut rows = Vec::new();
+        while rows.len() < limit {
+            // A generous limit says little about the size of the range.
+            self.page_len = (limit - rows.len()).min(self.page_len.max(128));
+            let Some((suffix, value)) = self.next(db)? else { break };
+            db.keep(ROW_BYTES + self.rows.prefix.len() + suffix.len() + value.len())?;
+            rows.push((suffix, value));
+        }
+        Ok(rows)
+    }
+
+    /// Skips up to `limit` rows, and returns their number.
+    pub(crate) fn skip(&mut self, db: &mut Db<'_>, limit: u64) -> Result<u64> {
+        let mut skipped = 0;
+        while skipped < limit && self.next(db)?.is_some() {
+            skipped += 1;
+        }
+        Ok(skipped)
+    }
+}

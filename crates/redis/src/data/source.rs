@@ -1,0 +1,114 @@
+//! The state that a procedure reads.
+
+use std::{slice, time::Duration};
+
+use bytes::Bytes;
+use coracle_level::{
+    Error, Expiry, KeyRange, ReadAt, Result, Revision,
+    procedure::{KeyCount, StateReader},
+    store::{Kv, ReadRequest, ReadResponse, ScanPage, ScanSpec},
+};
+use tokio::runtime::Handle;
+
+/// Synchronous reads of the store's rows.
+pub(crate) trait Source {
+    /// Returns a key's value, and the revision of its last write. That is the highest possible one if the write has
+    /// not committed yet.
+    fn get(&self, key: &Bytes) -> Result<Option<(Bytes, Revision)>>;
+
+    /// Returns a key's expiry, or `None` if the key is absent.
+    fn expiry(&self, key: &Bytes) -> Result<Option<Expiry>>;
+
+    /// Returns the log time at which a key with a lease expires.
+    fn lease_deadline(&self, key: &Bytes) -> Result<Option<Duration>>;
+
+    /// Returns up to `limit` rows of a range, and at least one if it has any.
+    fn page(&self, range: &KeyRange, reverse: bool, limit: usize) -> Result<ScanPage>;
+
+    /// Returns the number of keys in a database, if the store has counted them.
+    fn key_count(&self, database: u32) -> Result<Option<KeyCount>>;
+
+    /// Returns the time of the log's last time entry, and the time that has probably been reached.
+    fn times(&self) -> Result<(Duration, Duration)>;
+}
+
+/// Reads through the asynchronous store API, and so blocks the thread.
+pub(crate) struct RemoteSource<'a> {
+    pub(crate) kv: &'a dyn Kv,
+    pub(crate) at: ReadAt,
+    pub(crate) runtime: &'a Handle,
+}
+
+impl RemoteSource<'_> {
+    /// Returns the log's time, and the deadline of the first key if it exists.
+    fn deadlines(&self, keys: &[Bytes]) -> Result<(Duration, Option<Option<Duration>>)> {
+        match self.runtime.block_on(self.kv.lookup(self.at, ReadRequest::Deadlines(keys.to_vec())))?.value {
+            ReadResponse::Deadlines { now, keys } => Ok((now, keys.into_iter().next().flatten())),
+            _ => Err(Error::Protocol("unexpected response type".to_owned())),
+        }
+    }
+}
+
+impl Source for RemoteSource<'_> {
+    fn get(&self, key: &Bytes) -> Result<Option<(Bytes, Revision)>> {
+        let mut read = self.runtime.block_on(self.kv.get_many(self.at, vec![key.clone()]))?;
+        Ok(read.value.pop().flatten().map(|found| (found.value, found.modified)))
+    }
+
+    fn expiry(&self, key: &Bytes) -> Result<Option<Expiry>> {
+        Ok(self.deadlines(slice::from_ref(key))?.1.map(|deadline| deadline.map_or(Expiry::Never, Expiry::At)))
+    }
+
+    fn lease_deadline(&self, key: &Bytes) -> Result<Option<Duration>> {
+        Ok(self.deadlines(slice::from_ref(key))?.1.flatten())
+    }
+
+    fn page(&self, range: &KeyRange, reverse: bool, limit: usize) -> Result<ScanPage> {
+        let (KeyRange { from, to }, limit) = (range.clone(), u32::try_from(limit).unwrap_or(u32::MAX));
+        let scan = ScanSpec { from, to, reverse, limit, values: true };
+        Ok(self.runtime.block_on(self.kv.page(self.at, scan))?.value)
+    }
+
+    fn key_count(&self, _: u32) -> Result<Option<KeyCount>> {
+        Ok(None)
+    }
+
+    fn times(&self) -> Result<(Duration, Duration)> {
+        self.deadlines(&[]).map(|(now, _)| (now, now))
+    }
+}
+
+/// Reads the replica in this process directly.
+pub(crate) struct LocalSource<'a> {
+    pub(crate) state: &'a dyn StateReader,
+    /// A pinned revision, or `None` for the newest state.
+    pub(crate) at: Option<Revision>,
+    /// Finds the deadlines of leases. It is `None` on a thread that must not block.
+    pub(crate) remote: Option<RemoteSource<'a>>,
+}
+
+impl Source for LocalSource<'_> {
+    fn get(&self, key: &Bytes) -> Result<Option<(Bytes, Revision)>> {
+        Ok(self.state.get(key, self.at)?.map(|found| (found.value, found.modified)))
+    }
+
+    fn expiry(&self, key: &Bytes) -> Result<Option<Expiry>> {
+        Ok(self.state.get(key, self.at)?.map(|found| found.expiry))
+    }
+
+    fn lease_deadline(&self, key: &Bytes) -> Result<Option<Duration>> {
+        self.remote.as_ref().ok_or(Error::Conflict)?.lease_deadline(key)
+    }
+
+    fn page(&self, range: &KeyRange, reverse: bool, limit: usize) -> Result<ScanPage> {
+        self.state.page(range, reverse, limit, self.at)
+    }
+
+    fn key_count(&self, database: u32) -> Result<Option<KeyCount>> {
+        Ok(self.state.key_count(database))
+    }
+
+    fn times(&self) -> Result<(Duration, Duration)> {
+        Ok((self.state.log_time(), self.state.probable_time()))
+    }
+}

@@ -1,0 +1,112 @@
+//! Blocking commands, which run again whenever one of their keys may have something for them.
+
+use std::{
+    future::pending,
+    mem,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use coracle_level::{Error, ReadAt};
+use futures_util::{FutureExt, future::BoxFuture};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, Sleep, sleep_until},
+};
+
+use super::{Caller, Invocation, Outcome};
+use crate::{command, resp::Reply};
+
+/// Approximate size of a wait in memory for each word of its request.
+const WORD_BYTES: usize = 2 << 10;
+
+/// Time in which a command may still take an element after its client has closed the connection. A client such as `nc`
+/// closes only its own side, and reads the reply.
+const GRACE: Duration = Duration::from_millis(100);
+
+/// Blocking command in progress.
+pub(crate) struct Wait {
+    reply: BoxFuture<'static, Option<Result<Reply, Error>>>,
+    /// Ends the wait when it is dropped.
+    stop: Option<oneshot::Sender<()>>,
+    started: Instant,
+    /// Cancels the command of a disconnected client, including a pop that waits for a leader.
+    cancellation: Option<Pin<Box<Sleep>>>,
+    bytes: usize,
+}
+
+impl Wait {
+    pub(crate) fn new(caller: Arc<Caller>, at: ReadAt, invocation: Invocation) -> Wait {
+        let bytes = invocation.requests.iter().map(|request| WORD_BYTES * request.len() + command::size(request)).sum();
+        let (stop, stopped) = oneshot::channel();
+        Wait {
+            reply: run(caller, at, invocation, stopped).boxed(),
+            stop: Some(stop),
+            started: Instant::now(),
+            cancellation: None,
+            bytes,
+        }
+    }
+
+    /// Ends the wait. If the command is taking an element at the moment, its reply follows, unless the client has
+    /// `disconnected`.
+    pub(crate) fn stop(&mut self, disconnected: Option<Instant>) {
+        self.stop = None;
+        if let Some(disconnected) = disconnected {
+            self.cancellation.get_or_insert_with(|| Box::pin(sleep_until(disconnected.min(self.started) + GRACE)));
+        }
+    }
+
+    /// Returns the approximate size of the wait in memory.
+    pub(crate) fn bytes(&self) -> usize {
+        mem::size_of::<Wait>() + self.bytes
+    }
+
+    /// Returns the reply, or `None` if the wait was stopped.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Reply, Error>>> {
+        // A timer reports an elapsed deadline only after the runtime's next tick.
+        if let Some(timer) = &mut self.cancellation
+            && (timer.deadline() <= Instant::now() || timer.poll_unpin(cx).is_ready())
+        {
+            return Poll::Ready(None);
+        }
+        self.reply.poll_unpin(cx)
+    }
+}
+
+async fn run(
+    caller: Arc<Caller>,
+    at: ReadAt,
+    mut invocation: Invocation,
+    mut stopped: oneshot::Receiver<()>,
+) -> Option<Result<Reply, Error>> {
+    let (waiter, started) = (caller.procedures.waiting.join(), Instant::now());
+    invocation.waiter = Some(waiter.id);
+    loop {
+        let (mut block, reply) = match caller.invoke(at, invocation.clone()).await {
+            Ok(Outcome::Blocked(block, reply)) => (block, reply),
+            outcome => return Some(outcome.map(Outcome::into_reply)),
+        };
+        if let Some(request) = block.request.take() {
+            invocation.requests = vec![request];
+        }
+        if block.keys.is_empty() {
+            continue;
+        }
+        let deadline = block.timeout.and_then(|timeout| started.checked_add(timeout));
+        let timeout = async {
+            match deadline {
+                Some(deadline) => sleep_until(deadline).await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = &mut stopped => return None,
+            () = timeout => return Some(Ok(Reply::Encoded(reply))),
+            () = waiter.sleep(*block) => {}
+        }
+    }
+}

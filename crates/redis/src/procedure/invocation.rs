@@ -1,0 +1,178 @@
+//! A procedure as its client has requested it, and its execution on a [`Db`].
+
+use bytes::Bytes;
+use coracle_level::{
+    Condition, Error, Expiry, KeyRange, Revision,
+    auth::{User, UserRole},
+    procedure::Effect,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    command::{self, Services},
+    data::{Block, Changes, Db, Failure, Layout, Settings, Source},
+    resp::{Protocol, Reply, Request},
+};
+
+/// Maximum size of a procedure's replies.
+const REPLY_BYTES_MAX: usize = 256 << 20;
+
+/// A command or a transaction, with everything that its execution needs to know about the connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Invocation {
+    pub(crate) requests: Vec<Request>,
+    pub(crate) is_transaction: bool,
+    /// Whether none of the commands may write.
+    pub(crate) is_read: bool,
+    pub(crate) watched: Vec<Watched>,
+    pub(crate) database: u32,
+    pub(crate) protocol: Protocol,
+    /// The user's roles, or `None` if it may do everything.
+    pub(crate) roles: Option<Vec<UserRole>>,
+    /// Identifies a blocking command across its attempts.
+    pub(crate) waiter: Option<u64>,
+}
+
+/// A key as `WATCH` has seen it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Watched {
+    /// The store key.
+    pub(crate) key: Bytes,
+    /// The revision of the key's last write, if it existed.
+    pub(crate) modified: Option<Revision>,
+    /// The revision that `WATCH` has read.
+    pub(crate) revision: Revision,
+    /// The elements of a collection with a marker, which does not change along with them.
+    pub(crate) elements: Option<KeyRange>,
+}
+
+impl Watched {
+    /// Returns the conditions that hold until the key changes.
+    pub(super) fn conditions(&self, layout: Layout) -> impl Iterator<Item = Condition> + use<> {
+        let key = match self.modified {
+            Some(modified) => Condition::RevisionIs(self.key.clone(), modified),
+            None => Condition::Unchanged(KeyRange::key(&self.key), self.revision),
+        };
+        // From cluster format 7 on, any change replaces the marker.
+        let elements = self.elements.clone().filter(|_| layout == Layout::First);
+        [key].into_iter().chain(elements.map(|elements| Condition::Unchanged(elements, self.revision)))
+    }
+}
+
+/// The result of a procedure.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Outcome {
+    Replies {
+        /// The encoded reply to each request.
+        replies: Vec<Bytes>,
+        /// The database that is selected afterwards.
+        database: u32,
+        has_messages: bool,
+    },
+    /// A watched key has changed. Unless that is certain, the store may only have forgotten its deletions.
+    Aborted { is_certain: bool },
+    /// The command has to wait. This is its encoded reply if the wait times out.
+    Blocked(Box<Block>, Bytes),
+}
+
+impl Outcome {
+    pub(super) fn bytes(&self) -> usize {
+        if let Outcome::Replies { replies, .. } = self { replies.iter().map(Bytes::len).sum() } else { 0 }
+    }
+
+    /// Returns the reply to a single command.
+    pub(crate) fn into_reply(self) -> Reply {
+        match self {
+            Outcome::Replies { mut replies, .. } => replies.pop().map_or(Reply::Null, Reply::Encoded),
+            Outcome::Aborted { .. } => Reply::NullArray,
+            Outcome::Blocked(_, reply) => Reply::Encoded(reply),
+        }
+    }
+}
+
+/// The place where a procedure runs. [`Settings`] describes the fields.
+#[derive(Clone, Copy)]
+pub(super) struct Place<'a> {
+    pub(super) services: &'a Services,
+    pub(super) source: &'a dyn Source,
+    pub(super) layout: Layout,
+    pub(super) budget: usize,
+    pub(super) is_read_only: bool,
+    pub(super) promised: &'a dyn Fn(&[u8]) -> u64,
+}
+
+impl<'a> Place<'a> {
+    pub(super) fn new(services: &'a Services, source: &'a dyn Source, layout: Layout) -> Place<'a> {
+        Place { services, source, layout, budget: usize::MAX, is_read_only: false, promised: &|_| 0 }
+    }
+}
+
+/// A procedure that has run.
+pub(super) struct Execution {
+    pub(super) outcome: Result<Outcome, Error>,
+    /// The writes end with the rows of messages and events. After an error, there are none.
+    pub(super) changes: Changes,
+    pub(super) cost: usize,
+}
+
+impl Invocation {
+    /// Runs the procedure, without any effect on the store.
+    pub(super) fn execute(&self, place: Place<'_>) -> Execution {
+        let Place { services, source, layout, budget, is_read_only, promised } = place;
+        let user = self.roles.clone().map(|roles| User { roles, ..User::anyone() });
+        let (clock, user, has_events) = (&services.clock, user.as_ref(), services.hub.has_events());
+        let settings = Settings { source, clock, layout, user, budget, is_read_only, has_events, promised };
+        let mut db = Db::new(settings, self.database);
+        let outcome = self.run(&mut db, services);
+        let (cost, mut changes) = (db.spent(), db.finish());
+        let outcome = outcome.and_then(|mut outcome| {
+            let (messages, events) = (std::mem::take(&mut changes.messages), std::mem::take(&mut changes.events));
+            if !messages.is_empty() || !events.is_empty() {
+                let rows = services.hub.rows(messages, events)?;
+                if let Outcome::Replies { has_messages, .. } = &mut outcome {
+                    *has_messages = !rows.is_empty();
+                }
+                changes.writes.extend(rows.into_iter().map(|(key, value)| (key, Effect::Put(value, Expiry::Never))));
+            }
+            Ok(outcome)
+        });
+        if outcome.is_err() {
+            (changes.writes, changes.created) = Default::default();
+        }
+        Execution { outcome, changes, cost }
+    }
+
+    fn run(&self, db: &mut Db<'_>, services: &Services) -> Result<Outcome, Error> {
+        for Watched { key, modified, .. } in &self.watched {
+            if db.settings().source.get(key)?.map(|(_, revision)| revision) != *modified {
+                // The change may not have committed yet, so the outcome depends on it.
+                db.read_row(key).map_err(|_| Error::Conflict)?;
+                return Ok(Outcome::Aborted { is_certain: true });
+            }
+        }
+        let (mut replies, mut bytes) = (Vec::with_capacity(self.requests.len()), 0);
+        for request in &self.requests {
+            db.is_nested = self.is_transaction;
+            let spec = command::find_accepted(request).map_err(Failure::Command);
+            let reply = match spec.and_then(|spec| command::call(db, services, spec, request)) {
+                Ok(reply) | Err(Failure::Command(reply)) => self.encode(&reply),
+                Err(Failure::Blocked(block, reply)) => return Ok(Outcome::Blocked(block, self.encode(&reply))),
+                Err(Failure::Store(error)) => return Err(error),
+            };
+            bytes += reply.len();
+            if bytes > REPLY_BYTES_MAX {
+                let limit = "transaction or script reply size".to_owned();
+                return Err(Error::LimitExceeded { limit, max: REPLY_BYTES_MAX as u64, got: bytes as u64 });
+            }
+            db.spend(reply.len()).map_err(|_| Error::Conflict)?;
+            replies.push(reply);
+        }
+        Ok(Outcome::Replies { replies, database: db.database(), has_messages: false })
+    }
+
+    pub(super) fn encode(&self, reply: &Reply) -> Bytes {
+        let mut out = Vec::new();
+        reply.encode(self.protocol, &mut out);
+        out.into()
+    }
+}

@@ -1,0 +1,203 @@
+//! Runs procedures: single commands, transactions and scripts.
+//!
+//! A procedure that may write goes through the [router](router) to a serial [executor](executor), normally the
+//! leader's. One that only reads runs [on the client's node](query). Without cluster format 7, or on a store in another
+//! process, procedures run [optimistically](portable).
+
+mod blocking;
+mod executor;
+mod invocation;
+mod message;
+mod outbox;
+mod portable;
+mod query;
+mod router;
+mod tickets;
+mod turns;
+mod waiting;
+
+use std::{collections::VecDeque, sync::Arc};
+
+use coracle_level::{
+    Error, HandleOptions, Level, ReadAt,
+    handle::Sessions,
+    procedure::{LocalReplica, StateReader},
+    store::{Answer, Call, Kv, OrderedWriter, WriteRequest, WriteResponse},
+};
+use tokio::sync::Semaphore;
+
+pub(crate) use self::{
+    blocking::Wait,
+    invocation::{Invocation, Outcome, Watched},
+    portable::hold,
+};
+use self::{
+    portable::Portable,
+    router::{RoutedKv, Router},
+    waiting::Waiting,
+};
+use crate::{
+    access::Access,
+    command::{Services, direct::Context},
+};
+
+/// Maximum number of procedures that run on blocking threads. Each may keep much data in memory.
+const THREADS_MAX: usize = 8;
+
+/// The state that all connections share for their procedures.
+pub(crate) struct Procedures {
+    services: Arc<Services>,
+    /// The store with all rights.
+    kv: Arc<dyn Kv>,
+    /// `None` if the store has no replica in this process.
+    router: Option<Arc<Router>>,
+    portable: Portable,
+    waiting: Arc<Waiting>,
+    threads: Arc<Semaphore>,
+}
+
+impl Procedures {
+    pub(crate) fn new(kv: Arc<dyn Kv>, services: Arc<Services>) -> Procedures {
+        let waiting = Arc::new(Waiting::new(Level::new(kv.clone())));
+        let router = kv.replica().map(|it| Arc::new(Router::new(kv.clone(), it, services.clone(), waiting.clone())));
+        let threads = Arc::new(Semaphore::new(THREADS_MAX));
+        Procedures { services, kv, router, portable: Portable::default(), waiting, threads }
+    }
+
+    /// Receives the other nodes' procedures and replies until it is dropped.
+    pub(crate) fn run(&self) -> impl Future<Output = ()> + Send + use<> {
+        let running = self.router.clone().map(Router::run);
+        async move {
+            if let Some(running) = running {
+                running.await;
+            }
+        }
+    }
+
+    /// Returns the number of clients that wait in a blocking command.
+    pub(crate) fn blocked_clients(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Returns the state of the replica in this process, if there is one.
+    pub(crate) fn state(&self) -> Option<&dyn StateReader> {
+        self.router.as_ref().map(|router| &*router.state)
+    }
+}
+
+/// One connection's access to the store.
+pub(crate) struct Caller {
+    procedures: Arc<Procedures>,
+    pub(crate) access: Access,
+    /// The store with the client's rights, for reads.
+    pub(crate) db: Level,
+    /// Orders the connection's writes and procedures.
+    pub(crate) writer: OrderedWriter,
+    /// `None` if the client's store must see every request.
+    replica: Option<(Arc<dyn LocalReplica>, Arc<dyn StateReader>)>,
+}
+
+impl Caller {
+    pub(crate) fn new(procedures: Arc<Procedures>, access: Access, sessions: &Sessions) -> Caller {
+        let kv = access.0.as_ref().map_or_else(|| procedures.kv.clone(), |rights| rights.kv());
+        let (writes, replica): (Arc<dyn Kv>, _) = match procedures.router.clone().zip(kv.replica()) {
+            Some((router, replica)) => {
+                let state = router.state.clone();
+                (Arc::new(RoutedKv { kv: kv.clone(), router, user: replica.user() }), Some((replica, state)))
+            }
+            None => (kv.clone(), None),
+        };
+        Caller { procedures, access, db: Level::new(kv), writer: OrderedWriter::new(writes, sessions), replica }
+    }
+
+    /// Returns the replica's state if procedures can use it, and can be pipelined with [`Invocation::call`].
+    fn state(&self) -> Option<&Arc<dyn StateReader>> {
+        self.replica.as_ref().map(|(_, state)| state).filter(|state| state.is_supported())
+    }
+
+    pub(crate) fn has_executor(&self) -> bool {
+        self.state().is_some()
+    }
+
+    /// Calls `find` with the context for direct requests.
+    pub(crate) fn with_context<T>(&self, database: u32, find: impl FnOnce(&Context<'_>) -> T) -> T {
+        let Procedures { services, router, .. } = &*self.procedures;
+        let is_contended = |key: &_| router.as_ref().is_some_and(|router| router.is_contended(key));
+        find(&Context { services, database, has_procedures: self.has_executor(), is_contended: &is_contended })
+    }
+
+    /// Runs one procedure. The connection must have nothing else in flight.
+    pub(crate) async fn invoke(self: &Arc<Caller>, at: ReadAt, invocation: Invocation) -> Result<Outcome, Error> {
+        if let Some((replica, state)) = &self.replica
+            && !state.is_supported()
+        {
+            replica.wait_for_support().await;
+        }
+        let is_query = invocation.is_read || !self.access.is_writer();
+        match self.state() {
+            Some(state) if is_query && invocation.watched.is_empty() => {
+                self.read_barrier(at).await?;
+                query::run(self, state, at, invocation).await
+            }
+            // Checking watched keys takes a log entry, and a user who cannot write has no session for the executor.
+            Some(_) if self.access.is_writer() => {
+                self.outcome(Answer::Updated(self.writer.update(invocation.request()).await?))
+            }
+            _ => Box::pin(portable::run(self, invocation)).await,
+        }
+    }
+
+    /// Runs procedures that only read, after one read barrier. Stops once their replies exceed `bytes_max`, and leaves
+    /// the others in `invocations`.
+    pub(crate) async fn query(
+        self: &Arc<Caller>,
+        at: ReadAt,
+        invocations: &mut VecDeque<(u64, Invocation)>,
+        bytes_max: usize,
+    ) -> Vec<(u64, Result<Outcome, Error>)> {
+        let barrier = if self.has_executor() { Some(self.read_barrier(at).await) } else { None };
+        let (mut outcomes, mut bytes) = (Vec::with_capacity(invocations.len()), 0);
+        while bytes < bytes_max
+            && let Some((number, invocation)) = invocations.pop_front()
+        {
+            let outcome = match (&barrier, self.state()) {
+                (Some(Err(error)), _) => Err(error.clone()),
+                (Some(Ok(())), Some(state)) => query::run(self, state, at, invocation).await,
+                _ => Box::pin(self.invoke(at, invocation)).await,
+            };
+            bytes += outcome.as_ref().map_or(0, Outcome::bytes);
+            outcomes.push((number, outcome));
+        }
+        outcomes
+    }
+
+    /// Waits until the replica's state has the consistency `at`.
+    async fn read_barrier(&self, at: ReadAt) -> Result<(), Error> {
+        let kv = self.db.kv();
+        Sessions::retry(&HandleOptions::default(), || kv.contains_many(at, Vec::new())).await.map(drop)
+    }
+
+    /// Returns the outcome in the answer to [`Invocation::call`].
+    pub(crate) fn outcome(&self, answer: Answer) -> Result<Outcome, Error> {
+        let Answer::Updated(WriteResponse::Completed(revision, reply)) = answer else {
+            return Err(Error::Unknown("unexpected response type from the store".to_owned()));
+        };
+        let outcome =
+            message::decode::<Result<Outcome, Error>>(&reply).map_err(|error| Error::Unknown(error.to_string()))??;
+        if matches!(outcome, Outcome::Replies { has_messages: true, .. }) {
+            self.procedures.services.hub.record(revision);
+        }
+        Ok(outcome)
+    }
+}
+
+impl Invocation {
+    fn request(&self) -> WriteRequest {
+        WriteRequest::Signal(message::encode(self))
+    }
+
+    /// Returns the call that runs the procedure in the [writer's](Caller::writer) pipeline.
+    pub(crate) fn call(&self) -> Call {
+        Call::Update { update: self.request(), once: None }
+    }
+}

@@ -1,0 +1,95 @@
+//! Turns an executed procedure into log entries.
+//!
+//! Its visible effects are always one entry (C23). If they are too large for that, the rows of the collections that it
+//! creates go ahead in entries of their own, because nobody can see them before their head.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_level::{
+    Error, Expiry, Result,
+    auth::UserId,
+    procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, elements_prefix, fingerprint},
+    store::{Kv, WriteRequest, WriteResponse},
+};
+use tokio::runtime::Handle;
+
+use super::message::{self, Message, TicketKey};
+use crate::data::Changes;
+
+/// Size above which an entry is split, if possible.
+const ENTRY_BYTES: usize = 2 << 20;
+/// Approximate time to apply a row, expressed in bytes.
+const ROW_BYTES: usize = 40;
+/// Time after which the store removes the rows of a procedure that has not committed.
+const GUARD_TTL: Duration = Duration::from_secs(600);
+
+/// Proposes entries one at a time, and blocks until each is applied.
+pub(super) struct Outbox<'a> {
+    pub(super) kv: &'a dyn Kv,
+    pub(super) runtime: &'a Handle,
+}
+
+impl Outbox<'_> {
+    /// Sends a large reply to the client's node.
+    pub(super) fn send_reply(&self, key: TicketKey, attempt: u64, reply: &Bytes) -> Result<()> {
+        reply.chunks(ENTRY_BYTES).try_for_each(|part| {
+            let part = message::encode(&Message::Part(key, attempt, reply.slice_ref(part)));
+            self.runtime.block_on(self.kv.update(WriteRequest::Signal(part), None)).map(drop)
+        })
+    }
+
+    /// Writes the rows of new collections ahead if the procedure is large, and removes them from `changes`.
+    pub(super) fn stage(&self, changes: &mut Changes) -> Result<()> {
+        if changes.created.is_empty() || changes.writes.iter().map(size).sum::<usize>() <= ENTRY_BYTES {
+            return Ok(());
+        }
+        let head = |(key, effect): &(Bytes, Effect)| match effect {
+            Effect::Put(value, _) => Some((key.clone(), CollectionHead::parse(value)?.version)),
+            _ => None,
+        };
+        for (key, version) in changes.writes.iter().filter_map(head).collect::<Vec<_>>() {
+            let prefix = elements_prefix(&key, version);
+            if !changes.created.iter().any(|created| created.starts_with(&prefix)) {
+                continue;
+            }
+            let is_row = |(row, _): &(Bytes, Effect)| row.starts_with(&prefix);
+            if changes.writes.iter().filter(|write| is_row(write)).map(size).sum::<usize>() >= ENTRY_BYTES / 8 {
+                let rows = changes.writes.extract_if(.., |write| is_row(write)).collect();
+                let guard = self.write_guarded([GUARDS, &key].concat().into(), version, rows)?;
+                changes.writes.push((guard.key.clone(), Effect::Release));
+                changes.expected.push(guard);
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes rows in parts, each of which depends on the previous one. Returns the guard's final state.
+    fn write_guarded(&self, guard: Bytes, version: u64, rows: Vec<(Bytes, Effect)>) -> Result<Expected> {
+        let (mut rows, mut expected, mut part) = (rows.into_iter().peekable(), None, 0_u64);
+        loop {
+            let (mut writes, mut bytes) = (Vec::new(), 0);
+            while let Some(row) = rows.next_if(|_| bytes < ENTRY_BYTES) {
+                bytes += size(&row);
+                writes.push(row);
+            }
+            part += 1;
+            let value = CollectionHead { version, body: &part.to_be_bytes() }.encode();
+            let written = Expected { key: guard.clone(), value: Some(fingerprint(&value)), expiry: None };
+            writes.push((guard.clone(), Effect::Put(value, Expiry::After(GUARD_TTL))));
+            let (author, conditions, reply) = (UserId::PROGRAM, Vec::new(), Bytes::new());
+            let effects =
+                Effects { author, expected: Vec::from_iter(expected), conditions, writes, reply, is_announced: false };
+            match self.runtime.block_on(self.kv.update(WriteRequest::Effects(Box::new(effects)), None))? {
+                WriteResponse::Completed(..) if rows.peek().is_none() => return Ok(written),
+                WriteResponse::Completed(..) => expected = Some(written),
+                _ => return Err(Error::Conflict),
+            }
+        }
+    }
+}
+
+/// Returns the approximate cost of a write in an entry.
+pub(super) fn size((key, effect): &(Bytes, Effect)) -> usize {
+    ROW_BYTES + key.len() + if let Effect::Put(value, _) = effect { value.len() } else { 0 }
+}

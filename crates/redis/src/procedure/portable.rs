@@ -1,0 +1,181 @@
+//! Runs procedures optimistically through the ordinary store API: before cluster format 7, and on stores without a
+//! replica in this process.
+//!
+//! A procedure reads a pinned revision, commits on condition that nothing it has read has changed, and otherwise runs
+//! again after a pause.
+
+use std::{
+    future::poll_fn,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use coracle_level::{
+    Condition, Error, KeyRange, Level, ReadAt, Result, Revision, Step, Transaction,
+    internal::Backoff,
+    procedure::Effect,
+    store::{WriteRequest, WriteResponse},
+};
+use tokio::{
+    runtime::Handle,
+    sync::OnceCell,
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
+
+use super::{
+    Caller, Invocation, Outcome,
+    invocation::{Execution, Place},
+};
+use crate::{
+    command::{
+        self,
+        direct::{Write, Written},
+        first_layout,
+    },
+    data::{Changes, Kind, Layout, RemoteSource, keys},
+    error,
+};
+
+/// Maximum time for the attempts at a procedure.
+const TIME_MAX: Duration = Duration::from_secs(10);
+/// First and longest pause between attempts.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(200));
+
+/// What this node knows about the format of a store whose replica it cannot see.
+#[derive(Default)]
+pub(super) struct Portable {
+    is_probed: OnceCell<()>,
+    rejects_first_layout: AtomicBool,
+}
+
+/// Returns the layout for new collections.
+async fn layout(caller: &Caller) -> Result<Layout> {
+    let (procedures, portable) = (&caller.procedures, &caller.procedures.portable);
+    let probe = || async {
+        let list = keys::first_layout_prefix(Kind::List, b"").into();
+        let then = vec![Step::Trim { list, first: 0, last: -1, values: false }];
+        let unchanged = WriteRequest::Transaction(Transaction { then, ..Transaction::default() });
+        match procedures.kv.update(unchanged, None).await.map_err(error::without_effect) {
+            Err(Error::Rejected(_)) => portable.rejects_first_layout.store(true, Ordering::Relaxed),
+            Err(error) if error.is_retryable() => return Err(error),
+            _ => {}
+        }
+        Ok(())
+    };
+    let is_versioned = match procedures.state() {
+        Some(state) => state.is_supported(),
+        None => portable.is_probed.get_or_try_init(probe).await.map(|()| false)?,
+    };
+    Ok(if is_versioned || portable.rejects_first_layout.load(Ordering::Relaxed) {
+        Layout::Versioned
+    } else {
+        Layout::First
+    })
+}
+
+pub(super) async fn run(caller: &Arc<Caller>, invocation: Invocation) -> Result<Outcome> {
+    let (invocation, deadline) = (Arc::new(invocation), Instant::now() + TIME_MAX);
+    let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+    loop {
+        let layout = layout(caller).await;
+        let error = match async { attempt(caller, &invocation, layout.clone()?).await }.await {
+            // The cluster has switched to format 7 in the meantime.
+            Err(Error::Rejected(_)) if layout == Ok(Layout::First) => {
+                caller.procedures.portable.rejects_first_layout.store(true, Ordering::Relaxed);
+                Error::Conflict
+            }
+            Err(error) if error.is_retryable() || matches!(error, Error::SnapshotGone(_)) => error,
+            outcome => return outcome,
+        };
+        let pause = backoff.next_pause();
+        if Instant::now() + pause >= deadline {
+            return Err(error);
+        }
+        sleep(pause).await;
+    }
+}
+
+async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Layout) -> Result<Outcome> {
+    if let ([request], false) = (&invocation.requests[..], invocation.is_transaction)
+        && let Ok(spec) = command::find_accepted(request)
+        && let Some(write) =
+            caller.with_context(invocation.database, |it| first_layout::find(spec, request, it, layout))
+        && let Some(outcome) = write_blindly(caller, invocation, write).await?
+    {
+        return Ok(outcome);
+    }
+    let permit = caller.procedures.threads.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
+    let snapshot = caller.db.snapshot().await?;
+    let (revision, shared) = (snapshot.revision(), (caller.clone(), invocation.clone()));
+    let running = spawn_blocking(move || {
+        let (_permit, (caller, invocation), runtime) = (permit, shared, Handle::current());
+        let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), runtime: &runtime };
+        let place = Place::new(&caller.procedures.services, &source, layout);
+        invocation.execute(Place { is_read_only: !caller.access.is_writer(), ..place })
+    });
+    let Execution { outcome, changes, .. } = running.await.map_err(|_| Error::Closed)?;
+    drop(snapshot);
+    let outcome = outcome?;
+    let watched: Vec<Condition> = invocation.watched.iter().flat_map(|watched| watched.conditions(layout)).collect();
+    if matches!(outcome, Outcome::Aborted { .. }) || changes.writes.is_empty() && watched.is_empty() {
+        return Ok(outcome);
+    }
+    if !changes.writes.is_empty() {
+        let transaction = transaction(changes, watched.clone(), revision, layout);
+        let committed =
+            coracle_level::Outcome::try_from(caller.writer.update(WriteRequest::Transaction(transaction)).await?)?;
+        if committed.held {
+            if matches!(outcome, Outcome::Replies { has_messages: true, .. }) {
+                caller.procedures.services.hub.record(committed.revision);
+            }
+            return Ok(outcome);
+        }
+        if watched.is_empty() || hold(&caller.db, watched).await? {
+            return Err(Error::Conflict);
+        }
+    } else if hold(&caller.db, watched).await? {
+        return Ok(outcome);
+    }
+    Ok(Outcome::Aborted { is_certain: false })
+}
+
+/// Returns `None` if the command has failed, and must run as a procedure to find the right error.
+async fn write_blindly(caller: &Caller, invocation: &Invocation, write: Write) -> Result<Option<Outcome>> {
+    let (mut pipeline, mut answers) = (caller.writer.pipeline(), Vec::new());
+    pipeline.push(0, write.call);
+    poll_fn(|cx| pipeline.poll_answers(cx, &mut answers)).await;
+    let written = match answers.pop().map(|(_, answer)| answer) {
+        Some(Err(Error::NotAnInteger { .. })) | None => return Ok(None),
+        Some(answer) => Written::try_from(answer?)?,
+    };
+    let replies = vec![invocation.encode(&(write.reply)(written))];
+    Ok(Some(Outcome::Replies { replies, database: invocation.database, has_messages: false }))
+}
+
+fn transaction(changes: Changes, mut conditions: Vec<Condition>, revision: Revision, layout: Layout) -> Transaction {
+    let Changes { expected, ranges, writes, created, .. } = changes;
+    let read = expected.iter().map(|expected| KeyRange::key(&expected.key)).chain(ranges);
+    conditions.extend(read.map(|range| Condition::Unchanged(range, revision)));
+    // In the first layout, a new collection has the same rows as any earlier one with its key.
+    let cleared =
+        created.iter().filter(|_| layout == Layout::First).map(|prefix| Step::clear(KeyRange::prefix(prefix)));
+    let step = |(key, effect)| match effect {
+        Effect::Put(value, expiry) => Step::Put { key, value, expiry },
+        Effect::Expire(expiry) => Step::Expire { key, expiry },
+        Effect::Delete | Effect::Release => Step::Delete(key),
+    };
+    Transaction { conditions, then: cleared.chain(writes.into_iter().map(step)).collect(), otherwise: Vec::new() }
+}
+
+/// Returns whether conditions hold. This needs no session, which a read-only user could not open.
+pub(crate) async fn hold(db: &Level, conditions: Vec<Condition>) -> Result<bool> {
+    let check = WriteRequest::Transaction(Transaction { conditions, ..Transaction::default() });
+    match db.kv().update(check, None).await.map_err(error::without_effect)? {
+        WriteResponse::Transaction(outcome) => Ok(outcome.held),
+        _ => Err(Error::Protocol("unexpected response type".to_owned())),
+    }
+}

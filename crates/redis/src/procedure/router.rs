@@ -1,0 +1,325 @@
+//! Sends each procedure to an executor, beneath the [`OrderedWriter`](coracle_level::store::OrderedWriter) that retries
+//! it.
+//!
+//! A follower forwards its procedures through the log, so that one executor runs them all. If the leader has no
+//! executor, each node uses its own, which is just as safe but causes conflicts.
+
+use std::{
+    collections::{HashSet, VecDeque},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use coracle_level::{
+    Error, Result,
+    auth::UserId,
+    procedure::{Leadership, LocalReplica, Notice, StateReader},
+    store::{self, Answer, Call, IdempotencyKey, Kv, KvPipeline, Pipeline, WriteRequest},
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, broadcast::error::RecvError},
+    time::{Instant, sleep_until},
+};
+
+use super::{
+    executor::{Executor, Handle, Job},
+    message::{self, Message, Order, TicketKey, ticket_key},
+    tickets::{Inbox, Receiver, Tickets},
+    waiting::Waiting,
+};
+use crate::command::Services;
+
+/// Interval at which forwarded procedures are checked for a leader change.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Time after which a forwarded procedure is sent again.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(6);
+/// Minimum time between two probes of the same leader.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after a conflict for which writes to the key go through the executor.
+const CONTENTION_TIME: Duration = Duration::from_secs(5);
+/// Maximum number of such keys.
+const CONTENDED_MAX: usize = 10_000;
+/// Marks the numbers of signals in a pipeline.
+const SIGNAL: u64 = 1 << 63;
+
+pub(super) struct Router {
+    /// The store with all rights.
+    kv: Arc<dyn Kv>,
+    replica: Arc<dyn LocalReplica>,
+    pub(super) state: Arc<dyn StateReader>,
+    services: Arc<Services>,
+    waiting: Arc<Waiting>,
+    tickets: Arc<Tickets>,
+    /// Started by the first procedure. Its thread ends when this is dropped.
+    executor: OnceLock<Handle>,
+    /// The last term whose leader has confirmed that it has an executor.
+    serving: AtomicU64,
+    /// The term and the time of the last probe.
+    probed: Mutex<Option<(u64, Instant)>>,
+    /// Notified when a procedure is forwarded.
+    forwarded: Notify,
+    /// Keys on which procedures have recently conflicted, and the time of the last conflict.
+    contended: Mutex<(HashSet<Bytes>, Instant)>,
+    has_contention: AtomicBool,
+}
+
+impl Router {
+    pub(super) fn new(
+        kv: Arc<dyn Kv>,
+        replica: Arc<dyn LocalReplica>,
+        services: Arc<Services>,
+        waiting: Arc<Waiting>,
+    ) -> Router {
+        Router {
+            kv,
+            state: replica.state(),
+            replica,
+            services,
+            waiting,
+            tickets: Arc::default(),
+            executor: OnceLock::new(),
+            serving: AtomicU64::new(0),
+            probed: Mutex::new(None),
+            forwarded: Notify::new(),
+            contended: Mutex::new((HashSet::new(), Instant::now())),
+            has_contention: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns whether direct writes to a key would starve procedures. Every node learns of each conflict from the log.
+    pub(super) fn is_contended(&self, key: &Bytes) -> bool {
+        if !self.has_contention.load(Ordering::Relaxed) {
+            return false;
+        }
+        let mut contended = self.contended.lock();
+        if contended.1.elapsed() > CONTENTION_TIME {
+            contended.0 = HashSet::new();
+            self.has_contention.store(false, Ordering::Relaxed);
+        }
+        contended.0.contains(key)
+    }
+
+    /// Handles the log's notices, and the timeouts of forwarded procedures.
+    pub(super) fn run(self: Arc<Router>) -> impl Future<Output = ()> + Send {
+        let (mut notices, mut next_check) = (self.state.subscribe(), None);
+        async move {
+            loop {
+                tokio::select! {
+                    received = notices.recv() => match received {
+                        Ok(notices) => notices.iter().for_each(|notice| self.receive(notice)),
+                        // The procedures concerned time out, and are sent again.
+                        Err(RecvError::Lagged(_)) => {}
+                        Err(RecvError::Closed) => return,
+                    },
+                    () = self.forwarded.notified(), if next_check.is_none() => {
+                        next_check = Some(Instant::now() + CHECK_INTERVAL);
+                    }
+                    () = sleep_until(next_check.unwrap_or_else(Instant::now)), if next_check.is_some() => {
+                        next_check = self.check_forwarded().then(|| Instant::now() + CHECK_INTERVAL);
+                    }
+                }
+            }
+        }
+    }
+
+    fn receive(&self, notice: &Notice) {
+        let (author, data) = match notice {
+            Notice::Signal { author, data } => (*author, data),
+            Notice::Completed { once, revision, reply } => {
+                return self.tickets.complete(ticket_key(*once), *revision, reply);
+            }
+            Notice::Conflict(key) => {
+                let mut contended = self.contended.lock();
+                if contended.0.len() == CONTENDED_MAX {
+                    contended.0.clear();
+                }
+                contended.0.insert(key.clone());
+                contended.1 = Instant::now();
+                return self.has_contention.store(true, Ordering::Relaxed);
+            }
+        };
+        let Leadership { term, is_leader } = self.replica.leadership();
+        match message::decode(data) {
+            Ok(Message::Probe) if is_leader => self.send(&Message::Serving(term)),
+            Ok(Message::Serving(term)) => drop(self.serving.fetch_max(term, Ordering::Relaxed)),
+            Ok(Message::Order(order)) if is_leader => self.execute(Job::new(order, author, false)),
+            Ok(Message::Part(key, attempt, part)) => self.tickets.hold(key, attempt, part),
+            Ok(Message::Failed(key, error)) => self.tickets.fail(key, true, error),
+            _ => {}
+        }
+    }
+
+    /// Fails the forwarded procedures that their leader will probably not complete. Returns whether there were any.
+    fn check_forwarded(&self) -> bool {
+        let (forwarded, term) = (self.tickets.forwarded(), self.replica.leadership().term);
+        for (key, (sent_term, sent_at)) in &forwarded {
+            if *sent_term == term {
+                if sent_at.elapsed() < FORWARD_TIMEOUT {
+                    continue;
+                }
+                self.serving.store(0, Ordering::Relaxed);
+            }
+            self.tickets.fail(*key, true, Error::Unknown("the leader changed or did not respond".to_owned()));
+        }
+        !forwarded.is_empty()
+    }
+
+    /// Sends a message whose loss is harmless.
+    fn send(&self, message: &Message) {
+        let (kv, signal) = (self.kv.clone(), WriteRequest::Signal(message::encode(message)));
+        tokio::spawn(async move { kv.update(signal, None).await });
+    }
+
+    /// Returns the current term, if procedures should go to its leader.
+    fn forwarding_term(&self) -> Option<u64> {
+        let Leadership { term, is_leader } = self.replica.leadership();
+        if is_leader || self.serving.load(Ordering::Relaxed) == term {
+            return (!is_leader).then_some(term);
+        }
+        let mut probed = self.probed.lock();
+        if probed.is_none_or(|(probed, at)| probed != term || at.elapsed() >= PROBE_INTERVAL) {
+            *probed = Some((term, Instant::now()));
+            self.send(&Message::Probe);
+        }
+        None
+    }
+
+    fn execute(&self, job: Job) {
+        let executor = self.executor.get_or_init(|| {
+            let (kv, state, tickets) = (self.kv.clone(), self.state.clone(), self.tickets.clone());
+            Executor::spawn(kv, state, self.services.clone(), tickets, self.waiting.clone())
+        });
+        let key = job.key();
+        if !executor.send(job) {
+            self.tickets.fail(key, false, Error::Closed);
+        }
+    }
+}
+
+/// A user's store, whose pipelines treat a signal as an [`Invocation`](super::Invocation) to run.
+pub(super) struct RoutedKv {
+    pub(super) kv: Arc<dyn Kv>,
+    pub(super) router: Arc<Router>,
+    pub(super) user: UserId,
+}
+
+impl store::Backend for RoutedKv {
+    async fn call(&self, call: Call) -> Result<Answer> {
+        self.kv.call(call).await
+    }
+
+    fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
+        Some(Box::new(RoutedPipeline {
+            store: self.kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(self.kv.clone()))),
+            router: self.router.clone(),
+            user: self.user,
+            inbox: Arc::default(),
+            open: VecDeque::new(),
+            signals: Vec::new(),
+            next_signal: 0,
+            in_store: 0,
+        }))
+    }
+}
+
+struct RoutedPipeline {
+    store: Box<dyn Pipeline>,
+    router: Arc<Router>,
+    user: UserId,
+    inbox: Arc<Inbox>,
+    /// The tickets that may still be open, each with the number of its call.
+    open: VecDeque<(u64, TicketKey)>,
+    /// The signals in flight, with their tickets.
+    signals: Vec<(u64, TicketKey)>,
+    next_signal: u64,
+    /// Number of calls and signals that the store has not answered.
+    in_store: usize,
+}
+
+impl RoutedPipeline {
+    fn invoke(&mut self, number: u64, once: IdempotencyKey, previous: Option<u64>, invocation: Bytes) {
+        let (key, router) = (ticket_key(once), &self.router);
+        // The writer has given up on these.
+        while let Some((_, stale)) = self.open.front().filter(|(_, it)| it.0 != key.0 || it.1 <= once.floor) {
+            router.tickets.close(*stale);
+            self.open.pop_front();
+        }
+        if !self.open.iter().any(|(_, open)| *open == key) {
+            self.open.push_back((number, key));
+        }
+        let forwarded = router.forwarding_term().map(|term| (term, Instant::now()));
+        router.tickets.open(key, Receiver { inbox: self.inbox.clone(), number, forwarded });
+        let order = Order { once, previous, invocation };
+        if forwarded.is_none() {
+            return router.execute(Job::new(order, self.user, true));
+        }
+        router.forwarded.notify_one();
+        self.next_signal += 1;
+        self.signals.push((SIGNAL | self.next_signal, key));
+        let update = WriteRequest::Signal(message::encode(&Message::Order(order)));
+        self.in_store += 1;
+        self.store.push(SIGNAL | self.next_signal, Call::Update { update, once: None });
+    }
+}
+
+impl Pipeline for RoutedPipeline {
+    fn push(&mut self, number: u64, call: Call) {
+        let (previous, write) = match &call {
+            Call::After { previous, write } => (Some(*previous), &**write),
+            call => (None, call),
+        };
+        if let Call::Update { update: WriteRequest::Signal(invocation), once: Some(once) } = write {
+            return self.invoke(number, *once, previous, invocation.clone());
+        }
+        self.in_store += 1;
+        self.store.push(number, call);
+    }
+
+    fn supports_order(&self) -> bool {
+        self.store.supports_order()
+    }
+
+    fn submit(&mut self) {
+        self.store.submit();
+    }
+
+    fn poll_answers(&mut self, cx: &mut Context<'_>, answers: &mut Vec<(u64, Result<Answer>)>) -> Poll<()> {
+        let before = answers.len();
+        while self.in_store > 0 {
+            let polled = answers.len();
+            if self.store.poll_answers(cx, answers).is_pending() {
+                break;
+            }
+            self.in_store -= answers.len() - polled;
+            if self.signals.is_empty() {
+                break;
+            }
+            for (number, answer) in answers.extract_if(polled.., |(number, _)| *number & SIGNAL != 0) {
+                let Some(at) = self.signals.iter().position(|(signal, _)| *signal == number) else { continue };
+                if let ((_, key), Err(error)) = (self.signals.remove(at), answer) {
+                    self.router.tickets.fail(key, true, error);
+                }
+            }
+        }
+        let polled = answers.len();
+        if !self.open.is_empty() && self.inbox.poll(cx, answers).is_ready() {
+            for (number, _) in answers[polled..].iter().filter(|(_, answer)| answer.is_ok()) {
+                let at = self.open.iter().position(|(open, _)| open == number);
+                at.and_then(|at| self.open.remove(at));
+            }
+        }
+        if answers.len() > before { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+impl Drop for RoutedPipeline {
+    fn drop(&mut self) {
+        self.open.iter().for_each(|(_, key)| self.router.tickets.close(*key));
+    }
+}
