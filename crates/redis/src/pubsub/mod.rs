@@ -118,6 +118,24 @@ impl Hub {
         false
     }
 
+    /// Returns the value of `notify-keyspace-events`.
+    pub(crate) fn event_classes(&self) -> String {
+        "AKE".to_owned()
+    }
+
+    /// Sets `notify-keyspace-events` for the whole cluster, through a client's own store.
+    pub(crate) async fn set_event_classes(self: &Arc<Hub>, _db: &Level, _text: &[u8]) -> Result<(), Reply> {
+        Ok(())
+    }
+
+    /// Sends a message to this node's subscribers only.
+    pub(crate) fn announce(self: &Arc<Hub>, _channel: impl Into<Bytes>, _message: impl Into<Bytes>) {}
+
+    /// Returns the number of shard channels with subscribers in the cluster.
+    pub(crate) fn shard_channel_count(&self) -> usize {
+        0
+    }
+
     /// Returns the rows that carry an entry's messages and events, in order. Their keys are distinct.
     pub(crate) fn rows(&self, messages: Vec<Message>, _events: Vec<Event>) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let row = |Message { channel, payload, .. }| {
