@@ -1,18 +1,130 @@
 //! Pub/sub commands.
 
+use bytes::Bytes;
+
 use super::{
-    Arguments, Group, Spec,
+    Arguments, Flags, Group, Keys, Outcome, Services, Spec,
     direct::{Context, Write},
+};
+use crate::{
+    cpu,
+    data::{Db, Message, keys},
+    error,
+    glob::Pattern,
+    number,
+    pubsub::{CHANNEL_BYTES_MAX, Hub, Topic},
+    resp::Reply,
 };
 
 pub(super) const COMMANDS: &[Spec] = &[
     Spec::connection("psubscribe", -2, Group::Subscription),
+    Spec::serviced("publish", 3, Keys::None, publish).with(Flags::MAY_WRITE),
+    Spec::serviced("pubsub", -2, Keys::None, pubsub),
     Spec::connection("punsubscribe", -1, Group::Subscription),
+    // Cluster clients route shard channels like keys.
+    Spec::serviced("spublish", 3, Keys::ONE, publish).with(Flags::MAY_WRITE),
+    Spec { keys: Keys::ALL, ..Spec::connection("ssubscribe", -2, Group::Subscription) },
     Spec::connection("subscribe", -2, Group::Subscription),
+    Spec { keys: Keys::ALL, ..Spec::connection("sunsubscribe", -1, Group::Subscription) },
     Spec::connection("unsubscribe", -1, Group::Subscription),
 ];
 
+const HELP: [&str; 13] = [
+    "PUBSUB <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "CHANNELS [<pattern>]",
+    "    List the channels that have subscribers on any node.",
+    "NUMPAT",
+    "    Count the patterns that have subscribers on any node.",
+    "NUMSUB [<channel> ...]",
+    "    Count each channel's subscribers on all nodes, without those of patterns.",
+    "SHARDCHANNELS [<pattern>]",
+    "    Like CHANNELS, for shard channels.",
+    "SHARDNUMSUB [<shardchannel> ...]",
+    "    Like NUMSUB, for shard channels.",
+    "HELP",
+    "    Show this text.",
+];
+
+fn message(mut args: Arguments<'_>) -> Result<Message, Reply> {
+    let (channel, payload) = (args.word()?.clone(), args.word()?.clone());
+    error::check_size("channel name", channel.len(), CHANNEL_BYTES_MAX)?;
+    Ok(Message { channel, payload, is_sharded: args.command == "spublish" })
+}
+
 /// Returns the direct form of `PUBLISH` or `SPUBLISH`, if counting the receivers is cheap.
-pub(super) fn publish_directly(_args: Arguments<'_>, _context: &Context<'_>) -> Option<Write> {
-    None
+///
+/// Local subscribers are counted before the write, because they may leave as soon as they have the message. Those of
+/// other nodes are counted after it, when this node has applied all earlier subscriptions.
+pub(super) fn publish_directly(args: Arguments<'_>, context: &Context<'_>) -> Option<Write> {
+    let (message, hub) = (message(args).ok()?, context.services.hub.clone());
+    let channel = Topic::channel(message.channel.clone(), message.is_sharded);
+    let local = hub.local_receivers(&channel)?;
+    Some(Write::plain(vec![hub.step(&message)], move |written| {
+        hub.record(written.revision);
+        Reply::count(local + hub.remote_receivers(&channel))
+    }))
+}
+
+fn publish(db: &mut Db<'_>, services: &Services, args: Arguments<'_>) -> Outcome {
+    let message = message(args)?;
+    db.check_access(keys::MESSAGES, true)?;
+    let receivers = services.hub.receivers(db, &Topic::channel(message.channel.clone(), message.is_sharded))?;
+    db.publish(message)?;
+    Ok(Reply::count(receivers))
+}
+
+fn pubsub(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
+    let (hub, name) = (&services.hub, args.word()?);
+    hub.refresh(db)?;
+    let subcommand = name.to_ascii_lowercase();
+    let is_sharded = subcommand.starts_with(b"shard");
+    match (&subcommand[..], args.len()) {
+        (b"channels" | b"shardchannels", 0 | 1) => {
+            channels(db, hub, is_sharded, &Pattern::new(args.next().map_or(b"*", |pattern| pattern))?)
+        }
+        (b"channels" | b"shardchannels", _) => {
+            let name = name.escape_ascii();
+            let text = format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP.");
+            Err(Reply::error(text).into())
+        }
+        (b"numsub" | b"shardnumsub", _) => {
+            db.spend(5 * cpu::ITEM * args.len())?;
+            let count = |channel: &Bytes| {
+                let subscribers = hub.subscribers(&Topic::channel(channel.clone(), is_sharded));
+                [Reply::Bulk(channel.clone()), Reply::count(if is_visible(db, channel) { subscribers } else { 0 })]
+            };
+            Ok(Reply::Array(args.rest().iter().flat_map(count).collect()))
+        }
+        (b"numpat", 0) => Ok(Reply::count(hub.pattern_count())),
+        (b"help", 0) => Ok(Reply::Array(HELP.map(Reply::status).into())),
+        (b"numpat" | b"help", _) => Err(error::wrong_number(&format!("pubsub|{}", subcommand.escape_ascii())).into()),
+        _ => Err(error::unknown_subcommand(name, "PUBSUB").into()),
+    }
+}
+
+fn channels(db: &mut Db<'_>, hub: &Hub, is_sharded: bool, pattern: &Pattern) -> Outcome {
+    let (mut found, mut last) = (Vec::new(), None);
+    loop {
+        let page = hub.channels_after(is_sharded, last.as_ref());
+        let Some(channel) = page.last() else { return Ok(Reply::values(found)) };
+        last = Some(channel.clone());
+        for channel in page {
+            db.spend(pattern.cost().of(&channel).saturating_add(cpu::ITEM))?;
+            if pattern.matches(&channel) && is_visible(db, &channel) {
+                db.keep(size_of::<Reply>() + channel.len())?;
+                found.push(channel);
+            }
+        }
+    }
+}
+
+/// Returns whether the user may learn that a channel has subscribers. The name of a keyspace channel reveals a key.
+fn is_visible(db: &Db<'_>, channel: &Bytes) -> bool {
+    let key = || {
+        let rest = channel.strip_prefix(b"__keyspace@")?;
+        let (database, rest) = rest.split_at(rest.iter().position(|byte| *byte == b'_')?);
+        let database = u32::try_from(number::integer(database)?).ok()?;
+        Some(keys::stored(database, &channel.slice_ref(rest.strip_prefix(b"__:")?)))
+    };
+    db.check_access(key().as_deref().unwrap_or(keys::MESSAGES), false).is_ok()
 }

@@ -7,19 +7,19 @@ use super::Connection;
 use crate::{
     command::Arguments,
     cpu,
-    pubsub::{Mailbox, Topic},
+    pubsub::{Mailbox, TOPIC_COST, Topic},
     resp::Reply,
 };
-
-/// [Cost](cpu) of adding or removing a subscription.
-const TOPIC_COST: usize = 5 * cpu::ITEM;
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(super) async fn subscription_command(&mut self, args: Arguments<'_>) -> Vec<Reply> {
         match args.command {
             "subscribe" => self.subscribe(args, Topic::Channel).await,
             "psubscribe" => self.subscribe(args, Topic::Pattern).await,
-            command => self.unsubscribe(args, command == "punsubscribe").await,
+            "ssubscribe" => self.subscribe(args, Topic::Shard).await,
+            "unsubscribe" => self.unsubscribe(args, Topic::Channel).await,
+            "punsubscribe" => self.unsubscribe(args, Topic::Pattern).await,
+            _ => self.unsubscribe(args, Topic::Shard).await,
         }
     }
 
@@ -29,20 +29,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Returns the number of subscriptions to channels, to patterns and to shard channels.
     pub(super) fn subscription_counts(&self) -> [usize; 3] {
-        let topics = self.mailbox.iter().flat_map(Mailbox::topics);
-        let (channels, patterns): (Vec<_>, Vec<_>) = topics.partition(|topic| matches!(topic, Topic::Channel(_)));
-        [channels.len(), patterns.len(), 0]
+        self.mailbox.as_ref().map_or([0; 3], Mailbox::counts)
     }
 
     async fn subscribe(&mut self, mut args: Arguments<'_>, topic: fn(Bytes) -> Topic) -> Vec<Reply> {
         let (id, mut replies) = (self.session.id, Vec::new());
-        let mailbox = self.mailbox.get_or_insert_with(|| Mailbox::new(self.node.services.hub.clone(), id));
         for name in args.rest() {
             cpu::spend(TOPIC_COST).await;
             // A slice would keep the whole request in memory.
-            let topic = topic(Bytes::copy_from_slice(name));
-            replies.push(match mailbox.subscribe(&self.node.caller.access, topic.clone()).await {
-                Ok(()) => subscription(&topic, true, mailbox.topics().len()),
+            let name = Bytes::copy_from_slice(name);
+            let mailbox = self.mailbox.get_or_insert_with(|| Mailbox::new(self.node.services.hub.clone(), id));
+            replies.push(match mailbox.subscribe(&self.node.caller.access, topic(name.clone())).await {
+                Ok(()) => self.confirmation(args.command, Some(name)),
                 Err(error) => error,
             });
         }
@@ -52,46 +50,43 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Writes the messages that were published before the current command, among others by this client.
     async fn take_messages(&mut self) {
         let Some(mailbox) = &mut self.mailbox else { return };
-        self.node.services.hub.flush().await;
+        if !mailbox.topics().is_empty() {
+            self.node.services.hub.flush().await;
+        }
         cpu::spend(mailbox.queued_bytes()).await;
         while let Some(message) = mailbox.next(&self.node.caller.access) {
             message.encode(self.session.protocol, &mut self.output);
         }
     }
 
-    /// Ends subscriptions to the given names, or to all channels or patterns.
-    async fn unsubscribe(&mut self, mut args: Arguments<'_>, has_patterns: bool) -> Vec<Reply> {
+    /// Ends the subscriptions to the given names, or else all of this kind.
+    async fn unsubscribe(&mut self, mut args: Arguments<'_>, topic: fn(Bytes) -> Topic) -> Vec<Reply> {
         self.take_messages().await;
-        cpu::spend(TOPIC_COST * self.mailbox.as_ref().map_or(0, |mailbox| mailbox.topics().len())).await;
-        let topic = if has_patterns { Topic::Pattern } else { Topic::Channel };
-        let mut topics: Vec<Topic> = args.rest().iter().cloned().map(topic).collect();
-        if topics.is_empty() {
-            let all = self.mailbox.iter().flat_map(Mailbox::topics);
-            topics = all.filter(|topic| matches!(topic, Topic::Pattern(_)) == has_patterns).cloned().collect();
+        let mut names = args.rest().to_vec();
+        if let Some(mailbox) = self.mailbox.as_mut().filter(|_| names.is_empty()) {
+            let first = topic(Bytes::new());
+            cpu::spend(cpu::ITEM * mailbox.counts()[first.kind()]).await;
+            let topics = mailbox.topics().range(&first..).take_while(|topic| topic.kind() == first.kind());
+            names = topics.map(|topic| topic.name().clone()).collect();
         }
-        if topics.is_empty() {
-            let event = if has_patterns { "punsubscribe" } else { "unsubscribe" };
-            let count = self.mailbox.as_ref().map_or(0, |mailbox| mailbox.topics().len());
-            return vec![Reply::Push(vec![Reply::copy(event), Reply::Null, Reply::count(count)])];
+        if names.is_empty() {
+            return vec![self.confirmation(args.command, None)];
         }
-        let end = |topic| {
-            let count = self.mailbox.as_mut().map_or(0, |mailbox| {
-                mailbox.unsubscribe(&topic);
-                mailbox.topics().len()
-            });
-            subscription(&topic, false, count)
-        };
-        topics.into_iter().map(end).collect()
+        let mut replies = Vec::with_capacity(names.len());
+        for name in names {
+            cpu::spend(TOPIC_COST).await;
+            if let Some(mailbox) = &mut self.mailbox {
+                mailbox.unsubscribe(&topic(name.clone()));
+            }
+            replies.push(self.confirmation(args.command, Some(name)));
+        }
+        replies
     }
-}
 
-/// Returns the confirmation of a subscription or of its end, with the number of all subscriptions.
-fn subscription(topic: &Topic, begins: bool, count: usize) -> Reply {
-    let (event, name) = match (topic, begins) {
-        (Topic::Channel(name), true) => ("subscribe", name),
-        (Topic::Channel(name), false) => ("unsubscribe", name),
-        (Topic::Pattern(name), true) => ("psubscribe", name),
-        (Topic::Pattern(name), false) => ("punsubscribe", name),
-    };
-    Reply::Push(vec![Reply::copy(event), Reply::Bulk(name.clone()), Reply::count(count)])
+    /// Returns the confirmation of a subscription or of its end. Shard channels are counted separately.
+    fn confirmation(&self, command: &'static str, name: Option<Bytes>) -> Reply {
+        let [channels, patterns, shards] = self.subscription_counts();
+        let count = if matches!(command, "ssubscribe" | "sunsubscribe") { shards } else { channels + patterns };
+        Reply::Push(vec![Reply::Bulk(command.into()), Reply::value(name), Reply::count(count)])
+    }
 }

@@ -12,10 +12,20 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Hub, KEYSPACE, State, Subscribers, keyspace, mailbox::Sender};
+use super::{
+    Hub, State,
+    classes::Classes,
+    keyspace,
+    mailbox::Sender,
+    rows::{self, Notification},
+    topics::Subscribers,
+};
 use crate::{
     cpu,
-    data::keys::{self, MESSAGES},
+    data::{
+        Message,
+        keys::{self, MESSAGES},
+    },
 };
 
 /// Pause between two checks that the node still follows its cluster.
@@ -83,74 +93,117 @@ impl Hub {
     /// Adds a connection to a feed, and starts the feed if necessary.
     /// From then on, the connection either receives every message or is closed.
     pub(super) async fn join(self: &Arc<Hub>, source: Source, connection: u64, sender: &Sender) -> Result<(), Error> {
-        let mut watch = None;
+        self.start(source, |feed| drop(feed.connections.insert(connection, sender.clone()))).await
+    }
+
+    /// Starts a feed unless it runs, and calls `started` while it does.
+    async fn start(self: &Arc<Hub>, source: Source, started: impl FnOnce(&mut Feed)) -> Result<(), Error> {
+        let mut opened = None;
         loop {
             {
                 let mut state = self.state();
                 let feed = state.feed(source);
-                if let Some(watch) = watch.take_if(|_| !feed.is_running()) {
-                    feed.task = Some(self.spawn(source, watch));
+                if let Some((watch, classes)) = opened.take_if(|_| !feed.is_running()) {
+                    feed.task = Some(self.spawn(source, watch, classes));
                 }
                 if feed.is_running() {
-                    feed.connections.insert(connection, sender.clone());
+                    started(feed);
                     return Ok(());
                 }
             }
-            watch = Some(self.db.watch_with(WatchSpec { range: source.range(), after: None, values: true }).await?);
+            let watch = self.db.watch_with(WatchSpec { range: source.range(), after: None, values: true }).await?;
+            // The mirror may not be loaded yet.
+            let setting = if source == Source::Events { self.db.get(rows::SETTING).await? } else { None };
+            opened = Some((watch, classes(setting.as_ref())));
         }
     }
 
     pub(super) fn leave(&self, source: Source, connection: u64) {
+        self.state().feed(source).connections.remove(&connection);
+        self.stop_if_unused(source);
+    }
+
+    fn stop_if_unused(&self, source: Source) {
+        let serves_catch_alls = source == Source::Events && self.serves_catch_alls();
         let mut state = self.state();
-        let feed = state.feed(source);
-        feed.connections.remove(&connection);
-        if source == Source::Events && feed.connections.is_empty() {
-            feed.stop();
+        if state.feed(source).connections.is_empty() && !serves_catch_alls {
+            state.feed(source).stop();
         }
     }
 
-    fn spawn(self: &Arc<Hub>, source: Source, watch: Watch) -> AbortHandle {
+    /// Returns whether patterns such as `*` must receive events. They only must once events have been configured,
+    /// because Redis sends none by default.
+    fn serves_catch_alls(&self) -> bool {
+        self.mirror.setting().is_some_and(Classes::has_channels) && !self.state().catch_alls.is_empty()
+    }
+
+    /// Starts or stops the events for patterns such as `*`.
+    pub(super) async fn update_catch_alls(self: &Arc<Hub>) -> Result<(), Error> {
+        if self.serves_catch_alls() {
+            self.start(Source::Events, |_| {}).await?;
+        }
+        self.stop_if_unused(Source::Events);
+        Ok(())
+    }
+
+    /// Reacts to a change of `notify-keyspace-events`.
+    pub(super) async fn apply_setting(self: &Arc<Hub>) {
+        if let Err(error) = self.update_catch_alls().await {
+            tracing::warn!(%error, "disconnecting Redis subscribers: their watch failed");
+            self.state().catch_alls.values().for_each(Sender::close);
+        }
+    }
+
+    fn spawn(self: &Arc<Hub>, source: Source, watch: Watch, classes: Classes) -> AbortHandle {
         if source == Source::Messages {
             // Earlier messages do not arrive any more.
             self.delivered.send_replace(watch.revision().0);
         }
         let hub = Arc::downgrade(self);
-        let delivery = self.scheduler.clone().run(Box::pin(deliver(hub.clone(), source, watch)));
+        let delivery = self.scheduler.clone().run(Box::pin(deliver(hub.clone(), source, watch, classes)));
         let db = self.db.clone();
         let task = tokio::spawn(async move {
             tokio::select! {
                 () = delivery => {}
                 // Every subscriber depends on this feed, so one check is enough.
-                () = until_cut_off(&hub, &db), if source == Source::Messages => {
+                () = until_cut_off(&db), if source == Source::Messages => {
                     tracing::warn!("disconnecting Redis subscribers: the node lost contact with its cluster");
                 }
             }
-            if let Some(hub) = hub.upgrade() {
-                hub.state().feed(source).stop();
+            let Some(hub) = hub.upgrade() else { return };
+            let closes_catch_alls = source == Source::Events && hub.serves_catch_alls();
+            let mut state = hub.state();
+            state.feed(source).stop();
+            if closes_catch_alls {
+                state.catch_alls.values().for_each(Sender::close);
             }
         });
         task.abort_handle()
     }
 }
 
-/// Returns once the node has subscribers but no longer follows its cluster. Its watch would just fall silent.
-async fn until_cut_off(hub: &Weak<Hub>, db: &Level) {
+/// Returns the classes that a value of the setting's row selects.
+fn classes(setting: Option<&Bytes>) -> Classes {
+    setting.and_then(|setting| Classes::parse(setting)).unwrap_or(Classes::DEFAULT)
+}
+
+/// Returns once the node no longer follows its cluster. Its watch would just fall silent.
+async fn until_cut_off(db: &Level) {
     loop {
         sleep(PROBE_INTERVAL).await;
-        let has_subscribers = hub.upgrade().is_some_and(|hub| !hub.state().messages.connections.is_empty());
         let probe = async {
             while db.kv().contains_many(ReadAt::Linearizable, Vec::new()).await.is_err() {
                 sleep(PROBE_RETRY).await;
             }
         };
-        if has_subscribers && timeout(PROBE_TIMEOUT, probe).await.is_err() {
+        if timeout(PROBE_TIMEOUT, probe).await.is_err() {
             return;
         }
     }
 }
 
 /// Delivers messages or events until the watch ends, for example because the node has installed a snapshot.
-async fn deliver(hub: Weak<Hub>, source: Source, mut watch: Watch) {
+async fn deliver(hub: Weak<Hub>, source: Source, mut watch: Watch, mut classes: Classes) {
     loop {
         cpu::settle();
         let changes = match watch.next().await {
@@ -162,7 +215,7 @@ async fn deliver(hub: Weak<Hub>, source: Source, mut watch: Watch) {
         cpu::spend(2 * cpu::ITEM * changes.changes.len()).await;
         match source {
             Source::Messages => send_messages(&hub, changes).await,
-            Source::Events => send_events(&hub, changes).await,
+            Source::Events => send_events(&hub, &changes.changes, &mut classes).await,
         }
     }
 }
@@ -170,18 +223,26 @@ async fn deliver(hub: Weak<Hub>, source: Source, mut watch: Watch) {
 async fn send_messages(hub: &Hub, changes: Changes) {
     for change in changes.changes {
         if let Change::Put { value, .. } = change
-            && let Some((channel, message)) = keys::split_len(&value.value)
+            && let Some(message) = rows::decode_message(&value.value)
         {
-            hub.send(&value.value.slice_ref(channel), &value.value.slice_ref(message), None).await;
+            hub.send(&message, None).await;
         }
     }
     hub.delivered.send_replace(changes.revision.0);
 }
 
-async fn send_events(hub: &Hub, changes: Changes) {
-    for (key, event) in keyspace::events(&changes.changes) {
-        let event = Bytes::from_static(event.as_bytes());
-        hub.send(&[KEYSPACE, &key].concat().into(), &event, Some(&key)).await;
-        hub.send(&[&b"__keyevent@0__:"[..], &event].concat().into(), &key, Some(&key)).await;
+/// Sends an entry's events. The feed follows the setting itself, so that a change applies from its place in the log.
+async fn send_events(hub: &Hub, changes: &[Change], selected: &mut Classes) {
+    if let Some(change) = changes.iter().find(|change| change.key() == rows::SETTING) {
+        *selected = classes(if let Change::Put { value, .. } = change { Some(&value.value) } else { None });
+    }
+    for Notification { class, name, key: stored } in keyspace::events(changes) {
+        let Some((database, key)) = keys::named(&stored).filter(|_| selected.has(class)) else { continue };
+        for (letter, kind, subject, payload) in [(b'K', "space", &key, &name), (b'E', "event", &name, &key)] {
+            if selected.has(letter) {
+                let channel = [format!("__key{kind}@{database}__:").as_bytes(), subject].concat().into();
+                hub.send(&Message { channel, payload: payload.clone(), is_sharded: false }, Some(&stored)).await;
+            }
+        }
     }
 }

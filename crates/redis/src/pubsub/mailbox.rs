@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    io, slice,
+    io, mem, slice,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -11,20 +11,22 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::KeyRange;
+use coracle_level::{Error, KeyRange};
 use futures_util::task::AtomicWaker;
-use tokio::sync::mpsc;
+use tokio::{runtime::Handle, sync::mpsc};
 
 use super::{Hub, Topic, feed::Source};
-use crate::{access::Access, error, resp::Reply};
+use crate::{access::Access, cpu, error, resp::Reply};
 
 /// Maximum size of the messages that wait for a subscriber. A slower one is disconnected.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of the subscriptions of a connection.
-const TOPIC_BYTES_MAX: usize = 24 << 20;
+const TOPIC_BYTES_MAX: usize = 96 << 20;
 /// Approximate size of a subscription in memory, besides its name. Most of it is a tree node for the topic's
 /// subscribers.
-const TOPIC_BYTES: usize = 500;
+const TOPIC_BYTES: usize = 700;
+/// [Cost](cpu) of adding or removing a subscription.
+pub(crate) const TOPIC_COST: usize = 10 * cpu::ITEM;
 
 /// Message with the key that it reveals, if it is a keyspace event.
 type Message = (Reply, Option<Bytes>);
@@ -59,6 +61,10 @@ impl Sender {
         self.0.closed.wake();
     }
 
+    pub(super) fn is_same(&self, other: &Sender) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     fn is_closed(&self) -> bool {
         self.0.is_closed.load(Ordering::Acquire)
     }
@@ -70,8 +76,14 @@ pub(crate) struct Mailbox {
     hub: Arc<Hub>,
     topics: BTreeSet<Topic>,
     topic_bytes: usize,
-    /// Number of topics for keyspace events.
+    /// Number of topics of each [kind](Topic::kind).
+    counts: [usize; 3],
+    /// Number of topics that name keyspace events.
     event_topics: usize,
+    /// Number of patterns such as `*`.
+    catch_alls: usize,
+    /// The version of the node's subscriber counts that has this connection's last change, until it is written.
+    unregistered: Option<u64>,
     /// Keys that the user must be able to read to keep its subscriptions.
     range: KeyRange,
     sender: Sender,
@@ -90,12 +102,29 @@ impl Mailbox {
         let (sender, messages) = mpsc::unbounded_channel();
         let queue = Queue { messages: sender, bytes: 0.into(), is_closed: false.into(), closed: AtomicWaker::new() };
         let (sender, range) = (Sender(Arc::new(queue)), Source::Messages.range());
-        Mailbox { connection, hub, topics: BTreeSet::new(), topic_bytes: 0, event_topics: 0, range, sender, messages }
+        Mailbox {
+            connection,
+            hub,
+            topics: BTreeSet::new(),
+            topic_bytes: 0,
+            counts: [0; 3],
+            event_topics: 0,
+            catch_alls: 0,
+            unregistered: None,
+            range,
+            sender,
+            messages,
+        }
     }
 
     /// Returns the topics of the connection.
     pub(crate) fn topics(&self) -> &BTreeSet<Topic> {
         &self.topics
+    }
+
+    /// Returns the number of topics of each [kind](Topic::kind).
+    pub(crate) fn counts(&self) -> [usize; 3] {
+        self.counts
     }
 
     /// Returns the approximate size of the subscriptions in memory.
@@ -110,43 +139,66 @@ impl Mailbox {
 
     /// Subscribes the client of `access` to a topic. The connection receives all messages that are published later.
     pub(crate) async fn subscribe(&mut self, access: &Access, topic: Topic) -> Result<(), Reply> {
-        let source = if topic.has_events() { Source::Events } else { Source::Messages };
+        let source = if topic.names_events() { Source::Events } else { Source::Messages };
         access.check_range(&source.range()).map_err(|error| error::from_store(&error))?;
         if self.topics.contains(&topic) {
             return Ok(());
         }
-        if let Err(error) = self.register(&topic, source).await {
-            self.leave_unused_feeds();
-            return Err(error);
+        error::check_size("subscriptions", self.topic_bytes + bytes(&topic), TOPIC_BYTES_MAX)?;
+        let joined = self.join_feeds(&topic).await.map_err(|error| error::from_store(&error));
+        match joined.and_then(|()| self.hub.set_subscriber(&topic, self.connection, &self.sender, true)) {
+            Ok(version) => self.unregistered = Some(version),
+            Err(error) => {
+                self.leave_unused_feeds();
+                return Err(error);
+            }
         }
         if source == Source::Events {
             self.event_topics += 1;
             self.range = source.range();
         }
+        self.catch_alls += usize::from(topic.is_catch_all());
+        self.counts[topic.kind()] += 1;
         self.topic_bytes += bytes(&topic);
         self.topics.insert(topic);
         Ok(())
     }
 
-    async fn register(&self, topic: &Topic, source: Source) -> Result<(), Reply> {
-        error::check_size("subscriptions", self.topic_bytes + bytes(topic), TOPIC_BYTES_MAX)?;
+    async fn join_feeds(&self, topic: &Topic) -> Result<(), Error> {
         // Clients can also publish to channels whose names look like events.
-        for source in [Source::Messages].into_iter().chain((source == Source::Events).then_some(source)) {
-            self.hub.join(source, self.connection, &self.sender).await.map_err(|error| error::from_store(&error))?;
+        self.hub.join(Source::Messages, self.connection, &self.sender).await?;
+        if topic.names_events() {
+            self.hub.join(Source::Events, self.connection, &self.sender).await?;
+        } else if topic.is_catch_all() {
+            self.hub.state().catch_alls.insert(self.connection, self.sender.clone());
+            self.hub.update_catch_alls().await?;
         }
-        self.hub.state().add(topic, self.connection, self.sender.clone())
+        Ok(())
     }
 
     pub(crate) fn unsubscribe(&mut self, topic: &Topic) {
         if self.topics.remove(topic) {
             self.topic_bytes -= bytes(topic);
-            self.event_topics -= usize::from(topic.has_events());
-            self.hub.state().remove(topic, self.connection);
+            self.counts[topic.kind()] -= 1;
+            self.event_topics -= usize::from(topic.names_events());
+            self.catch_alls -= usize::from(topic.is_catch_all());
+            self.unregistered = self.hub.set_subscriber(topic, self.connection, &self.sender, false).ok();
             self.leave_unused_feeds();
         }
     }
 
+    /// Waits until other nodes can count the connection's subscriptions. Confirmations are sent only afterwards, so
+    /// those of a pipeline share one write.
+    pub(crate) async fn wait_until_counted(&mut self) {
+        if let Some(version) = self.unregistered.take() {
+            Box::pin(self.hub.wait_for_registry(version)).await;
+        }
+    }
+
     fn leave_unused_feeds(&mut self) {
+        if self.catch_alls == 0 {
+            self.hub.state().catch_alls.remove(&self.connection);
+        }
         if self.event_topics == 0 {
             self.range = Source::Messages.range();
             self.hub.leave(Source::Events, self.connection);
@@ -197,8 +249,23 @@ impl Mailbox {
 
 impl Drop for Mailbox {
     fn drop(&mut self) {
-        self.topics.iter().for_each(|topic| self.hub.state().remove(topic, self.connection));
-        self.hub.leave(Source::Events, self.connection);
-        self.hub.leave(Source::Messages, self.connection);
+        let (hub, connection, topics) = (self.hub.clone(), self.connection, mem::take(&mut self.topics));
+        (self.event_topics, self.catch_alls) = (0, 0);
+        self.leave_unused_feeds();
+        let (cost, sender) = (TOPIC_COST * topics.len(), self.sender.clone());
+        let remove = move |topic| drop(hub.set_subscriber(&topic, connection, &sender, false));
+        match Handle::try_current() {
+            // Removing this many subscriptions at once would delay the runtime's other tasks.
+            Ok(runtime) if cost > cpu::BUDGET => {
+                let removal = async move {
+                    for topic in topics {
+                        cpu::spend(TOPIC_COST).await;
+                        remove(topic);
+                    }
+                };
+                runtime.spawn(self.hub.scheduler.clone().run(Box::pin(removal)));
+            }
+            _ => topics.into_iter().for_each(remove),
+        }
     }
 }

@@ -3,14 +3,21 @@
 //! A published message is a write to a key that all nodes watch. Each node then delivers the message to its own
 //! subscribers. A subscriber never misses a message silently: if the node cannot deliver all of them, it closes the
 //! connection.
+//!
+//! Each node also [writes](registry) its subscriber counts to the store, and [mirrors](mirror) those of the others.
+//! Delivery does not depend on them.
 
+mod classes;
 mod feed;
 mod keyspace;
 mod mailbox;
+mod mirror;
+mod registry;
+mod rows;
+mod topics;
 
 use std::{
-    collections::BTreeMap,
-    ops::Bound,
+    mem,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -19,131 +26,151 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Error, Level, Revision};
+use coracle_level::{Level, Revision, Step, procedure::Effect};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::{Notify, watch},
+    time::timeout,
+};
 
-pub(crate) use self::mailbox::Mailbox;
 use self::{
-    feed::{Feed, Source},
+    classes::Classes,
+    feed::Feed,
     mailbox::Sender,
+    mirror::Mirror,
+    registry::Registry,
+    rows::Notification,
+    topics::{Audience, Subscribers, Topics},
+};
+pub(crate) use self::{
+    mailbox::{Mailbox, TOPIC_COST},
+    rows::EVENTS,
+    topics::Topic,
 };
 use crate::{
-    access::Access,
     cpu::{self, Scheduler},
-    data::{Event, Message, keys},
-    glob::{Cost, Pattern},
+    data::{self, Changes, Db, Event, Message, keys},
+    error,
     resp::Reply,
 };
 
-/// Number of keys that published messages overwrite in turn. Messages of one transaction need different keys.
-const MESSAGE_KEYS: u64 = 1024;
-/// Beginning of all channels with keyspace events.
-const EVENTS: &[u8] = b"__key";
-/// Beginning of the channel with the events of one key.
-const KEYSPACE: &[u8] = b"__keyspace@0__:";
+/// Maximum length of the channel that a message is published to. Every node matches it against all its patterns.
+pub(crate) const CHANNEL_BYTES_MAX: usize = 8 << 10;
 /// Maximum time for the delivery of the messages that were published before the end of a subscription.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of channels or patterns that are visited while the hub is locked. The runtime's thread may wait for the lock.
-const PAGE_LEN: usize = 256;
+/// Maximum [cost](cpu) of the work that is done at once while the hub is locked.
+const LOCKED_COST_MAX: usize = cpu::BUDGET / 2;
+/// Maximum cost of counting the receivers for a direct write. A pipeline's replies are all computed in one poll.
+const DIRECT_COST_MAX: usize = cpu::BUDGET / 32;
 
-/// Channel or pattern of a subscription.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Topic {
-    Channel(Bytes),
-    Pattern(Bytes),
-}
-
-impl Topic {
-    fn name(&self) -> &Bytes {
-        let (Topic::Channel(name) | Topic::Pattern(name)) = self;
-        name
-    }
-
-    fn has_events(&self) -> bool {
-        self.name().starts_with(EVENTS)
-    }
-}
-
-/// Returns whether a client may learn that a channel has subscribers. The name of a keyspace channel reveals a key.
-pub(crate) fn is_visible(access: &Access, channel: &Bytes) -> bool {
-    match channel.strip_prefix(KEYSPACE) {
-        Some(key) => access.check_keys(&[channel.slice_ref(key)]).is_ok(),
-        None => access.check_range(&Source::Messages.range()).is_ok(),
-    }
-}
+const INVALID_CLASS: &str = "ERR CONFIG SET failed (possibly related to argument 'notify-keyspace-events') - Invalid \
+                             event class character. Use 'Ag$lshzxeKEtmdn'.";
 
 /// Subscriptions of this node, and the watches behind them.
 pub(crate) struct Hub {
     db: Level,
     scheduler: Arc<Scheduler>,
+    /// Its lock comes before that of `state`.
+    mirror: Mirror,
     state: Mutex<State>,
+    /// Number of messages that this node has written.
+    next_message: AtomicU64,
     /// Revision of the last message that this node has published.
     published: AtomicU64,
-    next_message: AtomicU64,
     /// Revision up to which the subscribers of this node have all messages.
     delivered: watch::Sender<u64>,
+    registry_changed: Notify,
+    /// Version of the registry that the store has, or the highest number while writes fail.
+    registered: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 struct State {
-    channels: BTreeMap<Bytes, Subscribers>,
-    patterns: BTreeMap<Bytes, (Pattern, Subscribers)>,
-    /// Cost of matching a channel against all patterns.
-    match_cost: Cost,
+    topics: Topics,
+    registry: Registry,
     messages: Feed,
     events: Feed,
+    /// Subscribers with a pattern such as `*`.
+    catch_alls: Subscribers,
 }
-
-/// Subscribers by the ID of their connection.
-type Subscribers = BTreeMap<u64, Sender>;
 
 impl Hub {
     pub(crate) fn new(db: Level, scheduler: Arc<Scheduler>) -> Hub {
         Hub {
             db,
             scheduler,
+            mirror: Mirror::new(),
             state: Mutex::default(),
-            published: AtomicU64::new(0),
             next_message: AtomicU64::new(0),
+            published: AtomicU64::new(0),
             delivered: watch::Sender::new(0),
+            registry_changed: Notify::new(),
+            registered: watch::Sender::new(0),
         }
     }
 
     /// Runs the hub's background work until it is dropped.
-    pub(crate) async fn run(self: Arc<Hub>) {}
+    pub(crate) async fn run(self: Arc<Hub>) {
+        let following = self.scheduler.clone().run(Box::pin(self.clone().follow()));
+        tokio::join!(following, self.scheduler.clone().run(Box::pin(self.clone().register())));
+    }
 
-    /// Returns whether `notify-keyspace-events` selects any events, so that commands must record them.
+    fn state(&self) -> MutexGuard<'_, State> {
+        // No code under this lock panics halfway through a change.
+        self.state.lock()
+    }
+
+    /// Returns whether `notify-keyspace-events` selects any events that commands must record.
     pub(crate) fn has_events(&self) -> bool {
-        false
+        self.mirror.setting().is_some_and(Classes::needs_recording)
     }
 
     /// Returns the value of `notify-keyspace-events`.
     pub(crate) fn event_classes(&self) -> String {
-        "AKE".to_owned()
+        self.mirror.setting().unwrap_or(Classes::DEFAULT).to_string()
     }
 
     /// Sets `notify-keyspace-events` for the whole cluster, through a client's own store.
-    pub(crate) async fn set_event_classes(self: &Arc<Hub>, _db: &Level, _text: &[u8]) -> Result<(), Reply> {
+    pub(crate) async fn set_event_classes(self: &Arc<Hub>, db: &Level, text: &[u8]) -> Result<(), Reply> {
+        cpu::spend(cpu::ITEM * text.len()).await;
+        let classes = Classes::parse(text).ok_or(Reply::error(INVALID_CLASS))?;
+        let revision = db.put(rows::SETTING, classes.letters()).await.map_err(|error| error::from_store(&error))?;
+        self.mirror.wait_for_setting(revision).await;
+        self.apply_setting().await;
         Ok(())
     }
 
-    /// Sends a message to this node's subscribers only.
-    pub(crate) fn announce(self: &Arc<Hub>, _channel: impl Into<Bytes>, _message: impl Into<Bytes>) {}
-
-    /// Returns the number of shard channels with subscribers in the cluster.
-    pub(crate) fn shard_channel_count(&self) -> usize {
-        0
+    /// Turns a procedure's messages and events into writes, in order. `has_events` is whether it has recorded events.
+    pub(crate) fn attach(&self, changes: &mut Changes, has_events: bool) {
+        if has_events && !changes.writes.is_empty() {
+            let classes = self.mirror.setting().unwrap_or(Classes::DEFAULT);
+            let notification = |Event { class, name, database, key }| Notification {
+                class,
+                name: Bytes::from_static(name.as_bytes()),
+                key: keys::stored(database, &key),
+            };
+            let events = mem::take(&mut changes.events).into_iter().filter(|event| classes.records(event.class));
+            changes.writes.extend(rows::event_rows(events.map(notification)));
+        }
+        if !changes.messages.is_empty() {
+            let first = self.next_message.fetch_add(changes.messages.len() as u64, Ordering::Relaxed);
+            for (index, message) in (0..).zip(mem::take(&mut changes.messages)) {
+                let (key, value, expiry) = rows::message_row(&message, first, index);
+                changes.writes.push((key, Effect::Put(value, expiry)));
+            }
+        }
     }
 
-    /// Returns the rows that carry an entry's messages and events, in order. Their keys are distinct.
-    pub(crate) fn rows(&self, messages: Vec<Message>, _events: Vec<Event>) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let row = |Message { channel, payload, .. }| {
-            let number = self.next_message.fetch_add(1, Ordering::Relaxed) % MESSAGE_KEYS;
-            let value = [&keys::with_len(Vec::new(), &channel)[..], &payload].concat();
-            ([keys::MESSAGES, number.to_string().as_bytes()].concat().into(), value.into())
-        };
-        Ok(messages.into_iter().map(row).collect())
+    /// Superseded by [`Hub::attach`].
+    pub(crate) fn rows(&self, messages: Vec<Message>, _: Vec<Event>) -> coracle_level::Result<Vec<(Bytes, Bytes)>> {
+        let first = self.next_message.fetch_add(messages.len() as u64, Ordering::Relaxed);
+        Ok((0..).zip(messages).map(|(at, it)| rows::message_row(&it, first, at)).map(|row| (row.0, row.1)).collect())
+    }
+
+    /// Returns the write that publishes one message.
+    pub(crate) fn step(&self, message: &Message) -> Step {
+        let (key, value, expiry) = rows::message_row(message, self.next_message.fetch_add(1, Ordering::Relaxed), 0);
+        Step::Put { key, value, expiry }
     }
 
     /// Records that this node has published a message.
@@ -161,44 +188,71 @@ impl Hub {
         let _ = timeout(DELIVERY_TIMEOUT, delivered.wait_for(|revision| *revision >= published)).await;
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        // No code under this lock panics halfway through a change.
-        self.state.lock()
+    /// Adds or removes a subscription. Returns the version of the registry with this change.
+    fn set_subscriber(&self, topic: &Topic, connection: u64, sender: &Sender, is_added: bool) -> Result<u64, Reply> {
+        let mut state = self.state();
+        let count = state.topics.update(topic, |Audience { local, .. }| {
+            if is_added {
+                local.insert(connection, sender.clone());
+            } else if local.get(&connection).is_some_and(|current| current.is_same(sender)) {
+                // After `RESET`, the connection may have subscribed again with another sender.
+                local.remove(&connection);
+            }
+        })?;
+        self.registry_changed.notify_one();
+        Ok(state.registry.set(topic, count))
     }
 
-    /// Sends a message to the subscribers of a channel. A keyspace event names its `key`.
-    async fn send(&self, channel: &Bytes, message: &Bytes, key: Option<&Bytes>) {
-        let text = |text: &'static str| Reply::Bulk(Bytes::from_static(text.as_bytes()));
-        let send = |subscribers: Option<&Subscribers>, head: &[Reply]| {
-            for sender in subscribers.into_iter().flat_map(BTreeMap::values) {
-                cpu::charge(2 * cpu::ITEM);
-                let body = [channel, message].map(|bytes| Reply::Bulk(bytes.clone()));
-                sender.send(Reply::Push([head, &body].concat()), key.cloned());
-            }
-        };
+    /// Sends a message to this node's subscribers only. Must be called within a tokio runtime.
+    pub(crate) fn announce(self: &Arc<Hub>, channel: impl Into<Bytes>, payload: impl Into<Bytes>) {
+        let (hub, message) =
+            (self.clone(), Message { channel: channel.into(), payload: payload.into(), is_sharded: false });
+        self.send_to(&Topic::Channel(message.channel.clone()), &message, None);
+        tokio::spawn(self.scheduler.clone().run(Box::pin(async move { hub.send_to_patterns(&message, None).await })));
+    }
+
+    /// Sends a message to this node's subscribers. A keyspace event names its store `key`.
+    async fn send(&self, message: &Message, key: Option<&Bytes>) {
         cpu::spend(cpu::ITEM).await;
-        send(self.state().channels.get(channel), &[text("message")]);
-        for name in self.matching_patterns(channel).await {
+        self.send_to(&Topic::channel(message.channel.clone(), message.is_sharded), message, key);
+        if !message.is_sharded {
+            self.send_to_patterns(message, key).await;
+        }
+    }
+
+    async fn send_to_patterns(&self, message: &Message, key: Option<&Bytes>) {
+        for name in self.matching_patterns(&message.channel).await {
             cpu::spend(cpu::ITEM).await;
-            let state = self.state();
-            send(state.patterns.get(&name).map(|(_, subscribers)| subscribers), &[text("pmessage"), Reply::Bulk(name)]);
+            self.send_to(&Topic::Pattern(name), message, key);
+        }
+    }
+
+    fn send_to(&self, topic: &Topic, message: &Message, key: Option<&Bytes>) {
+        let state = self.state();
+        for sender in state.topics.get(topic).into_iter().flat_map(|audience| audience.local.values()) {
+            cpu::charge(2 * cpu::ITEM);
+            let kind = Bytes::from(["message", "pmessage", "smessage"][topic.kind()]);
+            let pattern = matches!(topic, Topic::Pattern(_)).then(|| topic.name().clone());
+            let words = [kind].into_iter().chain(pattern).chain([message.channel.clone(), message.payload.clone()]);
+            sender.send(Reply::Push(words.map(Reply::Bulk).collect()), key.cloned());
         }
     }
 
     /// Returns the subscribed patterns that match a channel.
     async fn matching_patterns(&self, channel: &[u8]) -> Vec<Bytes> {
-        if let Some(matching) = self.state().matching_if_cheap(channel) {
-            return matching.map(|(name, _)| name.clone()).collect();
+        {
+            let topics = &self.state().topics;
+            if topics.match_cost(channel) <= LOCKED_COST_MAX {
+                cpu::charge(topics.match_cost(channel));
+                return topics.matching(channel).map(|(name, _)| name.clone()).collect();
+            }
         }
         let (mut matching, mut last) = (Vec::new(), None);
         loop {
-            let page =
-                page(&self.state().patterns, last.as_ref(), |name, (pattern, _)| (name.clone(), pattern.clone()));
-            last = page.last().map(|(name, _)| name.clone());
-            if last.is_none() {
-                return matching;
-            }
-            for (name, pattern) in page {
+            let page = self.state().topics.patterns_after(last.as_ref());
+            let Some((name, ..)) = page.last() else { return matching };
+            last = Some(name.clone());
+            for (name, pattern, _) in page {
                 cpu::spend(pattern.cost().of(channel)).await;
                 if pattern.matches(channel) {
                     matching.push(name);
@@ -207,100 +261,80 @@ impl Hub {
         }
     }
 
-    /// Returns the number of this node's subscriptions that receive the messages of a channel.
-    pub(crate) async fn receivers(&self, channel: &Bytes) -> usize {
-        let mut count = self.subscribers(channel);
-        for name in self.matching_patterns(channel).await {
-            cpu::spend(cpu::ITEM).await;
-            count += self.state().patterns.get(&name).map_or(0, |(_, subscribers)| subscribers.len());
-        }
-        count
+    /// Returns how many subscriptions on this node would receive a message, or `None` if counting would take long.
+    pub(crate) fn local_receivers(&self, channel: &Topic) -> Option<usize> {
+        self.count_receivers(channel, DIRECT_COST_MAX, |audience| audience.local.len())
     }
 
-    /// Returns the same as [`Hub::receivers`], or `None` if that would take long.
-    pub(crate) fn receivers_if_cheap(&self, channel: &Bytes) -> Option<usize> {
-        let state = self.state();
-        let of_patterns: usize = state.matching_if_cheap(channel)?.map(|(_, subscribers)| subscribers.len()).sum();
-        Some(of_patterns + state.channels.get(channel).map_or(0, BTreeMap::len))
-    }
-
-    /// Returns the number of this node's subscribers to a channel, without those of patterns.
-    pub(crate) fn subscribers(&self, channel: &Bytes) -> usize {
-        self.state().channels.get(channel).map_or(0, BTreeMap::len)
-    }
-
-    /// Returns the next few channels with subscribers on this node, in order.
-    pub(crate) fn channels_after(&self, last: Option<&Bytes>) -> Vec<Bytes> {
-        page(&self.state().channels, last, |name, _| name.clone())
-    }
-
-    /// Returns the number of channels with subscribers on this node.
-    pub(crate) fn channel_count(&self) -> usize {
-        self.state().channels.len()
-    }
-
-    /// Returns the number of patterns with subscribers on this node.
-    pub(crate) fn pattern_count(&self) -> usize {
-        self.state().patterns.len()
-    }
-}
-
-/// Copies the next few entries of a map.
-fn page<V, T>(map: &BTreeMap<Bytes, V>, last: Option<&Bytes>, copy: impl Fn(&Bytes, &V) -> T) -> Vec<T> {
-    let range = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-    map.range::<Bytes, _>(range).take(PAGE_LEN).map(|(name, value)| copy(name, value)).collect()
-}
-
-impl State {
-    /// Returns the patterns that match a channel, or `None` if finding them would hold the lock for too long.
-    fn matching_if_cheap(&self, channel: &[u8]) -> Option<impl Iterator<Item = (&Bytes, &Subscribers)>> {
-        let cost = self.match_cost.of(channel);
-        if cost > cpu::BUDGET / 2 {
-            return None;
-        }
-        cpu::charge(cost);
-        let matching = self.patterns.iter().filter(|(_, (pattern, _))| pattern.matches(channel));
-        Some(matching.map(|(name, (_, subscribers))| (name, subscribers)))
-    }
-
-    /// Adds a subscription.
-    ///
-    /// # Errors
-    /// The reply for a pattern that is too long.
-    fn add(&mut self, topic: &Topic, connection: u64, sender: Sender) -> Result<(), Reply> {
-        let subscribers = match topic {
-            Topic::Channel(name) => self.channels.entry(name.clone()).or_default(),
-            Topic::Pattern(name) => {
-                let pattern = Pattern::new(name)?;
-                let (_, subscribers) = self.patterns.entry(name.clone()).or_insert_with(|| {
-                    self.match_cost.fixed += pattern.cost().fixed;
-                    self.match_cost.per_byte += pattern.cost().per_byte;
-                    (pattern, Subscribers::new())
-                });
-                subscribers
+    /// Returns how many subscriptions on other nodes would receive a message. The time for that is limited, so the
+    /// result may be inexact while thousands of subscriptions change.
+    pub(crate) fn remote_receivers(&self, channel: &Topic) -> usize {
+        for _ in 0..LOCKED_COST_MAX / mirror::ROW_COST {
+            if !self.apply_next_row() {
+                break;
             }
-        };
-        subscribers.insert(connection, sender);
+        }
+        let count = self.count_receivers(channel, LOCKED_COST_MAX, |audience| audience.remote);
+        count.unwrap_or_else(|| self.state().topics.get(channel).map_or(0, |audience| audience.remote))
+    }
+
+    fn count_receivers(&self, channel: &Topic, cost_max: usize, count: fn(&Audience) -> usize) -> Option<usize> {
+        let topics = &self.state().topics;
+        let subscribers = topics.get(channel).map_or(0, count);
+        let Topic::Channel(name) = channel else { return Some(subscribers) };
+        cpu::charge(Some(topics.match_cost(name)).filter(|cost| *cost <= cost_max)?);
+        Some(subscribers + topics.matching(name).map(|(_, audience)| count(audience)).sum::<usize>())
+    }
+
+    /// Brings the other nodes' counts up to date with this node's replica, for a procedure.
+    pub(crate) fn refresh(&self, db: &mut Db<'_>) -> data::Result<()> {
+        while self.apply_next_row() {
+            // The work is not the procedure's own, so it matters only on a thread that must not be delayed.
+            if db.settings().budget < usize::MAX {
+                db.spend(mirror::ROW_COST)?;
+            }
+        }
         Ok(())
     }
 
-    fn remove(&mut self, topic: &Topic, connection: u64) {
-        let is_last =
-            |subscribers: &mut Subscribers| subscribers.remove(&connection).is_some() && subscribers.is_empty();
-        match topic {
-            Topic::Channel(name) => {
-                if self.channels.get_mut(name).is_some_and(is_last) {
-                    self.channels.remove(name);
-                }
-            }
-            Topic::Pattern(name) => {
-                if self.patterns.get_mut(name).is_some_and(|(_, subscribers)| is_last(subscribers))
-                    && let Some((pattern, _)) = self.patterns.remove(name)
-                {
-                    self.match_cost.fixed -= pattern.cost().fixed;
-                    self.match_cost.per_byte -= pattern.cost().per_byte;
-                }
+    /// Returns how many subscriptions in the cluster would receive a message, for a procedure.
+    pub(crate) fn receivers(&self, db: &mut Db<'_>, channel: &Topic) -> data::Result<usize> {
+        self.refresh(db)?;
+        let (mut count, mut last) = (self.subscribers(channel), None);
+        let Topic::Channel(channel) = channel else { return Ok(count) };
+        loop {
+            let page = self.state().topics.patterns_after(last.as_ref());
+            let Some((name, ..)) = page.last() else { return Ok(count) };
+            last = Some(name.clone());
+            for (_, pattern, subscribers) in page {
+                db.spend(pattern.cost().of(channel))?;
+                count += if pattern.matches(channel) { subscribers } else { 0 };
             }
         }
+    }
+
+    /// Returns the number of a topic's subscribers in the cluster.
+    pub(crate) fn subscribers(&self, topic: &Topic) -> usize {
+        self.state().topics.get(topic).map_or(0, Audience::len)
+    }
+
+    /// Returns the next few channels with subscribers in the cluster, in order.
+    pub(crate) fn channels_after(&self, is_sharded: bool, last: Option<&Bytes>) -> Vec<Bytes> {
+        self.state().topics.channels_after(is_sharded, last)
+    }
+
+    /// Returns the number of channels with subscribers in the cluster.
+    pub(crate) fn channel_count(&self) -> usize {
+        self.state().topics.counts()[0]
+    }
+
+    /// Returns the number of patterns with subscribers in the cluster.
+    pub(crate) fn pattern_count(&self) -> usize {
+        self.state().topics.counts()[1]
+    }
+
+    /// Returns the number of shard channels with subscribers in the cluster.
+    pub(crate) fn shard_channel_count(&self) -> usize {
+        self.state().topics.counts()[2]
     }
 }

@@ -1,0 +1,214 @@
+//! Mirrors `notify-keyspace-events` and the other nodes' subscriber counts.
+//!
+//! A replica wakes its watches before it answers the requests that were waiting for the same entries. Readers therefore
+//! poll the watch themselves if it has been woken, instead of leaving that to the background task. After a write or a
+//! read barrier, the mirror is then as current as the replica. With a store in another process, it may lag.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    ops::Bound,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU16, AtomicU64, Ordering},
+    },
+    task::{Context, Poll, Wake, Waker},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use coracle_level::{Change, Error, KeyRange, ReadAt, Revision, Watch, internal::Backoff, store::ScanSpec};
+use futures_util::Stream;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, watch},
+    time::{sleep, timeout},
+};
+
+use super::{Hub, classes::Classes, rows};
+use crate::cpu;
+
+/// [Cost](cpu) of applying one row of counts.
+pub(super) const ROW_COST: usize = 500 * cpu::ITEM;
+/// First and longest pause before the rows are loaded again.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
+/// Maximum time that `CONFIG SET` waits for its own write to arrive.
+const SETTING_TIMEOUT: Duration = Duration::from_secs(1);
+/// The bits of a setting that has never been written.
+const UNSET: u16 = u16::MAX;
+
+pub(super) struct Mirror {
+    rows: Mutex<Rows>,
+    wakeups: Arc<Wakeups>,
+    /// Number of the wake-ups whose changes have been taken from the watch.
+    handled: AtomicU64,
+    /// The bits of the setting's [`Classes`].
+    setting: AtomicU16,
+    /// A revision at which the store had this setting.
+    setting_revision: watch::Sender<Revision>,
+}
+
+#[derive(Default)]
+struct Rows {
+    /// `None` until the rows have been loaded, and after the watch has failed.
+    watch: Option<Watch>,
+    /// Changed rows of counts that have not been applied. A deleted row has an empty value.
+    queue: VecDeque<(Bytes, Bytes)>,
+    /// The rows whose counts the hub's topics include.
+    applied: HashMap<Bytes, Bytes>,
+}
+
+/// The watch's only waker, whichever thread polls it.
+#[derive(Default)]
+struct Wakeups {
+    count: AtomicU64,
+    task: Notify,
+}
+
+impl Wake for Wakeups {
+    fn wake(self: Arc<Wakeups>) {
+        self.count.fetch_add(1, Ordering::AcqRel);
+        self.task.notify_one();
+    }
+}
+
+impl Mirror {
+    pub(super) fn new() -> Mirror {
+        Mirror {
+            rows: Mutex::default(),
+            wakeups: Arc::default(),
+            handled: AtomicU64::new(0),
+            setting: AtomicU16::new(UNSET),
+            setting_revision: watch::Sender::default(),
+        }
+    }
+
+    /// Returns `notify-keyspace-events`, if it has been set. This takes no lock unless the watch has been woken.
+    pub(super) fn setting(&self) -> Option<Classes> {
+        self.poll_watch();
+        Some(Classes(self.setting.load(Ordering::Acquire))).filter(|classes| classes.0 != UNSET)
+    }
+
+    /// Waits until the setting is at least as new as a revision.
+    pub(super) async fn wait_for_setting(&self, revision: Revision) {
+        let mut mirrored = self.setting_revision.subscribe();
+        let _ = timeout(SETTING_TIMEOUT, mirrored.wait_for(|mirrored| *mirrored >= revision)).await;
+    }
+
+    fn store_setting(&self, value: Option<&Bytes>, revision: Revision) {
+        let classes = value.and_then(|value| Classes::parse(value));
+        self.setting.store(classes.map_or(UNSET, |classes| classes.0), Ordering::Release);
+        self.setting_revision.send_replace(revision);
+    }
+
+    /// Takes the changes that the watch has ready.
+    fn poll_watch(&self) {
+        let wakeups = || self.wakeups.count.load(Ordering::Acquire);
+        if wakeups() == self.handled.load(Ordering::Acquire) {
+            return;
+        }
+        let mut rows = self.rows.lock();
+        let (wakeups, waker) = (wakeups(), Waker::from(self.wakeups.clone()));
+        while let Some(watch) = &mut rows.watch
+            && let Poll::Ready(next) = Pin::new(watch).poll_next(&mut Context::from_waker(&waker))
+        {
+            let Some(Ok(changes)) = next else {
+                rows.watch = None;
+                break;
+            };
+            for change in changes.changes {
+                let value = if let Change::Put { value, .. } = &change { Some(&value.value) } else { None };
+                if change.key() == rows::SETTING {
+                    self.store_setting(value, changes.revision);
+                } else {
+                    rows.queue.push_back((change.key().clone(), value.cloned().unwrap_or_default()));
+                }
+            }
+        }
+        self.handled.store(wakeups, Ordering::Release);
+    }
+}
+
+impl Hub {
+    /// Keeps the mirror current until the store closes.
+    pub(super) async fn follow(self: Arc<Hub>) {
+        let (mut backoff, mut setting) = (Backoff::new(PAUSES.0, PAUSES.1), None);
+        loop {
+            match self.load_mirror().await {
+                Ok(()) | Err(Error::Compacted { .. }) => backoff = Backoff::new(PAUSES.0, PAUSES.1),
+                Err(Error::Closed) => return,
+                Err(error) => tracing::debug!(%error, "failed to load the Redis subscriber counts"),
+            }
+            while self.mirror.rows.lock().watch.is_some() {
+                cpu::settle();
+                self.mirror.wakeups.task.notified().await;
+                while self.apply_next_row() {
+                    cpu::spend(ROW_COST).await;
+                }
+                if setting != self.mirror.setting() {
+                    setting = self.mirror.setting();
+                    self.apply_setting().await;
+                }
+            }
+            sleep(backoff.next_pause()).await;
+        }
+    }
+
+    /// Reads all rows, and watches them from the first page's revision on. That repeats changes to later pages, which
+    /// is harmless.
+    async fn load_mirror(&self) -> Result<(), Error> {
+        let KeyRange { mut from, to } = KeyRange::prefix(rows::MIRRORED);
+        let (mut loaded, mut first) = (HashMap::new(), None);
+        let revision = loop {
+            let scan = ScanSpec { from, to: to.clone(), reverse: false, limit: 1000, values: true };
+            let page = self.db.kv().page(ReadAt::Stale, scan).await?;
+            let revision = *first.get_or_insert(page.revision);
+            let last = page.value.entries.last().filter(|_| page.value.more).map(|(key, _)| key.clone());
+            loaded.extend(page.value.entries);
+            let Some(last) = last else { break revision };
+            from = Bound::Excluded(last);
+        };
+        self.mirror.store_setting(loaded.remove(rows::SETTING).as_ref(), revision);
+        let watch = self.db.watch_after(KeyRange::prefix(rows::MIRRORED), revision).await?;
+        {
+            let Rows { watch: current, queue, applied } = &mut *self.mirror.rows.lock();
+            let deleted = applied.keys().filter(|key| !loaded.contains_key(*key));
+            *queue = deleted.map(|key| (key.clone(), Bytes::new())).collect();
+            queue.extend(loaded);
+            *current = Some(watch);
+        }
+        self.mirror.wakeups.clone().wake();
+        // This node's own rows may have disappeared unnoticed.
+        self.state().registry.repair_all();
+        self.registry_changed.notify_one();
+        Ok(())
+    }
+
+    /// Applies one changed row of counts. Returns `false` if there is none, so that the counts are current.
+    pub(super) fn apply_next_row(&self) -> bool {
+        self.mirror.poll_watch();
+        let mut rows = self.mirror.rows.lock();
+        let Some((key, value)) = rows.queue.pop_front() else { return false };
+        let mut state = self.state();
+        if let Some(page) = state.registry.page_of_row(&key) {
+            if value.is_empty() {
+                state.registry.repair(page);
+                self.registry_changed.notify_one();
+            }
+            return true;
+        }
+        // An invalid pattern is ignored both when it is added and when it is removed.
+        for (topic, count) in rows::decode_counts(&value) {
+            let _ = state.topics.update(&topic, |audience| audience.remote += count);
+        }
+        // A slice would keep a whole batch of log entries in memory.
+        let previous = match value.is_empty() {
+            true => rows.applied.remove(&key),
+            false => rows.applied.insert(Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)),
+        };
+        for (topic, count) in rows::decode_counts(&previous.unwrap_or_default()) {
+            let _ = state.topics.update(&topic, |audience| audience.remote -= count);
+        }
+        true
+    }
+}
