@@ -4,7 +4,7 @@ use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
 use coracle_level::{
-    Expiry, KeyRange,
+    Error, Expiry, KeyRange,
     procedure::{CollectionHead, Effect, KeyCount, elements_prefix},
 };
 
@@ -16,6 +16,11 @@ use crate::{error, resp::Reply};
 
 /// Time that the store adds to each TTL, because the log's time advances in steps.
 const EXPIRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Maximum length of a key, which leaves room for the longest name in an element's row.
+const KEY_BYTES_MAX: usize = 15 << 10;
+/// Maximum number of keys that a command waits for. Each needs a watch.
+const BLOCKED_KEYS_MAX: usize = 1000;
 
 /// The value of a key.
 pub(crate) enum Object {
@@ -36,6 +41,11 @@ impl Db<'_> {
     pub(super) fn locate(&self, name: &Bytes, is_write: bool) -> Result<Bytes> {
         if keys::is_reserved(name) {
             return Err(Reply::refusal(error::RESERVED_KEY).into());
+        }
+        // Each element repeats the key. The node may have a lower limit, which applies when the procedure commits.
+        if name.len() > KEY_BYTES_MAX {
+            let (limit, max, got) = ("key_bytes_max".to_owned(), KEY_BYTES_MAX as u64, name.len() as u64);
+            return Err(Error::LimitExceeded { limit, max, got }.into());
         }
         let key = keys::stored(self.database, name);
         self.check_access(&key, is_write)?;
@@ -183,6 +193,12 @@ impl Db<'_> {
 
     /// Returns what a command waits for if it needs one of these keys to have, or add to, a collection of this type.
     pub(crate) fn block(&mut self, kind: Kind, names: &[Bytes], timeout: Option<Duration>) -> Result<Box<Block>> {
+        if names.len() > BLOCKED_KEYS_MAX {
+            return Err(Reply::refusal(format!(
+                "ERR too many keys for a blocking command, maximum {BLOCKED_KEYS_MAX}"
+            ))
+            .into());
+        }
         let mut keys = Vec::with_capacity(names.len());
         for name in names {
             keys.push((self.locate(name, false)?, Head::signature(self.value(name)?.as_ref())));

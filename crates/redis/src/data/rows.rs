@@ -35,6 +35,7 @@ impl Rows {
 
     pub(crate) fn get(&self, db: &mut Db<'_>, suffix: &[u8]) -> Result<Option<Bytes>> {
         let key = self.key(suffix);
+        db.spend(key.len())?;
         match db.writes.effect(&key) {
             Some(Effect::Put(value, _)) => return Ok(Some(value.clone())),
             Some(Effect::Delete | Effect::Release) => return Ok(None),

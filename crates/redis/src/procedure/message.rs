@@ -33,7 +33,8 @@ pub(super) enum Message {
     Probe,
     /// The leader of this term has an executor.
     Serving(u64),
-    Order(Order),
+    /// An order for the leader of this term. A later leader may apply it long after its client has gone.
+    Order(u64, Order),
     /// A part of a large reply: the procedure, the attempt, and the bytes.
     Part(TicketKey, u64, Bytes),
     /// The executor has given up on an order.

@@ -148,7 +148,9 @@ impl Router {
         match message::decode(data) {
             Ok(Message::Probe) if is_leader => self.send(&Message::Serving(term)),
             Ok(Message::Serving(term)) => drop(self.serving.fetch_max(term, Ordering::Relaxed)),
-            Ok(Message::Order(order)) if is_leader => self.execute(Job::new(order, author, false)),
+            Ok(Message::Order(sent_in, order)) if is_leader && sent_in == term => {
+                self.execute(Job::new(order, author, false))
+            }
             Ok(Message::Part(key, attempt, part)) => self.tickets.hold(key, attempt, part),
             Ok(Message::Failed(key, error)) => self.tickets.fail(key, true, error),
             _ => {}
@@ -256,13 +258,11 @@ impl RoutedPipeline {
         let forwarded = router.forwarding_term().map(|term| (term, Instant::now()));
         router.tickets.open(key, Receiver { inbox: self.inbox.clone(), number, forwarded });
         let order = Order { once, previous, invocation };
-        if forwarded.is_none() {
-            return router.execute(Job::new(order, self.user, true));
-        }
+        let Some((term, _)) = forwarded else { return router.execute(Job::new(order, self.user, true)) };
         router.forwarded.notify_one();
         self.next_signal += 1;
         self.signals.push((SIGNAL | self.next_signal, key));
-        let update = WriteRequest::Signal(message::encode(&Message::Order(order)));
+        let update = WriteRequest::Signal(message::encode(&Message::Order(term, order)));
         self.in_store += 1;
         self.store.push(SIGNAL | self.next_signal, Call::Update { update, once: None });
     }

@@ -18,7 +18,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::common::{Client, DEADLINE, new_client, start};
+use crate::common::{Client, DEADLINE, new_client, start, wait_for_clients};
 
 /// Takes elements until it gets `end`. Returns the others, and adds their number to `taken`.
 async fn consume(address: SocketAddr, taken: Arc<AtomicUsize>) -> Vec<String> {
@@ -85,8 +85,7 @@ async fn wait_ends_with_its_connection() {
     let (mut waiting, mut other) = (Client::connect(address).await, Client::connect(address).await);
     waiting.send("BLPOP jobs 0\r\n").await;
     drop(waiting);
-    let alone = "\"# Clients\\r\\nconnected_clients:1\\r\\nmaxclients:10000\\r\\n\"";
-    other.ask_until("INFO clients", alone).await;
+    wait_for_clients(&mut other, "connected_clients", 1).await;
     assert_eq!(other.ask("RPUSH jobs x").await, ":1");
     assert_eq!(other.ask("BLPOP jobs 0").await, "[\"jobs\", \"x\"]");
 }
@@ -109,6 +108,6 @@ async fn server_that_stops_does_not_wait_for_elements() {
 #[tokio::test]
 async fn command_waits_for_a_limited_number_of_lists() {
     let mut client = new_client().await;
-    let reply = client.ask(&format!("BLPOP{} 0", " list".repeat(101))).await;
-    assert_eq!(reply, "-ERR too many keys for a blocking command, maximum 100");
+    let reply = client.ask(&format!("BLPOP{} 0", " list".repeat(1001))).await;
+    assert_eq!(reply, "-ERR too many keys for a blocking command, maximum 1000");
 }

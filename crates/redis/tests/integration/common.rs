@@ -154,3 +154,10 @@ fn program() -> PathBuf {
     let mut found = named.into_iter().chain([fetched]).chain(on_path).filter(|file| file.is_file());
     found.next().expect("there is no redis-server: run `cargo xtask redis` to get one")
 }
+
+/// Waits until a field of `INFO clients` has a value.
+pub(crate) async fn wait_for_clients(client: &mut Client, field: &str, count: usize) {
+    let expected = format!("\\n{field}:{count}\\r");
+    let reached = async { while !client.ask("INFO clients").await.contains(&expected) {} };
+    timeout(DEADLINE, reached).await.unwrap_or_else(|_| panic!("{field} never becomes {count}"));
+}

@@ -5,20 +5,18 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
 use coracle_level::{
     Error, MemoryKv, Result,
-    store::{self, Answer, Call, ChangeStream, Kv, SessionId, WatchSpec},
+    procedure::LocalReplica,
+    store::{self, Answer, Call, ChangeStream, Kv, SessionId, WatchSpec, WriteRequest},
 };
-use tokio::{
-    sync::{Notify, RwLock},
-    time::timeout,
-};
+use tokio::{sync::Notify, time::timeout};
 
-use crate::common::{Client, DEADLINE, start};
+use crate::common::{Client, DEADLINE, start, wait_for_clients};
 
 /// Fault of the next write.
 enum Fault {
@@ -30,18 +28,21 @@ enum Fault {
 struct Cluster {
     kv: MemoryKv,
     faults: Mutex<VecDeque<Fault>>,
-    /// Write-locked while reads wait for a leader.
-    reads: RwLock<()>,
-    /// Write-locked while writes wait for a leader.
-    writes: RwLock<()>,
-    /// Notified when a request has to wait.
-    is_waiting: Notify,
+    /// Whether entries that write the key `jobs` find no leader.
+    rejects_pops: AtomicBool,
+    has_rejected: Notify,
     sessions: AtomicUsize,
+    /// Whether procedures run optimistically, as on a store in another process.
+    is_remote: bool,
 }
 
 impl Cluster {
     async fn start() -> (Arc<Cluster>, SocketAddr) {
-        let cluster = Arc::new(Cluster::default());
+        Cluster::start_with(false).await
+    }
+
+    async fn start_with(is_remote: bool) -> (Arc<Cluster>, SocketAddr) {
+        let cluster = Arc::new(Cluster { is_remote, ..Cluster::default() });
         (cluster.clone(), start(cluster).await)
     }
 
@@ -49,15 +50,7 @@ impl Cluster {
         self.faults.lock().unwrap().extend(faults);
     }
 
-    async fn wait_for_leader(&self, election: &RwLock<()>) {
-        if election.try_read().is_err() {
-            self.is_waiting.notify_one();
-            drop(election.read().await);
-        }
-    }
-
     async fn write<T>(&self, write: impl Future<Output = Result<T>>) -> Result<T> {
-        self.wait_for_leader(&self.writes).await;
         let fault = self.faults.lock().unwrap().pop_front();
         match fault {
             None => write.await,
@@ -69,8 +62,13 @@ impl Cluster {
 
 impl store::Backend for Cluster {
     async fn call(&self, call: Call) -> Result<Answer> {
-        match call {
-            Call::GetMany { .. } => self.wait_for_leader(&self.reads).await,
+        match &call {
+            Call::Update { update: WriteRequest::Effects(effects), .. }
+                if self.rejects_pops.load(Ordering::Relaxed) && effects.writes.iter().any(|(key, _)| key == "jobs") =>
+            {
+                self.has_rejected.notify_one();
+                return Err(Error::NotLeader { leader: None });
+            }
             Call::Commit { .. } | Call::Update { .. } => return self.write(Kv::call(&self.kv, call)).await,
             Call::OpenSession => _ = self.sessions.fetch_add(1, Ordering::Relaxed),
             _ => {}
@@ -81,6 +79,10 @@ impl store::Backend for Cluster {
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         Kv::watch(&self.kv, spec)
     }
+
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        Kv::replica(&self.kv).filter(|_| !self.is_remote)
+    }
 }
 
 fn no_space() -> Fault {
@@ -88,9 +90,19 @@ fn no_space() -> Fault {
 }
 
 #[tokio::test]
-async fn every_kind_of_write_returns_its_original_reply_after_an_election() {
-    let (cluster, address) = Cluster::start().await;
+async fn c22_every_kind_of_write_returns_its_original_reply_after_an_election() {
+    for is_remote in [false, true] {
+        lose_each_reply(is_remote).await;
+    }
+}
+
+async fn lose_each_reply(is_remote: bool) {
+    let (cluster, address) = Cluster::start_with(is_remote).await;
     let mut client = Client::connect(address).await;
+    // The first procedure on a remote store finds out its format.
+    assert_eq!(client.ask("LLEN jobs").await, ":0");
+    let long = "x".repeat(1000);
+    let (set_long, long) = (format!("SET long {long}"), format!("\"{long}\""));
     for (requests, expected) in [
         ("INCR n", &[":1"][..]),
         ("RPUSH jobs a b c d e", &[":5"]),
@@ -98,6 +110,8 @@ async fn every_kind_of_write_returns_its_original_reply_after_an_election() {
         ("BLPOP jobs 0", &["[\"jobs\", \"b\"]"]),
         ("BLMOVE jobs running LEFT LEFT 0", &["\"c\""]),
         ("APPEND log x", &[":1"]),
+        (&set_long, &["+OK"]),
+        ("GETDEL long", &[&long]),
         ("MULTI\r\nINCR n\r\nEXEC", &["+OK", "+QUEUED", "[:2]"]),
         ("MULTI\r\nAPPEND log y\r\nEXEC", &["+OK", "+QUEUED", "[:2]"]),
         ("EVAL \"return redis.call('INCR', 'n')\" 0", &[":3"]),
@@ -179,18 +193,17 @@ async fn client_that_waits_for_each_reply_continues_after_a_failed_write() {
 #[tokio::test]
 async fn blocking_pop_takes_nothing_for_a_client_that_left_during_an_election() {
     for command in ["BLPOP jobs 0", "BLMOVE jobs running LEFT LEFT 0"] {
-        for waits_in_write in [false, true] {
-            let (cluster, address) = Cluster::start().await;
-            let (mut worker, mut other) = (Client::connect(address).await, Client::connect(address).await);
-            assert_eq!(other.ask("RPUSH jobs x").await, ":1");
-            let election = if waits_in_write { &cluster.writes } else { &cluster.reads }.write().await;
-            worker.send(format!("{command}\r\n")).await;
-            timeout(DEADLINE, cluster.is_waiting.notified()).await.unwrap();
-            drop(worker);
-            let alone = "\"# Clients\\r\\nconnected_clients:1\\r\\nmaxclients:10000\\r\\n\"";
-            other.ask_until("INFO clients", alone).await;
-            drop(election);
-            assert_eq!(other.ask("LPOP jobs").await, "\"x\"", "{command}");
-        }
+        let (cluster, address) = Cluster::start().await;
+        let (mut worker, mut other) = (Client::connect(address).await, Client::connect(address).await);
+        assert_eq!(other.ask("RPUSH jobs x").await, ":1");
+        cluster.rejects_pops.store(true, Ordering::Relaxed);
+        worker.send(format!("{command}\r\n")).await;
+        timeout(DEADLINE, cluster.has_rejected.notified()).await.unwrap();
+        drop(worker);
+        wait_for_clients(&mut other, "connected_clients", 1).await;
+        // The executor works in order, so it has finished with the pop by the time it commits this.
+        assert_eq!(other.ask("APPEND log x").await, ":1");
+        cluster.rejects_pops.store(false, Ordering::Relaxed);
+        assert_eq!(other.ask("LPOP jobs").await, "\"x\"", "{command}");
     }
 }

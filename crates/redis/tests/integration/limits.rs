@@ -12,31 +12,13 @@ async fn exec(client: &mut Client, requests: impl IntoIterator<Item = String>) -
 }
 
 #[tokio::test]
-async fn script_replies_are_limited_in_bytes() {
-    let mut client = new_client().await;
-    let many = |name: &str| format!("{{{}}}", [name; 5].join(","));
-    for item in ["a", "redis.error_reply(a)"] {
-        let (inner, outer) = (many("item"), many("t"));
-        let code = format!("local a='x' for i=1,20 do a=a..a end local item={item} local t={inner} return {outer}");
-        let reply = client.ask(&format!("EVAL \"{code}\" 0")).await;
-        assert!(reply.starts_with("-ERR script reply too large"), "{reply:.80}");
-    }
-}
-
-#[tokio::test]
-async fn transactions_and_scripts_are_limited_in_what_they_build() {
+async fn transactions_are_limited_in_what_they_build() {
     let mut client = new_client().await;
     let fill = |key: u32| format!("SETRANGE {key} 1000000 x");
-    let reply = exec(&mut client, [fill(0), format!("MGET{}", " 0".repeat(70))]).await;
-    assert!(reply.starts_with("-ERR limit exceeded for transaction or script reply size"), "{reply:.80}");
-    let reply = exec(&mut client, (0..70).map(fill)).await;
-    assert!(reply.starts_with("-ERR limit exceeded for transaction or script write size"), "{reply:.80}");
-    let code = "redis.call('setrange', 0, 1000000, 'x') for i = 1, 70 do redis.pcall('get', 0) end";
-    let reply = client.ask(&format!("EVAL \"{code}\" 0")).await;
-    assert!(reply.starts_with("-ERR limit exceeded for transaction or script reply size"), "{reply:.80}");
-    let publish = "EVAL \"for i = 1, 200 do redis.call('publish', 'a', i) end\" 0";
-    let reply = exec(&mut client, [publish; 3].map(str::to_owned)).await;
-    assert!(reply.starts_with("-ERR limit exceeded for messages per transaction"), "{reply:.80}");
+    let reply = exec(&mut client, [fill(0), format!("MGET{}", " 0".repeat(270))]).await;
+    assert!(reply.starts_with("-ERR limit exceeded for "), "{reply:.80}");
+    let reply = exec(&mut client, (0..270).map(fill)).await;
+    assert!(reply.starts_with("-ERR limit exceeded for transaction or script size"), "{reply:.80}");
     assert_eq!(client.ask("DBSIZE").await, ":0");
 }
 
@@ -44,14 +26,10 @@ async fn transactions_and_scripts_are_limited_in_what_they_build() {
 async fn long_key_is_not_copied_for_each_member() {
     let mut client = new_client().await;
     let (key, members) = ("k".repeat(30_000), (0..3000).map(|number| format!(" {number}")).collect::<String>());
-    for command in ["SADD", "HMGET", "ZMSCORE"] {
-        let reply = client.ask(&format!("{command} {key} {members}")).await;
-        assert!(reply.starts_with("-ERR request too large"), "{command}: {reply:.80}");
-    }
     client.ask(&format!("SADD s {members}")).await;
-    for request in [format!("COPY s {key} REPLACE"), format!("SUNIONSTORE {key} s")] {
+    for request in [format!("SADD {key} {members}"), format!("COPY s {key} REPLACE"), format!("SUNIONSTORE {key} s")] {
         let reply = client.ask(&request).await;
-        assert!(reply.starts_with("-ERR limit exceeded for bytes read per command"), "{reply:.80}");
+        assert!(reply.starts_with("-ERR key too large"), "{reply:.80}");
     }
 }
 

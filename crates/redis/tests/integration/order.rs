@@ -72,14 +72,13 @@ async fn pipelined_reads_are_few_requests() {
 
 #[tokio::test]
 async fn pipelined_reads_see_the_writes_of_other_clients_in_order() {
-    let kv = Arc::new(SlowStore::new(10_000));
-    let mut client = Client::connect(start(kv.clone()).await).await;
+    let address = start(Arc::new(MemoryKv::new())).await;
+    let (mut client, mut writer) = (Client::connect(address).await, Client::connect(address).await);
     assert_eq!(client.ask("HSET h n 0").await, ":1");
-    // Each read of the store finds a higher number.
-    kv.counter.set(Bytes::from("!redis!h1:hn")).unwrap();
-    client.send("HGET h n\r\nHVALS h\r\nHVALS h\r\nHGET h n\r\n".repeat(10)).await;
+    writer.send("HINCRBY h n 1\r\n".repeat(1000)).await;
+    client.send("HGET h n\r\nHVALS h\r\nHVALS h\r\nHGET h n\r\n".repeat(250)).await;
     let mut last = 0;
-    for at in 0..40 {
+    for at in 0..1000 {
         let reply = client.reply().await;
         let number = reply.trim_matches(|byte: char| !byte.is_ascii_digit()).parse::<u64>();
         let number = number.unwrap_or_else(|_| panic!("{reply}"));

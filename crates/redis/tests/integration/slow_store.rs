@@ -3,15 +3,15 @@
 use std::{
     ops::Deref,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
 };
 
-use bytes::Bytes;
 use coracle_level::{
-    Error, MemoryKv, Result, Step,
+    Error, MemoryKv, Result,
+    procedure::LocalReplica,
     store::{self, Answer, Call, ChangeStream, Kv, KvPipeline, Pipeline, WatchSpec},
 };
 use tokio::{
@@ -31,8 +31,6 @@ pub(crate) struct State {
     pub(crate) permits: Semaphore,
     pub(crate) writes: AtomicUsize,
     pub(crate) reads: AtomicUsize,
-    /// Key that another client increments before each read.
-    pub(crate) counter: OnceLock<Bytes>,
     /// Rejects transactions with conditions, like a cluster with nodes of the first version.
     pub(crate) is_first_version: AtomicBool,
 }
@@ -53,15 +51,8 @@ impl SlowStore {
             permits: Semaphore::new(permits),
             writes: AtomicUsize::new(0),
             reads: AtomicUsize::new(0),
-            counter: OnceLock::new(),
             is_first_version: AtomicBool::new(false),
         }))
-    }
-
-    async fn count(&self) {
-        if let Some(key) = self.counter.get() {
-            self.kv.call(Call::write(vec![Step::increment(key, 1)], None)).await.unwrap();
-        }
     }
 
     async fn write<T>(&self, write: impl Future<Output = T>) -> T {
@@ -78,11 +69,7 @@ impl SlowStore {
 impl store::Backend for SlowStore {
     async fn call(&self, call: Call) -> Result<Answer> {
         match call {
-            Call::GetMany { .. } => {
-                self.reads.fetch_add(1, Ordering::Relaxed);
-                self.count().await;
-            }
-            Call::Page { .. } => self.count().await,
+            Call::GetMany { .. } => _ = self.reads.fetch_add(1, Ordering::Relaxed),
             Call::Update { .. } if self.is_first_version.load(Ordering::Relaxed) => {
                 return Err(Error::Unsupported("the cluster has format 1".to_owned()));
             }
@@ -94,6 +81,10 @@ impl store::Backend for SlowStore {
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         self.kv.watch(spec)
+    }
+
+    fn replica(&self) -> Option<Arc<dyn LocalReplica>> {
+        self.kv.replica().filter(|_| !self.is_first_version.load(Ordering::Relaxed))
     }
 
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
