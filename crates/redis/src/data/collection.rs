@@ -252,7 +252,9 @@ impl Collection {
 }
 
 fn new_head(kind: Kind, is_in_place: bool) -> Head {
-    Head { kind, version: fastrand::u64(..), stamp: 0, len: 0, is_in_place, has_index: false, extra: Bytes::new() }
+    // Keyspace events need the type of an element row whose head is gone.
+    let version = fastrand::u64(..) << 8 | u64::from(kind.letter());
+    Head { kind, version, stamp: 0, len: 0, is_in_place, has_index: false, extra: Bytes::new() }
 }
 
 /// Returns the prefix of a collection's element rows.

@@ -13,8 +13,10 @@ use coracle_level::{
 use super::{Clock, Failure, Overlay, Result, Source};
 use crate::{cpu, resp::Reply};
 
-/// Maximum memory for the data that one command collects, and for a procedure's reads and writes.
-const BYTES_MAX: usize = 256 << 20;
+/// Maximum memory for the data that one command collects.
+const KEPT_BYTES_MAX: usize = 256 << 20;
+/// Maximum memory for a procedure's reads and writes. A sorted set with two million members fits.
+const WRITTEN_BYTES_MAX: usize = 1 << 30;
 /// Approximate size of a row in memory, besides its key and value.
 pub(super) const ROW_BYTES: usize = 64;
 /// [Cost](cpu) of a lookup or the start of a scan.
@@ -155,7 +157,7 @@ impl<'a> Db<'a> {
     /// Announces memory that the current command holds until it ends, such as its reply.
     pub(crate) fn keep(&mut self, bytes: usize) -> Result<()> {
         self.kept_bytes = self.kept_bytes.saturating_add(bytes);
-        within("bytes read per command", self.kept_bytes)?;
+        within("bytes read per command", KEPT_BYTES_MAX, self.kept_bytes)?;
         self.spend(bytes.saturating_mul(2))
     }
 
@@ -275,7 +277,7 @@ impl<'a> Db<'a> {
     /// Counts memory that the procedure holds until it ends.
     fn count_write(&mut self, bytes: usize) -> Result<()> {
         self.written_bytes += 2 * ROW_BYTES + bytes;
-        within("transaction or script size", self.written_bytes)?;
+        within("transaction or script size", WRITTEN_BYTES_MAX, self.written_bytes)?;
         self.spend(cpu::ITEM)
     }
 
@@ -301,9 +303,9 @@ impl<'a> Db<'a> {
     }
 }
 
-fn within(limit: &str, bytes: usize) -> Result<()> {
-    if bytes <= BYTES_MAX {
+fn within(limit: &str, max: usize, bytes: usize) -> Result<()> {
+    if bytes <= max {
         return Ok(());
     }
-    Err(Error::LimitExceeded { limit: limit.to_owned(), max: BYTES_MAX as u64, got: bytes as u64 }.into())
+    Err(Error::LimitExceeded { limit: limit.to_owned(), max: max as u64, got: bytes as u64 }.into())
 }

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use coracle_level::{
-    Condition, Error, Expiry, KeyRange, Revision,
+    Condition, Error, KeyRange, Revision,
     auth::{User, UserRole},
-    procedure::Effect,
 };
 use serde::{Deserialize, Serialize};
 
@@ -123,21 +122,14 @@ impl Invocation {
         let (clock, user, has_events) = (&services.clock, user.as_ref(), services.hub.has_events());
         let settings = Settings { source, clock, layout, user, budget, is_read_only, has_events, promised };
         let mut db = Db::new(settings, self.database);
-        let outcome = self.run(&mut db, services);
+        let mut outcome = self.run(&mut db, services);
         let (cost, mut changes) = (db.spent(), db.finish());
-        let outcome = outcome.and_then(|mut outcome| {
-            let (messages, events) = (std::mem::take(&mut changes.messages), std::mem::take(&mut changes.events));
-            if !messages.is_empty() || !events.is_empty() {
-                let rows = services.hub.rows(messages, events)?;
-                if let Outcome::Replies { has_messages, .. } = &mut outcome {
-                    *has_messages = !rows.is_empty();
-                }
-                changes.writes.extend(rows.into_iter().map(|(key, value)| (key, Effect::Put(value, Expiry::Never))));
-            }
-            Ok(outcome)
-        });
-        if outcome.is_err() {
-            (changes.writes, changes.created) = Default::default();
+        if let Ok(Outcome::Replies { has_messages, .. }) = &mut outcome {
+            *has_messages = !changes.messages.is_empty();
+        }
+        match outcome {
+            Ok(_) => services.hub.attach(&mut changes, has_events),
+            Err(_) => (changes.writes, changes.created) = Default::default(),
         }
         Execution { outcome, changes, cost }
     }

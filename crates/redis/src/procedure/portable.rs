@@ -37,7 +37,7 @@ use crate::{
         first_layout,
     },
     data::{Changes, Kind, Layout, RemoteSource, keys},
-    error,
+    error, pubsub,
 };
 
 /// Maximum time for the attempts at a procedure.
@@ -117,7 +117,11 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
         let place = Place::new(&caller.procedures.services, &source, layout);
         invocation.execute(Place { is_read_only: !caller.access.is_writer(), ..place })
     });
-    let Execution { outcome, changes, .. } = running.await.map_err(|_| Error::Closed)?;
+    let Execution { outcome, mut changes, .. } = running.await.map_err(|_| Error::Closed)?;
+    if invocation.roles.is_some() {
+        // The user may not write these rows in a transaction, so the receivers derive the events from the changes.
+        changes.writes.retain(|(key, _)| !key.starts_with(pubsub::EVENTS));
+    }
     drop(snapshot);
     let outcome = outcome?;
     let watched: Vec<Condition> = invocation.watched.iter().flat_map(|watched| watched.conditions(layout)).collect();

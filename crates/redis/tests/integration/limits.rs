@@ -17,7 +17,8 @@ async fn transactions_are_limited_in_what_they_build() {
     let fill = |key: u32| format!("SETRANGE {key} 1000000 x");
     let reply = exec(&mut client, [fill(0), format!("MGET{}", " 0".repeat(270))]).await;
     assert!(reply.starts_with("-ERR limit exceeded for "), "{reply:.80}");
-    let reply = exec(&mut client, (0..270).map(fill)).await;
+    let copies = (1..1100).map(|key| format!("COPY 0 {key}"));
+    let reply = exec(&mut client, [fill(0)].into_iter().chain(copies)).await;
     assert!(reply.starts_with("-ERR limit exceeded for transaction or script size"), "{reply:.80}");
     assert_eq!(client.ask("DBSIZE").await, ":0");
 }
