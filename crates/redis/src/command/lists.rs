@@ -1,5 +1,324 @@
 //! List commands.
 
-use super::Spec;
+use std::{slice, time::Duration};
 
-pub(super) const COMMANDS: &[Spec] = &[];
+use bytes::Bytes;
+
+use super::{Arguments, Flags, Keys, Outcome, Spec};
+use crate::{
+    data::{
+        Db, Failure, Kind, Result,
+        list::{End, List},
+    },
+    error,
+    resp::Reply,
+};
+
+pub(super) const COMMANDS: &[Spec] = &[
+    Spec::write("blmove", 6, Keys::TWO, blmove).with(Flags::BLOCKING).with(Flags::NO_SCRIPT),
+    Spec::write("blmpop", -5, Keys::Counted(2), blmpop).with(Flags::BLOCKING),
+    Spec::write("blpop", -3, Keys::BUT_LAST, blpop).with(Flags::BLOCKING).with(Flags::NO_SCRIPT),
+    Spec::write("brpop", -3, Keys::BUT_LAST, blpop).with(Flags::BLOCKING).with(Flags::NO_SCRIPT),
+    Spec::write("brpoplpush", 4, Keys::TWO, blmove).with(Flags::BLOCKING).with(Flags::NO_SCRIPT),
+    Spec::read("lindex", 3, Keys::ONE, lindex),
+    Spec::write("linsert", 5, Keys::ONE, linsert),
+    Spec::read("llen", 2, Keys::ONE, llen),
+    Spec::write("lmove", 5, Keys::TWO, lmove),
+    Spec::write("lmpop", -4, Keys::Counted(1), lmpop),
+    Spec::write("lpop", -2, Keys::ONE, pop),
+    Spec::read("lpos", -3, Keys::ONE, lpos),
+    Spec::write("lpush", -3, Keys::ONE, push),
+    Spec::write("lpushx", -3, Keys::ONE, push),
+    Spec::read("lrange", 4, Keys::ONE, lrange),
+    Spec::write("lrem", 4, Keys::ONE, lrem),
+    Spec::write("lset", 4, Keys::ONE, lset),
+    Spec::write("ltrim", 4, Keys::ONE, ltrim),
+    Spec::write("rpop", -2, Keys::ONE, pop),
+    Spec::write("rpoplpush", 3, Keys::TWO, lmove),
+    Spec::write("rpush", -3, Keys::ONE, push),
+    Spec::write("rpushx", -3, Keys::ONE, push),
+];
+
+/// The error for an invalid count in `LPOP` or `SPOP`.
+pub(super) const NOT_POSITIVE: &str = "ERR value is out of range, must be positive";
+const ZERO_RANK: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use \
+                         negative to start from the end of the list";
+
+/// Returns the end that a command such as `LPUSH` or `BRPOP` has in its name.
+fn named_end(command: &str) -> End {
+    if command.trim_start_matches('b').starts_with('l') { End::Left } else { End::Right }
+}
+
+fn parse_end(args: &mut Arguments<'_>) -> Result<End> {
+    if args.accept("left") {
+        Ok(End::Left)
+    } else if args.accept("right") {
+        Ok(End::Right)
+    } else {
+        Err(error::syntax().into())
+    }
+}
+
+fn push_event(end: End) -> &'static str {
+    if end == End::Left { "lpush" } else { "rpush" }
+}
+
+fn pop_event(end: End) -> &'static str {
+    if end == End::Left { "lpop" } else { "rpop" }
+}
+
+fn save(db: &mut Db<'_>, list: List, event: &'static str) -> Result<()> {
+    db.notify(b'l', event, list.name());
+    list.save(db)
+}
+
+/// `LPUSH` and `RPUSH`, and with a final `X` only for a list that exists.
+fn push(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (key, end) = (args.word()?, named_end(args.command));
+    let mut list = match List::open(db, key)? {
+        Some(list) => list,
+        None if args.command.ends_with('x') => return Ok(Reply::Integer(0)),
+        None => List::create(db, key)?,
+    };
+    args.rest().iter().try_for_each(|element| list.push(db, end, element.clone()))?;
+    let len = list.len();
+    save(db, list, push_event(end))?;
+    Ok(Reply::count(len))
+}
+
+/// `LPOP` and `RPOP`.
+fn pop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (key, end) = (args.word()?, named_end(args.command));
+    let count = match args.len() {
+        0 => None,
+        1 => Some(args.at_least(0, NOT_POSITIVE)?),
+        _ => return Err(error::wrong_number(args.command).into()),
+    };
+    match (List::open(db, key)?, count) {
+        (None, None) => Ok(Reply::Null),
+        (None, Some(_)) => Ok(Reply::NullArray),
+        (Some(_), Some(0)) => Ok(Reply::Array(Vec::new())),
+        (Some(list), count) => take(db, list, end, count),
+    }
+}
+
+/// Pops one element, or with a count an array of them.
+fn take(db: &mut Db<'_>, mut list: List, end: End, count: Option<u64>) -> Outcome {
+    let reply = match count {
+        None => Reply::value(list.pop(db, end)?),
+        Some(count) => Reply::values(list.pop_many(db, end, count)?),
+    };
+    save(db, list, pop_event(end))?;
+    Ok(reply)
+}
+
+/// Like [`take`], with the list's key in front.
+fn take_named(db: &mut Db<'_>, list: List, end: End, count: Option<u64>) -> Outcome {
+    Ok(Reply::Array(vec![Reply::Bulk(list.name().clone()), take(db, list, end, count)?]))
+}
+
+/// Returns the first list from which a blocking command may pop, or blocks.
+fn ready(db: &mut Db<'_>, keys: &[Bytes], timeout: Option<Duration>, otherwise: Reply) -> Result<List> {
+    while let Some(collection) = db.first_ready(Kind::List, keys)? {
+        let list = List::new(db, collection)?;
+        if list.len() > 0 {
+            return Ok(list);
+        }
+        // In the first layout, an interrupted `FLUSHDB` can leave a marker without elements.
+        list.save(db)?;
+    }
+    Err(Failure::Blocked(db.block(Kind::List, keys, timeout)?, otherwise))
+}
+
+/// `BLPOP` and `BRPOP`.
+fn blpop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let keys = args.take(args.len().saturating_sub(1))?;
+    let list = ready(db, keys, args.timeout()?, Reply::NullArray)?;
+    take_named(db, list, named_end(args.command), None)
+}
+
+/// Parses the keys, the end and the count of `LMPOP`.
+fn parse_lmpop<'a>(mut args: Arguments<'a>) -> Result<(&'a [Bytes], End, u64)> {
+    let (keys, end) = (args.counted_keys()?, parse_end(&mut args)?);
+    let count = if args.accept("count") { args.at_least(1, "ERR count should be greater than 0")? } else { 1 };
+    args.end()?;
+    Ok((keys, end, count))
+}
+
+fn lmpop(db: &mut Db<'_>, args: Arguments<'_>) -> Outcome {
+    let (keys, end, count) = parse_lmpop(args)?;
+    for key in keys {
+        if let Some(list) = List::open(db, key)?.filter(|list| list.len() > 0) {
+            return take_named(db, list, end, Some(count));
+        }
+    }
+    Ok(Reply::NullArray)
+}
+
+fn blmpop(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    // Redis reports an invalid timeout last.
+    let timeout = args.timeout();
+    let (keys, end, count) = parse_lmpop(args)?;
+    let list = ready(db, keys, timeout?, Reply::NullArray)?;
+    take_named(db, list, end, Some(count))
+}
+
+/// Parses the ends of `LMOVE`, or returns those of `RPOPLPUSH`.
+fn parse_ends(args: &mut Arguments<'_>) -> Result<(End, End)> {
+    if args.command.ends_with("rpoplpush") {
+        Ok((End::Right, End::Left))
+    } else {
+        Ok((parse_end(args)?, parse_end(args)?))
+    }
+}
+
+/// `LMOVE` and `RPOPLPUSH`.
+fn lmove(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (source, target, ends) = (args.word()?, args.word()?, parse_ends(&mut args)?);
+    List::open(db, source)?.map_or(Ok(Reply::Null), |source| move_element(db, source, target, ends))
+}
+
+/// `BLMOVE` and `BRPOPLPUSH`.
+fn blmove(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (source, target, ends) = (args.word()?, args.word()?, parse_ends(&mut args)?);
+    let otherwise = if db.is_nested { Reply::Null } else { Reply::NullArray };
+    let source = ready(db, slice::from_ref(source), args.timeout()?, otherwise)?;
+    move_element(db, source, target, ends)
+}
+
+fn move_element(db: &mut Db<'_>, mut source: List, target: &Bytes, (from, to): (End, End)) -> Outcome {
+    let Some(element) = source.pop(db, from)? else { return Ok(Reply::Null) };
+    if source.name() == target {
+        source.push(db, to, element.clone())?;
+        db.notify(b'l', push_event(to), target);
+    } else {
+        let mut target = List::open_or_create(db, target)?;
+        target.push(db, to, element.clone())?;
+        save(db, target, push_event(to))?;
+    }
+    save(db, source, pop_event(from))?;
+    Ok(Reply::Bulk(element))
+}
+
+fn llen(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    Ok(Reply::count(List::open(db, args.word()?)?.map_or(0, |list| list.len())))
+}
+
+fn lindex(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let Some(list) = List::open(db, args.word()?)? else { return Ok(Reply::Null) };
+    Ok(Reply::value(list.index(args.integer()?).map(|index| list.get(db, index)).transpose()?))
+}
+
+fn lrange(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (key, first, last) = (args.word()?, args.integer()?, args.integer()?);
+    let Some(list) = List::open(db, key)? else { return Ok(Reply::Array(Vec::new())) };
+    Ok(Reply::values(list.range(db, list.indexes(first, last), End::Left)?))
+}
+
+fn lset(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let list = List::open(db, args.word()?)?.ok_or_else(|| Reply::error("ERR no such key"))?;
+    let index = list.index(args.integer()?).ok_or_else(|| Reply::error("ERR index out of range"))?;
+    list.set(db, index, args.word()?.clone())?;
+    save(db, list, "lset")?;
+    Ok(Reply::OK)
+}
+
+fn ltrim(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (key, first, last) = (args.word()?, args.integer()?, args.integer()?);
+    if let Some(mut list) = List::open(db, key)? {
+        list.trim(db, list.indexes(first, last))?;
+        // Redis counts this as a change even if it removes nothing.
+        save(db, list, "ltrim")?;
+    }
+    Ok(Reply::OK)
+}
+
+/// A search for equal elements.
+struct Search {
+    from: End,
+    /// Number of matches to skip.
+    skipped: u64,
+    matches_max: u64,
+    compared_max: u64,
+}
+
+impl Search {
+    const FIRST: Search = Search { from: End::Left, skipped: 0, matches_max: 1, compared_max: u64::MAX };
+
+    /// Returns the indexes of the matches, in the order of the search.
+    fn run(mut self, db: &mut Db<'_>, list: &List, wanted: &Bytes) -> Result<Vec<u64>> {
+        let (len, compared) = (list.len(), self.compared_max.min(list.len()));
+        let mut scan = list.scan(if self.from == End::Left { 0..compared } else { len - compared..len }, self.from);
+        let mut found = Vec::new();
+        for offset in 0..compared {
+            let (_, element) = scan.next(db)?.ok_or_else(Failure::inconsistent)?;
+            if element != wanted {
+                continue;
+            }
+            if let Some(skipped) = self.skipped.checked_sub(1) {
+                self.skipped = skipped;
+                continue;
+            }
+            db.keep(size_of::<Reply>())?;
+            found.push(if self.from == End::Left { offset } else { len - 1 - offset });
+            if found.len() as u64 == self.matches_max {
+                break;
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Returns a limit for which zero stands for none.
+fn or_unlimited(limit: u64) -> u64 {
+    if limit == 0 { u64::MAX } else { limit }
+}
+
+fn lpos(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (key, element, mut search, mut has_count) = (args.word()?, args.word()?, Search::FIRST, false);
+    while let Some(option) = args.option() {
+        match &*option {
+            "RANK" => {
+                let rank = args.integer()?;
+                search.skipped = rank.unsigned_abs().checked_sub(1).ok_or_else(|| Reply::error(ZERO_RANK))?;
+                search.from = if rank < 0 { End::Right } else { End::Left };
+            }
+            "COUNT" => {
+                search.matches_max = or_unlimited(args.at_least(0, "ERR COUNT can't be negative")?);
+                has_count = true;
+            }
+            "MAXLEN" => search.compared_max = or_unlimited(args.at_least(0, "ERR MAXLEN can't be negative")?),
+            _ => return Err(error::syntax().into()),
+        }
+    }
+    let found = List::open(db, key)?.map_or(Ok(Vec::new()), |list| search.run(db, &list, element))?;
+    let mut found = found.into_iter().map(Reply::count);
+    Ok(if has_count { Reply::Array(found.collect()) } else { found.next().unwrap_or(Reply::Null) })
+}
+
+fn linsert(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (key, is_after) = (args.word()?, args.accept("after"));
+    if !is_after && !args.accept("before") {
+        return Err(error::syntax().into());
+    }
+    let Some(mut list) = List::open(db, key)? else { return Ok(Reply::Integer(0)) };
+    let Some(pivot) = Search::FIRST.run(db, &list, args.word()?)?.pop() else { return Ok(Reply::Integer(-1)) };
+    list.insert(db, pivot + u64::from(is_after), args.word()?.clone())?;
+    let len = list.len();
+    save(db, list, "linsert")?;
+    Ok(Reply::count(len))
+}
+
+fn lrem(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (key, count, element) = (args.word()?, args.integer()?, args.word()?);
+    let Some(mut list) = List::open(db, key)? else { return Ok(Reply::Integer(0)) };
+    let from = if count < 0 { End::Right } else { End::Left };
+    let search = Search { from, matches_max: or_unlimited(count.unsigned_abs()), ..Search::FIRST };
+    let mut found = search.run(db, &list, element)?;
+    if !found.is_empty() {
+        found.sort_unstable();
+        list.remove(db, &found)?;
+        save(db, list, "lrem")?;
+    }
+    Ok(Reply::count(found.len()))
+}

@@ -1,5 +1,0 @@
-//! Hash commands.
-
-use super::Spec;
-
-pub(super) const COMMANDS: &[Spec] = &[];

@@ -1,5 +1,0 @@
-//! Set commands.
-
-use super::Spec;
-
-pub(super) const COMMANDS: &[Spec] = &[];
