@@ -126,6 +126,7 @@ impl StateWorker {
         let commands =
             entries.iter().flat_map(EntryBatch::entries).filter(|entry| entry.kind == EntryKind::Command).count();
         let mut replies = Vec::with_capacity(commands);
+        self.machine.set_current_time(self.time.current());
         self.machine.apply(entries, &mut replies)?;
         self.time.update(&*self.machine);
         if replies.len() != commands {

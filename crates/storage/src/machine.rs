@@ -69,7 +69,8 @@ pub trait StateMachine: Send {
         false
     }
 
-    /// Supplies the group's current time before a query, or `None` if it is unknown on this replica.
+    /// Supplies the group's current time before a query or a batch of entries, or `None` if it is unknown on this
+    /// replica.
     ///
     /// [`log_time`](StateMachine::log_time) lags in an idle group, so a query that reports the time left until a
     /// deadline should use the later of the two. This value differs between replicas and must not affect

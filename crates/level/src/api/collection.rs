@@ -4,7 +4,11 @@
 //! that version, so a key that is created again never meets earlier elements. When a head is deleted, replaced or
 //! expires, the state machine garbage-collects its elements.
 
+use std::ops::Bound;
+
 use bytes::Bytes;
+
+use crate::api::KeyRange;
 
 /// Prefix of all rows that hold no client's key in the default key space.
 pub const RESERVED: &[u8] = b"!redis!";
@@ -16,6 +20,9 @@ pub const SPACES: &[u8] = b"!redis!d";
 /// Prefix of the guards. A guard holds the head of a collection whose elements are written in several entries, and
 /// owns those elements until the collection's key does.
 pub const GUARDS: &[u8] = b"!redis!g";
+
+/// Number of key spaces whose keys the store counts.
+pub(crate) const SPACES_MAX: usize = 256;
 
 /// First bytes of every head. The random part keeps values from earlier formats from becoming heads.
 const MAGIC: &[u8] = b"\0redis\0\xf3\x9a\x1c\x7e\x52\xd8\x0b\xa4\x66";
@@ -50,4 +57,91 @@ pub fn elements_prefix(key: &[u8], version: u64) -> Vec<u8> {
 /// Returns whether a row holds a client's key, rather than an element or other internal state.
 pub fn is_client_key(row: &[u8]) -> bool {
     !row.starts_with(RESERVED) || row.starts_with(SPACES)
+}
+
+/// Returns the ranges of the rows that hold clients' keys, in order.
+pub(crate) fn client_ranges() -> [KeyRange; 3] {
+    let after = match KeyRange::prefix(RESERVED).to {
+        Bound::Excluded(end) => Bound::Included(end),
+        _ => unreachable!("the reserved prefix has an end"),
+    };
+    [KeyRange::new(..RESERVED), KeyRange::prefix(SPACES), KeyRange { from: after, to: Bound::Unbounded }]
+}
+
+/// Returns the key space in which a row counts as a key.
+pub(crate) fn space(row: &[u8]) -> Option<usize> {
+    if !row.starts_with(RESERVED) {
+        return Some(0);
+    }
+    let rest = row.strip_prefix(SPACES).filter(|rest| matches!(rest, [b'1'..=b'9', ..]))?;
+    split_number(rest).map(|(space, _)| space).filter(|space| *space < SPACES_MAX)
+}
+
+/// Returns the key of the collection whose elements a head in this row owns.
+pub(crate) fn owner(row: &[u8]) -> Option<&[u8]> {
+    if is_client_key(row) { Some(row) } else { row.strip_prefix(GUARDS) }
+}
+
+/// Splits an element's row into the prefix that all versions of its collection share, and the collection's key. Returns
+/// `None` for other rows.
+///
+/// The prefix is `!redis!h` for hashes, `!redis!l` for lists, `!redis!s` for sets and `!redis!z` for sorted sets, then
+/// the length of the collection's key, `:`, and that key. [`ELEMENTS`] matches as a set whose length has a plus sign.
+/// An element needs the same role as its collection. The state machine depends on this, so all versions must have the
+/// same rule.
+pub(crate) fn split_element(row: &[u8]) -> Option<(&[u8], &[u8])> {
+    let [b'h' | b'l' | b's' | b'z', rest @ ..] = row.strip_prefix(RESERVED)? else { return None };
+    let (len, rest) = split_number(rest)?;
+    let (key, name) = rest.split_at_checked(len)?;
+    Some((&row[..row.len() - name.len()], key))
+}
+
+/// Returns whether a row is an element in the layout from before cluster format 7, whose lengths are canonical.
+pub(crate) fn is_first_layout(row: &[u8]) -> bool {
+    matches!(row.strip_prefix(RESERVED), Some([_, b'1'..=b'9', ..] | [_, b'0', b':', ..]))
+        && split_element(row).is_some()
+}
+
+/// Returns whether a row is an element in either layout.
+pub(crate) fn is_element(row: &[u8]) -> bool {
+    row.starts_with(ELEMENTS) || is_first_layout(row)
+}
+
+/// Splits off a decimal number and the colon after it.
+fn split_number(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let colon = bytes.iter().position(|byte| *byte == b':')?;
+    Some((std::str::from_utf8(&bytes[..colon]).ok()?.parse().ok()?, &bytes[colon + 1..]))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_canonical_numbers_name_a_space_or_a_first_layout_row() {
+        for (row, expected) in [("", 0), ("!redis", 0), ("!redis!d1:", 1), ("!redis!d255:a:b", 255)] {
+            assert_eq!(space(row.as_bytes()), Some(expected), "{row}");
+        }
+        for row in ["!redis!", "!redis!d0:a", "!redis!d01:a", "!redis!d+1:a", "!redis!d256:a", "!redis!d1", "!redis!ga"]
+        {
+            assert_eq!(space(row.as_bytes()), None, "{row}");
+        }
+        for row in ["!redis!h1:a", "!redis!l0:", "!redis!s1:ab", "!redis!z10:0123456789m"] {
+            assert!(is_first_layout(row.as_bytes()), "{row}");
+        }
+        for row in ["h1:a", "!redis!s+1:a", "!redis!h01:a", "!redis!h2:a", "!redis!d1:a", "!redis!m1:a", "!redis!h1"] {
+            assert!(!is_first_layout(row.as_bytes()), "{row}");
+        }
+    }
+
+    proptest! {
+        /// A forged head can therefore cost only those rows that its writer could delete anyway.
+        #[test]
+        fn elements_need_the_role_for_their_key(key: Vec<u8>, version: u64, name: Vec<u8>) {
+            let row = [elements_prefix(&key, version), name].concat();
+            prop_assert_eq!(split_element(&row).map(|(_, owner)| owner), Some(&key[..]));
+        }
+    }
 }

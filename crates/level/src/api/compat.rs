@@ -75,8 +75,8 @@ impl Limits {
     #[cfg_attr(doc, deprecated(since = "0.1.2", note = "use `check_call`"))]
     pub fn check(&self, txn: &Txn) -> Result<()> {
         self.check_lengths(txn.ops.iter().map(|op| match op {
-            Op::Put { key, value } => (key.len(), value.len()),
-            Op::Delete { key } | Op::Increment { key, .. } => (key.len(), 0),
+            Op::Put { key, value } => (&key[..], value.len()),
+            Op::Delete { key } | Op::Increment { key, .. } => (&key[..], 0),
         }))
     }
 }

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{
     Call, Condition, Effect, Effects, Error, Expiry, KeyRange, Result, Step, Transaction, WriteRequest,
-    collection::is_client_key,
+    collection::{ELEMENTS, is_client_key},
+    packed::KEY_BYTES_MAX,
 };
 
 /// Longest time to live of a key or a lease: ten years.
@@ -30,7 +31,7 @@ pub(crate) const SESSION_PENDING_BYTES: &str = "session_pending_bytes_max";
 /// [`Limits::CEILING`] when they apply the write, because a node's configuration must not change what a log entry does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum key size. Default: 4 KiB.
+    /// Maximum key size. Default: 4 KiB. The elements of Redis collections are limited only by the ceiling.
     pub key_bytes_max: usize,
     /// Maximum value size. Default: 1 MiB.
     pub value_bytes_max: usize,
@@ -124,11 +125,18 @@ impl Limits {
             if let Effect::Put(value, _) = effect {
                 within("value_bytes_max", self.value_bytes_max, value.len())?;
             }
-            if let Effect::Put(_, Expiry::After(ttl)) | Effect::Expire(Expiry::After(ttl)) = effect {
-                check_duration("ttl", *ttl, TTL_MAX)?;
+            match effect {
+                Effect::Put(_, Expiry::After(ttl)) | Effect::Expire(Expiry::After(ttl)) => {
+                    check_duration("ttl", *ttl, TTL_MAX)?;
+                }
+                // That would bypass the lease's owner and its limit.
+                Effect::Put(_, Expiry::Lease(lease)) | Effect::Expire(Expiry::Lease(lease)) => {
+                    return Err(Error::Rejected(format!("a procedure cannot attach a key to lease {lease}")));
+                }
+                _ => {}
             }
         }
-        Ok(())
+        within("batch_bytes_max", KEY_BYTES_MAX, effects.writes.iter().map(|(key, _)| key.len()).sum())
     }
 
     fn check_transaction(&self, transaction: &Transaction) -> Result<()> {
@@ -141,20 +149,25 @@ impl Limits {
         })
     }
 
-    /// Checks a transaction, given the lengths of the key and the value of each operation.
-    pub(crate) fn check_lengths(&self, ops: impl ExactSizeIterator<Item = (usize, usize)>) -> Result<()> {
+    /// Checks a transaction, given the key and the value length of each operation.
+    pub(crate) fn check_lengths<'a>(&self, ops: impl ExactSizeIterator<Item = (&'a [u8], usize)>) -> Result<()> {
         within("batch_ops_max", self.batch_ops_max, ops.len())?;
-        self.check_fields(ops)
+        self.check_fields(ops.map(|(key, value)| (key, key.len(), value)))
     }
 
-    fn check_fields(&self, fields: impl Iterator<Item = (usize, usize)>) -> Result<()> {
+    fn check_fields<'a>(&self, fields: impl Iterator<Item = Field<'a>>) -> Result<()> {
         let mut bytes = 0;
-        for (key, value) in fields {
-            within("key_bytes_max", self.key_bytes_max, key)?;
+        for (start, key, value) in fields {
+            within("key_bytes_max", self.key_bytes_max_for(start), key)?;
             within("value_bytes_max", self.value_bytes_max, value)?;
             bytes += key + value;
         }
         within("batch_bytes_max", self.batch_bytes_max, bytes)
+    }
+
+    /// Returns the limit for a key. An element's row contains its collection's key and its own name.
+    fn key_bytes_max_for(&self, key: &[u8]) -> usize {
+        if key.starts_with(ELEMENTS) { Limits::CEILING.key_bytes_max } else { self.key_bytes_max }
     }
 
     /// Checks the keys in a read.
@@ -162,14 +175,15 @@ impl Limits {
     /// # Errors
     /// [`Error::LimitExceeded`], naming the limit.
     pub fn check_keys(&self, keys: &[Bytes]) -> Result<()> {
-        self.check_key_lengths(keys.iter().map(Bytes::len))
+        self.check_read(keys)
     }
 
-    /// Checks the keys of a read, given their lengths.
-    pub(crate) fn check_key_lengths(&self, lengths: impl ExactSizeIterator<Item = usize> + Clone) -> Result<()> {
-        within("batch_ops_max", self.batch_ops_max, lengths.len())?;
-        within("key_bytes_max", self.key_bytes_max, lengths.clone().max().unwrap_or(0))?;
-        within("batch_bytes_max", self.batch_bytes_max, lengths.sum())
+    /// Checks the keys in a read, which may be borrowed.
+    pub(crate) fn check_read(&self, keys: &[impl AsRef<[u8]>]) -> Result<()> {
+        within("batch_ops_max", self.batch_ops_max, keys.len())?;
+        let keys = keys.iter().map(AsRef::as_ref);
+        keys.clone().try_for_each(|key| within("key_bytes_max", self.key_bytes_max_for(key), key.len()))?;
+        within("batch_bytes_max", self.batch_bytes_max, keys.map(<[u8]>::len).sum())
     }
 }
 
@@ -205,40 +219,47 @@ impl SessionLimits {
     }
 }
 
-/// Returns the lengths of the keys and values of each condition and step. A range has two keys.
-pub(crate) fn fields(transaction: &Transaction) -> impl Iterator<Item = [(usize, usize); 3]> {
-    let one = |key: &Bytes, value: &Bytes| [(key.len(), value.len()), (0, 0), (0, 0)];
-    let conditions = transaction.conditions.iter().map(move |condition| match condition {
-        Condition::Exists(key) | Condition::Absent(key) | Condition::RevisionIs(key, _) => one(key, &Bytes::new()),
-        Condition::ValueIs(key, value) => one(key, value),
+/// The start of a key, its full length, and the length of its value.
+type Field<'a> = (&'a [u8], usize, usize);
+
+const NO_FIELD: Field<'static> = (&[], 0, 0);
+
+/// Returns the keys and values of each condition and step. A range has two keys.
+pub(crate) fn fields(transaction: &Transaction) -> impl Iterator<Item = [Field<'_>; 3]> {
+    fn one(key: &[u8], suffix: usize, value: usize) -> [Field<'_>; 3] {
+        [(key, key.len() + suffix, value), NO_FIELD, NO_FIELD]
+    }
+    let conditions = transaction.conditions.iter().map(|condition| match condition {
+        Condition::Exists(key) | Condition::Absent(key) | Condition::RevisionIs(key, _) => one(key, 0, 0),
+        Condition::ValueIs(key, value) => one(key, 0, value.len()),
         Condition::Unchanged(range, _) => range_fields(range),
     });
-    let steps = transaction.then.iter().chain(&transaction.otherwise).map(move |step| match step {
+    let steps = transaction.then.iter().chain(&transaction.otherwise).map(|step| match step {
         Step::Get(key)
         | Step::Delete(key)
         | Step::Increment(key, _)
         | Step::TryIncrement(key, _)
-        | Step::Expire { key, .. } => one(key, &Bytes::new()),
-        Step::Put { key, value, .. } => one(key, value),
+        | Step::Expire { key, .. } => one(key, 0, 0),
+        Step::Put { key, value, .. } => one(key, 0, value.len()),
         Step::Clear { range, .. } => range_fields(range),
         Step::Create { key, value, elements } | Step::DeleteEmpty { key, value, elements } => {
             let [_, from, to] = range_fields(elements);
-            [(key.len(), value.len()), from, to]
+            [(&key[..], key.len(), value.len()), from, to]
         }
         // The keys of elements and members have further bytes after those of the collection.
-        Step::Push { list, value, .. } => [(list.len() + 8, value.len()), (0, 0), (0, 0)],
-        Step::Rank { ranking, name, .. } => [(ranking.len() + name.len() + 9, 8), (0, 0), (0, 0)],
-        Step::Trim { list: prefix, .. } | Step::Unrank { ranking: prefix, .. } => one(prefix, &Bytes::new()),
+        Step::Push { list, value, .. } => one(list, 8, value.len()),
+        Step::Rank { ranking, name, .. } => one(ranking, name.len() + 9, 8),
+        Step::Trim { list: prefix, .. } | Step::Unrank { ranking: prefix, .. } => one(prefix, 0, 0),
     });
     conditions.chain(steps)
 }
 
-fn range_fields(range: &KeyRange) -> [(usize, usize); 3] {
-    let field = |bound: &Bound<Bytes>| match bound {
-        Bound::Included(key) | Bound::Excluded(key) => (key.len(), 0),
-        Bound::Unbounded => (0, 0),
-    };
-    [(0, 0), field(&range.from), field(&range.to)]
+fn range_fields(range: &KeyRange) -> [Field<'_>; 3] {
+    let [from, to] = [&range.from, &range.to].map(|bound| match bound {
+        Bound::Included(key) | Bound::Excluded(key) => (&key[..], key.len(), 0),
+        Bound::Unbounded => NO_FIELD,
+    });
+    [NO_FIELD, from, to]
 }
 
 /// Returns the expiry of each key that a transaction may write.
@@ -308,6 +329,18 @@ mod tests {
         assert_eq!(limits.check_keys(&vec![Bytes::from_static(b"k"); 10_000]), Ok(()));
         assert!(limits.check_keys(&vec![Bytes::new(); 10_001]).is_err());
         assert!(limits.check_keys(&[vec![0; 4097].into()]).is_err());
+    }
+
+    #[test]
+    fn elements_may_have_keys_up_to_the_ceiling() {
+        let (limits, max) = (Limits::default(), Limits::CEILING.key_bytes_max);
+        for (len, fits) in [(max, true), (max + 1, false)] {
+            let key = Bytes::from([ELEMENTS, &vec![b'k'; len - ELEMENTS.len()]].concat());
+            for steps in [vec![Step::put(&key, "")], vec![Step::get(&key)], vec![Step::clear(KeyRange::prefix(&key))]] {
+                assert_eq!(limits.check_call(&Call::write(steps, None)).is_ok(), fits);
+            }
+            assert_eq!(limits.check_keys(&[key]).is_ok(), fits);
+        }
     }
 
     #[test]

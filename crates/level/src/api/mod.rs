@@ -9,6 +9,7 @@ mod error;
 mod kv;
 pub(crate) mod limits;
 mod list;
+pub(crate) mod packed;
 mod pipeline;
 pub(crate) mod procedure;
 mod range;

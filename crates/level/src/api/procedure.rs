@@ -20,13 +20,13 @@ pub struct Effects {
     /// The user whose roles and session apply, if the embedding application proposes the effects.
     #[serde(skip, default = "program")]
     pub author: UserId,
+    /// The writes, at most one per key. They are smallest and fastest in key order, and cannot attach a key to a lease.
+    #[serde(with = "super::packed")]
+    pub writes: Vec<(Bytes, Effect)>,
+    /// Preconditions other than `expected`.
+    pub conditions: Vec<Condition>,
     /// The keys that the procedure has read.
     pub expected: Vec<Expected>,
-    /// Further preconditions.
-    pub conditions: Vec<Condition>,
-    /// The writes, at most one per key. They encode most compactly if neighbors share a prefix.
-    #[serde(with = "packed")]
-    pub writes: Vec<(Bytes, Effect)>,
     /// The procedure's reply, which the session keeps for retries.
     pub reply: Bytes,
     /// Whether every replica publishes the reply as a [`Notice::Completed`].
@@ -114,7 +114,8 @@ pub enum Notice {
 /// Synchronous reads of a replica's state from any thread, while entries continue to be applied.
 ///
 /// Without a revision, each read shows the newest state, so two reads may see different revisions. Once a read has
-/// shown one write of an entry, later reads show them all. Reads are not checked against any user's roles.
+/// shown one write of an entry, later reads show them all. After the first call to [`StateReader::subscribe`], they
+/// also show all earlier entries. Reads are not checked against any user's roles.
 pub trait StateReader: Send + Sync {
     /// Returns whether the replica has applied the switch to cluster format 7.
     fn is_supported(&self) -> bool;
@@ -132,13 +133,15 @@ pub trait StateReader: Send + Sync {
     /// Fails if the storage does, or if the revision is not pinned.
     fn get(&self, key: &[u8], at: Option<Revision>) -> Result<Option<StoredKey>>;
 
-    /// Reads up to `limit` keys and values of a range, and about 1 MiB at most.
+    /// Reads up to `limit` keys and values of a range, and about 1 MiB at most. A full page may report more entries
+    /// although there are none.
     ///
     /// # Errors
     /// Same as [`StateReader::get`].
     fn page(&self, range: &KeyRange, reverse: bool, limit: usize, at: Option<Revision>) -> Result<ScanPage>;
 
-    /// Returns the number of keys in a key space, or `None` if they have not been counted yet.
+    /// Returns the number of keys in a key space, or `None` if they have not been counted yet. An expired key counts
+    /// until it is deleted.
     fn key_count(&self, space: u32) -> Option<KeyCount>;
 
     /// Returns the time of the last time entry. Only this clock decides that a deadline has passed (C27).
@@ -174,47 +177,4 @@ pub trait LocalReplica: Send + Sync {
 
     /// Waits until procedures are supported, if the cluster is new and about to switch its format.
     async fn wait_for_support(&self);
-}
-
-/// Encodes each key as the length of the prefix that it shares with the previous key, and the rest.
-mod packed {
-    use bincode::config;
-    use bytes::Bytes;
-    use serde::{Deserialize, Deserializer, Serializer, de, ser};
-
-    use super::Effect;
-
-    /// Maximum total size of the decoded keys.
-    const KEY_BYTES_MAX: usize = 256 << 20;
-
-    type Packed = Vec<(usize, Bytes, Effect)>;
-
-    pub(super) fn serialize<S: Serializer>(writes: &[(Bytes, Effect)], serializer: S) -> Result<S::Ok, S::Error> {
-        let mut previous: &[u8] = &[];
-        let mut packed = Vec::with_capacity(writes.len());
-        for (key, effect) in writes {
-            let shared = previous.iter().zip(key).take_while(|(one, other)| one == other).count();
-            packed.push((shared, key.slice(shared..), effect));
-            previous = key;
-        }
-        serializer
-            .serialize_bytes(&bincode::serde::encode_to_vec(packed, config::standard()).map_err(ser::Error::custom)?)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(Bytes, Effect)>, D::Error> {
-        let bytes = Bytes::deserialize(deserializer)?;
-        let config = config::standard().with_limit::<KEY_BYTES_MAX>();
-        let (packed, _): (Packed, _) = bincode::serde::decode_from_slice(&bytes, config).map_err(de::Error::custom)?;
-        let (mut previous, mut total) = (Bytes::new(), 0);
-        let unpack = |(shared, rest, effect): (usize, Bytes, Effect)| {
-            let prefix = previous.get(..shared).ok_or_else(|| de::Error::custom("invalid key prefix"))?;
-            total += shared + rest.len();
-            if total > KEY_BYTES_MAX {
-                return Err(de::Error::custom("keys too large"));
-            }
-            previous = if shared == 0 { rest } else { [prefix, &rest].concat().into() };
-            Ok((previous.clone(), effect))
-        };
-        packed.into_iter().map(unpack).collect()
-    }
 }

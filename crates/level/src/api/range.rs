@@ -69,6 +69,28 @@ impl KeyRange {
         }
     }
 
+    /// Returns the key in the lower bound.
+    pub(crate) fn start(&self) -> Option<&[u8]> {
+        match &self.from {
+            Bound::Included(from) | Bound::Excluded(from) => Some(from),
+            Bound::Unbounded => None,
+        }
+    }
+
+    /// Returns whether all keys in the range start with `prefix`.
+    pub(crate) fn has_prefix(&self, prefix: &[u8]) -> bool {
+        if prefix.is_empty() {
+            return true;
+        }
+        self.start().is_some_and(|from| from >= prefix)
+            && match (&self.to, KeyRange::prefix(prefix).to) {
+                (_, Bound::Unbounded) => true,
+                (Bound::Included(to), Bound::Included(end) | Bound::Excluded(end)) => *to < end,
+                (Bound::Excluded(to), Bound::Included(end) | Bound::Excluded(end)) => *to <= end,
+                (Bound::Unbounded, _) => false,
+            }
+    }
+
     /// Returns `true` if no key can fall in the range.
     pub fn is_empty(&self) -> bool {
         match (&self.from, &self.to) {

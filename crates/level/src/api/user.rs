@@ -1,6 +1,6 @@
 //! Users of a store, and the checks of requests against their roles.
 
-use std::{collections::BTreeMap, fmt, ops::Bound, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{
     Call, Condition, Effects, Error, KeyRange, Kv, ReadRequest, Result, ScanSpec, Step, WriteRequest,
-    collection::is_client_key,
+    collection::{is_client_key, split_element},
 };
 
 /// Identifies a user. The ID is the revision that added the user, so a user that is removed and added again gets a new
@@ -168,7 +168,7 @@ impl User {
     /// Checks that the user may read or write a key.
     #[doc(hidden)]
     pub fn check_key(&self, key: &[u8], is_write: bool) -> Result<()> {
-        let is_of_collection = |prefix: &[u8]| collection(key).is_some_and(|(_, owner)| owner.starts_with(prefix));
+        let is_of_collection = |prefix: &[u8]| split_element(key).is_some_and(|(_, owner)| owner.starts_with(prefix));
         let covers = |prefix: &[u8]| key.starts_with(prefix) || is_of_collection(prefix);
         if self.may(is_write, covers) { Ok(()) } else { Err(denied(is_write)) }
     }
@@ -313,47 +313,11 @@ fn denied(is_write: bool) -> Error {
     Error::PermissionDenied(format!("no role of the user allows to {right} these keys"))
 }
 
-/// Splits the key of an element of a Redis collection into the prefix of all elements, and the key of the collection.
-/// Other keys are none.
-///
-/// The prefix is `!redis!h` for hashes, `!redis!l` for lists, `!redis!s` for sets and `!redis!z` for sorted sets, then
-/// the length of the collection's key, `:`, and that key. An element needs the same role as its collection. The state
-/// machine depends on this, so all versions must have the same rule.
-fn collection(key: &[u8]) -> Option<(&[u8], &[u8])> {
-    let [b'!', b'r', b'e', b'd', b'i', b's', b'!', b'h' | b'l' | b's' | b'z', rest @ ..] = key else { return None };
-    let colon = rest.iter().position(|byte| *byte == b':')?;
-    let len: usize = std::str::from_utf8(&rest[..colon]).ok()?.parse().ok()?;
-    let owner = rest[colon + 1..].get(..len)?;
-    Some((&key[..key.len() - rest.len() + colon + 1 + len], owner))
-}
-
 /// Returns whether all keys of a range begin with `prefix`, or are elements of one collection whose key does.
 fn is_within(range: &KeyRange, prefix: &[u8]) -> bool {
-    let elements = match &range.from {
-        Bound::Included(from) | Bound::Excluded(from) => collection(from),
-        Bound::Unbounded => None,
-    };
-    let is_of_collection =
-        elements.is_some_and(|(elements, owner)| owner.starts_with(prefix) && has_prefix(range, elements));
-    is_of_collection || has_prefix(range, prefix)
-}
-
-/// Returns whether all keys of a range begin with `prefix`.
-fn has_prefix(range: &KeyRange, prefix: &[u8]) -> bool {
-    if prefix.is_empty() {
-        return true;
-    }
-    let is_from_within = match &range.from {
-        Bound::Included(from) | Bound::Excluded(from) => from[..] >= *prefix,
-        Bound::Unbounded => false,
-    };
-    is_from_within
-        && match (&range.to, KeyRange::prefix(prefix).to) {
-            (_, Bound::Unbounded) => true,
-            (Bound::Included(to), Bound::Included(end) | Bound::Excluded(end)) => *to < end,
-            (Bound::Excluded(to), Bound::Included(end) | Bound::Excluded(end)) => *to <= end,
-            (Bound::Unbounded, _) => false,
-        }
+    let element = range.start().and_then(split_element);
+    element.is_some_and(|(elements, owner)| owner.starts_with(prefix) && range.has_prefix(elements))
+        || range.has_prefix(prefix)
 }
 
 #[cfg(test)]

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use coracle_storage::{KvBatch, KvOp};
 use indexmap::IndexMap;
 
+use super::layout::DATA;
+
 /// Approximate overhead of a row in memory.
 const ROW_BYTES: usize = 64;
 /// Maximum number of rows whose memory the next batch reuses.
@@ -18,11 +20,13 @@ pub(super) struct Batch {
     /// New values of rows; `None` stands for a deleted row.
     rows: IndexMap<Bytes, Option<Bytes>>,
     bytes: usize,
+    /// Whether `rows` changes a current value.
+    has_data: bool,
 }
 
 impl Batch {
     pub(super) fn new(keeps_tables: bool) -> Batch {
-        Batch { keeps_tables, rows: IndexMap::new(), bytes: 0 }
+        Batch { keeps_tables, rows: IndexMap::new(), bytes: 0, has_data: false }
     }
 
     /// Returns whether the rows of tables in memory are written.
@@ -47,6 +51,7 @@ impl Batch {
     /// Sets a row, or deletes it.
     pub(super) fn set(&mut self, row: Bytes, value: Option<Bytes>) {
         self.bytes += ROW_BYTES + row.len() + value.as_ref().map_or(0, Bytes::len);
+        self.has_data |= row.first() == Some(&DATA);
         self.rows.insert(row, value);
     }
 
@@ -60,6 +65,11 @@ impl Batch {
         self.bytes == 0
     }
 
+    /// Returns whether the batch changes a key, apart from its staged puts.
+    pub(super) fn has_data(&self) -> bool {
+        self.has_data
+    }
+
     /// Returns the approximate size of all changes, including those that later ones replaced.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
@@ -67,7 +77,7 @@ impl Batch {
 
     /// Removes all changes, and returns them in the form that the store takes.
     pub(super) fn take(&mut self) -> KvBatch {
-        self.bytes = 0;
+        (self.bytes, self.has_data) = (0, false);
         let operations = self.rows.drain(..).map(|(row, value)| match value {
             Some(value) => KvOp::Put(row, value),
             None => KvOp::Delete(row),

@@ -5,12 +5,12 @@ use bytes::Bytes;
 use coracle_storage::{KvOp, Result};
 
 use super::{
-    LevelMachine,
+    LevelMachine, format,
     head::{KeyExpiry, ValueHead},
     layout,
     transaction::{self, Changes},
 };
-use crate::api::{Change, Revision, Value};
+use crate::api::{Change, Revision, Value, collection};
 
 /// Origin of changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub(super) enum Cause {
     Ranges,
     /// The end of keys and leases. All changes of earlier entries are in the store.
     Expiry,
+    /// Garbage collection, which watchers do not see. All changes of earlier entries are in the store.
+    Garbage,
 }
 
 impl LevelMachine {
@@ -33,17 +35,26 @@ impl LevelMachine {
         }
         let mut seen = Vec::new();
         let mut is_changed = false;
+        let has_collections = self.format >= format::PROCEDURES;
         for (row, change) in changes {
             let Some(after) = change.after else { continue };
             if change.before.is_none() && after.is_none() {
                 continue;
             }
             is_changed = true;
-            self.size.record(&row, change.before, after.as_ref().map(|(head, _)| *head));
+            let (key, head) = (layout::user_key(&row), after.as_ref().map(|(head, _)| *head));
+            self.record(&row, change.before, head);
+            if let Some(version) = change.before.and_then(|before| before.collection)
+                && has_collections
+                && !change.is_released
+                && head.is_none_or(|head| head.collection != Some(version))
+                && let Some(owner) = collection::owner(key)
+            {
+                self.garbage.add(owner, version, &mut self.batch);
+            }
             let expiry = |head: Option<ValueHead>| head.map_or(KeyExpiry::Never, |head| head.expiry);
-            let (was, is) = (expiry(change.before), expiry(after.as_ref().map(|(head, _)| *head)));
-            self.expiry.set_key(layout::user_key(&row), was, is, &mut self.batch);
-            if self.changes.is_on() {
+            self.expiry.set_key(key, expiry(change.before), expiry(head), &mut self.batch);
+            if self.changes.is_on() && cause != Cause::Garbage {
                 let has_expired = change.before.is_some_and(|head| head.is_expired(self.expiry.expired_at()));
                 let cause = if has_expired && after.is_none() { Cause::Expiry } else { cause };
                 match &after {
@@ -51,7 +62,8 @@ impl LevelMachine {
                     _ => seen.push(seen_change(&row, after.as_ref(), cause)),
                 }
             }
-            if after.is_none() && self.format >= super::format::UPDATES {
+            // Elements would push all other keys out of the ring, and their head shows that they have changed.
+            if after.is_none() && self.format >= format::UPDATES && !(has_collections && collection::is_element(key)) {
                 self.deletions.add(index, row.slice(1..));
             }
             self.batch.set(row, after.map(|(_, bytes)| bytes));
@@ -60,6 +72,13 @@ impl LevelMachine {
             self.changes.list(seen);
         }
         Ok(is_changed)
+    }
+
+    /// Updates the totals after a change to the current value in `row`. `None` stands for an absent key.
+    pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+        self.size.record(row, before, after);
+        self.key_counts.record(row, before, after);
+        self.garbage.record(row, before, after);
     }
 
     /// Returns whether a pinned revision shows a value that `modified` wrote and that the entry at `index` replaces.
@@ -73,7 +92,7 @@ impl LevelMachine {
     /// Readers ignore such a row as long as the current value exists, and an entry that is executed again after a crash
     /// writes the same rows.
     fn keep_history(&mut self, index: u64, changes: &Changes, cause: Cause) -> Result<()> {
-        let is_split = matches!(cause, Cause::Ranges | Cause::Expiry);
+        let is_split = matches!(cause, Cause::Ranges | Cause::Expiry | Cause::Garbage);
         let (mut part, mut bytes) = (Vec::new(), 0);
         for (row, change) in changes.iter() {
             let Some(before) = change.before.filter(|_| change.after.is_some()) else { continue };

@@ -7,12 +7,12 @@ use coracle_core::{EntryBatch, EntryKind, LogTime};
 use coracle_storage::ScanRange;
 
 use super::{
-    LevelMachine,
+    LevelMachine, format, garbage,
     layout::{self, FIRST_SCAN_ROWS},
 };
 use crate::{
     api::{Condition, KeyRange, LeaseId, Ranked, RankingKeys, ReadRequest, Step, WriteRequest},
-    machine::command::{self, Query, decode_lookup, decode_query, decode_update},
+    machine::command::{self, Outline, Query, decode_lookup, decode_query, decode_update},
 };
 
 /// Work that counts as quick. One unit is roughly one row access.
@@ -89,17 +89,20 @@ impl Estimate<'_> {
             self.may_have_deleted = true;
             return Some(());
         }
+        match command::outline(data) {
+            Some(Outline::Effects { writes, key_bytes, expected }) => return self.effects(writes, key_bytes, expected),
+            Some(Outline::Signal) => return Some(()),
+            None => {}
+        }
         match decode_update(data) {
             Ok((WriteRequest::Transaction(transaction), _)) => {
-                transaction.conditions.iter().try_for_each(|condition| match condition {
-                    Condition::Unchanged(range, _) if range.single_key().is_none() => self.range(range),
-                    _ => Some(()),
-                })?;
+                self.conditions(&transaction.conditions)?;
                 transaction.then.iter().chain(&transaction.otherwise).try_for_each(|step| self.step(step))
             }
             Ok((WriteRequest::Effects(effects), _)) => {
-                self.may_have_deleted = true;
-                self.charge(effects.expected.len() + effects.writes.len())
+                self.conditions(&effects.conditions)?;
+                let key_bytes = effects.writes.iter().map(|(key, _)| key.len()).sum();
+                self.effects(effects.writes.len(), key_bytes, effects.expected.len())
             }
             Ok((WriteRequest::Revoke(lease), _)) => {
                 self.may_have_deleted = true;
@@ -112,6 +115,18 @@ impl Estimate<'_> {
             }),
             _ => Some(()),
         }
+    }
+
+    fn conditions(&mut self, conditions: &[Condition]) -> Option<()> {
+        conditions.iter().try_for_each(|condition| match condition {
+            Condition::Unchanged(range, _) if range.single_key().is_none() => self.range(range),
+            _ => Some(()),
+        })
+    }
+
+    fn effects(&mut self, writes: usize, key_bytes: usize, expected: usize) -> Option<()> {
+        self.may_have_deleted = true;
+        self.charge(writes.saturating_add(key_bytes / COPIED_BYTES).saturating_add(expected))
     }
 
     fn step(&mut self, step: &Step) -> Option<()> {
@@ -155,10 +170,14 @@ impl Estimate<'_> {
         self.charge(self.machine.expiry.leases.live(lease.0, LogTime::ZERO).map_or(0, |lease| lease.keys))
     }
 
-    /// Charges for the keys and leases that expire at `time`.
+    /// Charges for the keys and leases that expire at `time`, and for garbage collection.
     fn expiry(&mut self, time: LogTime) -> Option<()> {
-        if self.machine.is_counting_size() {
+        if self.machine.is_counting() || !self.machine.garbage.is_empty() {
             return None;
+        }
+        // Any earlier work in the batch, even a put, may have ended a large collection.
+        if self.machine.format >= format::PROCEDURES && self.remaining < BUDGET {
+            self.charge(garbage::STEP as usize)?;
         }
         let expiry = &self.machine.expiry;
         let time = time.max(expiry.time());

@@ -54,6 +54,7 @@ impl LevelMachine {
             return Ok(WriteResponse::Conflict(None));
         }
         let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
+        transaction.reserve(effects.writes.len());
         for (key, effect) in &effects.writes {
             match effect {
                 Effect::Put(value, expiry) => {
@@ -61,11 +62,11 @@ impl LevelMachine {
                     transaction.put(key, value, expiry)?;
                 }
                 Effect::Expire(expiry) => drop(self.set_expiry(&mut transaction, key, *expiry)?),
-                Effect::Delete | Effect::Release => drop(transaction.delete(key)?),
+                Effect::Delete => drop(transaction.delete(key)?),
+                Effect::Release => transaction.release(key)?,
             }
         }
         let changes = transaction.into_changes();
-        self.expiry.check_room(&changes, self.actor)?;
         self.size.check(&changes)?;
         let is_changed = self.commit(index, changes, Cause::Steps)?;
         Ok(WriteResponse::Completed(Revision(if is_changed { index } else { index - 1 }), effects.reply.clone()))

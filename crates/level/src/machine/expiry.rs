@@ -370,22 +370,26 @@ pub(super) fn index_rows(rows: &Page, index: &mut Page) -> Result<()> {
 }
 
 impl LevelMachine {
-    /// Applies the time entry at `index`: deletes the keys, leases and pins that have expired.
+    /// Applies the time entry at `index`: deletes the keys, leases and pins that have expired, and garbage.
     pub(super) fn apply_time(&mut self, index: u64, time: LogTime) -> Result<()> {
         self.expiry.time = self.expiry.time.max(time);
         self.expiry.applied_at = Instant::now();
         let time = self.expiry.time;
         let is_any_due = self.expiry.next_deadline().is_some_and(|next| next <= time);
-        if is_any_due || self.is_counting_size() {
+        if is_any_due || self.is_counting() || !self.garbage.is_empty() {
             // The rows of expiring keys are read from the store, which therefore needs all changes of earlier entries.
             self.write_pending()?;
         }
         // The pins end first, because they need no history of the keys that expire now.
         self.pins.end_expired(time, &mut self.batch);
+        // The collections that expire now are not in the store's queue yet, so they wait for the next time entry.
+        let queued = self.garbage.end();
         if is_any_due {
             self.expire(index)?;
         }
+        self.collect_garbage(index, queued)?;
         self.count_size(super::size::TIME_STEP)?;
+        self.count_keys(super::size::TIME_STEP)?;
         // After `expire`, the next deadline is exact if it has passed, so all replicas agree.
         let is_behind = self.expiry.is_unlimited && self.expiry.next_deadline().is_some_and(|next| next <= time);
         self.expiry.backlog = is_behind.then_some(0);

@@ -101,7 +101,11 @@ impl LevelMachine {
         if format >= QUOTA && revision == 0 {
             self.size.start_empty();
         }
+        if format >= PROCEDURES && revision == 0 {
+            self.key_counts.start_empty();
+        }
         self.publish_size();
+        self.publish_totals();
         self.publish_for_procedures();
         if format >= CHECKSUMS {
             self.kv.enable_checksums();
@@ -135,6 +139,7 @@ impl LevelMachine {
         if let Some((row, value)) = row(format) {
             self.batch.set(row, Some(value));
         }
-        self.count_size(size::SWITCH_STEP)
+        self.count_size(size::SWITCH_STEP)?;
+        self.count_keys(size::SWITCH_STEP)
     }
 }

@@ -38,9 +38,9 @@ impl Fnv {
     }
 }
 
-/// Returns the hash of all state that the log alone determines: the tables, the current values with their expiry, and
-/// the history of replicated pins. Other history is excluded, because it depends on the clients and snapshots of each
-/// replica.
+/// Returns the hash of all state that the log alone determines: the tables, the current values with their expiry, the
+/// garbage queue, and the history of replicated pins. Other history is excluded, because it depends on the clients and
+/// snapshots of each replica.
 pub(super) fn state(machine: &LevelMachine) -> Result<u64> {
     let mut hash = Fnv(0xcbf2_9ce4_8422_2325);
     let mut add = |row: &[u8], bytes: &[u8]| {
@@ -48,8 +48,9 @@ pub(super) fn state(machine: &LevelMachine) -> Result<u64> {
         hash.add(bytes);
     };
     machine.table_rows().for_each(|(row, bytes)| add(&row, &bytes));
-    for kind in [layout::DATA, expiry::EXPIRING_KEY, leases::LEASED_KEY] {
-        for row in RowScan::new(&*machine.kv, layout::all(kind)) {
+    let ranges = [layout::DATA, expiry::EXPIRING_KEY, leases::LEASED_KEY].map(layout::all);
+    for range in ranges.into_iter().chain(machine.garbage.queued_rows().map(|rows| rows.range)) {
+        for row in RowScan::new(&*machine.kv, range) {
             let (row, bytes) = row?;
             add(&row, &bytes);
         }

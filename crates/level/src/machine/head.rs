@@ -14,7 +14,7 @@ use coracle_core::LogTime;
 use coracle_storage::Result;
 
 use super::layout::{VERSION, after_version, damaged};
-use crate::api::{Expiry, LeaseId, Revision, Value};
+use crate::api::{Expiry, LeaseId, Revision, Value, collection::CollectionHead};
 
 /// Version of the rows of keys that expire.
 pub(super) const EXPIRING: u8 = 3;
@@ -77,19 +77,23 @@ pub(super) struct ValueHead {
     pub(super) expiry: KeyExpiry,
     /// Length of the value that follows the header. It is implied by the row, not encoded.
     pub(super) value_len: usize,
+    /// The collection's version if the value is a [`CollectionHead`]. It is also implied by the row.
+    pub(super) collection: Option<u64>,
 }
 
 impl ValueHead {
     /// Returns the header of a value written at `revision` over the value with the header `before`, if there was one.
-    pub(super) fn after(
-        before: Option<ValueHead>,
-        revision: Revision,
-        expiry: KeyExpiry,
-        value_len: usize,
-    ) -> ValueHead {
+    pub(super) fn after(before: Option<ValueHead>, revision: Revision, expiry: KeyExpiry, value: &[u8]) -> ValueHead {
         let (created, version) =
             before.map_or((revision, 1), |before| (before.created, before.version.saturating_add(1)));
-        ValueHead { created, modified: revision, version, expiry, value_len }
+        ValueHead {
+            created,
+            modified: revision,
+            version,
+            expiry,
+            value_len: value.len(),
+            collection: collection(value),
+        }
     }
 
     /// Returns whether the key's deadline is at or before `expired_at`, so that it counts as absent.
@@ -148,7 +152,10 @@ impl ValueHead {
             rest = number;
         }
         let (created, modified) = (Revision(created), Revision(modified));
-        Ok((ValueHead { created, modified, version, expiry, value_len: rest.len() }, rest))
+        Ok((
+            ValueHead { created, modified, version, expiry, value_len: rest.len(), collection: collection(rest) },
+            rest,
+        ))
     }
 }
 
@@ -173,6 +180,10 @@ impl From<StoredValue> for Value {
         let StoredValue { head: ValueHead { created, modified, version, .. }, value } = stored;
         Value { value, created, modified, version }
     }
+}
+
+fn collection(value: &[u8]) -> Option<u64> {
+    CollectionHead::parse(value).map(|head| head.version)
 }
 
 fn number_len(number: u64) -> usize {
@@ -221,6 +232,7 @@ mod tests {
             version,
             expiry: KeyExpiry::Never,
             value_len: 0,
+            collection: None,
         }
     }
 

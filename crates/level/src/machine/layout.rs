@@ -9,7 +9,7 @@
 //! | cluster format | `f` | version byte, format |
 //!
 //! The modules `expiry`, `leases`, `pins` and `deletions` have the rows that format 2 adds, and `users` and `owners`
-//! those of format 3.
+//! those of format 3. `garbage` and `key_counts` have those of format 7.
 //!
 //! Integers are big-endian, so that rows sort by number. The header of a value has variable-length integers, see
 //! `head`. In an escaped key, each 0 byte is followed by 255, and two 0 bytes mark the end. Escaped keys therefore sort
@@ -19,6 +19,7 @@ use std::ops::Bound;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use coracle_storage::{KvStore, Page, Result, ScanRange, StorageError};
+use smallvec::SmallVec;
 
 use super::head::{HEAD_BYTES_MAX, ValueHead};
 use crate::api::KeyRange;
@@ -111,7 +112,8 @@ pub(super) fn scan(kv: &dyn KvStore, range: &ScanRange, count_max: usize, bytes_
 }
 
 /// Scans like [`scan`]. Without `values`, each value is cut shortly after its header, so that large ones are not
-/// copied. The `value_len` of such a header is therefore meaningless. Also returns the full size of the rows.
+/// copied. The `value_len` and `collection` of such a header are therefore meaningless. Also returns the full size of
+/// the rows.
 pub(super) fn scan_rows(
     kv: &dyn KvStore,
     range: &ScanRange,
@@ -226,6 +228,14 @@ pub(super) fn data_key(key: &[u8]) -> Bytes {
     row.put_u8(DATA);
     row.put_slice(key);
     row.freeze()
+}
+
+/// Returns the row key of a key's current value for a lookup, usually without an allocation.
+pub(super) fn lookup_key(key: &[u8]) -> SmallVec<[u8; 128]> {
+    let mut row = SmallVec::with_capacity(1 + key.len());
+    row.push(DATA);
+    row.extend_from_slice(key);
+    row
 }
 
 /// Writes the row key of a key's current value into a reused buffer.

@@ -15,12 +15,15 @@ pub(crate) mod deadlines;
 mod deletions;
 mod effects;
 mod expiry;
+mod first_layout;
 mod format;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod garbage;
 mod hash;
 mod head;
+mod key_counts;
 mod layout;
 mod leases;
 mod long_read;
@@ -73,6 +76,8 @@ use self::{
     compare::Comparisons,
     deletions::Deletions,
     expiry::Expiry,
+    garbage::Garbage,
+    key_counts::KeyCounts,
     owners::Actor,
     pins::Pins,
     procedure_feed::ProcedurePublisher,
@@ -85,7 +90,7 @@ use self::{
 use crate::api::{Committed, Error, IdempotencyKey, Limits, Revision, SessionId, UserId};
 
 /// Kinds of the rows of tables that are also in memory.
-const TABLES: [u8; 11] = [
+const TABLES: [u8; 13] = [
     compare::COMPARISON,
     layout::SESSION,
     layout::REPLY,
@@ -97,6 +102,8 @@ const TABLES: [u8; 11] = [
     expiry::SUMMARY,
     leases::LEASE,
     size::SIZE,
+    garbage::QUEUE,
+    key_counts::KEY_COUNTS,
 ];
 /// Number of rows that find expiring keys, after which an installation writes them.
 const INDEX_ROWS: usize = 65_536;
@@ -141,6 +148,8 @@ pub struct LevelMachine {
     users: Users,
     size: Size,
     size_feed: SizeFeed,
+    key_counts: KeyCounts,
+    garbage: Garbage,
     /// Sender of the command that is being executed.
     actor: Actor,
     /// User named by the command that is being executed.
@@ -183,6 +192,8 @@ impl LevelMachine {
             users: Users::load(&*kv, UserFeed::default())?,
             size: Size::load(&*kv)?,
             size_feed: SizeFeed::default(),
+            key_counts: KeyCounts::load(&*kv)?,
+            garbage: Garbage::load(&*kv)?,
             actor: Actor::Anyone,
             author: UserId::ANYONE,
             changes: ChangeRecorder::new(flushed.0),
@@ -224,7 +235,7 @@ impl LevelMachine {
     /// Returns a snapshot of the present state.
     fn source(&self) -> snapshot::Source {
         let pin = self.pins.pin_for_snapshot(self.applied.0);
-        snapshot::Source::new(self.kv.clone(), pin, self.format, self.table_rows())
+        snapshot::Source::new(self.kv.clone(), pin, self.format, self.table_rows(), self.garbage.queued_rows())
     }
 
     /// Executes the command in the entry at `index`. Returns the encoded reply.
@@ -241,19 +252,18 @@ impl LevelMachine {
             return Ok(self.execute_user_command(index.0, command));
         }
         let order = previous.map_or(Ok(()), |(session, previous)| self.sessions.check_previous(session, previous));
-        match order.and_then(|()| self.admit(index.0, user, command)) {
-            Ok(()) => self.execute_command(index.0, command),
-            Err(error) => Ok(command::encode_failure(command, error)),
+        let update = command::is_update(command).then(|| command::decode_update(command));
+        match (order.and_then(|()| self.admit(index.0, user, command, update.as_ref())), update) {
+            (Ok(()), None) => self.execute_command(index.0, command),
+            (Ok(()), Some(update)) => self.execute_update(index.0, update),
+            (Err(error), _) => Ok(command::encode_failure(command, error)),
         }
     }
 
-    /// Executes a command on keys, sessions, leases or pins.
+    /// Executes a plain transaction, or a command on sessions.
     fn execute_command(&mut self, index: u64, data: &[u8]) -> Result<Bytes> {
         if let Some((key, value, once)) = read_put(data) {
             return self.execute_ops(index, &[OpRef::Put { key, value }], once);
-        }
-        if command::is_update(data) {
-            return self.execute_update(index, data);
         }
         let reply = match read_command(data) {
             Ok(CommandRef::Txn { ops, once }) => return self.execute_ops(index, &ops, once),
@@ -321,7 +331,12 @@ impl LevelMachine {
 
     /// Executes a transaction. The outer error is the store's, the inner one the transaction's.
     fn transact(&mut self, index: u64, ops: &[OpRef<'_>]) -> Result<crate::api::Result<Committed>> {
-        if let Err(error) = Limits::CEILING.check_lengths(ops.iter().map(OpRef::lengths)) {
+        if let Err(error) = Limits::CEILING.check_lengths(ops.iter().map(OpRef::field)) {
+            return Ok(Err(error));
+        }
+        if self.format >= format::PROCEDURES
+            && let Err(error) = first_layout::check_ops(ops)
+        {
             return Ok(Err(error));
         }
         if let [OpRef::Put { key, value }] = ops
@@ -347,11 +362,15 @@ impl LevelMachine {
     fn write(&mut self) -> Result<()> {
         self.sessions.write(&mut self.batch);
         self.size.write(&mut self.batch);
+        self.key_counts.write(&mut self.batch);
+        self.garbage.write(&mut self.batch);
         self.deletions.write(&mut self.batch);
         self.expiry.write(&mut self.batch);
         let batch = self.batch.take();
         let _guard = self.pins.lock_write();
-        self.kv.write(batch, self.applied)
+        self.kv.write(batch, self.applied)?;
+        self.publish_totals();
+        Ok(())
     }
 
     /// Writes the changes of earlier entries, if there are any. Called before an entry is executed that reads ranges of
@@ -365,6 +384,8 @@ impl LevelMachine {
         let tables = [self.sessions.rows(), self.pins.rows(), self.deletions.rows(), self.users.rows()];
         let size = (self.format >= format::QUOTA).then(|| self.size.row());
         let single = format::row(self.format).into_iter().chain(size).chain(self.comparisons.row());
+        let counts = (self.format >= format::PROCEDURES).then(|| self.key_counts.row());
+        let single = single.chain(counts).chain(self.garbage.row());
         single.chain(tables.into_iter().flatten()).chain(self.expiry.rows())
     }
 }
@@ -418,17 +439,20 @@ impl StateMachine for LevelMachine {
     }
 
     fn next_deadline(&self) -> Option<LogTime> {
-        let counting = self.is_counting_size().then(|| self.expiry.time());
-        self.expiry.next_deadline().into_iter().chain(self.pins.next_deadline()).chain(counting).min()
+        let time = self.expiry.time();
+        let work = [self.is_counting().then_some(time), self.garbage.next_deadline(time)];
+        [self.expiry.next_deadline(), self.pins.next_deadline()].into_iter().chain(work).flatten().min()
     }
 
     fn is_overdue(&self) -> bool {
-        self.expiry.expired_at().is_some()
+        self.expiry.expired_at().is_some() || self.garbage.is_overdue()
     }
 
     fn set_current_time(&mut self, time: Option<LogTime>) {
-        self.expiry.current = time;
-        time.inspect(|time| self.procedures.set_current_time(*time));
+        // The time changes once per millisecond, so few queries pay for publishing it.
+        if std::mem::replace(&mut self.expiry.current, time) != time {
+            self.publish_current_time();
+        }
     }
 
     fn query(&mut self, query: &[u8]) -> Result<Bytes> {
@@ -483,6 +507,8 @@ impl StateMachine for LevelMachine {
         self.expiry = Expiry::load(&*self.kv)?;
         self.deletions = Deletions::load(&*self.kv)?;
         self.size = Size::load(&*self.kv)?;
+        self.key_counts = KeyCounts::load(&*self.kv)?;
+        self.garbage = Garbage::load(&*self.kv)?;
         self.users = Users::load(&*self.kv, self.users.feed())?;
         self.comparisons.load(&*self.kv)?;
         let format = format::load(&*self.kv)?;

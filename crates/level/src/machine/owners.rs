@@ -155,7 +155,7 @@ impl LevelMachine {
                     return Err(foreign("pin", revision.0).into());
                 }
             }
-            // Effects only ever move a lease from one key to another, which needs write access to both.
+            // Effects cannot attach a key to a lease.
             WriteRequest::Effects(_) => {}
             WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } | WriteRequest::Signal(_) => {}
         }

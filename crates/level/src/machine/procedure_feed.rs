@@ -9,18 +9,23 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use coracle_core::{LogTime, TIME_RESOLUTION};
-use coracle_storage::{KvStore, StorageError};
+use coracle_storage::{KvStore, ScanRange, StorageError};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
     LevelMachine, format,
+    head::ValueHead,
+    layout,
     pins::Pins,
     read::{Budget, PageLimits, Pager, PinnedRevision, View},
 };
 use crate::api::{
     Error, KeyRange, Result, Revision, ScanPage,
+    collection::SPACES_MAX,
     procedure::{KeyCount, Notice, StateReader, StoredKey},
 };
 
@@ -37,19 +42,22 @@ pub struct ProcedureFeed {
     is_supported: AtomicBool,
     /// Odd while the state is incomplete.
     epoch: AtomicU64,
-    clock: Mutex<Clock>,
+    totals: Mutex<Totals>,
     /// Allocated by the first subscriber.
     notices: OnceLock<broadcast::Sender<Arc<[Notice]>>>,
 }
 
-#[derive(Clone, Copy)]
-struct Clock {
+/// The state that is not in rows.
+struct Totals {
     /// Time of the last time entry.
     time: LogTime,
     /// See [`View::expired_at`].
     expired_at: Option<LogTime>,
     /// The latest known log time, and the moment at which it was current.
     reading: (LogTime, Instant),
+    /// Key counts by space, if `is_counted`.
+    key_counts: Vec<KeyCount>,
+    is_counted: bool,
 }
 
 impl fmt::Debug for ProcedureFeed {
@@ -62,7 +70,7 @@ impl ProcedureFeed {
     fn read<T>(&self, at: Option<Revision>, read: impl FnOnce(View<'_>) -> coracle_storage::Result<T>) -> Result<T> {
         let kv = self.kv.upgrade().ok_or(Error::Closed)?;
         let pinned = at.map(|revision| PinnedRevision { revision: revision.0, pins: &self.pins });
-        let expired_at = at.map_or_else(|| self.clock.lock().expired_at, |revision| self.pins.expired_at(revision.0));
+        let expired_at = at.map_or_else(|| self.totals.lock().expired_at, |revision| self.pins.expired_at(revision.0));
         let found = read(View { kv: &*kv, pinned, expired_at });
         // The read may have seen a part of a batch. The next read must see all of it.
         drop(self.pins.lock_write());
@@ -92,6 +100,9 @@ impl StateReader for ProcedureFeed {
     }
 
     fn page(&self, range: &KeyRange, reverse: bool, limit: usize, at: Option<Revision>) -> Result<ScanPage> {
+        if at.is_none() && limit > 0 {
+            return self.read(at, |view| newest_page(view, range.data(reverse), limit));
+        }
         let mut pager =
             Pager::new(range.clone(), reverse, PageLimits { entries: limit, bytes: PAGE_BYTES, values: true });
         let more = self.read(at, |view| pager.advance(view, Budget { rows: usize::MAX, bytes: usize::MAX }))?;
@@ -99,16 +110,17 @@ impl StateReader for ProcedureFeed {
         Ok(ScanPage { entries, more: more.unwrap_or(true) })
     }
 
-    fn key_count(&self, _space: u32) -> Option<KeyCount> {
-        None
+    fn key_count(&self, space: u32) -> Option<KeyCount> {
+        let (totals, space) = (self.totals.lock(), space as usize);
+        (totals.is_counted && space < SPACES_MAX).then(|| totals.key_counts.get(space).copied().unwrap_or_default())
     }
 
     fn log_time(&self) -> Duration {
-        self.clock.lock().time.since(LogTime::ZERO)
+        self.totals.lock().time.since(LogTime::ZERO)
     }
 
     fn probable_time(&self) -> Duration {
-        let Clock { time, reading: (reading, read_at), .. } = *self.clock.lock();
+        let Totals { time, reading: (reading, read_at), .. } = *self.totals.lock();
         let intervals = (reading.since(time) + read_at.elapsed()).as_millis() / TIME_RESOLUTION.as_millis();
         time.since(LogTime::ZERO) + TIME_RESOLUTION.saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX))
     }
@@ -116,6 +128,27 @@ impl StateReader for ProcedureFeed {
     fn subscribe(&self) -> broadcast::Receiver<Arc<[Notice]>> {
         self.notices.get_or_init(|| broadcast::Sender::new(BATCHES_MAX)).subscribe()
     }
+}
+
+/// Reads a page of the newest state into one buffer.
+///
+/// Unlike a [`Pager`], this reads no row beyond the page, which may lie behind many deleted ones.
+fn newest_page(view: View<'_>, rows: ScanRange, limit: usize) -> coracle_storage::Result<ScanPage> {
+    let (mut buffer, mut lengths, mut more) = (Vec::new(), SmallVec::<[(usize, usize); 8]>::new(), false);
+    layout::visit(view.kv, rows, limit, |row, bytes| {
+        let (key, (head, value)) = (layout::user_key(row), ValueHead::decode(row, bytes)?);
+        if !head.is_expired(view.expired_at) {
+            buffer.reserve(key.len() + value.len());
+            buffer.extend_from_slice(key);
+            buffer.extend_from_slice(value);
+            lengths.push((key.len(), value.len()));
+        }
+        more = lengths.len() == limit || buffer.len() >= PAGE_BYTES;
+        Ok(!more)
+    })?;
+    let mut buffer = Bytes::from(buffer);
+    let entries = lengths.into_iter().map(|(key, value)| (buffer.split_to(key), buffer.split_to(value))).collect();
+    Ok(ScanPage { entries, more })
 }
 
 /// Writer of a [`ProcedureFeed`], which belongs to the machine.
@@ -127,16 +160,27 @@ pub(super) struct ProcedurePublisher {
 
 impl ProcedurePublisher {
     pub(super) fn new(kv: &Arc<dyn KvStore>, pins: Arc<Pins>) -> ProcedurePublisher {
-        let clock = Clock { time: LogTime::ZERO, expired_at: None, reading: (LogTime::ZERO, Instant::now()) };
+        let totals = Totals {
+            time: LogTime::ZERO,
+            expired_at: None,
+            reading: (LogTime::ZERO, Instant::now()),
+            key_counts: Vec::new(),
+            is_counted: false,
+        };
         let feed = ProcedureFeed {
             kv: Arc::downgrade(kv),
             pins,
             is_supported: AtomicBool::new(false),
             epoch: AtomicU64::new(0),
-            clock: Mutex::new(clock),
+            totals: Mutex::new(totals),
             notices: OnceLock::new(),
         };
         ProcedurePublisher { feed: Arc::new(feed), notices: Vec::new() }
+    }
+
+    /// Returns whether anyone has ever subscribed.
+    pub(super) fn is_used(&self) -> bool {
+        self.feed.notices.get().is_some()
     }
 
     pub(super) fn has_subscribers(&self) -> bool {
@@ -153,13 +197,6 @@ impl ProcedurePublisher {
     pub(super) fn hide(&self) {
         self.feed.epoch.fetch_or(1, Ordering::SeqCst);
     }
-
-    /// Records the replica's reading of the log's clock.
-    pub(super) fn set_current_time(&self, time: LogTime) {
-        if self.feed.notices.get().is_some() {
-            self.feed.clock.lock().reading = (time, Instant::now());
-        }
-    }
 }
 
 impl LevelMachine {
@@ -169,19 +206,32 @@ impl LevelMachine {
         self.procedures.feed.clone()
     }
 
+    /// Publishes the time and the key counts of the entries in the store. The caller holds the lock for writing
+    /// batches, or the state is hidden, so whoever has read a row of these entries also sees their totals.
+    pub(super) fn publish_totals(&self) {
+        let (mut totals, time, counts) =
+            (self.procedures.feed.totals.lock(), self.expiry.time(), self.key_counts.totals());
+        // A new leader's clock may resume from an earlier reading, so even an unchanged one is published again.
+        if totals.time != time || self.expiry.current.is_some() {
+            totals.reading = (self.expiry.current.unwrap_or(time), Instant::now());
+        }
+        (totals.time, totals.expired_at, totals.is_counted) = (time, self.expiry.expired_at(), counts.is_some());
+        counts.unwrap_or_default().clone_into(&mut totals.key_counts);
+    }
+
+    /// Publishes the replica's reading of the log's clock, if it has one.
+    pub(super) fn publish_current_time(&self) {
+        if let Some(time) = self.expiry.current {
+            self.procedures.feed.totals.lock().reading = (time, Instant::now());
+        }
+    }
+
     /// Publishes the applied entries, which must be in the store.
     pub(super) fn publish_for_procedures(&mut self) {
         let ProcedurePublisher { feed, notices } = &mut self.procedures;
-        let (notices, time) = (mem::take(notices), self.expiry.time());
+        let notices = mem::take(notices);
         if self.health.is_hidden() {
             return;
-        }
-        {
-            let mut clock = feed.clock.lock();
-            if clock.time != time {
-                (clock.time, clock.reading) = (time, (time, Instant::now()));
-            }
-            clock.expired_at = self.expiry.expired_at();
         }
         feed.is_supported.store(self.format >= format::PROCEDURES, Ordering::Release);
         if feed.epoch().is_none() {

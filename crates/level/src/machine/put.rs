@@ -15,13 +15,17 @@ impl LevelMachine {
     /// the put must go through the batch.
     ///
     /// If there are unwritten changes, such as a session's or the data size, the put is staged, so that it becomes
-    /// durable together with them (C7, C22). Four cases need the batch:
+    /// durable together with them (C7, C22). These cases need the batch:
     ///
     /// - The batch already changes the key.
     /// - A pinned revision needs the old value, which then becomes history.
-    /// - The key expires, so that other rows change with it.
+    /// - The key expires or holds a collection, so that other rows change with it.
     /// - The put exceeds the quota, and needs an error.
+    /// - Procedures are reading, and would see the put before the batch's earlier changes.
     pub(super) fn put_directly(&mut self, index: u64, key: &[u8], value: &[u8]) -> Result<bool> {
+        if self.batch.has_data() && self.procedures.is_used() {
+            return Ok(false);
+        }
         let stores_size = self.format >= format::QUOTA && self.batch.keeps_tables();
         let is_staged = stores_size || !self.batch.is_empty() || self.sessions.is_dirty();
         let mut row = std::mem::take(&mut self.row);
@@ -34,9 +38,12 @@ impl LevelMachine {
         {
             Ok(before) => {
                 let before = before.map(|(head, _)| head);
-                let needs_batch =
-                    |before: ValueHead| before.expiry != KeyExpiry::Never || self.is_needed(before.modified, index);
-                let head = ValueHead::after(before, Revision(index), KeyExpiry::Never, value.len());
+                let needs_batch = |before: ValueHead| {
+                    before.expiry != KeyExpiry::Never
+                        || before.collection.is_some()
+                        || self.is_needed(before.modified, index)
+                };
+                let head = ValueHead::after(before, Revision(index), KeyExpiry::Never, value);
                 if before.is_some_and(needs_batch) || !self.size.allows(size::growth(&row, before, Some(head))) {
                     return false;
                 }
@@ -58,7 +65,7 @@ impl LevelMachine {
             self.batch.count_staged(row.len() + value.len());
         }
         if let (Ok(true), Some((before, head))) = (&is_written, written) {
-            self.size.record(&row, before, Some(head));
+            self.record(&row, before, Some(head));
             if self.changes.is_on() {
                 self.changes.put(head.created, head.version);
             }

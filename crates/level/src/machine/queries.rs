@@ -1,6 +1,6 @@
 //! Answers to queries and lookups.
 
-use std::{iter, mem, time::Duration};
+use std::{mem, time::Duration};
 
 use bytes::Bytes;
 use coracle_core::LogTime;
@@ -27,7 +27,7 @@ type Answer<T> = std::result::Result<T, Failure>;
 impl LevelMachine {
     /// Answers a query for the newest value of one key. This copies only the value, and needs one allocation.
     pub(super) fn get(&mut self, key: &[u8]) -> Result<Bytes> {
-        if let Err(error) = self.options.limits.check_key_lengths(iter::once(key.len())) {
+        if let Err(error) = self.options.limits.check_read(&[key]) {
             return Ok(encode_answer(&Err(error)));
         }
         let mut row = mem::take(&mut self.row);

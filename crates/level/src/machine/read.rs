@@ -53,7 +53,7 @@ impl View<'_> {
 
     /// Reads the current value before the history, for the same reason as [`page`].
     fn stored(&self, key: &[u8]) -> Result<Option<StoredValue>> {
-        let row = layout::data_key(key);
+        let row = layout::lookup_key(key);
         let current = self.kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose()?;
         let Some(PinnedRevision { revision, pins }) = self.pinned else { return Ok(current) };
         if current.as_ref().is_some_and(|value| value.head.modified.0 <= revision) {

@@ -167,9 +167,10 @@ impl LevelMachine {
         *self.size_feed.0.lock() = size;
     }
 
-    /// Returns whether older data remains to be counted. The leader keeps writing time entries meanwhile.
-    pub(super) fn is_counting_size(&self) -> bool {
-        self.format >= format::QUOTA && self.size.uncounted.is_some()
+    /// Returns whether the size or the number of older keys remains to be counted. The leader keeps writing time
+    /// entries meanwhile.
+    pub(super) fn is_counting(&self) -> bool {
+        (self.format >= format::QUOTA && self.size.uncounted.is_some()) || self.is_counting_keys()
     }
 
     /// Counts the next rows. The store must have all changes of earlier entries, and this entry may only have deleted

@@ -4,7 +4,8 @@
 //! Integers are big-endian.
 //!
 //! - Frames of kind 1 hold rows of the store, each as `key length u32, key, value length u32, value`. Current values
-//!   come first, then the history of replicated pins, then the cluster format if it is above 1, then the other tables.
+//!   come first, then the history of replicated pins, the garbage queue, the cluster format if it is above 1, and the
+//!   other tables.
 //! - The last frame has kind 2, and holds the number of rows (u64).
 //!
 //! The version is 2 in a cluster of format 1, and 3 in later ones. Version 2 has current values, sessions and replies
@@ -21,7 +22,9 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
     compare, deletions, expiry, format,
+    garbage::{self, QueuedRows},
     head::{EXPIRING, StoredValue, ValueHead},
+    key_counts,
     layout::{self, SCAN_BYTES, SCAN_ROWS},
     leases, owners,
     pins::{self, SnapshotPin},
@@ -60,6 +63,8 @@ pub(super) struct Source {
     rest: Option<Rest>,
     /// Copy of the tables, because they have no history.
     tables: TableRows,
+    /// Rows of the garbage queue, until their turn comes.
+    garbage: Option<QueuedRows>,
     writer: Writer,
     has_begun: bool,
 }
@@ -70,6 +75,7 @@ enum Rest {
     Values(KeyRange),
     /// History of replicated pins, in a range of rows.
     History(ScanRange),
+    Garbage(QueuedRows),
     Tables,
 }
 
@@ -79,6 +85,7 @@ impl Source {
         pin: SnapshotPin,
         format: u32,
         tables: impl Iterator<Item = (Bytes, Bytes)> + Send + 'static,
+        garbage: Option<QueuedRows>,
     ) -> Source {
         let tables: Box<dyn Iterator<Item = (Bytes, Bytes)> + Send> = Box::new(tables);
         Source {
@@ -87,6 +94,7 @@ impl Source {
             version: if format < format::UPDATES { FIRST_VERSION } else { VERSION },
             rest: Some(Rest::Values(KeyRange::ALL)),
             tables: tables.peekable(),
+            garbage,
             writer: Writer::default(),
             has_begun: false,
         }
@@ -153,6 +161,21 @@ impl Source {
         }
         self.writer.write_rows(&page, out);
         Ok(left)
+    }
+
+    /// Returns the part that follows the history.
+    fn after_history(&mut self) -> Rest {
+        self.garbage.take().map_or(Rest::Tables, Rest::Garbage)
+    }
+
+    /// Appends a frame with the next rows of the garbage queue. Returns the part that comes next.
+    fn write_garbage(&mut self, mut rest: QueuedRows, out: &mut BytesMut) -> Result<Rest> {
+        let rows = layout::scan(&*self.kv, &rest.range, SCAN_ROWS, SCAN_BYTES)?;
+        self.check_pin()?;
+        self.writer.write_rows(&rows, out);
+        let Some((last, _)) = rows.last() else { return Ok(Rest::Tables) };
+        rest.range.from = Bound::Excluded(last.clone());
+        Ok(Rest::Garbage(rest))
     }
 
     /// Appends a frame with the next rows of tables.
@@ -235,9 +258,12 @@ impl SnapshotSource for Source {
             Rest::Values(keys) => match self.write_values(&keys, bytes_max, &mut out)? {
                 left if !left.is_empty() => Rest::Values(left),
                 _ if self.pin.has_history() => Rest::History(layout::all(layout::HISTORY)),
-                _ => Rest::Tables,
+                _ => self.after_history(),
             },
-            Rest::History(rows) => self.write_history(rows, &mut out)?.map_or(Rest::Tables, Rest::History),
+            Rest::History(rows) => {
+                self.write_history(rows, &mut out)?.map_or_else(|| self.after_history(), Rest::History)
+            }
+            Rest::Garbage(rows) => self.write_garbage(rows, &mut out)?,
             Rest::Tables => {
                 self.write_tables(bytes_max, &mut out);
                 Rest::Tables
@@ -340,12 +366,14 @@ impl<'a, 'b> Reader<'a, 'b> {
 
     /// Checks that the state's cluster format has this kind of row.
     fn check_format(&mut self, row: &[u8], value: &[u8]) -> Result<()> {
-        match row {
-            [format::ROW] => self.format = format::decode(value)?,
-            [size::SIZE | expiry::SUMMARY | compare::COMPARISON] if self.format < format::QUOTA => {
-                return Err(layout::damaged(row, "row type not allowed in the snapshot's cluster format"));
-            }
-            _ => {}
+        let required = match row {
+            [format::ROW] => return format::decode(value).map(|format| self.format = format),
+            [size::SIZE | expiry::SUMMARY | compare::COMPARISON] => format::QUOTA,
+            [garbage::QUEUE | key_counts::KEY_COUNTS] => format::PROCEDURES,
+            _ => return Ok(()),
+        };
+        if self.format < required {
+            return Err(layout::damaged(row, "row type not allowed in the snapshot's cluster format"));
         }
         Ok(())
     }
@@ -437,6 +465,9 @@ fn check_row(key: &Bytes, value: &Bytes, revision: u64) -> Result<()> {
         Some(&expiry::SUMMARY) if key.len() == 1 => expiry::Summary::decode(value).map(|_| true)?,
         Some(&format::ROW) if key.len() == 1 => format::decode(value).map(|_| true)?,
         Some(&size::SIZE) if key.len() == 1 => size::Size::decode(value).map(|_| true)?,
+        Some(&garbage::ENDED) => garbage::parse(key, value).map(|_| true)?,
+        Some(&garbage::QUEUE) if key.len() == 1 => garbage::Queue::decode(value).map(|_| true)?,
+        Some(&key_counts::KEY_COUNTS) if key.len() == 1 => key_counts::KeyCounts::decode(value).map(|_| true)?,
         _ => return Err(layout::damaged(key, "row type not allowed in a snapshot")),
     };
     if is_possible { Ok(()) } else { Err(layout::damaged(key, "its revisions are inconsistent with the snapshot")) }
@@ -459,7 +490,10 @@ mod tests {
     fn rows_with_impossible_revisions_are_rejected() {
         let value = |created, modified| {
             let (created, modified, expiry) = (Revision(created), Revision(modified), KeyExpiry::Never);
-            (layout::data_key(b"k"), ValueHead { created, modified, version: 1, expiry, value_len: 0 }.encode(b""))
+            (
+                layout::data_key(b"k"),
+                ValueHead { created, modified, version: 1, expiry, value_len: 0, collection: None }.encode(b""),
+            )
         };
         let session = |id, last_used| {
             (layout::session_key(id), layout::SessionRow { floor: 0, last_used, pending_max: 1 }.encode())

@@ -92,7 +92,7 @@ impl Sweep {
 
 impl LevelMachine {
     /// Continues the sweep between two batches of entries. An idle node would otherwise keep data that was deleted
-    /// while a revision was pinned.
+    /// while a revision was pinned, and the garbage queue's finished rows.
     pub(super) fn sweep_idle(&mut self) -> Result<()> {
         for _ in 0..IDLE_STEPS_MAX {
             self.sweep.step(&*self.kv, &self.pins, &mut self.batch)?;
@@ -100,6 +100,7 @@ impl LevelMachine {
                 break;
             }
         }
+        self.garbage.trim(&*self.kv, DELETED_ROWS as u64, &mut self.batch)?;
         self.write_pending()
     }
 }

@@ -7,6 +7,7 @@ mod mass_expiry;
 mod model;
 mod order;
 mod owners;
+mod procedures;
 mod rebuild;
 mod size;
 mod support;

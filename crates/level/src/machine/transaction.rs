@@ -4,6 +4,7 @@ use bytes::Bytes;
 use coracle_core::LogTime;
 use coracle_storage::{KvStore, Result, StorageError};
 use indexmap::{IndexMap, map::Entry};
+use smallvec::SmallVec;
 
 use super::{
     batch::Batch,
@@ -64,13 +65,16 @@ pub(super) struct Change {
     pub(super) before: Option<ValueHead>,
     /// New row of the key with its header. The outer `None` means unchanged, the inner one deleted.
     pub(super) after: Option<Option<(ValueHead, Bytes)>>,
+    /// Whether the elements stay, although the key held their head.
+    pub(super) is_released: bool,
 }
 
 /// Changes by the row keys of the current values, in the order of the first access. Most transactions change a single
-/// key, which needs no map.
+/// key or keys in ascending order, which needs no map.
 #[derive(Default)]
 pub(super) struct Changes {
-    first: Option<(Bytes, Change)>,
+    /// The first changes, as long as their keys ascend.
+    sorted: SmallVec<[(Bytes, Change); 1]>,
     rest: IndexMap<Bytes, Change>,
 }
 
@@ -116,6 +120,18 @@ impl<'a> Transaction<'a> {
         Ok(existed)
     }
 
+    /// Deletes a key without ending its collection.
+    pub(super) fn release(&mut self, key: &[u8]) -> Result<()> {
+        let change = self.change(layout::data_key(key))?;
+        (change.after, change.is_released) = (Some(None), true);
+        Ok(())
+    }
+
+    /// Makes room for changes to this many keys in ascending order.
+    pub(super) fn reserve(&mut self, keys: usize) {
+        self.changes.sorted.reserve(keys);
+    }
+
     /// Adds to an integer, and returns the sum. The key keeps its expiry.
     pub(super) fn increment(&mut self, key: &[u8], by: i64) -> std::result::Result<i64, Failure> {
         let revision = self.revision;
@@ -159,9 +175,8 @@ impl<'a> Transaction<'a> {
         }
         let rows = self.rows(range, limit, reverse)?;
         let removed = rows.len();
-        self.changes.rest.reserve(removed.saturating_sub(1));
         for (row, before) in rows {
-            self.changes.entry(row, |_| Ok(before))?.after = Some(None);
+            self.changes.delete(row, before)?;
         }
         Ok(removed)
     }
@@ -265,43 +280,51 @@ pub(super) fn current<T>(
 impl Changes {
     /// Returns the change of a row. The first call for a row gets its header from `before`.
     fn entry(&mut self, row: Bytes, before: impl FnOnce(&Bytes) -> Result<Option<ValueHead>>) -> Result<&mut Change> {
-        let Changes { first, rest } = self;
-        let unchanged = |row: &Bytes| before(row).map(|before| Change { before, after: None });
-        match first {
-            None => {
-                let change = unchanged(&row)?;
-                Ok(&mut first.insert((row, change)).1)
+        let Changes { sorted, rest } = self;
+        let unchanged = |row: &Bytes| before(row).map(|before| Change { before, after: None, is_released: false });
+        let len = sorted.len();
+        if rest.is_empty() && sorted.last().is_none_or(|(last, _)| *last < row) {
+            let change = unchanged(&row)?;
+            sorted.push((row, change));
+            return Ok(&mut sorted[len].1);
+        }
+        if let Ok(at) = sorted.binary_search_by(|(key, _)| key.cmp(&row)) {
+            return Ok(&mut sorted[at].1);
+        }
+        match rest.entry(row) {
+            Entry::Occupied(entry) => Ok(entry.into_mut()),
+            Entry::Vacant(entry) => {
+                let change = unchanged(entry.key())?;
+                Ok(entry.insert(change))
             }
-            Some((key, change)) if *key == row => Ok(change),
-            Some(_) => match rest.entry(row) {
-                Entry::Occupied(entry) => Ok(entry.into_mut()),
-                Entry::Vacant(entry) => {
-                    let change = unchanged(entry.key())?;
-                    Ok(entry.insert(change))
-                }
-            },
         }
     }
 
+    /// Deletes a row whose header before the transaction is known.
+    pub(super) fn delete(&mut self, row: Bytes, before: Option<ValueHead>) -> Result<()> {
+        self.entry(row, |_| Ok(before))?.after = Some(None);
+        Ok(())
+    }
+
     fn get(&self, row: &[u8]) -> Option<&Change> {
-        match &self.first {
-            Some((key, change)) if key == row => Some(change),
-            _ if self.rest.is_empty() => None,
-            _ => self.rest.get(row),
+        match self.sorted.binary_search_by(|(key, _)| key[..].cmp(row)) {
+            Ok(at) => Some(&self.sorted[at].1),
+            Err(_) if self.rest.is_empty() => None,
+            Err(_) => self.rest.get(row),
         }
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Change)> {
-        self.first.iter().map(|(row, change)| (row, change)).chain(&self.rest)
+        self.sorted.iter().map(|(row, change)| (row, change)).chain(&self.rest)
     }
 }
 
 impl IntoIterator for Changes {
     type Item = (Bytes, Change);
-    type IntoIter = std::iter::Chain<std::option::IntoIter<(Bytes, Change)>, indexmap::map::IntoIter<Bytes, Change>>;
+    type IntoIter = std::iter::Chain<smallvec::IntoIter<[(Bytes, Change); 1]>, indexmap::map::IntoIter<Bytes, Change>>;
 
     fn into_iter(self) -> Self::IntoIter {
-        self.first.into_iter().chain(self.rest)
+        self.sorted.into_iter().chain(self.rest)
     }
 }
 
@@ -322,7 +345,7 @@ impl Change {
     }
 
     fn put(&mut self, value: &[u8], revision: Revision, expiry: KeyExpiry) {
-        let head = ValueHead::after(self.present(), revision, expiry, value.len());
+        let head = ValueHead::after(self.present(), revision, expiry, value);
         self.after = Some(Some((head, head.encode(value))));
     }
 }

@@ -9,15 +9,15 @@ use super::{
     LevelMachine,
     commit::Cause,
     expiry::{EXPIRED_STEP, Expiry},
-    format,
+    first_layout, format,
     head::{StoredValue, ValueHead},
     layout::{self, FIRST_SCAN_ROWS},
     transaction::{self, Changes, Failure, Transaction, separate},
 };
 use crate::{
     api::{
-        Condition, Error, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest, WriteResponse,
-        limits::within, procedure::Notice,
+        Condition, Error, IdempotencyKey, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest,
+        WriteResponse, limits::within, procedure::Notice,
     },
     machine::command,
 };
@@ -26,6 +26,9 @@ use crate::{
 const CHECKED_KEYS_MAX: usize = 100_000;
 /// Maximum number of keys that a transaction clears.
 pub(super) const CLEARED_KEYS_MAX: usize = 100_000;
+
+/// An update with its idempotency key, or the reason why it does not decode.
+pub(super) type DecodedUpdate = crate::api::Result<(WriteRequest, Option<IdempotencyKey>)>;
 
 /// Work done by a transaction's steps so far, checked against its limits.
 #[derive(Default)]
@@ -78,12 +81,12 @@ impl Checked {
 
 impl LevelMachine {
     /// Executes the update in the entry at `index`. Returns the encoded reply.
-    pub(super) fn execute_update(&mut self, index: u64, data: &[u8]) -> Result<Bytes> {
+    pub(super) fn execute_update(&mut self, index: u64, decoded: DecodedUpdate) -> Result<Bytes> {
         // Replicas with an older version do nothing with the command either.
         if self.format < format::UPDATES {
             return Ok(command::encode_updated(&Err(command::unsupported())));
         }
-        let (update, once) = match command::decode_update(data) {
+        let (update, once) = match decoded {
             Ok((update, _)) if self.format < format::COLLECTIONS && format::needs_collections(&update) => {
                 return Ok(command::encode_updated(&Err(format::unsupported("steps for collections"))));
             }
@@ -164,6 +167,9 @@ impl LevelMachine {
         index: u64,
         transaction: &crate::api::Transaction,
     ) -> std::result::Result<Outcome, Failure> {
+        if self.format >= format::PROCEDURES {
+            first_layout::check_transaction(transaction)?;
+        }
         let (held, expired) = self.check_conditions(&transaction.conditions)?;
         let steps = if held { &transaction.then } else { &transaction.otherwise };
         let (results, changes) = self.run_steps(index, &expired, steps)?;
@@ -221,8 +227,8 @@ impl LevelMachine {
     }
 
     /// Like [`LevelMachine::current`], but also finds an expired key that is not deleted yet.
-    fn stored<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
-        let row = layout::data_key(key);
+    pub(super) fn stored<T>(&self, key: &[u8], inspect: impl FnOnce(Option<(ValueHead, &[u8])>) -> T) -> Result<T> {
+        let row = layout::lookup_key(key);
         transaction::current(&*self.kv, &self.batch, &row, |bytes| {
             bytes.map(|bytes| ValueHead::decode(&row, bytes)).transpose().map(inspect)
         })?

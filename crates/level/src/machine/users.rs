@@ -21,6 +21,7 @@ use super::{
     format,
     layout::{self, RowScan, VERSION, damaged},
     owners::{self, Actor, OWNER},
+    updates::DecodedUpdate,
 };
 use crate::{
     api::{
@@ -30,7 +31,7 @@ use crate::{
     },
     machine::{
         UserFeed,
-        command::{self, Command, decode_command, decode_update, encode_administered},
+        command::{self, Command, decode_command, encode_administered},
     },
 };
 
@@ -224,7 +225,14 @@ impl LevelMachine {
     }
 
     /// Checks that a user may execute the command in the entry at `index`, and sets the actor for its execution.
-    pub(super) fn admit(&mut self, index: u64, user: Option<UserId>, command: &[u8]) -> crate::api::Result<()> {
+    /// `update` is the decoded command if it is an update.
+    pub(super) fn admit(
+        &mut self,
+        index: u64,
+        user: Option<UserId>,
+        command: &[u8],
+        update: Option<&DecodedUpdate>,
+    ) -> crate::api::Result<()> {
         (self.actor, self.author) = (Actor::Anyone, user.unwrap_or(UserId::ANYONE));
         let Some(id) = user else {
             if self.users.is_empty() {
@@ -243,8 +251,11 @@ impl LevelMachine {
         }
         let Actor::Limited(_) = actor else { return Ok(()) };
         let user = &self.users.by_id[&id];
-        let creates =
-            if command::is_update(command) { self.check_update(user, command)? } else { self.check(user, command)? };
+        let creates = match update {
+            Some(Ok((update, once))) => self.check_update(user, update, *once)?,
+            Some(Err(error)) => return Err(error.clone()),
+            None => self.check(user, command)?,
+        };
         if creates && self.format < format::OWNERS {
             self.add_owner(index, id);
         }
@@ -265,11 +276,15 @@ impl LevelMachine {
     }
 
     /// Checks an update. Returns whether it creates something.
-    fn check_update(&self, user: &User, command: &[u8]) -> crate::api::Result<bool> {
-        let (update, once) = decode_update(command)?;
-        user.check_update(&update)?;
+    fn check_update(
+        &self,
+        user: &User,
+        update: &WriteRequest,
+        once: Option<IdempotencyKey>,
+    ) -> crate::api::Result<bool> {
+        user.check_update(update)?;
         self.check_session(user, once)?;
-        match &update {
+        match update {
             WriteRequest::Transaction(transaction) => {
                 for expiry in expiries(transaction) {
                     if let Expiry::Lease(lease) = expiry {

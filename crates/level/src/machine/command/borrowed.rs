@@ -37,11 +37,11 @@ pub(crate) enum OpRef<'a> {
 }
 
 impl OpRef<'_> {
-    /// Returns the lengths of the key and of the value.
-    pub(crate) fn lengths(&self) -> (usize, usize) {
+    /// Returns the key and the length of the value.
+    pub(crate) fn field(&self) -> (&[u8], usize) {
         match self {
-            OpRef::Put { key, value } => (key.len(), value.len()),
-            OpRef::Delete { key } | OpRef::Increment { key, .. } => (key.len(), 0),
+            OpRef::Put { key, value } => (key, value.len()),
+            OpRef::Delete { key } | OpRef::Increment { key, .. } => (key, 0),
         }
     }
 }
@@ -74,7 +74,7 @@ pub(crate) fn read_put(bytes: &[u8]) -> Option<(&[u8], &[u8], Option<Idempotency
 }
 
 /// Splits off a field of bytes with its length prefix. Returns the field and the rest.
-fn split_bytes(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(super) fn split_bytes(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(usize::try_from(u64::from_le_bytes(*len)).ok()?)
 }

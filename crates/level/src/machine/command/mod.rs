@@ -25,11 +25,11 @@ pub use order::encode_ordered;
 pub(crate) use order::split_previous;
 pub(crate) use space::{decode_quota, is_quota};
 pub use space::{encode_quota, may_grow};
+pub(crate) use update::{Outline, is_update, outline, unsupported};
 pub use update::{
     decode_found, decode_lookup, decode_update, decode_updated, encode_found, encode_lookup, encode_update,
     encode_update_of, encode_updated,
 };
-pub(crate) use update::{is_update, unsupported};
 pub use user::{decode_administered, encode_lookup_of, encode_query_of, encode_user_command};
 pub(crate) use user::{
     decode_stored_user, decode_user_command, encode_administered, encode_failure, encode_user, is_user_command,

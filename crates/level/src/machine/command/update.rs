@@ -12,10 +12,10 @@
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::{BUFFER_BYTES, append, decode, encode, user};
+use super::{BUFFER_BYTES, append, borrowed::split_bytes, decode, encode, user};
 use crate::api::{
-    Error, IdempotencyKey, NEEDS_FORMAT_2, ReadRequest, ReadResponse, Result, Revision, Transaction, UserId, Versioned,
-    WriteRequest, WriteResponse, limits::fields,
+    Effect, Effects, Error, IdempotencyKey, NEEDS_FORMAT_2, ReadRequest, ReadResponse, Result, Revision, Transaction,
+    UserId, Versioned, WriteRequest, WriteResponse, limits::fields, packed,
 };
 
 /// Version of these encodings, in their first byte.
@@ -41,7 +41,12 @@ pub fn encode_update(update: &WriteRequest, once: Option<IdempotencyKey>) -> Byt
 /// Encodes an update and its idempotency key, for the log. Replicas execute the update of a user only if the user may
 /// do that, from cluster format 3 on.
 pub fn encode_update_of(user: Option<UserId>, update: &WriteRequest, once: Option<IdempotencyKey>) -> Bytes {
-    let bytes = if let WriteRequest::Transaction(transaction) = update { transaction_bytes(transaction) } else { 0 };
+    let bytes = match update {
+        WriteRequest::Transaction(transaction) => transaction_bytes(transaction),
+        WriteRequest::Effects(effects) => effects_bytes(effects),
+        WriteRequest::Signal(data) => data.len(),
+        _ => 0,
+    };
     append(user::begin(user, BUFFER_BYTES + bytes), VERSION, &(update, once))
 }
 
@@ -51,6 +56,33 @@ pub fn encode_update_of(user: Option<UserId>, update: &WriteRequest, once: Optio
 /// [`Error::Protocol`] if the bytes are not exactly one update of this version.
 pub fn decode_update(bytes: &[u8]) -> Result<(WriteRequest, Option<IdempotencyKey>)> {
     decode(VERSION, "update", bytes)
+}
+
+/// What the start of an encoded update says about its cost.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Outline {
+    /// [`Effects`] without conditions.
+    Effects {
+        writes: usize,
+        key_bytes: usize,
+        expected: usize,
+    },
+    Signal,
+}
+
+/// Outlines the most frequent updates of procedures in constant time. Returns `None` for all others.
+pub(crate) fn outline(bytes: &[u8]) -> Option<Outline> {
+    // The version, and the variant of `WriteRequest`.
+    match bytes.split_first_chunk()? {
+        ([VERSION, 6, 0, 0, 0], rest) => {
+            let (packed, rest) = split_bytes(rest)?;
+            let (writes, key_bytes, _) = packed::split_totals(packed)?;
+            let expected = u64::from_le_bytes(*rest.strip_prefix(&[0; 8])?.first_chunk()?);
+            Some(Outline::Effects { writes, key_bytes, expected: usize::try_from(expected).ok()? })
+        }
+        ([VERSION, 7, 0, 0, 0], _) => Some(Outline::Signal),
+        _ => None,
+    }
 }
 
 /// Encodes the reply to an update.
@@ -105,8 +137,16 @@ fn decode_result<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T> {
 /// Returns about the encoded length of a transaction, so that its buffer rarely grows.
 fn transaction_bytes(transaction: &Transaction) -> usize {
     let steps = transaction.then.len() + transaction.otherwise.len();
-    let fields = fields(transaction).flatten().map(|(key, value)| key + value).sum::<usize>();
+    let fields = fields(transaction).flatten().map(|(_, key, value)| key + value).sum::<usize>();
     STEP_BYTES * (transaction.conditions.len() + steps) + fields
+}
+
+/// Returns about the encoded length of effects, so that their buffer rarely grows.
+fn effects_bytes(effects: &Effects) -> usize {
+    let value = |effect: &Effect| if let Effect::Put(value, _) = effect { value.len() } else { 0 };
+    let writes = effects.writes.iter().map(|(key, effect)| key.len().min(STEP_BYTES) + 8 + value(effect));
+    let expected = effects.expected.iter().map(|expected| STEP_BYTES + expected.key.len());
+    STEP_BYTES + effects.reply.len() + writes.chain(expected).sum::<usize>()
 }
 
 #[cfg(test)]

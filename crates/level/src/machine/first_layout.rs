@@ -1,0 +1,63 @@
+//! Rejection of writes in the first layout of Redis collections, from cluster format 7 on.
+//!
+//! Such a write may still be in flight when the format switches. It would change a collection's elements without its
+//! head, whose size would then be wrong.
+
+use super::command::OpRef;
+use crate::api::{
+    Error, KeyRange, Result, Step, Transaction,
+    collection::{CollectionHead, is_first_layout, split_element},
+};
+
+/// Checks a plain transaction.
+pub(super) fn check_ops(ops: &[OpRef<'_>]) -> Result<()> {
+    let puts_head = |op: &OpRef<'_>| matches!(op, OpRef::Put { value, .. } if CollectionHead::parse(value).is_some());
+    if ops.iter().any(|op| is_first_layout(op.field().0)) && !ops.iter().any(puts_head) {
+        return Err(rejected());
+    }
+    Ok(())
+}
+
+/// Checks both branches of a transaction.
+pub(super) fn check_transaction(transaction: &Transaction) -> Result<()> {
+    let (mut writes_element, mut puts_head) = (false, false);
+    for step in transaction.then.iter().chain(&transaction.otherwise) {
+        match step {
+            Step::Get(_) | Step::Expire { .. } => {}
+            Step::Put { key, value, .. } => {
+                writes_element |= is_first_layout(key);
+                puts_head |= CollectionHead::parse(value).is_some();
+            }
+            Step::Delete(key) | Step::Increment(key, _) | Step::TryIncrement(key, _) => {
+                writes_element |= is_first_layout(key);
+            }
+            Step::Clear { range, .. } => writes_element |= is_within_collection(range),
+            Step::Create { key, elements, .. } | Step::DeleteEmpty { key, elements, .. } => {
+                if is_first_layout(key) || is_within_collection(elements) {
+                    return Err(rejected());
+                }
+            }
+            Step::Push { list: prefix, .. }
+            | Step::Trim { list: prefix, .. }
+            | Step::Rank { ranking: prefix, .. }
+            | Step::Unrank { ranking: prefix, .. } => {
+                if is_first_layout(prefix) {
+                    return Err(rejected());
+                }
+            }
+        }
+    }
+    if writes_element && !puts_head { Err(rejected()) } else { Ok(()) }
+}
+
+fn is_within_collection(range: &KeyRange) -> bool {
+    let element = range.start().filter(|start| is_first_layout(start)).and_then(split_element);
+    element.is_some_and(|(prefix, _)| range.has_prefix(prefix))
+}
+
+/// Sessions store this text, so it must never change.
+fn rejected() -> Error {
+    let why = "cannot write a Redis collection in the layout from before cluster format 7; \
+               use the Redis port or a current version of `coracle load`";
+    Error::Rejected(why.to_owned())
+}

@@ -1,0 +1,268 @@
+//! Garbage collection of the elements whose collection has ended, from cluster format 7 on.
+//!
+//! | Row | Key | Value |
+//! |---|---|---|
+//! | ended collection | `c`, position (u64) | version byte, the collection's version, its key |
+//! | queue | `w` | version byte, first position, position after the last, work owed |
+//!
+//! The entry that removes a head only queues its collection, and time entries delete the elements in bounded steps.
+//! While the queue is not empty, each added element enlarges the next step, so clients cannot outrun the collector.
+//!
+//! The queue can be as long as the key space, so it is not held in memory. Its rows never change, and a replica deletes
+//! the finished ones only while no snapshot is being read. They therefore need no history.
+
+use std::{ops::Bound, sync::Arc};
+
+use bytes::{Buf, BufMut, Bytes};
+use coracle_core::{LogTime, TIME_RESOLUTION};
+use coracle_storage::{KvStore, Result, ScanRange};
+
+use super::{
+    LevelMachine,
+    batch::Batch,
+    commit::Cause,
+    head::ValueHead,
+    layout::{self, FIRST_SCAN_ROWS, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
+    transaction::Changes,
+};
+use crate::api::{
+    KeyRange,
+    collection::{ELEMENTS, GUARDS, elements_prefix},
+};
+
+/// Kind of the rows of ended collections.
+pub(super) const ENDED: u8 = b'c';
+/// Key of the row with the [`Queue`], and its kind.
+pub(super) const QUEUE: u8 = b'w';
+
+/// Work that a time entry does at least, if there is that much. A small row is one unit. Like the other amounts, this
+/// is part of the cluster format.
+pub(super) const STEP: u64 = 1000;
+/// Work that a time entry does at most. The rest stays owed.
+const STEP_MAX: u64 = 100_000;
+/// Work for a collection, apart from its elements.
+const COLLECTION_WORK: u64 = 4;
+/// Number of bytes that count as one more unit.
+const UNIT_BYTES: usize = 1024;
+
+/// The replicated state of the queue, apart from its rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Queue {
+    first: u64,
+    end: u64,
+    /// Work that the next time entries must do to keep up with the writes.
+    owed: u64,
+}
+
+impl Queue {
+    pub(super) fn row(self) -> (Bytes, Bytes) {
+        let mut value = vec![VERSION];
+        [self.first, self.end, self.owed].into_iter().for_each(|number| value.put_u64(number));
+        (Bytes::from_static(&[QUEUE]), value.into())
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Result<Queue> {
+        let mut rest = after_version(&[QUEUE], value, 24)?;
+        let queue = Queue { first: rest.get_u64(), end: rest.get_u64(), owed: rest.get_u64() };
+        let is_valid = rest.is_empty() && queue.first <= queue.end;
+        if is_valid { Ok(queue) } else { Err(damaged(&[QUEUE], "invalid garbage queue")) }
+    }
+}
+
+/// The queue of ended collections, including changes that are not written to the store yet.
+#[derive(Debug)]
+pub(super) struct Garbage {
+    queue: Queue,
+    /// The queue in the store.
+    written: Queue,
+    /// Position before which this replica's store has no rows.
+    trimmed: u64,
+    /// Shared with each [`QueuedRows`].
+    readers: Arc<()>,
+}
+
+/// Rows of the queue, which stay in the store until this is dropped.
+pub(super) struct QueuedRows {
+    pub(super) range: ScanRange,
+    _reader: Arc<()>,
+}
+
+impl Garbage {
+    pub(super) fn load(kv: &dyn KvStore) -> Result<Garbage> {
+        let queue = kv.get(&[QUEUE])?.map_or(Ok(Queue::default()), |value| Queue::decode(&value))?;
+        Ok(Garbage { queue, written: queue, trimmed: 0, readers: Arc::default() })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.queue.first == self.queue.end
+    }
+
+    /// Returns the position after the last collection.
+    pub(super) fn end(&self) -> u64 {
+        self.queue.end
+    }
+
+    /// Returns whether a full step is waiting. Less can wait for the next regular time entry.
+    pub(super) fn is_overdue(&self) -> bool {
+        !self.is_empty() && self.queue.owed >= STEP
+    }
+
+    /// Returns when the next step is due, given the time of the last time entry.
+    pub(super) fn next_deadline(&self, time: LogTime) -> Option<LogTime> {
+        (!self.is_empty()).then(|| if self.is_overdue() { time } else { time.after(TIME_RESOLUTION) })
+    }
+
+    /// Returns the queue's row, unless no collection has ever ended.
+    pub(super) fn row(&self) -> Option<(Bytes, Bytes)> {
+        (self.queue.end > 0).then(|| self.queue.row())
+    }
+
+    /// Returns the rows of the waiting collections, if there are any.
+    pub(super) fn queued_rows(&self) -> Option<QueuedRows> {
+        let rows = || QueuedRows { range: rows(self.queue.first, self.queue.end), _reader: self.readers.clone() };
+        (!self.is_empty()).then(rows)
+    }
+
+    /// Queues a collection.
+    pub(super) fn add(&mut self, key: &[u8], version: u64, batch: &mut Batch) {
+        batch.set(numbered_key(ENDED, self.queue.end, &[]), Some(numbered_key(VERSION, version, key)));
+        self.queue.end = self.queue.end.saturating_add(1);
+        self.queue.owed = self.queue.owed.saturating_add(collection_work(key));
+    }
+
+    /// Accounts for a change to the current value in `row`. `None` stands for an absent key.
+    pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+        if !self.is_empty() && layout::user_key(row).starts_with(ELEMENTS) {
+            let work = |head: Option<ValueHead>| head.map_or(0, |head| element_work(row, head));
+            self.queue.owed = self.queue.owed.saturating_add(work(after).saturating_sub(work(before)));
+        }
+    }
+
+    /// Adds the queue's row to the batch if it has changed.
+    pub(super) fn write(&mut self, batch: &mut Batch) {
+        if std::mem::replace(&mut self.written, self.queue) != self.queue {
+            let (row, value) = self.queue.row();
+            batch.set_table(|| (row, Some(value)));
+        }
+    }
+
+    /// Deletes up to `limit` rows of finished collections, unless a snapshot may still need them.
+    pub(super) fn trim(&mut self, kv: &dyn KvStore, mut limit: u64, batch: &mut Batch) -> Result<()> {
+        if self.trimmed == self.queue.first || Arc::strong_count(&self.readers) > 1 {
+            return Ok(());
+        }
+        let finished = rows(std::mem::replace(&mut self.trimmed, self.queue.first), self.queue.first);
+        layout::visit(kv, finished, layout::SCAN_ROWS, |row, _| {
+            if limit == 0 {
+                self.trimmed = parse_numbered(row)?.0;
+                return Ok(false);
+            }
+            limit -= 1;
+            batch.set(Bytes::copy_from_slice(row), None);
+            Ok(true)
+        })
+    }
+}
+
+/// Returns the range of the rows from position `first` up to but excluding `end`.
+fn rows(first: u64, end: u64) -> ScanRange {
+    let (from, to) = (numbered_key(ENDED, first, &[]), numbered_key(ENDED, end, &[]));
+    ScanRange { from: Bound::Included(from), to: Bound::Excluded(to), reverse: false }
+}
+
+/// Decodes the row of an ended collection: its position, version and key.
+pub(super) fn parse<'a>(row: &[u8], value: &'a [u8]) -> Result<(u64, u64, &'a [u8])> {
+    let ((position, rest), mut value) = (parse_numbered(row)?, after_version(row, value, 8)?);
+    if rest.is_empty() { Ok((position, value.get_u64(), value)) } else { Err(damaged(row, "invalid queue position")) }
+}
+
+fn collection_work(key: &[u8]) -> u64 {
+    COLLECTION_WORK + (key.len() / UNIT_BYTES) as u64
+}
+
+fn element_work(row: &[u8], head: ValueHead) -> u64 {
+    1 + ((row.len() + head.value_len) / UNIT_BYTES) as u64
+}
+
+impl LevelMachine {
+    /// Deletes the next elements of the collections before position `end`. The store must have all changes of earlier
+    /// entries, which must have queued those collections, and this entry may only have deleted keys.
+    pub(super) fn collect_garbage(&mut self, index: u64, end: u64) -> Result<()> {
+        let Queue { first, owed, .. } = self.garbage.queue;
+        if first == end {
+            return Ok(());
+        }
+        let step = owed.clamp(STEP, STEP_MAX);
+        let (mut room, mut changes, mut next) = (step, Changes::default(), end);
+        for queued in RowScan::new(&*self.kv, rows(first, end)) {
+            let (row, value) = queued?;
+            let (position, version, key) = parse(&row, &value)?;
+            room = room.saturating_sub(collection_work(key));
+            if room == 0 || !self.take_elements(key, version, &mut room, &mut changes)? {
+                next = position;
+                break;
+            }
+        }
+        self.commit(index, changes, Cause::Garbage)?;
+        let queue = &mut self.garbage.queue;
+        queue.first = next;
+        queue.owed = if next < end {
+            owed.saturating_sub(step).saturating_add(STEP)
+        } else {
+            COLLECTION_WORK.saturating_mul(queue.end - end)
+        };
+        self.garbage.trim(&*self.kv, (next - first).saturating_add(STEP), &mut self.batch)?;
+        self.garbage.write(&mut self.batch);
+        Ok(())
+    }
+
+    /// Adds the deletion of a collection's elements to `changes` while there is room. Returns whether it has finished.
+    fn take_elements(&self, key: &[u8], version: u64, room: &mut u64, changes: &mut Changes) -> Result<bool> {
+        // The head may be back, or have moved between the key and its guard. Its next removal queues it again.
+        for holder in [key, &[GUARDS, key].concat()] {
+            if self.stored(holder, |found| found.is_some_and(|(head, _)| head.collection == Some(version)))? {
+                return Ok(true);
+            }
+        }
+        let (elements, mut is_finished) = (KeyRange::prefix(elements_prefix(key, version)).data(false), true);
+        layout::visit(&*self.kv, elements, FIRST_SCAN_ROWS, |row, bytes| {
+            is_finished = *room > 0;
+            if is_finished && self.batch.row(row).is_none() {
+                let (head, _) = ValueHead::decode(row, bytes)?;
+                *room = room.saturating_sub(element_work(row, head));
+                changes.delete(Bytes::copy_from_slice(row), Some(head))?;
+            }
+            Ok(is_finished)
+        })?;
+        Ok(is_finished)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::machine::map_store::MapStore;
+
+    #[test]
+    fn rows_keep_their_encoding() {
+        let (mut garbage, mut batch) = (Garbage::load(&MapStore::new()).unwrap(), Batch::new(true));
+        garbage.add(b"k", 258, &mut batch);
+        garbage.write(&mut batch);
+        let stored = |row: &[u8]| batch.row(row).cloned().flatten().unwrap();
+        assert_eq!(stored(b"c\0\0\0\0\0\0\0\0")[..], *b"\x02\0\0\0\0\0\0\x01\x02k");
+        assert_eq!(stored(b"w")[..], *b"\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x04");
+    }
+
+    proptest! {
+        #[test]
+        fn any_row_that_decodes_is_canonical(rest in prop::collection::vec(0..3_u8, 0..27), row: Vec<u8>) {
+            let value = [&[VERSION], &rest[..]].concat();
+            if let Ok(queue) = Queue::decode(&value) {
+                prop_assert_eq!(&queue.row().1[..], &value[..]);
+            }
+            prop_assert_eq!(parse(&row, &value).is_ok(), row.len() == 9 && rest.len() >= 8);
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! The number of keys in each key space, from cluster format 7 on.
+//!
+//! | Row | Key | Value |
+//! |---|---|---|
+//! | key counts | `n` | version byte, number of spaces (u16), keys and expiring keys of each, first uncounted row if any |
+//!
+//! Keys from before the format switch are counted in steps, like the [data size](super::size).
+
+use std::ops::Bound;
+
+use bytes::{Buf, BufMut, Bytes};
+use coracle_storage::{KvStore, Result, ScanRange};
+
+use super::{
+    LevelMachine,
+    batch::Batch,
+    format,
+    head::{KeyExpiry, ValueHead},
+    layout::{self, FIRST_SCAN_ROWS, damaged},
+};
+use crate::api::{
+    collection::{SPACES_MAX, client_ranges, space},
+    procedure::KeyCount,
+};
+
+/// Key of the row, and its kind.
+pub(super) const KEY_COUNTS: u8 = b'n';
+
+/// The running counts, including changes that are not written to the store yet.
+#[derive(Debug)]
+pub(super) struct KeyCounts {
+    /// Counts by space, up to the highest space that has had a key.
+    spaces: Vec<KeyCount>,
+    /// First row that the counts do not cover, or `None` once they cover all. Before format 7, they cover no row.
+    uncounted: Option<Bytes>,
+    /// Whether the stored row is outdated.
+    is_dirty: bool,
+}
+
+impl KeyCounts {
+    pub(super) fn load(kv: &dyn KvStore) -> Result<KeyCounts> {
+        let uncounted = Some(Bytes::from_static(&[layout::DATA]));
+        let unknown = KeyCounts { spaces: Vec::new(), uncounted, is_dirty: false };
+        kv.get(&[KEY_COUNTS])?.map_or(Ok(unknown), |value| KeyCounts::decode(&value))
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Result<KeyCounts> {
+        let invalid = || damaged(&[KEY_COUNTS], "invalid key counts");
+        let mut rest = layout::after_version(&[KEY_COUNTS], value, 2)?;
+        let len = usize::from(rest.get_u16());
+        if len > SPACES_MAX || rest.len() < 16 * len {
+            return Err(invalid());
+        }
+        let spaces = (0..len).map(|_| KeyCount { keys: rest.get_u64(), expiring: rest.get_u64() }).collect();
+        let uncounted = match rest.first() {
+            None => None,
+            Some(&layout::DATA) => Some(Bytes::copy_from_slice(rest)),
+            Some(_) => return Err(invalid()),
+        };
+        Ok(KeyCounts { spaces, uncounted, is_dirty: false })
+    }
+
+    pub(super) fn row(&self) -> (Bytes, Bytes) {
+        let cursor = self.uncounted.as_deref().unwrap_or_default();
+        let mut value = Vec::with_capacity(3 + 16 * self.spaces.len() + cursor.len());
+        value.put_u8(layout::VERSION);
+        value.put_u16(self.spaces.len() as u16);
+        for count in &self.spaces {
+            value.put_u64(count.keys);
+            value.put_u64(count.expiring);
+        }
+        value.put_slice(cursor);
+        (Bytes::from_static(&[KEY_COUNTS]), value.into())
+    }
+
+    /// Returns the counts by space, once all keys are counted. Later spaces are empty.
+    pub(super) fn totals(&self) -> Option<&[KeyCount]> {
+        self.uncounted.is_none().then_some(&self.spaces)
+    }
+
+    /// Declares that the store has no data, so that there is nothing to count.
+    pub(super) fn start_empty(&mut self) {
+        self.uncounted = None;
+    }
+
+    /// Accounts for a change to the current value in `row`. `None` stands for an absent key.
+    pub(super) fn record(&mut self, row: &[u8], before: Option<ValueHead>, after: Option<ValueHead>) {
+        let expires = |head: Option<ValueHead>| head.map(|head| head.expiry != KeyExpiry::Never);
+        let (before, after) = (expires(before), expires(after));
+        if before == after || self.uncounted.as_ref().is_some_and(|first| row >= &first[..]) {
+            return;
+        }
+        let Some(space) = space(layout::user_key(row)) else { return };
+        if self.spaces.len() <= space {
+            self.spaces.resize(space + 1, KeyCount::default());
+        }
+        let count = &mut self.spaces[space];
+        count.keys = count.keys.saturating_add_signed(i64::from(after.is_some()) - i64::from(before.is_some()));
+        count.expiring =
+            count.expiring.saturating_add_signed(i64::from(after == Some(true)) - i64::from(before == Some(true)));
+        self.is_dirty = true;
+    }
+
+    /// Adds the row to the batch if it has changed.
+    pub(super) fn write(&mut self, batch: &mut Batch) {
+        if std::mem::take(&mut self.is_dirty) {
+            batch.set_table(|| {
+                let (row, value) = self.row();
+                (row, Some(value))
+            });
+        }
+    }
+}
+
+impl LevelMachine {
+    /// Returns whether older keys remain to be counted.
+    pub(super) fn is_counting_keys(&self) -> bool {
+        self.format >= format::PROCEDURES && self.key_counts.uncounted.is_some()
+    }
+
+    /// Counts the next keys. The store must have all changes of earlier entries, and this entry may only have deleted
+    /// keys.
+    pub(super) fn count_keys(&mut self, (rows_max, bytes_max): (usize, usize)) -> Result<()> {
+        let LevelMachine { kv, batch, key_counts: counts, .. } = self;
+        let Some(first) = counts.uncounted.take_if(|_| self.format >= format::PROCEDURES) else { return Ok(()) };
+        let (mut rows, mut bytes) = (0, 0);
+        for range in client_ranges() {
+            let range = range.data(false);
+            let is_ahead = matches!(&range.from, Bound::Included(from) if *from > first);
+            let range = if is_ahead { range } else { ScanRange { from: Bound::Included(first.clone()), ..range } };
+            layout::visit(&**kv, range, FIRST_SCAN_ROWS, |row, value| {
+                if rows == rows_max || bytes >= bytes_max {
+                    counts.uncounted = Some(Bytes::copy_from_slice(row));
+                    return Ok(false);
+                }
+                (rows, bytes) = (rows + 1, bytes + row.len() + value.len());
+                if batch.row(row).is_none() {
+                    counts.record(row, None, Some(ValueHead::decode(row, value)?.0));
+                }
+                Ok(true)
+            })?;
+            if counts.uncounted.is_some() {
+                break;
+            }
+        }
+        counts.is_dirty = true;
+        counts.write(batch);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn row_keeps_its_encoding() {
+        let (spaces, uncounted) = (vec![KeyCount { keys: 2, expiring: 1 }], Some(Bytes::from("dk")));
+        let (row, value) = KeyCounts { spaces, uncounted, is_dirty: false }.row();
+        assert_eq!((&row[..], &value[..]), (&b"n"[..], &b"\x02\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x01dk"[..]));
+    }
+
+    proptest! {
+        #[test]
+        fn any_row_that_decodes_is_canonical(rest in prop::collection::vec(prop::sample::select(&b"\0\0\x01d"[..]), 0..24)) {
+            let value = [&[layout::VERSION], &rest[..]].concat();
+            if let Ok(counts) = KeyCounts::decode(&value) {
+                prop_assert_eq!(&counts.row().1[..], &value[..]);
+            }
+        }
+    }
+}
