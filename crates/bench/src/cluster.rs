@@ -155,7 +155,7 @@ impl From<Options> for Plan {
 }
 
 /// Checks a value of `--baseline`.
-fn binary(value: &str) -> Result<PathBuf, String> {
+pub(crate) fn binary(value: &str) -> Result<PathBuf, String> {
     let path = fs::canonicalize(value).map_err(|error| error.to_string())?;
     if path.is_file() { Ok(path) } else { Err("not a file".to_owned()) }
 }

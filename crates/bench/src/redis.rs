@@ -4,6 +4,8 @@
 //! The same minimal client is used for Coracle and Redis, with a connection for each client. The systems run at the
 //! same time and are measured in turn.
 
+mod jobs;
+
 use std::{
     cell::Cell,
     io::{self, Write},
@@ -14,6 +16,7 @@ use std::{
 
 use tokio::{task::JoinSet, time};
 
+use self::jobs::Jobs;
 use crate::{
     ENTRY_BYTES,
     cluster::{
@@ -38,7 +41,8 @@ pub struct Options {
     /// Run one short round, as a smoke test. The results are not reliable.
     #[arg(long)]
     quick: bool,
-    /// Measure only this row: set-1, set-64, set-pipeline or get-64; can be repeated.
+    /// Measure only this row: set-1, set-64, set-pipeline, get-64, incr, eval, zincrby, lmove, xadd or bullmq; can be
+    /// repeated.
     #[arg(long, value_name = "ROW", value_parser = named)]
     only: Vec<Row>,
     /// Number of rounds [default: 5, or 1 with --quick].
@@ -47,6 +51,9 @@ pub struct Options {
     /// Data directory [default: the system temp directory].
     #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
     dir: PathBuf,
+    /// Also measure SET and GET on this `coracle` binary, such as a build from before your change.
+    #[arg(long, value_name = "BINARY", value_parser = cluster::binary)]
+    baseline: Option<PathBuf>,
 }
 
 /// Row of the table.
@@ -56,16 +63,42 @@ struct Row {
     name: &'static str,
     title: &'static str,
     clients: usize,
-    /// Number of commands that a client sends at once.
-    pipeline: usize,
-    is_read: bool,
+    workload: Workload,
 }
 
-const ROWS: [Row; 4] = [
-    Row { name: "set-1", title: "SET, 1 client", clients: 1, pipeline: 1, is_read: false },
-    Row { name: "set-64", title: "SET, 64 clients", clients: 64, pipeline: 1, is_read: false },
-    Row { name: "set-pipeline", title: "SET, 64 clients, pipeline of 16", clients: 64, pipeline: 16, is_read: false },
-    Row { name: "get-64", title: "GET, 64 clients", clients: 64, pipeline: 1, is_read: true },
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Workload {
+    /// `SET` on many keys, with this number of commands at once.
+    Set(usize),
+    /// `GET` on many keys.
+    Get,
+    /// One command on one key.
+    BusyKey(&'static [&'static str]),
+    /// BullMQ jobs. The row's clients are the worker's concurrency.
+    Jobs,
+}
+
+/// A rate limiter.
+const LIMITER: &str = "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('pexpire', KEYS[1], 600000) end \
+                       return {n, redis.call('pttl', KEYS[1])}";
+/// The list that `LMOVE` rotates.
+const RING: &str = "ring";
+
+const fn busy_key(name: &'static str, title: &'static str, command: &'static [&'static str]) -> Row {
+    Row { name, title, clients: 32, workload: Workload::BusyKey(command) }
+}
+
+const ROWS: [Row; 10] = [
+    Row { name: "set-1", title: "SET, 1 client", clients: 1, workload: Workload::Set(1) },
+    Row { name: "set-64", title: "SET, 64 clients", clients: 64, workload: Workload::Set(1) },
+    Row { name: "set-pipeline", title: "SET, 64 clients, pipeline of 16", clients: 64, workload: Workload::Set(16) },
+    Row { name: "get-64", title: "GET, 64 clients", clients: 64, workload: Workload::Get },
+    busy_key("incr", "INCR, 32 clients on one key", &["INCR", "counter"]),
+    busy_key("eval", "EVAL, 32 clients on one key", &["EVAL", LIMITER, "1", "limit"]),
+    busy_key("zincrby", "ZINCRBY, 32 clients on one key", &["ZINCRBY", "board", "1", "ada"]),
+    busy_key("lmove", "LMOVE, 32 clients on one key", &["LMOVE", RING, RING, "LEFT", "RIGHT"]),
+    busy_key("xadd", "XADD, 32 clients on one key", &["XADD", "events", "*", "user", "ada"]),
+    Row { name: "bullmq", title: "BullMQ jobs, concurrency 32", clients: 32, workload: Workload::Jobs },
 ];
 
 /// Returns the row with a name.
@@ -77,14 +110,17 @@ fn named(name: &str) -> Result<Row, String> {
 /// Systems that are measured at the same time.
 struct Systems {
     coracle: System,
+    baseline: Option<System>,
     redis: System,
-    etcd: System,
+    /// Runs only if a row has a single client. etcd has a different protocol, so only that latency is comparable.
+    etcd: Option<System>,
 }
 
 /// Samples of a row, one for each round.
 #[derive(Default)]
 struct Measured {
     coracle: Vec<Sample>,
+    baseline: Vec<Sample>,
     redis: Vec<Sample>,
     /// Puts of etcd, if the row is compared with them.
     etcd: Vec<Sample>,
@@ -99,20 +135,22 @@ pub fn run(options: Options) -> io::Result<()> {
 }
 
 async fn measure(options: Options) -> Result<(), Failure> {
-    let Options { quick, only, rounds, dir } = options;
+    let Options { quick, only, rounds, dir, baseline } = options;
     let (usual_rounds, warm_up, window) = if quick { (1, 300, 1000) } else { (5, 700, 3000) };
     let timing = Timing { warm_up: Duration::from_millis(warm_up), window: Duration::from_millis(window) };
     let (rows, rounds) = (if only.is_empty() { ROWS.to_vec() } else { only }, rounds.unwrap_or(usual_rounds));
     let progress = Progress::new();
-    progress.show("starting Coracle, Redis and etcd")?;
+    progress.show("starting the servers")?;
+    let storage = || cluster::STORAGE.to_owned();
     let systems = Systems {
-        coracle: start(&dir).await?,
-        redis: System::start(&Kind::Redis, 1, &dir).await?,
-        etcd: System::start(&Kind::Etcd, NODES, &dir).await?,
+        coracle: start(Kind::Coracle { storage: storage() }, &dir).await?,
+        baseline: match baseline {
+            Some(binary) => Some(start(Kind::Baseline { storage: storage(), binary }, &dir).await?),
+            None => None,
+        },
+        redis: start(Kind::Redis, &dir).await?,
+        etcd: if rows.iter().any(|row| row.clients == 1) { Some(start(Kind::Etcd, &dir).await?) } else { None },
     };
-    for system in [&systems.redis, &systems.etcd] {
-        cluster::fill(system, Filling::once(KEYS, ENTRY_BYTES), |_| Ok(())).await?;
-    }
     progress.clear()?;
     let (machine, load) = (machine::describe(), machine::load().unwrap_or_else(|| "unknown".to_owned()));
     let file_system = machine::file_system(&dir).unwrap_or_else(|| "an unknown file system".to_owned());
@@ -124,6 +162,10 @@ async fn measure(options: Options) -> Result<(), Failure> {
         timing.window
     )?;
     for row in rows {
+        if row.workload == Workload::Jobs && !jobs::is_available() {
+            eprintln!("warning: skipping the BullMQ row; it needs `node` and `npm` on the PATH");
+            continue;
+        }
         let mut measured = Measured::default();
         for round in 0..rounds {
             progress.show(&format!("{}: round {} of {rounds}", row.title, round + 1))?;
@@ -135,12 +177,17 @@ async fn measure(options: Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Starts Coracle with a port for Redis clients.
-async fn start(dir: &Path) -> Result<System, Failure> {
-    let storage = cluster::STORAGE.to_owned();
+/// Starts a system, and writes its keys.
+async fn start(kind: Kind, dir: &Path) -> Result<System, Failure> {
     let port = ["--redis", "127.0.0.1:0"].map(str::to_owned);
-    let system = System::start_with(&Kind::Coracle { storage }, NODES, &port, dir).await?;
+    let (nodes, options) =
+        (if kind == Kind::Redis { 1 } else { NODES }, if kind.is_coracle() { &port[..] } else { &[] });
+    let system = System::start_with(&kind, nodes, options, dir).await?;
     cluster::fill(&system, Filling::once(KEYS, ENTRY_BYTES), |_| Ok(())).await?;
+    if kind != Kind::Etcd {
+        let address = address(&system, system.wait_until_ready().await?).await?;
+        RedisClient::connect(&address).await?.call(&["RPUSH", RING, "a", "b", "c"]).await?;
+    }
     Ok(system)
 }
 
@@ -152,12 +199,13 @@ async fn measure_round(
     is_reversed: bool,
     measured: &mut Measured,
 ) -> Result<(), Failure> {
-    let Measured { coracle, redis, etcd } = measured;
-    let mut turns = vec![(&systems.coracle, coracle), (&systems.redis, redis)];
-    // Only single-client latency is comparable with etcd, which has a different protocol.
-    if row.clients == 1 {
-        turns.push((&systems.etcd, etcd));
-    }
+    let Measured { coracle, baseline, redis, etcd } = measured;
+    let mut turns = vec![(&systems.coracle, coracle)];
+    // Earlier releases lack the commands of the other rows.
+    let has_baseline = matches!(row.workload, Workload::Set(_) | Workload::Get);
+    turns.extend(systems.baseline.as_ref().filter(|_| has_baseline).map(|system| (system, baseline)));
+    turns.push((&systems.redis, redis));
+    turns.extend(systems.etcd.as_ref().filter(|_| row.clients == 1).map(|system| (system, etcd)));
     if is_reversed {
         turns.reverse();
     }
@@ -186,11 +234,18 @@ async fn run_row(system: &System, row: Row, timing: Timing) -> Result<Sample, Fa
     let address = address(system, leader).await?;
     let shared = Shared { row, data: Data::new(ENTRY_BYTES), next: Cell::new(0), recorder: Recorder::new()? };
     let (shared, mut tasks) = (Rc::new(shared), JoinSet::new());
-    for _ in 0..row.clients {
-        tasks.spawn_local(run_client(RedisClient::connect(&address).await?, Rc::clone(&shared)));
+    let mut warm_up = timing.warm_up;
+    if row.workload == Workload::Jobs {
+        let (jobs, shared) = (Jobs::start(&address, row.clients).await?, Rc::clone(&shared));
+        tasks.spawn_local(async move { jobs.record(&shared.recorder).await });
+        // Node.js compiles its hot code first.
+        warm_up *= 3;
+    } else {
+        for _ in 0..row.clients {
+            tasks.spawn_local(run_client(RedisClient::connect(&address).await?, Rc::clone(&shared)));
+        }
     }
-    let window = timing.wait_for_window();
-    Ok(measure_tasks(system, leader, tasks, &shared.recorder, timing.warm_up, window).await?.0)
+    Ok(measure_tasks(system, leader, tasks, &shared.recorder, warm_up, timing.wait_for_window()).await?.0)
 }
 
 /// Returns a node's address for Redis clients. Coracle prints it when it is ready.
@@ -211,13 +266,16 @@ pub(crate) async fn address(system: &System, node: usize) -> Result<String, Fail
 }
 
 async fn run_client(mut client: RedisClient, shared: Rc<Shared>) -> Result<(), Failure> {
-    let Row { pipeline, is_read, .. } = shared.row;
+    let workload = shared.row.workload;
+    let pipeline = if let Workload::Set(pipeline) = workload { pipeline } else { 1 };
     while !shared.recorder.is_over() {
         let first = shared.next.replace(shared.next.get() + pipeline as u64);
         let entry = |number| (key(scatter(number, KEYS)), shared.data.value(number));
         let entries: Vec<_> = (first..first + pipeline as u64).map(entry).collect();
         let begun = Instant::now();
-        if is_read {
+        if let Workload::BusyKey(command) = workload {
+            client.call(command).await?;
+        } else if workload == Workload::Get {
             let length = client.get(entries[0].0.clone()).await?;
             if length != Some(ENTRY_BYTES) {
                 return Err(format!("a get did not return the expected {ENTRY_BYTES}-byte value").into());
@@ -231,26 +289,37 @@ async fn run_client(mut client: RedisClient, shared: Rc<Shared>) -> Result<(), F
 }
 
 const HEAD: &str = "\
-| Workload | System | Ops/s (min to max) | p50 latency (ms) | p99 latency (ms) | Server CPU per op (µs) | Client CPU per op (µs) |
-|---|---|---|---|---|---|---|";
+| Workload | System | Ops/s (min to max) | Ratio to redis-server | p50 latency (ms) | p99 latency (ms) | Server CPU per op (µs) | Client CPU per op (µs) |
+|---|---|---|---|---|---|---|---|";
 
 impl Measured {
     /// Returns the lines for the table with the results.
     fn render(&self, row: Row) -> String {
-        let systems = [("coracle", &self.coracle), ("redis-server (1 node)", &self.redis), ("etcd", &self.etcd)];
+        let systems = [
+            ("coracle", &self.coracle),
+            ("baseline", &self.baseline),
+            ("redis-server (1 node)", &self.redis),
+            ("etcd", &self.etcd),
+        ];
         let line = |(name, samples): (&str, &Vec<Sample>)| {
             let of = |value: fn(&Sample) -> f64| Spread::new(samples.iter().map(value));
             let per_second = of(|sample| sample.per_second);
+            let ratios = samples.iter().zip(&self.redis).map(|(sample, redis)| sample.per_second / redis.per_second);
+            // BullMQ runs in another process.
+            let client_cpu = match row.workload {
+                Workload::Jobs => "-".to_owned(),
+                _ => format!("{:.1}", of(|sample| sample.client_cpu * 1e6).median),
+            };
             format!(
-                "| {} | {name} | {:.0} ({:.0} to {:.0}) | {:.2} | {:.2} | {:.1} | {:.1} |\n",
+                "| {} | {name} | {:.0} ({:.0} to {:.0}) | {:.2} | {:.2} | {:.2} | {:.1} | {client_cpu} |\n",
                 row.title,
                 per_second.median,
                 per_second.min,
                 per_second.max,
+                Spread::new(ratios).median,
                 of(|sample| sample.p50 * 1e3).median,
                 of(|sample| sample.p99 * 1e3).median,
                 of(|sample| sample.cpu * 1e6).median,
-                of(|sample| sample.client_cpu * 1e6).median,
             )
         };
         systems.into_iter().filter(|(_, samples)| !samples.is_empty()).map(line).collect()
@@ -279,10 +348,10 @@ mod tests {
     #[test]
     fn each_measured_system_has_a_line() {
         let measured =
-            Measured { coracle: vec![sample(500.0, 0.001)], redis: vec![sample(1000.0, 0.002)], etcd: Vec::new() };
+            Measured { coracle: vec![sample(500.0, 0.001)], redis: vec![sample(1000.0, 0.002)], ..Measured::default() };
         let lines = measured.render(ROWS[1]);
         assert!(
-            lines.starts_with("| SET, 64 clients | coracle | 500 (500 to 500) | 1.00 | 20.00 | 20.0 | 10.0 |\n"),
+            lines.starts_with("| SET, 64 clients | coracle | 500 (500 to 500) | 0.50 | 1.00 | 20.00 | 20.0 | 10.0 |\n"),
             "{lines}"
         );
         assert_eq!(lines.lines().count(), 2);
@@ -290,7 +359,7 @@ mod tests {
 
     #[test]
     fn rows_have_names() {
-        assert_eq!(named("set-pipeline").unwrap().pipeline, 16);
+        assert_eq!(named("set-pipeline").unwrap().workload, Workload::Set(16));
         assert!(named("set").unwrap_err().contains("set-64, set-pipeline"));
         assert!(crate::parsed::<Options>("--quick --only get-64 --rounds 2").is_ok());
     }

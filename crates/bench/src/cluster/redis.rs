@@ -56,6 +56,25 @@ impl Client {
         Ok(Some(length))
     }
 
+    /// Sends a command, and skips its reply unless that is an error or nil.
+    pub(crate) async fn call(&mut self, words: &[&str]) -> Result<(), Failure> {
+        let mut request = Vec::new();
+        add_request(&mut request, &words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>());
+        self.stream.write_all(&request).await?;
+        let mut remaining = 1;
+        while remaining > 0 {
+            let line = String::from_utf8(self.line().await?)?;
+            match line.split_at_checked(1).map(|(kind, rest)| (kind, rest.parse::<usize>())) {
+                Some(("+" | ":", _)) => {}
+                Some(("$", Ok(length))) => drop(self.take(length + 2).await?),
+                Some(("*", Ok(length))) => remaining += length,
+                _ => return Err(format!("the server returned {line}").into()),
+            }
+            remaining -= 1;
+        }
+        Ok(())
+    }
+
     /// Reads up to the next end of a line.
     async fn line(&mut self) -> Result<Vec<u8>, Failure> {
         loop {
@@ -114,7 +133,7 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = [0; 27];
             stream.read_exact(&mut request).await.unwrap();
-            stream.write_all(b"+OK\r\n$3\r\na\r\n\r\n$-1\r\n-ERR no\r\n").await.unwrap();
+            stream.write_all(b"+OK\r\n$3\r\na\r\n\r\n$-1\r\n*2\r\n:1\r\n$1\r\na\r\n-ERR no\r\n").await.unwrap();
             // Keep the connection open until the client has read everything.
             (stream, request)
         });
@@ -124,6 +143,7 @@ mod tests {
         assert_eq!(&request, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n");
         assert_eq!(client.get("k".into()).await.unwrap(), Some(3));
         assert_eq!(client.get("k".into()).await.unwrap(), None);
+        client.call(&["EVAL"]).await.unwrap();
         assert!(client.put("k".into(), "v".into()).await.unwrap_err().to_string().contains("ERR no"));
     }
 }
