@@ -89,6 +89,12 @@ impl Mirror {
         Some(Classes(self.setting.load(Ordering::Acquire))).filter(|classes| classes.0 != UNSET)
     }
 
+    /// Returns the number of changed rows of counts that have not been applied.
+    pub(super) fn backlog(&self) -> usize {
+        self.poll_watch();
+        self.rows.lock().queue.len()
+    }
+
     /// Waits until the setting is at least as new as a revision.
     pub(super) async fn wait_for_setting(&self, revision: Revision) {
         let mut mirrored = self.setting_revision.subscribe();

@@ -161,12 +161,6 @@ impl Hub {
         }
     }
 
-    /// Superseded by [`Hub::attach`].
-    pub(crate) fn rows(&self, messages: Vec<Message>, _: Vec<Event>) -> coracle_level::Result<Vec<(Bytes, Bytes)>> {
-        let first = self.next_message.fetch_add(messages.len() as u64, Ordering::Relaxed);
-        Ok((0..).zip(messages).map(|(at, it)| rows::message_row(&it, first, at)).map(|row| (row.0, row.1)).collect())
-    }
-
     /// Returns the write that publishes one message.
     pub(crate) fn step(&self, message: &Message) -> Step {
         let (key, value, expiry) = rows::message_row(message, self.next_message.fetch_add(1, Ordering::Relaxed), 0);
@@ -269,9 +263,11 @@ impl Hub {
     /// Returns how many subscriptions on other nodes would receive a message. The time for that is limited, so the
     /// result may be inexact while thousands of subscriptions change.
     pub(crate) fn remote_receivers(&self, channel: &Topic) -> usize {
-        for _ in 0..LOCKED_COST_MAX / mirror::ROW_COST {
-            if !self.apply_next_row() {
-                break;
+        let backlog = self.mirror.backlog();
+        if backlog <= registry::PAGES_PER_ENTRY {
+            cpu::charge(backlog * mirror::ROW_COST);
+            for _ in 0..backlog {
+                self.apply_next_row();
             }
         }
         let count = self.count_receivers(channel, LOCKED_COST_MAX, |audience| audience.remote);

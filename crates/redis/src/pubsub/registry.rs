@@ -30,7 +30,7 @@ const PAGE_BYTES: usize = 2 << 10;
 /// Size that a topic counts for besides its name, which limits a page to 64 topics.
 const TOPIC_BYTES: usize = 32;
 /// Maximum number of pages in one log entry.
-const PAGES_PER_ENTRY: usize = 64;
+pub(super) const PAGES_PER_ENTRY: usize = 64;
 
 /// This node's subscriber counts, as they should be in the store.
 pub(super) struct Registry {

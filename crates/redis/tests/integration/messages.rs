@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use coracle_level::{
-    Error, KeyRange, Level, MemoryKv, Result,
+    Change, Error, KeyRange, Level, MemoryKv, Result,
     store::{self, Answer, Call, ChangeStream, Kv, WatchSpec},
 };
 use coracle_redis::{Options, serve};
@@ -180,7 +180,7 @@ async fn many_subscriptions_take_few_rows_and_end_with_their_connection() {
 }
 
 #[tokio::test]
-async fn deleted_counts_are_written_again() {
+async fn deleted_or_expired_counts_are_written_again() {
     let kv: Arc<dyn Kv> = Arc::new(MemoryKv::new());
     let mut subscriber = Client::connect(start(kv.clone()).await).await;
     let (mut other, db) = (Client::connect(start(kv.clone()).await).await, Level::new(kv));
@@ -188,6 +188,16 @@ async fn deleted_counts_are_written_again() {
     // This is what FLUSHALL does in earlier versions.
     assert_eq!(db.clear(KeyRange::all()).await, Ok(1));
     other.ask_until("PUBSUB NUMSUB news", r#"["news", :1]"#).await;
+
+    // The node is suspended for longer than its lease.
+    let mut watch = db.watch(KeyRange::prefix(COUNTS)).await.unwrap();
+    time::pause();
+    time::advance(DEADLINE).await;
+    time::resume();
+    let mut next = async || time::timeout(DEADLINE, watch.next()).await.unwrap().unwrap().unwrap().changes;
+    assert!(matches!(next().await[..], [Change::Expired { .. }]));
+    assert!(matches!(next().await[..], [Change::Put { .. }]));
+    assert_eq!(other.ask("PUBSUB NUMSUB news").await, r#"["news", :1]"#);
 }
 
 #[tokio::test]
