@@ -23,6 +23,7 @@ use crate::{
     cursors::Cursors,
     data::Clock,
     error,
+    monitor::Config,
     options::Options,
     procedure::{Caller, Procedures},
     pubsub::Hub,
@@ -49,6 +50,7 @@ pub(crate) struct Node {
 /// State that all connections share.
 pub(crate) struct Shared {
     pub(crate) options: Options,
+    pub(crate) config: Config,
     pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) services: Arc<Services>,
     pub(crate) procedures: Arc<Procedures>,
@@ -93,6 +95,7 @@ impl Node {
             services,
             scheduler,
             slots: Slots::new("Redis", options.connections_max, IDLE_TIME_MIN),
+            config: Config::new(0, options.connections_max),
             options,
             started: Instant::now(),
             connections_total: AtomicU64::new(0),

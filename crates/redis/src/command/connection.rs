@@ -8,10 +8,13 @@ use crate::{data::Db, error, resp::Reply};
 pub(super) const COMMANDS: &[Spec] = &[
     Spec::connection("auth", -2, Group::Session),
     Spec::connection("client", -2, Group::Session),
+    Spec::connection("command", -1, Group::Server),
+    Spec::connection("config", -2, Group::Server),
     Spec::connection("discard", 1, Group::Transaction),
     Spec::constant("echo", 2, |mut args| Ok(Reply::Bulk(args.word()?.clone()))),
     Spec::connection("exec", 1, Group::Transaction),
     Spec::connection("hello", -1, Group::Session),
+    Spec::connection("info", -1, Group::Server),
     Spec::connection("multi", 1, Group::Transaction),
     Spec::constant("ping", -1, ping),
     Spec::connection("quit", -1, Group::Session),

@@ -1,10 +1,10 @@
 //! Finds commands by name.
 
-use std::{collections::HashMap, sync::LazyLock};
+use std::{collections::HashMap, ptr, sync::LazyLock};
 
 use super::{
-    Spec, bitmaps, channels, connection, geo, hashes, hyperloglog, keys, lists, maintenance, scan, scripts, sets, sort,
-    sorted_sets, streams, strings,
+    Flags, Group, Run, Spec, bitmaps, channels, connection, geo, hashes, hyperloglog, keys, lists, maintenance, scan,
+    scripts, sets, sort, sorted_sets, streams, strings,
 };
 
 /// Maximum length of a command's name.
@@ -33,28 +33,55 @@ const UNSUPPORTED: [&str; 19] = [
     "lolwut",
 ];
 
+/// The commands, by their group in Redis's documentation.
+const FAMILIES: [(&str, &[Spec]); 16] = [
+    ("bitmap", bitmaps::COMMANDS),
+    ("connection", connection::COMMANDS),
+    ("generic", keys::COMMANDS),
+    ("generic", scan::COMMANDS),
+    ("generic", sort::COMMANDS),
+    ("geo", geo::COMMANDS),
+    ("hash", hashes::COMMANDS),
+    ("hyperloglog", hyperloglog::COMMANDS),
+    ("list", lists::COMMANDS),
+    ("pubsub", channels::COMMANDS),
+    ("scripting", scripts::COMMANDS),
+    ("server", maintenance::COMMANDS),
+    ("set", sets::COMMANDS),
+    ("sorted-set", sorted_sets::COMMANDS),
+    ("stream", streams::COMMANDS),
+    ("string", strings::COMMANDS),
+];
+
+static ALL: LazyLock<Vec<Spec>> = LazyLock::new(|| FAMILIES.iter().flat_map(|(_, specs)| *specs).copied().collect());
+
 /// Returns all commands, including the internal ones.
 pub(crate) fn all() -> impl Iterator<Item = &'static Spec> {
-    [
-        bitmaps::COMMANDS,
-        channels::COMMANDS,
-        connection::COMMANDS,
-        geo::COMMANDS,
-        hashes::COMMANDS,
-        hyperloglog::COMMANDS,
-        keys::COMMANDS,
-        lists::COMMANDS,
-        maintenance::COMMANDS,
-        scan::COMMANDS,
-        scripts::COMMANDS,
-        sets::COMMANDS,
-        sort::COMMANDS,
-        sorted_sets::COMMANDS,
-        streams::COMMANDS,
-        strings::COMMANDS,
-    ]
-    .into_iter()
-    .flatten()
+    ALL.iter()
+}
+
+impl Spec {
+    /// Returns the command that clients can send under a name.
+    pub(crate) fn named(name: &[u8]) -> Option<&'static Spec> {
+        find(name).filter(|spec| !spec.has(Flags::INTERNAL))
+    }
+
+    /// Returns the command's position in [`all`], from which it must have come.
+    pub(crate) fn index(&self) -> usize {
+        (ptr::from_ref(self).addr() - ALL.as_ptr().addr()) / size_of::<Spec>()
+    }
+
+    /// Returns the command's group in Redis's documentation.
+    pub(crate) fn family(&self) -> &'static str {
+        match self.run {
+            Run::Connection(Group::Server) => "server",
+            Run::Connection(Group::Transaction) => "transactions",
+            _ => {
+                let mut families = FAMILIES.iter().flat_map(|(family, specs)| specs.iter().map(move |_| *family));
+                families.nth(self.index()).unwrap_or_default()
+            }
+        }
+    }
 }
 
 /// Returns the command with a name in any case.

@@ -1,10 +1,13 @@
 //! Connection of a client: reads requests, executes them in order, and writes the replies.
 
+mod catalog;
 mod dispatch;
 mod flow;
+mod info;
 mod login;
 mod server;
 mod session;
+mod subcommand;
 mod subscriptions;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,189 @@
+//! The options of `CONFIG GET` and `CONFIG SET`. They belong to one node, and last until it restarts.
+//!
+//! Tuning options for Redis's internals are remembered but have no effect. An option that would promise different
+//! behavior, such as eviction, accepts only its current value.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use bytes::Bytes;
+
+use crate::{data::keys::DATABASES, error::SHOWN_BYTES, number, resp::Reply};
+
+/// The option that the pub/sub hub stores, because it applies to the whole cluster.
+pub(crate) const EVENTS_OPTION: &str = "notify-keyspace-events";
+
+/// The values that a tunable option accepts.
+#[derive(Clone, Copy)]
+enum Kind {
+    Switch,
+    Integer(i64, i64),
+    /// A number of bytes, with an optional unit such as `kb`.
+    Size,
+    Choice(&'static [&'static str]),
+}
+
+const COUNT: Kind = Kind::Integer(0, i64::MAX);
+const SMALL_COUNT: Kind = Kind::Integer(0, i32::MAX as i64);
+
+/// Names, kinds and defaults. Further names are aliases.
+const TUNABLE: [(&[&str], Kind, i64); 32] = [
+    (&["slowlog-log-slower-than"], Kind::Integer(-1, i64::MAX), 10_000),
+    (&["slowlog-max-len"], Kind::Integer(0, 10_000), 128),
+    (&["active-expire-effort"], Kind::Integer(1, 10), 1),
+    (&["activedefrag"], Kind::Switch, 0),
+    (&["activerehashing"], Kind::Switch, 1),
+    (&["busy-reply-threshold", "lua-time-limit"], COUNT, 5000),
+    (&["dynamic-hz"], Kind::Switch, 1),
+    (&["hash-max-listpack-entries", "hash-max-ziplist-entries"], COUNT, 512),
+    (&["hash-max-listpack-value", "hash-max-ziplist-value"], Kind::Size, 64),
+    (&["hll-sparse-max-bytes"], Kind::Size, 3000),
+    (&["hz"], SMALL_COUNT, 10),
+    (&["lazyfree-lazy-eviction"], Kind::Switch, 0),
+    (&["lazyfree-lazy-expire"], Kind::Switch, 0),
+    (&["lazyfree-lazy-server-del"], Kind::Switch, 0),
+    (&["lazyfree-lazy-user-del"], Kind::Switch, 0),
+    (&["lazyfree-lazy-user-flush"], Kind::Switch, 0),
+    (&["lfu-decay-time"], SMALL_COUNT, 1),
+    (&["lfu-log-factor"], SMALL_COUNT, 10),
+    (&["list-compress-depth"], SMALL_COUNT, 0),
+    (&["list-max-listpack-size", "list-max-ziplist-size"], Kind::Integer(i32::MIN as i64, i32::MAX as i64), -2),
+    (&["maxmemory-samples"], Kind::Integer(1, i32::MAX as i64), 5),
+    (&["rdbcompression"], Kind::Switch, 1),
+    (&["repl-ping-replica-period", "repl-ping-slave-period"], Kind::Integer(1, i32::MAX as i64), 10),
+    (&["sanitize-dump-payload"], Kind::Choice(&["no", "yes", "clients"]), 0),
+    (&["set-max-intset-entries"], COUNT, 512),
+    (&["set-max-listpack-entries"], COUNT, 128),
+    (&["set-max-listpack-value"], Kind::Size, 64),
+    (&["stop-writes-on-bgsave-error"], Kind::Switch, 1),
+    (&["stream-node-max-bytes"], Kind::Size, 4096),
+    (&["stream-node-max-entries"], COUNT, 100),
+    (&["zset-max-listpack-entries", "zset-max-ziplist-entries"], COUNT, 128),
+    (&["zset-max-listpack-value", "zset-max-ziplist-value"], Kind::Size, 64),
+];
+
+/// A node's options.
+pub(crate) struct Config {
+    fixed: Vec<(&'static str, String)>,
+    /// In the order of [`TUNABLE`].
+    values: [AtomicI64; TUNABLE.len()],
+}
+
+/// The validated arguments of `CONFIG SET`.
+#[derive(Default)]
+pub(crate) struct Change<'a> {
+    values: Vec<(usize, i64)>,
+    /// The new value of [`EVENTS_OPTION`].
+    pub(crate) events: Option<&'a Bytes>,
+}
+
+impl Change<'_> {
+    pub(crate) fn has_tunables(&self) -> bool {
+        !self.values.is_empty()
+    }
+}
+
+impl Config {
+    pub(crate) fn new(port: u16, connections_max: usize) -> Config {
+        let texts = [
+            ("appendfsync", "always"),
+            ("appendonly", "yes"),
+            ("cluster-require-full-coverage", "yes"),
+            ("latency-monitor-threshold", "0"),
+            ("latency-tracking", "no"),
+            ("maxmemory", "0"),
+            ("maxmemory-policy", "noeviction"),
+            ("min-replicas-to-write", "0"),
+            ("min-slaves-to-write", "0"),
+            ("replica-read-only", "no"),
+            ("save", ""),
+            ("slave-read-only", "no"),
+            ("timeout", "0"),
+        ];
+        let numbers = [
+            ("databases", DATABASES.to_string()),
+            ("maxclients", connections_max.to_string()),
+            ("port", port.to_string()),
+            ("tcp-keepalive", coracle_listener::KEEPALIVE.as_secs().to_string()),
+        ];
+        let fixed = texts.into_iter().map(|(name, value)| (name, value.to_owned())).chain(numbers).collect();
+        Config { fixed, values: TUNABLE.map(|(_, _, default)| AtomicI64::new(default)) }
+    }
+
+    /// Returns all options except [`EVENTS_OPTION`].
+    pub(crate) fn all(&self) -> Vec<(&'static str, String)> {
+        let tunable = TUNABLE.iter().zip(&self.values).flat_map(|((names, kind, _), value)| {
+            names.iter().map(|name| (*name, kind.format(value.load(Ordering::Relaxed))))
+        });
+        self.fixed.iter().cloned().chain(tunable).collect()
+    }
+
+    /// Validates names and values, without changing anything.
+    pub(crate) fn parse<'a>(&self, pairs: &'a [[Bytes; 2]]) -> Result<Change<'a>, Reply> {
+        let mut change = Change::default();
+        for (number, [name, value]) in pairs.iter().enumerate() {
+            let shown = name[..name.len().min(SHOWN_BYTES)].escape_ascii();
+            let failed = |why: &str| {
+                Reply::error(format!("ERR CONFIG SET failed (possibly related to argument '{shown}') - {why}"))
+            };
+            let is_named = |option: &str| name.eq_ignore_ascii_case(option.as_bytes());
+            // This ends the loop after as many pairs as there are options.
+            if pairs[..number].iter().any(|[earlier, _]| earlier.eq_ignore_ascii_case(name)) {
+                return Err(failed("duplicate parameter"));
+            }
+            if is_named(EVENTS_OPTION) {
+                change.events = Some(value);
+            } else if let Some(index) = TUNABLE.iter().position(|(names, ..)| names.iter().any(|it| is_named(it))) {
+                change.values.push((index, TUNABLE[index].1.parse(value).map_err(|why| failed(&why))?));
+            } else if let Some((_, current)) = self.fixed.iter().find(|(option, _)| is_named(option)) {
+                if !value.eq_ignore_ascii_case(current.as_bytes()) {
+                    return Err(failed("can't set immutable config"));
+                }
+            } else {
+                let error = format!("ERR Unknown option or number of arguments for CONFIG SET - '{shown}'");
+                return Err(Reply::error(error));
+            }
+        }
+        Ok(change)
+    }
+
+    pub(crate) fn apply(&self, change: &Change<'_>) {
+        change.values.iter().for_each(|(index, value)| self.values[*index].store(*value, Ordering::Relaxed));
+    }
+}
+
+impl Kind {
+    fn parse(self, text: &[u8]) -> Result<i64, String> {
+        let position = |words: &[&str]| {
+            (0..).zip(words).find(|(_, word)| text.eq_ignore_ascii_case(word.as_bytes())).map(|(index, _)| index)
+        };
+        match self {
+            Kind::Switch => position(&["no", "yes"]).ok_or_else(|| "argument must be 'yes' or 'no'".to_owned()),
+            Kind::Choice(words) => {
+                position(words).ok_or_else(|| format!("argument(s) must be one of the following: {}", words.join(", ")))
+            }
+            Kind::Size => size(text).ok_or_else(|| "argument must be a memory value".to_owned()),
+            Kind::Integer(min, max) => match number::integer(text) {
+                Some(value) if (min..=max).contains(&value) => Ok(value),
+                Some(_) => Err(format!("argument must be between {min} and {max} inclusive")),
+                None => Err("argument couldn't be parsed into an integer".to_owned()),
+            },
+        }
+    }
+
+    fn format(self, value: i64) -> String {
+        match self {
+            Kind::Switch => if value == 0 { "no" } else { "yes" }.to_owned(),
+            Kind::Choice(words) => words[value as usize].to_owned(),
+            Kind::Size | Kind::Integer(..) => value.to_string(),
+        }
+    }
+}
+
+fn size(text: &[u8]) -> Option<i64> {
+    let (digits, unit) = text.split_at(text.iter().take_while(|byte| byte.is_ascii_digit()).count());
+    let units =
+        [("", 1), ("b", 1), ("k", 1000), ("kb", 1 << 10), ("m", 1_000_000), ("mb", 1 << 20), ("g", 1_000_000_000)];
+    let (_, factor) =
+        units.into_iter().chain([("gb", 1 << 30)]).find(|(name, _)| unit.eq_ignore_ascii_case(name.as_bytes()))?;
+    number::integer(digits)?.checked_mul(factor)
+}
