@@ -24,15 +24,18 @@ pub(crate) fn reply(score: Option<Score>) -> Reply {
     score.map_or(Reply::Null, |score| Reply::Double(text(score)))
 }
 
-/// Parses a score.
-pub(crate) fn parse(word: &[u8]) -> Result<Score, Reply> {
-    number::float(word).map(Score::new).ok_or_else(|| Reply::error(error::NOT_A_FLOAT))
+/// Parses a score or a coordinate. Unlike a [`Score`], the result can be negative zero.
+pub(crate) fn parse(word: &[u8]) -> Result<f64, Reply> {
+    number::float(word).ok_or_else(|| Reply::error(error::NOT_A_FLOAT))
 }
 
 /// Parses the bounds of a range of scores. An opening parenthesis excludes its score. Unlike a score, a bound can be
-/// out of range.
+/// out of range, start with spaces, or be empty for 0.
 pub(crate) fn bounds(min: &[u8], max: &[u8]) -> Result<(Bound<Score>, Bound<Score>), Reply> {
-    let score = |word: &[u8]| number::rounded_float(word).map(Score::new);
+    let score = |word: &[u8]| match word {
+        [] => Some(Score::new(0.0)),
+        word => number::rounded_float(word.trim_ascii_start()).map(Score::new),
+    };
     let bound = |word: &[u8]| match word.strip_prefix(b"(") {
         Some(word) => score(word).map(Bound::Excluded),
         None => score(word).map(Bound::Included),
@@ -68,7 +71,8 @@ mod tests {
     fn bounds_exclude_their_scores_after_a_parenthesis() {
         let (one, end) = (Score::new(1.0), Score::new(f64::INFINITY));
         assert_eq!(bounds(b"(1", b"+inf"), Ok((Bound::Excluded(one), Bound::Included(end))));
-        for word in [&b""[..], b"(", b"((1", b"x", b"nan", b" 1"] {
+        assert_eq!(bounds(b"", b"( 1"), Ok((Bound::Included(Score::new(0.0)), Bound::Excluded(one))));
+        for word in [&b" "[..], b"((1", b"x", b"nan", b"1 "] {
             assert!(bounds(word, b"1").is_err() && bounds(b"1", word).is_err(), "{}", word.escape_ascii());
         }
     }
@@ -78,7 +82,7 @@ mod tests {
         fn text_has_the_value_of_the_score(bits in any::<u64>()) {
             let score = Score::new(f64::from_bits(bits));
             prop_assume!(!score.get().is_nan());
-            prop_assert_eq!(parse(text(score).as_bytes()), Ok(score));
+            prop_assert_eq!(parse(text(score).as_bytes()), Ok(score.get()));
         }
     }
 }

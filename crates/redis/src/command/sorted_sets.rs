@@ -1,5 +1,0 @@
-//! Sorted set commands.
-
-use super::Spec;
-
-pub(super) const COMMANDS: &[Spec] = &[];
