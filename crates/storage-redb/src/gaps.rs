@@ -8,6 +8,8 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use coracle_storage::ScanRange;
 
+use crate::changes::Changes;
+
 /// Maximum number of gaps. Forgetting a gap costs one more walk over its tombstones.
 const GAPS_MAX: usize = 1024;
 
@@ -16,14 +18,19 @@ const GAPS_MAX: usize = 1024;
 pub(crate) struct Gaps {
     /// Exclusive end of each gap, by its inclusive start.
     ends: BTreeMap<Bytes, Bytes>,
-    /// Number of puts. A scan's findings are stale if this has changed since it began.
-    puts: u64,
+    /// Changes whenever the write buffer is replaced. Until then, it holds every row that was put during a scan.
+    version: u64,
 }
 
 impl Gaps {
     /// Returns a value to pass to [`Gaps::record`].
     pub(crate) fn version(&self) -> u64 {
-        self.puts
+        self.version
+    }
+
+    /// Forgets the findings of scans in progress, after the write buffer was replaced.
+    pub(crate) fn end_version(&mut self) {
+        self.version += 1;
     }
 
     pub(crate) fn clear(&mut self) {
@@ -32,15 +39,23 @@ impl Gaps {
 
     /// Forgets all gaps, and the findings of scans in progress, after the rows were replaced.
     pub(crate) fn invalidate(&mut self) {
-        self.puts += 1;
+        self.end_version();
         self.clear();
     }
 
-    /// Records that the keys from `start` up to but excluding `end` had no rows at `version`.
-    pub(crate) fn record(&mut self, version: u64, start: &[u8], end: &[u8]) {
-        if version != self.puts || start >= end {
-            return;
+    /// Records that a scan, which began at `version`, found no rows from `start` up to but excluding `end`.
+    ///
+    /// Scans run while batches are written, so only a put into that range in `changed` voids their findings.
+    pub(crate) fn record(&mut self, version: u64, start: &[u8], end: &[u8], changed: &Changes) {
+        if version == self.version
+            && start < end
+            && changed.range(Bound::Included(start), Bound::Excluded(end)).all(|(_, value)| value.is_none())
+        {
+            self.add(start, end);
         }
+    }
+
+    fn add(&mut self, start: &[u8], end: &[u8]) {
         if self.ends.len() >= GAPS_MAX {
             self.clear();
         }
@@ -57,7 +72,6 @@ impl Gaps {
 
     /// Splits the gap that contains a key that is being put.
     pub(crate) fn put(&mut self, key: &[u8]) {
-        self.puts += 1;
         let Some((start, end)) = self.containing(key) else { return };
         let (start, end, after) = (start.clone(), end.clone(), successor(key));
         if start == key {
@@ -73,7 +87,7 @@ impl Gaps {
     /// Extends the gaps that adjoin a key that is being deleted.
     pub(crate) fn delete(&mut self, key: &[u8]) {
         if self.last_from(key).is_some_and(|(_, end)| end == key) {
-            self.record(self.puts, key, &successor(key));
+            self.add(key, &successor(key));
         }
     }
 
@@ -140,7 +154,7 @@ mod tests {
     #[test]
     fn put_splits_a_gap_and_delete_joins_it_again() {
         let mut gaps = Gaps::default();
-        gaps.record(gaps.version(), b"b", b"y");
+        gaps.add(b"b", b"y");
         gaps.put(b"m");
         assert_eq!(start(&gaps, false), Bound::Included("m".into()));
         assert_eq!(start(&gaps, true), Bound::Excluded("m\0".into()));
@@ -149,11 +163,17 @@ mod tests {
     }
 
     #[test]
-    fn scan_that_raced_with_a_put_records_nothing() {
-        let mut gaps = Gaps::default();
-        let version = gaps.version();
-        gaps.put(b"m");
-        gaps.record(version, b"b", b"y");
-        assert_eq!(start(&gaps, false), Bound::Included("b".into()));
+    fn scan_records_nothing_if_a_put_may_have_entered_its_range() {
+        for (key, is_frozen, expected) in [(b"m", false, "b"), (b"z", true, "b"), (b"z", false, "y")] {
+            let (mut gaps, mut changed) = (Gaps::default(), Changes::default());
+            let version = gaps.version();
+            changed.set(b"c", None);
+            changed.set(key, Some(b""));
+            if is_frozen {
+                gaps.end_version();
+            }
+            gaps.record(version, b"b", b"y", &changed);
+            assert_eq!(start(&gaps, false), Bound::Included(expected.into()));
+        }
     }
 }

@@ -214,6 +214,7 @@ impl Layers {
     /// Freezes the changes, so that the commit thread can write them.
     pub(crate) fn freeze(&mut self) {
         self.is_freeze_due = false;
+        self.gaps.end_version();
         let applied = self.changed.applied();
         let full = std::mem::replace(&mut self.changed, Changes::after(applied));
         self.frozen.push_back((Arc::new(full), self.written));

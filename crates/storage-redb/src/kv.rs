@@ -192,7 +192,8 @@ impl RedbKv {
             None => (gaps::first_key(&range.from), gaps::end_key(&range.to)),
         };
         if let Some(end) = end {
-            self.group.lock().gaps.record(version, &start, &end);
+            let Layers { gaps, changed, .. } = &mut *self.group.lock();
+            gaps.record(version, &start, &end, changed);
         }
     }
 
@@ -267,16 +268,16 @@ impl KvStore for RedbKv {
     }
 
     fn visit(&self, range: &ScanRange, count_max: usize, bytes_max: usize, visit: &mut VisitRow<'_>) -> Result<()> {
-        let (mut rest, mut chunk_rows) = (range.clone(), count_max);
-        let (mut version, mut skipped) = (None, 0);
+        let (mut rest, mut tombstones_max) = (range.clone(), count_max.max(2 * GAP_ROWS));
+        let (mut start, mut skipped) = (None, 0);
         let first = loop {
             let layers = self.with_table(self.layers()?)?;
-            version.get_or_insert(layers.gaps.version());
             layers.gaps.skip(&mut rest);
+            start.get_or_insert_with(|| (layers.gaps.version(), rest.clone()));
             if rest.is_empty() {
                 break None;
             }
-            let chunk = Chunk::copy(&layers.changed, &rest, chunk_rows, bytes_max);
+            let chunk = Chunk::copy(&layers.changed, &rest, (count_max, bytes_max), tombstones_max);
             let (frozen, table) = (layers.frozen.clone(), layers.table.clone());
             drop(layers);
             let (database, layers) = (&self.engine.shared.database, (&chunk, &frozen, table.as_deref()));
@@ -288,10 +289,10 @@ impl KvStore for RedbKv {
                 Some(after) if first.is_none() => rest = after,
                 _ => break first,
             }
-            chunk_rows = chunk_rows.saturating_mul(4).clamp(1, TOMBSTONES_MAX).max(count_max);
+            tombstones_max = tombstones_max.saturating_mul(4).min(TOMBSTONES_MAX).max(count_max);
         };
-        if let Some(version) = version.filter(|_| skipped > GAP_ROWS) {
-            self.record_gap(version, range, first.as_ref());
+        if let Some((version, range)) = start.filter(|_| skipped > GAP_ROWS) {
+            self.record_gap(version, &range, first.as_ref());
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Scans of the changes in memory and the committed rows.
 
-use std::ops::Bound;
+use std::ops::{self, Bound};
 
 use bytes::Bytes;
 use coracle_storage::{Result, ScanRange, VisitRow};
@@ -14,29 +14,46 @@ use crate::{
 
 /// Copy of the newest changes in a range. With it, the changes need not stay locked while committed rows are read.
 pub(crate) struct Chunk {
-    rows: Vec<(Bytes, Option<Bytes>)>,
+    /// The keys and values, one after the other.
+    buffer: Vec<u8>,
+    /// Position of each key in `buffer`, and the end of the value that follows it unless the key was deleted.
+    rows: Vec<(ops::Range<usize>, Option<usize>)>,
     /// Whether there are more changes in the range after the copied ones.
     is_cut: bool,
     is_reverse: bool,
 }
 
 impl Chunk {
-    /// Copies the first changes of a range: at most `count_max`, and none after `bytes_max` is reached.
-    pub(crate) fn copy(changes: &Changes, range: &ScanRange, count_max: usize, bytes_max: usize) -> Chunk {
+    /// Copies the first changes of a range: at most `count_max` values and `tombstones_max` deletions, and none after
+    /// `bytes_max` is reached.
+    pub(crate) fn copy(
+        changes: &Changes,
+        range: &ScanRange,
+        (count_max, bytes_max): (usize, usize),
+        tombstones_max: usize,
+    ) -> Chunk {
         let (from, to) = (slice(&range.from), slice(&range.to));
         let mut rows = changes.range(from, to);
         let mut next = || if range.reverse { rows.next_back() } else { rows.next() };
-        let mut chunk = Chunk { rows: Vec::new(), is_cut: false, is_reverse: range.reverse };
-        let mut bytes = 0;
+        let mut chunk = Chunk { buffer: Vec::new(), rows: Vec::new(), is_cut: false, is_reverse: range.reverse };
+        let mut values = 0;
         while let Some((key, value)) = next() {
-            chunk.is_cut = !chunk.rows.is_empty() && (chunk.rows.len() >= count_max || bytes >= bytes_max);
+            let (start, tombstones) = (chunk.buffer.len(), chunk.rows.len() - values);
+            let is_full = values >= count_max || tombstones >= tombstones_max || start >= bytes_max;
+            chunk.is_cut = is_full && !chunk.rows.is_empty();
             if chunk.is_cut {
                 break;
             }
-            bytes += key.len() + value.map_or(0, <[u8]>::len);
-            chunk.rows.push((Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice)));
+            values += usize::from(value.is_some());
+            chunk.buffer.extend_from_slice(key);
+            chunk.buffer.extend_from_slice(value.unwrap_or_default());
+            chunk.rows.push((start..start + key.len(), value.map(|_| chunk.buffer.len())));
         }
         chunk
+    }
+
+    fn iter(&self) -> impl Iterator<Item = Changed<'_>> {
+        self.rows.iter().map(|(key, end)| (&self.buffer[key.clone()], end.map(|end| &self.buffer[key.end..end])))
     }
 
     /// Returns the part of the range whose changes were all copied.
@@ -60,7 +77,7 @@ impl Chunk {
 
     /// Returns the last copied key if there are more changes after it.
     fn last(&self) -> Option<Bytes> {
-        self.rows.last().filter(|_| self.is_cut).map(|(key, _)| key.clone())
+        self.rows.last().filter(|_| self.is_cut).map(|(key, _)| Bytes::copy_from_slice(&self.buffer[key.clone()]))
     }
 }
 
@@ -157,8 +174,8 @@ pub(crate) fn visit(
     visit: &mut VisitRow<'_>,
 ) -> Result<Option<Bytes>> {
     let (from, to) = (slice(&range.from), slice(&range.to));
-    let rows = chunk.rows.iter().map(|(key, value)| (&key[..], value.as_deref()));
-    let mut sources = vec![Source::Changed(Box::new(rows))];
+    let mut sources = Vec::with_capacity(frozen.len() + 2);
+    sources.push(Source::Changed(Box::new(chunk.iter())));
     for (changes, _) in frozen.iter().rev() {
         let rows = changes.range(from, to);
         sources.push(Source::Changed(if range.reverse { Box::new(rows.rev()) } else { Box::new(rows) }));
