@@ -3,7 +3,9 @@ use std::ops::Bound;
 use bytes::Bytes;
 use coracle_level::{
     Condition, Expiry, LeaseId, Outcome, Step, StepResult, Transaction,
+    auth::UserId,
     handle::Committed,
+    procedure::{Effect, Effects},
     store::{
         Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WriteRequest,
         WriteResponse,
@@ -71,6 +73,23 @@ fn updates_survive_conversion() {
     ] {
         assert_call_survives(Call::Update { update: update.clone(), once });
         assert_eq!(update_from_wire(update_to_wire(update.clone(), once)), Ok((update, once)));
+    }
+}
+
+#[test]
+fn procedures_have_no_wire_form() {
+    let (writes, conditions, expected) = (vec![(key("a"), Effect::Delete)], Vec::new(), Vec::new());
+    let effects =
+        Effects { author: UserId::PROGRAM, writes, conditions, expected, reply: key(""), is_announced: false };
+    let try_increment = Transaction { then: vec![Step::TryIncrement(key("a"), 1)], ..Transaction::default() };
+    for update in [
+        WriteRequest::Effects(Box::new(effects)),
+        WriteRequest::Signal(key("s")),
+        WriteRequest::Transaction(try_increment),
+    ] {
+        let sent = request_to_wire(Call::Update { update: update.clone(), once: None }).and_then(request_from_wire);
+        assert!(matches!(sent, Err(coracle_level::Error::Unsupported(_))), "{sent:?}");
+        assert!(update_from_wire(update_to_wire(update, None)).is_err());
     }
 }
 

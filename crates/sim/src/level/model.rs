@@ -1,6 +1,8 @@
 //! Simple model of the key-value store. It replays the committed log by the rules of `docs/guides/key-value.md` and of
 //! C22 and C27, and remembers every version of every key.
 
+mod procedures;
+
 use std::{
     collections::{BTreeMap, btree_map},
     fmt,
@@ -44,6 +46,8 @@ pub(super) struct Model {
     leases: BTreeMap<LeaseId, Deadline>,
     pins: BTreeMap<u64, Pin>,
     sessions: BTreeMap<SessionId, Session>,
+    /// Rows and versions of the heads that were removed since the last time entry.
+    ended: Vec<(Bytes, u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -163,7 +167,9 @@ impl Model {
             EntryKind::Noop => {
                 if let Some(time) = entry.log_time().filter(|_| self.updates_since.is_some()) {
                     replayed.time = replayed.time.max(time);
+                    let ended = std::mem::take(&mut self.ended);
                     self.expire(index, replayed.time);
+                    self.collect(index, ended);
                 }
             }
         }
@@ -206,6 +212,7 @@ impl Model {
             if stored.is_none() && self.updates_since.is_some() {
                 self.deletions.push(index);
             }
+            self.end_collection(&key, stored.as_ref().map(|stored| &stored.value));
             self.keys.entry(key).or_default().push((index, stored));
         }
         let is_changed = !changes.is_empty();
@@ -246,6 +253,9 @@ impl Model {
             }
             Err(error) => Err(error),
         };
+        if let (Ok(WriteResponse::Conflict(_)), Some(once)) = (&updated, once) {
+            self.sessions.entry(once.session).and_modify(|session| _ = session.executed.remove(&once.sequence));
+        }
         reply(if is_plain {
             Expected::Command(updated.map(|it| committed(index, it)))
         } else {
@@ -304,6 +314,8 @@ impl Model {
                 }
                 WriteResponse::Unpinned
             }
+            WriteRequest::Effects(effects) => self.apply_effects(index, *effects)?,
+            WriteRequest::Signal(_) => WriteResponse::Signaled,
             other => return Err(missing(&other)),
         })
     }
@@ -512,66 +524,4 @@ fn missing(what: &dyn fmt::Debug) -> Error {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
-
-    use super::*;
-    use crate::{FaultMix, LevelWorkload, Options, run_with};
-
-    /// Returns the name of an enum's variant.
-    fn variant(value: &dyn fmt::Debug) -> String {
-        format!("{value:?}").split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default().to_owned()
-    }
-
-    #[test]
-    fn clients_cause_every_kind_of_result_and_change() {
-        let options = Options { faults: FaultMix::Swarm, duration: Duration::from_secs(20), ..Options::default() };
-        let mut found = BTreeSet::new();
-        for seed in 0..30 {
-            let audit = RefCell::default();
-            run_with(seed, &options, &|rng| {
-                let workload = LevelWorkload::new(rng, &options);
-                audit.replace(Some(workload.audit.clone()));
-                Box::new(workload)
-            })
-            .unwrap_or_else(|failure| panic!("{failure}"));
-            let audit: Option<Arc<_>> = audit.into_inner();
-            let audit = audit.expect("a workload");
-            let model = &audit.lock().model;
-            for reply in model.log.iter().filter_map(|entry| entry.reply.as_ref()) {
-                match &reply.expected {
-                    Expected::Update(Ok(WriteResponse::Transaction(outcome))) => {
-                        found.insert(format!("held {}", outcome.held));
-                        found.extend(outcome.results.iter().map(|result| variant(result)));
-                    }
-                    Expected::Update(Ok(updated)) => drop(found.insert(variant(updated))),
-                    Expected::Update(Err(error)) => drop(found.insert(variant(error))),
-                    Expected::Command(_) | Expected::Comparison => {}
-                }
-            }
-            found.extend(model.changes.values().flatten().map(|change| variant(change)));
-        }
-        for kind in [
-            "held true",
-            "held false",
-            "Done",
-            "Value",
-            "Removed",
-            "Integer",
-            "Granted",
-            "KeptAlive",
-            "Revoked",
-            "Pinned",
-            "Unpinned",
-            "LeaseExpired",
-            "NotAnInteger",
-            "SnapshotGone",
-            "Unsupported",
-            "Put",
-            "Deleted",
-            "Expired",
-        ] {
-            assert!(found.contains(kind), "{kind} is missing in {found:?}");
-        }
-    }
-}
+mod tests;

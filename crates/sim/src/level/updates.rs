@@ -1,4 +1,4 @@
-//! Random updates: conditional transactions, expiring keys, leases and pins.
+//! Random updates: conditional transactions, expiring keys, leases, pins, and the effects of procedures.
 
 use std::time::Duration;
 
@@ -6,6 +6,8 @@ use bytes::Bytes;
 use coracle_core::Rng;
 use coracle_level::{
     Condition, Expiry, KeyRange, LeaseId, Revision, Step, Transaction,
+    auth::UserId,
+    procedure::{CollectionHead, Effect, Effects, Expected, GUARDS, elements_prefix, fingerprint},
     store::{WriteRequest, WriteResponse},
 };
 
@@ -47,13 +49,15 @@ impl Updates {
 
     /// Returns a random update. Its conditions often hold, because they come from the newest state in `model`.
     pub(super) fn draw(&self, model: &Model, rng: &mut Rng) -> WriteRequest {
-        match rng.below(16) {
+        match rng.below(20) {
             0 => WriteRequest::Grant(duration(rng)),
             1 => WriteRequest::KeepAlive(vec![self.lease(rng), self.lease(rng)]),
             2 => WriteRequest::Revoke(self.lease(rng)),
             3 => WriteRequest::Pin { hold: duration(rng), revision: None },
             4 => WriteRequest::Pin { hold: duration(rng), revision: self.pinned(rng) },
             5 => WriteRequest::Unpin(self.pinned(rng).unwrap_or_default()),
+            6 => WriteRequest::Signal(value(rng)),
+            7..10 => WriteRequest::Effects(Box::new(effects(model, rng))),
             _ => WriteRequest::Transaction(Transaction {
                 conditions: (0..rng.below(3)).map(|_| condition(model, rng)).collect(),
                 then: (0..=rng.below(3)).map(|_| self.step(rng)).collect(),
@@ -85,6 +89,31 @@ impl Updates {
     }
 }
 
+/// Returns effects on a collection. There are few versions, so heads often return while their elements are garbage.
+fn effects(model: &Model, rng: &mut Rng) -> Effects {
+    let (key, version) = (some_key(rng), rng.below(2));
+    let holder: Bytes = if rng.chance(0.2) { [GUARDS, &key].concat().into() } else { key.clone() };
+    let writes = match rng.below(6) {
+        0 => vec![(holder.clone(), Effect::Delete)],
+        1 => vec![(holder.clone(), Effect::Release)],
+        _ => {
+            let element = [elements_prefix(&key, version), vec![rng.below(3) as u8]].concat();
+            let expiry = if rng.chance(0.3) { Expiry::After(duration(rng)) } else { Expiry::Never };
+            let head = Effect::Put(CollectionHead { version, body: &value(rng) }.encode(), expiry);
+            vec![(element.into(), Effect::Put(value(rng), Expiry::Never)), (holder.clone(), head)]
+        }
+    };
+    let seen = model.value(&holder).map(|found| fingerprint(&found.value));
+    Effects {
+        author: UserId::PROGRAM,
+        writes,
+        conditions: rng.chance(0.2).then(|| condition(model, rng)).into_iter().collect(),
+        expected: vec![Expected { key: holder, value: seen, expiry: None }],
+        reply: value(rng),
+        is_announced: false,
+    }
+}
+
 /// Returns a random condition.
 pub(super) fn condition(model: &Model, rng: &mut Rng) -> Condition {
     let key = some_key(rng);
@@ -104,7 +133,7 @@ pub(super) fn condition(model: &Model, rng: &mut Rng) -> Condition {
     }
 }
 
-/// Returns the range of all keys that updates use. They come before all others.
+/// Returns the range of all keys that updates use, apart from elements and guards. They come before all others.
 pub(super) fn some_keys() -> KeyRange {
     KeyRange::prefix("any ")
 }
