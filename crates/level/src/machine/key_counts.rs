@@ -2,7 +2,7 @@
 //!
 //! | Row | Key | Value |
 //! |---|---|---|
-//! | key counts | `n` | version byte, number of spaces (u16), keys and expiring keys of each, first uncounted row if any |
+//! | key counts | `n` | version byte, number of spaces (u16), keys and expiring keys of each, first uncounted row |
 //!
 //! Keys from before the format switch are counted in steps, like the [data size](super::size).
 
@@ -164,7 +164,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_row_that_decodes_is_canonical(rest in prop::collection::vec(prop::sample::select(&b"\0\0\x01d"[..]), 0..24)) {
+        fn any_row_that_decodes_is_canonical(
+            rest in prop::collection::vec(prop::sample::select(&b"\0\0\x01d"[..]), 0..24),
+        ) {
             let value = [&[layout::VERSION], &rest[..]].concat();
             if let Ok(counts) = KeyCounts::decode(&value) {
                 prop_assert_eq!(&counts.row().1[..], &value[..]);
