@@ -408,6 +408,6 @@ impl Executor {
 fn is_final(error: &Error) -> bool {
     match error {
         Error::LimitExceeded { limit, .. } => !limit.starts_with("session_"),
-        error => matches!(error, Error::PermissionDenied(_) | Error::LeaseExpired(_) | Error::LowSpace),
+        error => matches!(error, Error::PermissionDenied(_) | Error::Rejected(_) | Error::LowSpace),
     }
 }
