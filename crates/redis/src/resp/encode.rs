@@ -17,14 +17,14 @@ impl Reply {
             Reply::Encoded(bytes) => out.extend_from_slice(bytes),
             Reply::Integer(number) => put_number(b':', *number, out),
             Reply::Bulk(bytes) => put_bytes(bytes, out),
-            Reply::Text(text) if is_three => {
-                put_len(b'=', text.len() + 4, out);
-                out.extend_from_slice(b"txt:");
-                out.extend_from_slice(text.as_bytes());
-                out.extend_from_slice(END);
-            }
+            Reply::Text(text) if is_three => put_verbatim(*b"txt", text.as_bytes(), out),
+            Reply::Verbatim(format, bytes) if is_three => put_verbatim(*format, bytes, out),
+            Reply::Verbatim(_, bytes) => put_bytes(bytes, out),
+            Reply::Boolean(is_true) if is_three => put_line(b'#', if *is_true { "t" } else { "f" }, out),
+            Reply::Boolean(is_true) => put_number(b':', i64::from(*is_true), out),
+            Reply::BigNumber(text) if is_three => put_line(b'(', text, out),
             Reply::Double(text) if is_three => put_line(b',', text, out),
-            Reply::Text(text) | Reply::Double(text) => put_bytes(text.as_bytes(), out),
+            Reply::Text(text) | Reply::Double(text) | Reply::BigNumber(text) => put_bytes(text.as_bytes(), out),
             Reply::Null | Reply::NullArray if is_three => out.extend_from_slice(b"_\r\n"),
             Reply::Null => out.extend_from_slice(b"$-1\r\n"),
             Reply::NullArray => out.extend_from_slice(b"*-1\r\n"),
@@ -64,6 +64,14 @@ fn put_items(kind: u8, items: &[Reply], protocol: Protocol, out: &mut Vec<u8>) {
 fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.reserve(bytes.len() + 32);
     put_len(b'$', bytes.len(), out);
+    out.extend_from_slice(bytes);
+    out.extend_from_slice(END);
+}
+
+fn put_verbatim(format: [u8; 3], bytes: &[u8], out: &mut Vec<u8>) {
+    put_len(b'=', bytes.len() + 4, out);
+    out.extend_from_slice(&format);
+    out.push(b':');
     out.extend_from_slice(bytes);
     out.extend_from_slice(END);
 }

@@ -11,7 +11,13 @@ use std::{borrow::Cow, mem};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::decode::{DecodeError, Decoder, RequestLimits};
+pub(crate) use self::{
+    decode::{DecodeError, Decoder, RequestLimits},
+    words::split,
+};
+
+/// The version of Redis that the port reports to clients and scripts.
+pub(crate) const REDIS_VERSION: &str = "7.2.0";
 
 /// Version of the protocol. A connection begins with version 2, and can change it with HELLO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +46,12 @@ pub(crate) enum Reply {
     Text(String),
     /// Number with decimals, as text. Bulk in version 2.
     Double(String),
+    /// 1 or 0 in version 2.
+    Boolean(bool),
+    /// Integer of any size, as text. Bulk in version 2.
+    BigNumber(String),
+    /// Bytes in a named format, such as `txt`. Bulk in version 2.
+    Verbatim([u8; 3], Vec<u8>),
     /// Absent value.
     Null,
     /// Absent array: the result of an aborted transaction.
@@ -96,13 +108,14 @@ impl Reply {
     pub(crate) fn bytes(&self) -> usize {
         let content = match self {
             Reply::Bulk(bytes) | Reply::Encoded(bytes) => bytes.len(),
-            Reply::Text(text) | Reply::Double(text) => text.len(),
+            Reply::Text(text) | Reply::Double(text) | Reply::BigNumber(text) => text.len(),
+            Reply::Verbatim(_, bytes) => bytes.len(),
             Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => items.iter().map(Reply::bytes).sum(),
             Reply::Map(entries) | Reply::Pairs(entries) => {
                 entries.iter().map(|(key, value)| key.bytes() + value.bytes()).sum()
             }
             Reply::Status(text) | Reply::Error(text) | Reply::Refusal(text) => text.len(),
-            Reply::Integer(_) | Reply::Null | Reply::NullArray => 0,
+            Reply::Integer(_) | Reply::Boolean(_) | Reply::Null | Reply::NullArray => 0,
         };
         mem::size_of::<Reply>() + content
     }

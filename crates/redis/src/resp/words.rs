@@ -7,7 +7,7 @@ use super::Request;
 /// Returns the words of a line. Returns `None` if a quotation mark is missing, or if text follows one directly.
 ///
 /// Double quotation marks permit escapes such as `\n` and `\x00`, and single ones only `\'`.
-pub(super) fn split(line: &[u8]) -> Option<Request> {
+pub(crate) fn split(line: &[u8]) -> Option<Request> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {

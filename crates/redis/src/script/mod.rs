@@ -1,13 +1,95 @@
-//! Lua scripts and functions.
+//! Lua scripts and functions: a sandbox that runs Redis's dialect of Lua 5.1 on Luau.
+//!
+//! The sandbox knows no commands. A script reaches them through its [`Host`].
 
-/// A node's compiled scripts.
+mod budget;
+mod cache;
+mod dialect;
+mod header;
+mod library;
+mod sandbox;
+#[cfg(test)]
+mod tests;
+mod values;
+
+use std::{fmt, time::Duration};
+
+use bytes::Bytes;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::{
+    cache::{LocalCache, Owner},
+    header::ScriptFlags,
+    sandbox::{Call, FunctionInfo, Kind, Sandbox},
+};
+use crate::{data::Result, resp::Reply};
+
+/// Maximum size of a script or library, which is the store's default limit for values.
+pub(crate) const SOURCE_BYTES_MAX: usize = 1 << 20;
+
+/// A node's settings and state for scripts.
 #[derive(Debug)]
 pub(crate) struct Scripts {
     pub(crate) is_enabled: bool,
+    pub(crate) limits: Limits,
+    pub(crate) local: LocalCache,
 }
 
 impl Scripts {
     pub(crate) fn new(is_enabled: bool) -> Scripts {
-        Scripts { is_enabled }
+        let limits = Limits { timeout: Duration::from_secs(5), memory_bytes_max: 128 << 20 };
+        Scripts { is_enabled, limits, local: LocalCache::default() }
+    }
+
+    /// Fails if the operator has disabled scripting. The leader checks this too, because it runs other nodes' scripts.
+    pub(crate) fn check_enabled(&self) -> Result<()> {
+        if self.is_enabled { Ok(()) } else { Err(Reply::error("ERR scripting is disabled on this server").into()) }
+    }
+}
+
+/// The budget of one run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    pub(crate) timeout: Duration,
+    /// Maximum size of the Lua heap, and of each reply, request or encoding that is built from it.
+    pub(crate) memory_bytes_max: usize,
+}
+
+/// The commands that a script can call.
+pub(crate) trait Host {
+    /// Executes a command. A script can catch an error reply, whereas a failure aborts it.
+    fn call(&mut self, request: &[Bytes]) -> Result<Reply>;
+
+    /// Returns whether the user may execute a command, or the error for an invalid request.
+    fn permits(&self, request: &[Bytes]) -> std::result::Result<bool, Reply>;
+}
+
+/// The SHA-1 digest that identifies a script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Digest(pub(crate) [u8; 20]);
+
+impl Digest {
+    pub(crate) fn of(bytes: &[u8]) -> Digest {
+        let mut out = [0; 20];
+        out.copy_from_slice(digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref());
+        Digest(out)
+    }
+
+    /// Parses 40 hexadecimal digits in any case.
+    pub(crate) fn parse(text: &[u8]) -> Option<Digest> {
+        let mut out = [0; 20];
+        hex::decode_to_slice(text, &mut out).ok().map(|()| Digest(out))
+    }
+
+    /// Returns the first 64 bits.
+    pub(crate) fn short(self) -> u64 {
+        self.0.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex::encode(self.0))
     }
 }

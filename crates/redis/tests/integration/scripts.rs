@@ -1,6 +1,17 @@
-//! Effects of scripts that fail.
+//! `EVAL` and `SCRIPT`.
 
-use crate::common::{Client, RedisServer, new_client};
+use std::sync::Arc;
+
+use coracle_level::MemoryKv;
+
+use crate::common::{Client, RedisServer, new_client, start};
+
+/// Sends a request whose words may contain anything.
+pub(crate) async fn ask(client: &mut Client, words: &[&str]) -> String {
+    let bulks: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
+    client.send(format!("*{}\r\n{bulks}", words.len())).await;
+    client.reply().await
+}
 
 /// Returns a request for a script that writes, and then runs some code.
 fn eval(code: &str) -> String {
@@ -8,25 +19,29 @@ fn eval(code: &str) -> String {
 }
 
 #[tokio::test]
+async fn scripts_have_the_results_of_redis() {
+    let (server, mut client) = (RedisServer::start(), new_client().await);
+    let (mut redis, mut differences) = (server.connect().await, Vec::new());
+    for protocol in ["HELLO 2", "HELLO 3"] {
+        for client in [&mut client, &mut redis] {
+            client.ask(protocol).await;
+        }
+        for line in include_str!("scripts.txt").lines().filter(|line| !line.is_empty() && !line.starts_with("--")) {
+            let script = line.replace('¶', "\n");
+            let request = ["EVAL", &script, "1", "key", "argument"];
+            let (ours, theirs) = (ask(&mut client, &request).await, ask(&mut redis, &request).await);
+            if ours != theirs {
+                differences.push(format!("{line}\n  Coracle: {ours}\n  Redis:   {theirs}\n"));
+            }
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.concat());
+}
+
+#[tokio::test]
 async fn script_that_hits_a_limit_or_a_missing_feature_has_no_effect() {
     let mut client = new_client().await;
-    for code in [
-        "for i = 1, 300 do redis.call('incr', 'n') end",
-        "for i = 1, 1e9 do end",
-        "local a = 'x' for i = 1, 30 do a = a .. a end",
-        "local a = 'x' for i = 1, 20 do a = a .. a end local t = {a, a, a, a} return {t, t, t, t, t}",
-        "return {{{1}}}",
-        "return cjson.encode({1})",
-        "local json = cjson",
-        "return redis.call('ping')['ok']",
-        "redis.call('xadd', 'stream', '*', 'a', 1)",
-        "redis.pcall('xadd', 'stream', '*', 'a', 1)",
-        "redis.pcall('flushall')",
-        "redis.pcall('zrank', 'z', 'a', 'withscore')",
-        "redis.pcall('select', 1)",
-        "redis.pcall('set', '!redis!a', 1)",
-        "local a = '*' for i = 1, 13 do a = a .. a end redis.pcall('keys', a)",
-    ] {
+    for code in ["pcall(string.rep, 'x', 2^29)", "redis.pcall('bgsave')", "pcall(redis.call, 'set', '!redis!a', 1)"] {
         assert!(client.ask(&eval(code)).await.starts_with("-ERR "), "{code}");
         assert_eq!(client.ask("EXISTS n list").await, ":0", "{code}");
 
@@ -45,7 +60,7 @@ async fn script_that_is_undone_publishes_nothing() {
     let mut client = new_client().await;
     client.ask("HELLO 3").await;
     client.ask("SUBSCRIBE news").await;
-    assert!(client.ask(&eval("redis.call('publish', 'news', 'x') unpack({})")).await.starts_with("-ERR "));
+    assert!(client.ask(&eval("redis.call('publish', 'news', 'x') redis.call('bgsave')")).await.starts_with("-ERR "));
     assert_eq!(client.ask("UNSUBSCRIBE").await, r#">["unsubscribe", "news", :0]"#);
 }
 
@@ -58,7 +73,7 @@ async fn check_writes_stay(mut client: Client) {
         "return redis.error_reply('ERR mine')",
         "return undefined",
         "return {} + 1",
-        "return #5",
+        "return cjson.decode('x')",
     ] {
         assert!(client.ask(&eval(code)).await.starts_with('-'), "{code}");
         assert_eq!(client.ask("DEL n list").await, ":2", "{code}");
@@ -84,4 +99,64 @@ async fn every_redis_command_is_supported_or_named_as_missing() {
             assert!(client.ask(name).await.ends_with("is not supported by Coracle"), "{name}");
         }
     }
+}
+
+#[tokio::test]
+async fn script_does_not_change_the_selected_database() {
+    let mut client = new_client().await;
+    for request in
+        ["MULTI", "EVAL \"redis.call('select', 1) redis.call('set', 'a', 1)\" 0", "GET a", "SELECT 1", "GET a"]
+    {
+        client.ask(request).await;
+    }
+    assert_eq!(client.ask("EXEC").await, r#"[nil, nil, +OK, "1"]"#);
+}
+
+/// Returns clients of two Redis ports that share a store, but not their caches.
+async fn two_nodes() -> (Client, Client) {
+    let kv = Arc::new(MemoryKv::new());
+    (Client::connect(start(kv.clone()).await).await, Client::connect(start(kv).await).await)
+}
+
+async fn digest(client: &mut Client, script: &str) -> String {
+    ask(client, &["EVAL_RO", "return redis.sha1hex(ARGV[1])", "0", script]).await
+}
+
+#[tokio::test]
+async fn other_nodes_know_a_script_until_it_is_flushed() {
+    let (mut first, mut second) = two_nodes().await;
+    let loaded = first.ask("SCRIPT LOAD 'return 1'").await;
+    first.ask("EVAL 'return 2' 0").await;
+    second.ask("EVAL_RO 'return 3' 0").await;
+    let digests = [loaded, digest(&mut first, "return 2").await, digest(&mut first, "return 3").await];
+    for (digest, number) in digests.iter().zip(1..) {
+        assert_eq!(second.ask(&format!("EVALSHA_RO {digest} 0")).await, format!(":{number}"));
+    }
+    assert_eq!(first.ask("SCRIPT FLUSH").await, "+OK");
+    for digest in digests {
+        assert!(second.ask(&format!("EVALSHA_RO {digest} 0")).await.starts_with("-NOSCRIPT "));
+    }
+}
+
+#[tokio::test]
+async fn eval_evicts_only_scripts_that_were_never_loaded() {
+    let mut client = new_client().await;
+    client.ask("EVAL 'return -1' 0").await;
+    let loaded = client.ask("SCRIPT LOAD 'return -1'").await;
+    for number in 0..=500 {
+        client.ask(&format!("EVAL 'return {number}' 0")).await;
+    }
+    let (oldest, next) = (digest(&mut client, "return 0").await, digest(&mut client, "return 1").await);
+    assert_eq!(client.ask(&format!("SCRIPT EXISTS {loaded} {oldest} {next}")).await, "[:1, :0, :1]");
+}
+
+#[tokio::test]
+async fn read_only_variants_reject_writes_and_scripts_that_declare_them() {
+    let mut client = new_client().await;
+    for command in ["'set', 'a', 1", "'publish', 'a', 1"] {
+        let reply = client.ask(&format!("EVAL_RO \"return redis.pcall({command})\" 0")).await;
+        assert_eq!(reply, "-ERR Write commands are not allowed from read-only scripts.");
+    }
+    let reply = client.ask("EVAL_RO \"#!lua\\nreturn 1\" 0").await;
+    assert_eq!(reply, "-ERR Can not execute a script with write flag using *_ro command.");
 }

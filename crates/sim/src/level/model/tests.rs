@@ -1,4 +1,3 @@
-
 use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
 
 use coracle_level::procedure::ELEMENTS;

@@ -1,5 +1,0 @@
-//! Scripts and functions.
-
-use super::Spec;
-
-pub(super) const COMMANDS: &[Spec] = &[];

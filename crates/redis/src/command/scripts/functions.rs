@@ -1,0 +1,200 @@
+//! `FUNCTION` and `FCALL`.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use super::{
+    dump, help, host, is_flush_mode,
+    libraries::{self, Library, Totals},
+    not_busy, parse_call,
+};
+use crate::{
+    command::{Arguments, Outcome, Services},
+    data::{Db, Result},
+    error::{self, SHOWN_BYTES},
+    glob::Pattern,
+    resp::Reply,
+    script::{Call, FunctionInfo, Kind, Limits, Sandbox},
+};
+
+const HELP: &[&str] = &[
+    "FUNCTION <subcommand> [<arg> ...]. Subcommands are:",
+    "LOAD [REPLACE] <code>",
+    "    Load a library on all nodes. Its first line is: #!lua name=<library>",
+    "DELETE <library>",
+    "    Remove a library and its functions.",
+    "LIST [LIBRARYNAME <pattern>] [WITHCODE]",
+    "    Describe the libraries and their functions.",
+    "STATS",
+    "    Count the libraries and functions.",
+    "KILL",
+    "    Reply NOTBUSY, because functions are aborted when they time out.",
+    "FLUSH [ASYNC|SYNC]",
+    "    Remove all libraries.",
+    "DUMP",
+    "    Serialize all libraries for FUNCTION RESTORE.",
+    "RESTORE <payload> [FLUSH|APPEND|REPLACE]",
+    "    Load the libraries in a dump. The default, APPEND, fails if one of them exists.",
+    "HELP",
+    "    Print this help.",
+];
+
+pub(super) fn fcall(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
+    services.scripts.check_enabled()?;
+    let name = args.word()?;
+    let function = libraries::function(db, name)?.ok_or_else(|| Reply::error("ERR Function not found"))?;
+    let call = Call { function: name, ..parse_call(&mut args, "ERR Bad number of keys provided")? };
+    Sandbox::with(|sandbox| {
+        let library =
+            sandbox.find_or_compile(Kind::Library, function.digest, || libraries::source(db, &function.library))?;
+        host::run(db, services, args.command, Some(function.flags), |host| {
+            sandbox.run(&library, call, services.scripts.limits, host)
+        })
+    })
+}
+
+pub(super) fn function(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
+    services.scripts.check_enabled()?;
+    let (name, limits) = (args.word()?, services.scripts.limits);
+    let subcommand = name.to_ascii_lowercase();
+    // A function runs with its caller's rights, so whoever may change it could borrow them.
+    if matches!(&subcommand[..], b"load" | b"delete" | b"flush" | b"restore") {
+        db.check_access(b"", true)?;
+    }
+    match (&subcommand[..], args.peek()) {
+        (b"load", [options @ .., source]) => load(db, options, source, limits),
+        (b"delete", [name]) => {
+            let library = libraries::library(db, name)?.ok_or_else(|| Reply::error("ERR Library not found"))?;
+            library.remove(db).map(|()| Reply::OK)
+        }
+        (b"flush", options) if is_flush_mode(options) => flush(db).map(|()| Reply::OK),
+        (b"flush", [_]) => Err(Reply::error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option").into()),
+        (b"list", _) => list(db, args),
+        (b"dump", []) => {
+            let sources = libraries::all(db)?.into_iter().map(|library| libraries::source(db, &library.name));
+            Ok(Reply::Bulk(dump::encode(&sources.collect::<Result<Vec<_>>>()?)))
+        }
+        (b"restore", [payload]) => restore(db, payload, b"append", limits),
+        (b"restore", [payload, policy]) => restore(db, payload, &policy.to_ascii_lowercase(), limits),
+        (b"stats", []) => {
+            let Totals { libraries, functions, .. } = Totals::read(db)?;
+            let counts = [("libraries_count", Reply::count(libraries)), ("functions_count", Reply::count(functions))];
+            Ok(map([("running_script", Reply::Null), ("engines", map([("LUA", map(counts))]))]))
+        }
+        (b"kill", []) => Err(not_busy().into()),
+        (b"help", []) => Ok(help(HELP)),
+        (b"flush" | b"restore", [_, ..]) => {
+            let name = name.escape_ascii();
+            let problem =
+                format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP.");
+            Err(Reply::error(problem).into())
+        }
+        (b"load" | b"delete" | b"dump" | b"restore" | b"stats" | b"kill" | b"help", _) => {
+            Err(error::wrong_number(&format!("function|{}", subcommand.escape_ascii())).into())
+        }
+        _ => Err(error::unknown_subcommand(name, "FUNCTION").into()),
+    }
+}
+
+fn load(db: &mut Db<'_>, options: &[Bytes], source: &[u8], limits: Limits) -> Outcome {
+    if let Some(unknown) = options.iter().find(|option| !option.eq_ignore_ascii_case(b"replace")) {
+        return Err(Reply::error(format!("ERR Unknown option given: {}", shown(unknown))).into());
+    }
+    let library = describe(db, source, limits)?;
+    match libraries::library(db, &library.name)? {
+        Some(_) if options.is_empty() => {
+            return Err(Reply::error(format!("ERR Library '{}' already exists", shown(&library.name))).into());
+        }
+        Some(old) => old.remove(db)?,
+        None => {}
+    }
+    library.insert(db, source)?;
+    Ok(Reply::Bulk(library.name))
+}
+
+/// Compiles and runs a library's code to find its functions.
+fn describe(db: &Db<'_>, source: &[u8], limits: Limits) -> Result<Library> {
+    db.require_format("functions")?;
+    Sandbox::with(|sandbox| {
+        let program = sandbox.compile(Kind::Library, source)?;
+        let functions = sandbox.functions(&program, limits)?;
+        let described: usize = functions.iter().flat_map(|function| &function.description).map(Bytes::len).sum();
+        let bytes = (source.len() + described) as u64;
+        Ok(Library { name: program.header.name.clone(), digest: program.digest, bytes, functions })
+    })
+}
+
+fn flush(db: &mut Db<'_>) -> Result<()> {
+    libraries::all(db)?.iter().try_for_each(|library| library.remove(db))
+}
+
+fn restore(db: &mut Db<'_>, payload: &[u8], policy: &[u8], limits: Limits) -> Outcome {
+    if !matches!(policy, b"append" | b"replace" | b"flush") {
+        let problem = "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
+        return Err(Reply::error(problem).into());
+    }
+    let (sources, started) = (dump::decode(db, payload)?, Instant::now());
+    if policy == b"flush" {
+        flush(db)?;
+    }
+    // A function may move to another library, so all old ones go first.
+    let mut restored = Vec::new();
+    for source in &sources {
+        // All libraries share one timeout.
+        let timeout = limits.timeout.saturating_sub(started.elapsed());
+        let library = describe(db, source, Limits { timeout, ..limits })?;
+        db.keep(
+            library.bytes as usize + library.functions.iter().map(|it| size_of_val(it) + it.name.len()).sum::<usize>(),
+        )?;
+        if let Some(old) = libraries::library(db, &library.name)?.filter(|_| policy == b"replace") {
+            old.remove(db)?;
+        }
+        restored.push(library);
+    }
+    for (library, source) in restored.iter().zip(&sources) {
+        if libraries::library(db, &library.name)?.is_some() {
+            return Err(Reply::error(format!("ERR Library {} already exists", shown(&library.name))).into());
+        }
+        library.insert(db, source)?;
+    }
+    Ok(Reply::OK)
+}
+
+fn list(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (mut has_code, mut pattern) = (false, None);
+    while let Some(word) = args.next() {
+        if !has_code && word.eq_ignore_ascii_case(b"withcode") {
+            has_code = true;
+        } else if pattern.is_none() && word.eq_ignore_ascii_case(b"libraryname") {
+            let text = args.next().ok_or_else(|| Reply::error("ERR library name argument was not given"))?;
+            pattern = Some(Pattern::new(&text.to_ascii_lowercase())?);
+        } else {
+            return Err(Reply::error(format!("ERR Unknown argument {}", shown(word))).into());
+        }
+    }
+    let function = |FunctionInfo { name, description, flags }| {
+        let flags = Reply::Set(flags.names().map(Reply::status).collect());
+        map([("name", Reply::copy(name)), ("description", Reply::value(description)), ("flags", flags)])
+    };
+    let mut replies = Vec::new();
+    for Library { name, functions, .. } in libraries::all(db)? {
+        db.spend(pattern.as_ref().map_or(0, |pattern| pattern.cost().of(&name)))?;
+        if pattern.as_ref().is_none_or(|pattern| pattern.matches(&name.to_ascii_lowercase())) {
+            let code = has_code.then(|| libraries::source(db, &name)).transpose()?;
+            let functions = Reply::Array(functions.into_iter().map(function).collect());
+            let fields =
+                [("library_name", Reply::Bulk(name)), ("engine", Reply::copy("LUA")), ("functions", functions)];
+            replies.push(map(fields.into_iter().chain(code.map(|code| ("library_code", Reply::Bulk(code))))));
+        }
+    }
+    Ok(Reply::Array(replies))
+}
+
+fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::copy(name), value)).collect())
+}
+
+fn shown(word: &[u8]) -> String {
+    word[..word.len().min(SHOWN_BYTES)].escape_ascii().to_string()
+}

@@ -1,0 +1,188 @@
+//! The scripts that `EVALSHA` finds.
+//!
+//! | Key after `!redis!f` | Value |
+//! |---|---|
+//! | `t` | The [`Totals`], which change along with any other row |
+//! | `s`, digest | The script's [`Entry`], which is all that a repeated call reads |
+//! | `b`, digest | Its source code |
+//! | `q`, queue, position | Its digest |
+//!
+//! A script stays in the node's own cache if its command cannot write, or if the cluster does not have format 7 yet.
+
+use bytes::Bytes;
+use coracle_level::{Error, KeyRange};
+use serde::{Deserialize, Serialize};
+
+use super::{decode, encode, read, rows};
+use crate::{
+    data::{Db, Failure, Layout, Result},
+    script::{Digest, Owner, Scripts},
+};
+
+const TOTALS: u8 = b't';
+const ENTRIES: u8 = b's';
+const SOURCES: u8 = b'b';
+const QUEUES: u8 = b'q';
+
+/// The order in which scripts are evicted, oldest first. `EVAL` cannot displace the scripts of `SCRIPT LOAD`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Queue {
+    Evaluated,
+    Loaded,
+}
+
+impl Queue {
+    /// Returns the maximum number and total size of the queue's scripts.
+    fn capacity(self) -> (u64, u64) {
+        match self {
+            Queue::Evaluated => (500, 32 << 20),
+            Queue::Loaded => (2500, 64 << 20),
+        }
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Totals {
+    /// Number of times that all scripts were flushed.
+    flushes: u64,
+    next_position: u64,
+    /// The number and total size of each queue's scripts.
+    queues: [(u64, u64); 2],
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Entry {
+    queue: Queue,
+    position: u64,
+    bytes: u64,
+    owner: Owner,
+}
+
+impl Entry {
+    fn place(&self) -> Vec<u8> {
+        [&[self.queue as u8][..], &self.position.to_be_bytes()].concat()
+    }
+}
+
+/// A script that exists.
+pub(super) enum Script {
+    Replicated(Digest),
+    Local(Bytes),
+}
+
+impl Script {
+    pub(super) fn source(self, db: &mut Db<'_>) -> Result<Bytes> {
+        match self {
+            Script::Replicated(digest) => rows(SOURCES).get(db, &digest.0)?.ok_or_else(Failure::inconsistent),
+            Script::Local(source) => Ok(source),
+        }
+    }
+}
+
+/// Reads replicated rows. Returns `None` if there can be none, or if the store hides them from the user.
+fn replicated<T>(db: &mut Db<'_>, read: impl FnOnce(&mut Db<'_>) -> Result<T>) -> Result<Option<T>> {
+    if db.settings().layout == Layout::First {
+        return Ok(None);
+    }
+    match read(db) {
+        Err(Failure::Store(Error::PermissionDenied(_))) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn totals(db: &mut Db<'_>) -> Result<Option<Totals>> {
+    replicated(db, |db| read(db, TOTALS, b"").map(Option::unwrap_or_default))
+}
+
+/// Reads an entry without depending on it. A digest always stands for the same code, so the log need not check it.
+fn entry(db: &mut Db<'_>, digest: Digest) -> Result<Option<Entry>> {
+    replicated(db, |db| rows(ENTRIES).get(db, &digest.0))?.flatten().as_deref().map(decode).transpose()
+}
+
+pub(super) fn find(db: &mut Db<'_>, scripts: &Scripts, digest: Digest) -> Result<Option<Script>> {
+    if entry(db, digest)?.is_some() {
+        return Ok(Some(Script::Replicated(digest)));
+    }
+    let flushes = totals(db)?.unwrap_or_default().flushes;
+    Ok(scripts.local.get(digest, flushes).map(Script::Local))
+}
+
+/// Makes a script known. Without a queue, it is not replicated.
+pub(super) fn add(
+    db: &mut Db<'_>,
+    scripts: &Scripts,
+    digest: Digest,
+    source: &[u8],
+    queue: Option<Queue>,
+) -> Result<()> {
+    let (sender, queue) = (Owner::of(db.settings().user), queue.filter(|_| !db.settings().is_read_only));
+    let is_covered =
+        |known: Entry| queue.is_none_or(|queue| queue <= known.queue && known.owner.shared_with(sender) == known.owner);
+    if entry(db, digest)?.is_some_and(is_covered) {
+        return Ok(());
+    }
+    let (mut totals, queue) = match (totals(db)?, queue) {
+        (Some(totals), Some(queue)) => (totals, queue),
+        (totals, _) => {
+            scripts.local.add(digest, source, sender, totals.unwrap_or_default().flushes);
+            return Ok(());
+        }
+    };
+    let mut new = Entry { queue, position: totals.next_position, bytes: source.len() as u64, owner: sender };
+    if let Some(old) = entry(db, digest)? {
+        (new.queue, new.owner) = (queue.max(old.queue), old.owner.shared_with(sender));
+        totals.remove(db, digest, old)?;
+    }
+    totals.make_room(db, &new)?;
+    rows(ENTRIES).put(db, &digest.0, encode(&new)?)?;
+    rows(SOURCES).put(db, &digest.0, source.to_vec())?;
+    rows(QUEUES).put(db, &new.place(), digest.0.to_vec())?;
+    totals.next_position = totals.next_position.wrapping_add(1);
+    rows(TOTALS).put(db, b"", encode(&totals)?)
+}
+
+/// Removes all scripts for a user who may write all keys, and only its own scripts for another writer.
+pub(super) fn flush(db: &mut Db<'_>, scripts: &Scripts) -> Result<()> {
+    db.settings().user.map_or(Ok(()), |user| user.check_writer())?;
+    let user = Owner::of(db.settings().user);
+    scripts.local.flush(user);
+    let Some(mut totals) = totals(db)? else { return Ok(()) };
+    for (name, row) in rows(ENTRIES).scan(KeyRange::all(), false).take(db, usize::MAX)? {
+        let entry: Entry = decode(&row)?;
+        if user.may_flush(entry.owner) {
+            totals.remove(db, digest(&name)?, entry)?;
+        }
+    }
+    totals.flushes = totals.flushes.wrapping_add((user == Owner::Everyone).into());
+    rows(TOTALS).put(db, b"", encode(&totals)?)
+}
+
+fn digest(bytes: &[u8]) -> Result<Digest> {
+    bytes.try_into().map(Digest).map_err(|_| super::damaged())
+}
+
+impl Totals {
+    fn remove(&mut self, db: &mut Db<'_>, digest: Digest, entry: Entry) -> Result<()> {
+        let (count, bytes) = &mut self.queues[entry.queue as usize];
+        (*count, *bytes) = (count.saturating_sub(1), bytes.saturating_sub(entry.bytes));
+        rows(ENTRIES).delete(db, &digest.0)?;
+        rows(SOURCES).delete(db, &digest.0)?;
+        rows(QUEUES).delete(db, &entry.place())
+    }
+
+    /// Evicts scripts until a new one fits, and counts that.
+    fn make_room(&mut self, db: &mut Db<'_>, new: &Entry) -> Result<()> {
+        let (count_max, bytes_max) = new.queue.capacity();
+        let mut oldest = rows(QUEUES).scan(KeyRange::prefix([new.queue as u8]), false).expecting(1);
+        loop {
+            let (count, bytes) = &mut self.queues[new.queue as usize];
+            if *count < count_max && bytes.saturating_add(new.bytes) <= bytes_max {
+                (*count, *bytes) = (*count + 1, *bytes + new.bytes);
+                return Ok(());
+            }
+            let victim = digest(&oldest.next(db)?.ok_or_else(Failure::inconsistent)?.1)?;
+            let entry = entry(db, victim)?.ok_or_else(Failure::inconsistent)?;
+            self.remove(db, victim, entry)?;
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Enforces the limits of a run.
+
+use std::{
+    cell::{Cell, RefCell},
+    time::{Duration, Instant},
+};
+
+use mlua::{Error, Result};
+
+use super::Limits;
+use crate::{data::Failure, resp::Reply};
+
+/// Maximum stack that a run uses. A blocking thread has 2 MiB, and the rest is for the commands that it calls.
+const STACK_BYTES_MAX: usize = 1400 << 10;
+
+/// What remains of the current run's [`Limits`].
+///
+/// Once a run is aborted, every [check](Budget::check) fails. Luau checks at each call, return and loop iteration, so
+/// catching the error gets a script nowhere.
+pub(super) struct Budget {
+    limits: Cell<Limits>,
+    deadline: Cell<Instant>,
+    stack_start: Cell<usize>,
+    failure: RefCell<Option<Failure>>,
+}
+
+impl Budget {
+    pub(super) fn new() -> Budget {
+        Budget {
+            limits: Cell::new(Limits { timeout: Duration::ZERO, memory_bytes_max: 0 }),
+            deadline: Cell::new(Instant::now()),
+            stack_start: Cell::new(0),
+            failure: RefCell::new(None),
+        }
+    }
+
+    pub(super) fn start(&self, limits: Limits) {
+        self.limits.set(limits);
+        self.deadline.set(Instant::now() + limits.timeout);
+        self.stack_start.set(stack_position());
+    }
+
+    /// Ends a run. Returns the reason why it was aborted, if it was.
+    pub(super) fn finish(&self) -> Option<Failure> {
+        self.failure.take()
+    }
+
+    /// Aborts the run, and returns the error that unwinds it. The first reason is kept.
+    pub(super) fn abort(&self, failure: Failure) -> Error {
+        self.failure.borrow_mut().get_or_insert(failure);
+        aborted()
+    }
+
+    /// Aborts the run because it has exceeded a limit.
+    pub(super) fn refuse(&self, problem: String) -> Error {
+        self.abort(Reply::refusal(format!("ERR {problem}")).into())
+    }
+
+    pub(super) fn out_of_memory(&self) -> Error {
+        self.refuse(format!("script uses too much memory: maximum {} bytes", self.limits.get().memory_bytes_max))
+    }
+
+    pub(super) fn is_overdue(&self) -> bool {
+        Instant::now() >= self.deadline.get()
+    }
+
+    /// Checks the time and the stack.
+    pub(super) fn check(&self) -> Result<()> {
+        if self.failure.borrow().is_some() {
+            return Err(aborted());
+        }
+        if self.is_overdue() {
+            return Err(self.refuse(format!("script timed out after {} ms", self.limits.get().timeout.as_millis())));
+        }
+        if stack_position().abs_diff(self.stack_start.get()) > STACK_BYTES_MAX {
+            return Err(self.refuse(format!("script nests too deeply: maximum {STACK_BYTES_MAX} bytes of stack")));
+        }
+        Ok(())
+    }
+
+    /// Checks the size of data outside the Lua heap.
+    pub(super) fn check_size(&self, bytes: usize) -> Result<()> {
+        if bytes > self.limits.get().memory_bytes_max { Err(self.out_of_memory()) } else { Ok(()) }
+    }
+}
+
+fn aborted() -> Error {
+    Error::runtime("script aborted")
+}
+
+fn stack_position() -> usize {
+    let marker = 0_u8;
+    (&raw const marker).addr()
+}

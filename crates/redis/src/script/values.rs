@@ -1,0 +1,185 @@
+//! Converts between Lua values and the requests and replies of Redis.
+
+use bytes::Bytes;
+use mlua::{IntoLua, Lua, LuaString, MultiValue, Result, Table, Value};
+
+use super::{
+    Host,
+    library::{State, as_number, number_text},
+};
+use crate::{number, resp::Reply};
+
+/// Maximum nesting of a script's reply. Deeper tables are replaced with an error.
+const DEPTH_MAX: usize = 200;
+
+/// Returns a Lua array of strings.
+pub(super) fn list(lua: &Lua, words: &[Bytes]) -> Result<Table> {
+    array(lua, words.iter(), |word| lua.create_string(word))
+}
+
+/// Returns a text that fits into one line of the protocol.
+pub(super) fn line(text: &LuaString) -> String {
+    text.to_string_lossy().trim_end_matches(['\r', '\n']).replace(['\r', '\n'], " ")
+}
+
+/// Executes a script's request, or only checks its permissions. Returns the result and whether it is an error.
+pub(super) fn call(
+    lua: &Lua,
+    state: &State,
+    host: &mut dyn Host,
+    is_call: bool,
+    words: &MultiValue,
+) -> Result<(Value, bool)> {
+    state.budget.check()?;
+    let (mut request, mut bytes) = (Vec::with_capacity(words.len()), 0);
+    for word in words {
+        let word = match (word, as_number(word)) {
+            (Value::String(text), _) => Bytes::copy_from_slice(&text.as_bytes()),
+            (_, Some(number)) => number_text(number, 17).into(),
+            _ => break,
+        };
+        bytes += word.len();
+        state.budget.check_size(bytes)?;
+        request.push(word);
+    }
+    let reply = if words.is_empty() {
+        Reply::error("ERR Please specify at least one argument for this redis lib call")
+    } else if request.len() < words.len() {
+        Reply::error("ERR Lua redis lib command arguments must be strings or integers")
+    } else if is_call {
+        host.call(&request).map_err(|failure| state.budget.abort(failure))?
+    } else {
+        match host.permits(&request) {
+            Ok(is_permitted) => return Ok((Value::Boolean(is_permitted), false)),
+            Err(reply) => reply,
+        }
+    };
+    Ok((value(lua, &reply, state.uses_resp3.get())?, matches!(reply, Reply::Error(_))))
+}
+
+fn array<T, V: IntoLua>(lua: &Lua, items: impl Iterator<Item = T>, convert: impl Fn(T) -> Result<V>) -> Result<Table> {
+    let table = lua.create_table_with_capacity(items.size_hint().0, 0)?;
+    items.zip(1..).try_for_each(|(item, index)| table.raw_seti(index, convert(item)?))?;
+    Ok(table)
+}
+
+/// Converts a command's reply.
+fn value(lua: &Lua, reply: &Reply, is_resp3: bool) -> Result<Value> {
+    let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
+    let tagged = |tag: &str, value: Value| lua.create_table_from([(tag, value)]).map(Value::Table);
+    let convert = |reply: &Reply| value(lua, reply, is_resp3);
+    let verbatim = |format: &[u8], bytes: &[u8]| {
+        let fields = lua.create_table_from([("format", string(format)?), ("string", string(bytes)?)])?;
+        tagged("verbatim_string", Value::Table(fields))
+    };
+    match reply {
+        Reply::Bulk(bytes) | Reply::Encoded(bytes) => string(bytes),
+        Reply::Integer(number) => Ok(Value::Number(*number as f64)),
+        Reply::Status(text) => tagged("ok", string(text.as_bytes())?),
+        Reply::Error(text) | Reply::Refusal(text) => tagged("err", string(text.as_bytes())?),
+        Reply::Null | Reply::NullArray => Ok(if is_resp3 { Value::Nil } else { Value::Boolean(false) }),
+        Reply::Boolean(is_true) if is_resp3 => Ok(Value::Boolean(*is_true)),
+        Reply::Boolean(is_true) => Ok(Value::Number(f64::from(*is_true))),
+        Reply::Double(text) if is_resp3 => tagged("double", Value::Number(text.parse().unwrap_or(f64::NAN))),
+        Reply::BigNumber(text) if is_resp3 => tagged("big_number", string(text.as_bytes())?),
+        Reply::Text(text) if is_resp3 => verbatim(b"txt", text.as_bytes()),
+        Reply::Verbatim(format, bytes) if is_resp3 => verbatim(format, bytes),
+        Reply::Double(text) | Reply::BigNumber(text) | Reply::Text(text) => string(text.as_bytes()),
+        Reply::Verbatim(_, bytes) => string(bytes),
+        Reply::Set(members) if is_resp3 => {
+            let set = lua.create_table()?;
+            members.iter().try_for_each(|member| set.raw_set(convert(member)?, true))?;
+            tagged("set", Value::Table(set))
+        }
+        Reply::Map(entries) if is_resp3 => {
+            let map = lua.create_table()?;
+            entries.iter().try_for_each(|(key, value)| map.raw_set(convert(key)?, convert(value)?))?;
+            tagged("map", Value::Table(map))
+        }
+        Reply::Pairs(pairs) if is_resp3 => {
+            array(lua, pairs.iter(), |(first, second)| array(lua, [first, second].into_iter(), convert))?.into_lua(lua)
+        }
+        Reply::Map(pairs) | Reply::Pairs(pairs) => {
+            array(lua, pairs.iter().flat_map(|(first, second)| [first, second]), convert).map(Value::Table)
+        }
+        Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => {
+            array(lua, items.iter(), convert).map(Value::Table)
+        }
+    }
+}
+
+/// Converts a script's result. Metatables are ignored, so no Lua code runs.
+pub(super) fn reply(state: &State, value: &Value) -> Result<Reply> {
+    Replier { state, bytes: 0 }.reply(value, 0)
+}
+
+struct Replier<'a> {
+    state: &'a State,
+    /// Size of the reply so far. Tables can share their contents, so the heap's limit does not bound it.
+    bytes: usize,
+}
+
+impl Replier<'_> {
+    fn count(&mut self, bytes: usize) -> Result<()> {
+        self.bytes += bytes;
+        self.state.budget.check_size(self.bytes)
+    }
+
+    fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
+        let reply = match value {
+            Value::String(text) => Reply::copy(text.as_bytes()),
+            Value::Boolean(is_true) if self.state.uses_resp3.get() => Reply::Boolean(*is_true),
+            Value::Boolean(true) => Reply::Integer(1),
+            Value::Table(_) if depth == DEPTH_MAX => Reply::error("ERR reached lua stack limit"),
+            Value::Table(table) => match scalar(table)? {
+                Some(reply) => reply,
+                None => return self.aggregate(table, depth + 1),
+            },
+            // Numbers beyond the range of integers convert as they do in C on x86-64.
+            value => as_number(value).map_or(Reply::Null, |number| {
+                Reply::Integer(if number.abs() < i64::MAX as f64 { number as i64 } else { i64::MIN })
+            }),
+        };
+        self.count(reply.bytes()).map(|()| reply)
+    }
+
+    fn aggregate(&mut self, table: &Table, depth: usize) -> Result<Reply> {
+        self.state.budget.check()?;
+        self.count(size_of::<Reply>())?;
+        if let Value::Table(map) = table.raw_get("map")? {
+            let entry = |entry: Result<(Value, Value)>| {
+                let (key, value) = entry?;
+                Ok((self.reply(&key, depth)?, self.reply(&value, depth)?))
+            };
+            return map.pairs().map(entry).collect::<Result<_>>().map(Reply::Map);
+        }
+        if let Value::Table(set) = table.raw_get("set")? {
+            let members = set.pairs::<Value, Value>().map(|entry| self.reply(&entry?.0, depth));
+            return members.collect::<Result<_>>().map(Reply::Set);
+        }
+        table.sequence_values().map(|item| self.reply(&item?, depth)).collect::<Result<_>>().map(Reply::Array)
+    }
+}
+
+/// Returns the reply for a table such as `{ok = "OK"}`.
+fn scalar(table: &Table) -> Result<Option<Reply>> {
+    if let Value::String(text) = table.raw_get("err")? {
+        return Ok(Some(Reply::error(line(&text))));
+    }
+    if let Value::String(text) = table.raw_get("ok")? {
+        return Ok(Some(Reply::Status(line(&text).into())));
+    }
+    if let Some(number) = as_number(&table.raw_get("double")?) {
+        return Ok(Some(Reply::Double(number::general(number, 17))));
+    }
+    if let Value::String(text) = table.raw_get("big_number")? {
+        return Ok(Some(Reply::BigNumber(line(&text))));
+    }
+    if let Value::Table(fields) = table.raw_get("verbatim_string")?
+        && let (Value::String(format), Value::String(text)) = (fields.raw_get("format")?, fields.raw_get("string")?)
+    {
+        let format = [0, 1, 2].map(|at| format.as_bytes().get(at).copied().unwrap_or(b' '));
+        return Ok(Some(Reply::Verbatim(format, text.as_bytes().to_vec())));
+    }
+    Ok(None)
+}
