@@ -1,48 +1,81 @@
-//! Cursors of SCAN, HSCAN and SSCAN.
+//! Cursors of `SCAN` and its relatives.
 //!
-//! A cursor is a hash of the key after which the scan continues, so every node can find the key again.
-//! A node remembers the last cursors that it has returned, and finds the others by a search.
+//! A cursor consists of a random tag, which stays the same throughout a scan, and a hash of the next name. Every node
+//! can therefore find the name again by a search. To avoid that, a node remembers the cursors that it has returned. It
+//! also remembers each tag's latest name, which is a good place to start a search if a client alternates between nodes.
 
-use std::collections::VecDeque;
+use std::{collections::HashMap, mem};
 
 use bytes::Bytes;
+use coracle_level::procedure::fingerprint;
 use parking_lot::Mutex;
 
-/// Number of cursors that a node remembers.
-const REMEMBERED: usize = 1024;
-/// Bits of a cursor. JavaScript clients have no larger integers.
-const MASK: u64 = (1 << 53) - 1;
+/// Sizes of the two parts of a cursor. JavaScript clients have no integers above 53 bits.
+const TAG_BITS: u32 = 9;
+const HASH_BITS: u32 = 44;
+/// Maximum size of each generation of remembered names.
+const GENERATION_BYTES: usize = 8 << 20;
+/// Approximate size of a remembered name, besides its bytes.
+const ENTRY_BYTES: usize = 100;
 
-/// The last cursors that this node has returned.
-#[derive(Debug, Default)]
-pub(crate) struct Cursors(Mutex<VecDeque<(u64, Bytes)>>);
+/// A cursor other than 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Cursor(u64);
 
-impl Cursors {
-    /// Returns the cursor for a scan that continues after a key.
-    pub(crate) fn add(&self, key: &[u8]) -> u64 {
-        let cursor = cursor(key);
-        let mut last = self.0.lock();
-        if last.len() == REMEMBERED {
-            last.pop_front();
-        }
-        // A clone would keep the whole answer of the store in memory.
-        last.push_back((cursor, Bytes::copy_from_slice(key)));
-        cursor
+impl Cursor {
+    /// Returns `None` for 0, and for other numbers that no node returns.
+    pub(crate) fn parse(number: u64) -> Option<Cursor> {
+        (1..1 << TAG_BITS).contains(&(number >> HASH_BITS)).then_some(Cursor(number))
     }
 
-    /// Returns the key of a cursor, if this node remembers it.
-    pub(crate) fn find(&self, cursor: u64) -> Option<Bytes> {
-        let last = self.0.lock();
-        last.iter().rev().find(|(known, _)| *known == cursor).map(|(_, key)| key.clone())
+    /// Returns the cursor with which a scan continues at a name.
+    pub(crate) fn new(previous: Option<Cursor>, name: &[u8]) -> Cursor {
+        let tag = previous.map_or_else(|| fastrand::u64(1..1 << TAG_BITS), Cursor::tag);
+        Cursor(tag << HASH_BITS | fingerprint(name) >> (u64::BITS - HASH_BITS))
+    }
+
+    pub(crate) fn number(self) -> u64 {
+        self.0
+    }
+
+    pub(crate) fn points_to(self, name: &[u8]) -> bool {
+        Cursor::new(Some(self), name) == self
+    }
+
+    fn tag(self) -> u64 {
+        self.0 >> HASH_BITS
     }
 }
 
-/// Returns the cursor of a key: its FNV-1a hash, which is never 0. All nodes and versions have the same.
-pub(crate) fn cursor(key: &[u8]) -> u64 {
-    let hash = key
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
-    ((hash ^ (hash >> 53)) & MASK).max(1)
+/// The names of the cursors that this node has recently returned. A scope is a hash that tells scanned ranges apart.
+#[derive(Debug, Default)]
+pub(crate) struct Cursors(Mutex<Generations>);
+
+#[derive(Debug, Default)]
+struct Generations {
+    /// Names by scope and either cursor or tag, the newer generation first.
+    names: [HashMap<(u64, u64), Bytes>; 2],
+    /// The size of the newer generation.
+    bytes: usize,
+}
+
+impl Cursors {
+    pub(crate) fn add(&self, scope: u64, cursor: Cursor, name: &[u8]) {
+        // A slice would keep the whole page in memory.
+        let (name, mut generations) = (Bytes::copy_from_slice(name), self.0.lock());
+        if generations.bytes >= GENERATION_BYTES {
+            *generations = Generations { names: [HashMap::new(), mem::take(&mut generations.names[0])], bytes: 0 };
+        }
+        generations.bytes += ENTRY_BYTES + name.len();
+        generations.names[0].extend([((scope, cursor.0), name.clone()), ((scope, cursor.tag()), name)]);
+    }
+
+    /// Returns the cursor's name if this node remembers it, and otherwise a name that is probably shortly before it.
+    pub(crate) fn nearest(&self, scope: u64, cursor: Cursor) -> Option<Bytes> {
+        let generations = self.0.lock();
+        let find = |number| generations.names.iter().find_map(|names| names.get(&(scope, number)));
+        find(cursor.0).or_else(|| find(cursor.tag())).cloned()
+    }
 }
 
 #[cfg(test)]
@@ -50,17 +83,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn last_cursors_are_remembered() {
-        let cursors = Cursors::default();
-        let key = |number: usize| Bytes::from(format!("key {number}"));
-        let first = cursors.add(&key(0));
-        assert_eq!((cursors.find(first), cursors.find(first + 1)), (Some(key(0)), None));
-        let last = (1..=REMEMBERED).map(|number| cursors.add(&key(number))).last().unwrap();
-        assert_eq!((cursors.find(first), cursors.find(last)), (None, Some(key(REMEMBERED))));
+    fn unknown_cursor_leads_to_the_latest_name_of_its_scan() {
+        let (cursors, first) = (Cursors::default(), Cursor::new(None, b"a"));
+        let [second, third] = [b"b", b"c"].map(|name| Cursor::new(Some(first), name));
+        cursors.add(1, first, b"a");
+        cursors.add(1, second, b"b");
+        assert_eq!([first, second, third].map(|cursor| cursors.nearest(1, cursor).unwrap()), ["a", "b", "b"]);
+        assert_eq!(cursors.nearest(2, first), None);
     }
 
     #[test]
-    fn cursors_are_the_same_on_all_nodes() {
-        assert_eq!((cursor(b""), cursor(b"user:1")), (5_239_054_864_098_682, 8_332_831_223_192_404));
+    fn old_cursors_are_forgotten() {
+        let (cursors, name) = (Cursors::default(), vec![0; GENERATION_BYTES / 2]);
+        let cursor = Cursor::new(None, &name);
+        (0..5).for_each(|scope| cursors.add(scope, cursor, &name));
+        assert_eq!([1, 2].map(|scope| cursors.nearest(scope, cursor).is_some()), [false, true]);
+    }
+
+    #[test]
+    fn cursors_fit_into_a_double() {
+        let cursor = Cursor::new(None, b"user:1");
+        assert!(cursor.number() < 1 << 53 && cursor.points_to(b"user:1") && !cursor.points_to(b"user:2"));
+        assert_eq!([cursor.number(), 0, 17, 1 << 53].map(Cursor::parse), [Some(cursor), None, None, None]);
     }
 }

@@ -1,5 +1,0 @@
-//! Commands on keys of any type.
-
-use super::Spec;
-
-pub(super) const COMMANDS: &[Spec] = &[];

@@ -1,0 +1,90 @@
+//! `FLUSHDB` and `FLUSHALL`.
+//!
+//! A flush that does not fit into one entry continues in steps, in key order. It stops at the key that was last when it
+//! reached the database, so it ends although other clients keep writing.
+
+use std::ops::{Bound, Range};
+
+use bytes::Bytes;
+use coracle_level::KeyRange;
+
+use super::{in_database, outermost};
+use crate::{
+    command::{Arguments, Outcome},
+    data::{
+        Block, Db, Failure, Kind, Result,
+        keys::{self, DATABASES},
+    },
+    error,
+    resp::Reply,
+};
+
+/// The internal command for a later step: `first-database last-database next-key last-key`.
+pub(super) const RESUME: &str = "coracle.flush";
+
+/// The size of the first step, up to which a flush is atomic.
+const FIRST_STEP: Step = Step { keys: 100_000, key_bytes: 16 << 20 };
+/// The size of the later steps, which also fits into an ordinary transaction.
+const SMALL_STEP: Step = Step { keys: 5_000, key_bytes: 1 << 20 };
+
+/// How much a step may still delete.
+struct Step {
+    keys: usize,
+    key_bytes: usize,
+}
+
+pub(super) fn flush(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    if !matches!(args.option().as_deref(), None | Some("SYNC" | "ASYNC")) || !args.is_empty() {
+        return Err(error::syntax().into());
+    }
+    let databases = if args.command == "flushall" { 0..DATABASES } else { db.database()..db.database() + 1 };
+    db.check_access(&keys::stored(databases.start, &Bytes::new()), true)?;
+    run(db, databases, KeyRange::all(), FIRST_STEP)
+}
+
+pub(super) fn resume(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let databases = args.database()?..args.database()? + 1;
+    let range = KeyRange::new(args.word()?..=args.word()?);
+    run(db, databases, range, SMALL_STEP)
+}
+
+/// Deletes `range` in the first database, and everything in the others.
+fn run(db: &mut Db<'_>, databases: Range<u32>, mut range: KeyRange, mut step: Step) -> Outcome {
+    for database in databases.clone() {
+        let Some([next, last]) = in_database(db, database, |db| erase(db, range, &mut step))? else {
+            range = KeyRange::all();
+            continue;
+        };
+        if db.is_nested {
+            let Step { keys, key_bytes } = FIRST_STEP;
+            return Err(Failure::Command(Reply::refusal(format!(
+                "ERR too many keys to flush in a transaction or script: maximum {keys} keys or {key_bytes} bytes; send \
+                 the command on its own"
+            ))));
+        }
+        let [first, end] = [database, databases.end - 1].map(|database| Bytes::from(database.to_string()));
+        let request = Some(vec![Bytes::from_static(RESUME.as_bytes()), first, end, next, last]);
+        let block = Block { kind: Kind::List, keys: Vec::new(), timeout: None, request };
+        return Err(Failure::Blocked(Box::new(block), Reply::OK));
+    }
+    Ok(Reply::OK)
+}
+
+/// Deletes a range in the selected database. If the step ends first, returns the first and last key that remain.
+fn erase(db: &mut Db<'_>, range: KeyRange, step: &mut Step) -> Result<Option<[Bytes; 2]>> {
+    let mut scan = db.keys(range.clone(), false)?;
+    while let Some((key, _)) = scan.next(db)? {
+        // A slice would keep the whole page in memory.
+        let key = Bytes::copy_from_slice(&key);
+        if step.keys == 0 || step.key_bytes == 0 {
+            let last = match range.to {
+                Bound::Included(last) => last,
+                _ => outermost(db, range, true)?.unwrap_or_else(|| key.clone()),
+            };
+            return Ok(Some([key, last]));
+        }
+        db.erase(&key)?;
+        (step.keys, step.key_bytes) = (step.keys - 1, step.key_bytes.saturating_sub(key.len()));
+    }
+    Ok(None)
+}

@@ -1,0 +1,136 @@
+//! `OBJECT` and `MEMORY`, which describe values in the terms of Redis's data structures.
+
+use bytes::Bytes;
+
+use crate::{
+    command::{Arguments, Outcome},
+    data::{Collection, Db, Kind, Object, Result},
+    error, number,
+    resp::Reply,
+};
+
+/// Approximate size of a row's metadata in the store.
+const ROW_OVERHEAD: u64 = 32;
+
+const OBJECT_HELP: &[&str] = &[
+    "OBJECT <subcommand> [<arg> ...]. Subcommands are:",
+    "ENCODING <key>",
+    "    Return the encoding that Redis would use for the value.",
+    "FREQ <key>",
+    "    Fail, because Coracle never evicts keys.",
+    "IDLETIME <key>",
+    "    Return 0, because Coracle does not record reads.",
+    "REFCOUNT <key>",
+    "    Return 1.",
+    "HELP",
+    "    Print this help.",
+];
+
+const MEMORY_HELP: &[&str] = &[
+    "MEMORY <subcommand> [<arg> ...]. Subcommands are:",
+    "DOCTOR",
+    "MALLOC-STATS",
+    "PURGE",
+    "    Accepted for compatibility.",
+    "STATS",
+    "    Return the number of keys in the selected database.",
+    "USAGE <key> [SAMPLES <count>]",
+    "    Estimate the stored size of a key from <count> rows (default: 5; 0 reads all).",
+    "HELP",
+    "    Print this help.",
+];
+
+pub(super) fn key_position(request: &[Bytes]) -> Vec<usize> {
+    if request.len() > 2 { vec![2] } else { Vec::new() }
+}
+
+fn help(lines: &[&'static str]) -> Reply {
+    Reply::Array(lines.iter().copied().map(Reply::status).collect())
+}
+
+pub(super) fn object(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let word = args.word()?;
+    let name = String::from_utf8_lossy(word).to_ascii_lowercase();
+    let key = match (&*name, args.rest()) {
+        ("help", []) => return Ok(help(OBJECT_HELP)),
+        ("encoding" | "freq" | "idletime" | "refcount", [key]) => key,
+        ("encoding" | "freq" | "idletime" | "refcount" | "help", _) => {
+            return Err(error::wrong_number(&format!("object|{name}")).into());
+        }
+        _ => return Err(error::unknown_subcommand(word, "OBJECT").into()),
+    };
+    let Some(object) = db.object(key)? else { return Ok(Reply::Null) };
+    Ok(match (&*name, object) {
+        ("encoding", Object::String(value)) if number::integer(&value).is_some() => Reply::copy("int"),
+        ("encoding", Object::String(value)) => Reply::copy(if value.len() <= 44 { "embstr" } else { "raw" }),
+        ("encoding", Object::Collection(collection)) => Reply::copy(encoding(db, collection)?),
+        ("freq", _) => Reply::error(
+            "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
+             switching between policies at runtime LRU and LFU data will take some time to adjust.",
+        ),
+        _ => Reply::from(name == "refcount"),
+    })
+}
+
+/// Returns the encoding that Redis 7.0 chooses for a new collection with these elements, in its default configuration.
+fn encoding(db: &mut Db<'_>, mut collection: Collection) -> Result<&'static str> {
+    type Fits = fn(&[u8], &[u8]) -> bool;
+    let (small, large, len_max, fits): (_, _, _, Fits) = match collection.kind() {
+        Kind::List => return Ok("quicklist"),
+        Kind::Stream => return Ok("stream"),
+        Kind::Hash => ("listpack", "hashtable", 128, |field, value| field.len().max(value.len()) <= 64),
+        Kind::Set => ("intset", "hashtable", 512, |member, _| number::integer(member).is_some()),
+        Kind::SortedSet => ("listpack", "skiplist", 128, |row, _| !row.starts_with(b"m") || row.len() <= 1 + 64),
+    };
+    if collection.len(db)? > len_max {
+        return Ok(large);
+    }
+    let mut scan = collection.elements().scan(.., false);
+    while let Some((row, value)) = scan.next(db)? {
+        if !fits(&row, &value) {
+            return Ok(large);
+        }
+    }
+    Ok(small)
+}
+
+pub(super) fn memory(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let word = args.word()?;
+    let name = String::from_utf8_lossy(word).to_ascii_lowercase();
+    Ok(match (&*name, args.len()) {
+        ("usage", 1..) => return usage(db, args),
+        ("help", 0) => help(MEMORY_HELP),
+        ("doctor", 0) => Reply::Text("Coracle has no memory advice. See INFO memory.".to_owned()),
+        ("malloc-stats", 0) => Reply::Text("Stats not supported for the current allocator".to_owned()),
+        ("purge", 0) => Reply::OK,
+        ("stats", 0) => Reply::Map(vec![(Reply::copy("keys.count"), Reply::count(db.key_count()?))]),
+        ("usage" | "help" | "doctor" | "malloc-stats" | "purge" | "stats", _) => {
+            error::wrong_number(&format!("memory|{name}"))
+        }
+        _ => error::unknown_subcommand(word, "MEMORY"),
+    })
+}
+
+fn usage(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let (key, mut samples) = (args.word()?, 5);
+    while args.accept("SAMPLES") {
+        samples = u64::try_from(args.integer()?).map_err(|_| error::syntax())?;
+    }
+    args.end()?;
+    let row_bytes = |bytes: usize| ROW_OVERHEAD + (key.len() + bytes) as u64;
+    let mut collection = match db.object(key)? {
+        None => return Ok(Reply::Null),
+        Some(Object::String(value)) => return Ok(Reply::count(row_bytes(value.len()))),
+        Some(Object::Collection(collection)) => collection,
+    };
+    // A sorted set has each member in the order of names and in the order of scores.
+    let rows = collection.len(db)?.saturating_mul(if collection.kind() == Kind::SortedSet { 2 } else { 1 });
+    let (mut scan, mut sampled, mut bytes) = (collection.elements().scan(.., false), 0, 0);
+    while (samples == 0 || sampled < samples)
+        && let Some((row, value)) = scan.next(db)?
+    {
+        (sampled, bytes) = (sampled + 1, bytes + row_bytes(row.len() + value.len()));
+    }
+    let elements = u128::from(bytes) * u128::from(rows) / u128::from(sampled.max(1));
+    Ok(Reply::count(elements + u128::from(row_bytes(collection.extra().len()))))
+}
