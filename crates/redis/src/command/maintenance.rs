@@ -1,5 +1,94 @@
-//! Internal commands of the sweeper.
+//! Internal commands of the [sweeper](crate::sweeper).
+//!
+//! Each receives store keys, does a limited amount of work, and returns the number of keys that it has finished. They
+//! check the current state themselves, so running one needlessly or twice does no harm.
 
-use super::Spec;
+use bytes::Bytes;
+use coracle_level::{Expiry, procedure::Effect};
 
-pub(super) const COMMANDS: &[Spec] = &[];
+use super::{Arguments, Flags, Keys, Outcome, Spec};
+use crate::{
+    cpu,
+    data::{Collection, Db, Head, Kind, Result, Rows, hash, keys, sorted_set::SortedSet},
+    error,
+    resp::Reply,
+};
+
+pub(super) const COMMANDS: &[Spec] = &[
+    Spec::write("!sweep", -3, Keys::None, sweep).with(Flags::INTERNAL),
+    Spec::write("!wake", -2, Keys::None, wake).with(Flags::INTERNAL),
+];
+
+/// [Cost](cpu) after which a command returns, so that clients do not wait long and its writes fit in one entry.
+const COST_MAX: usize = cpu::BUDGET / 2;
+
+/// Calls `finish` for each key until it returns `false` or the command has done enough.
+fn for_each_key(
+    db: &mut Db<'_>,
+    keys: &[Bytes],
+    mut finish: impl FnMut(&mut Db<'_>, &Bytes) -> Result<bool>,
+) -> Outcome {
+    let (start, mut finished) = (db.spent(), 0);
+    for key in keys {
+        if db.spent() - start >= COST_MAX || !finish(db, key)? {
+            break;
+        }
+        finished += 1;
+    }
+    Ok(Reply::Integer(finished))
+}
+
+/// Selects a store key's database, and opens its collection.
+fn open(db: &mut Db<'_>, kind: Kind, key: &Bytes) -> Result<Option<Collection>> {
+    let Some((database, name)) = keys::named(key).filter(|(_, name)| !keys::is_reserved(name)) else { return Ok(None) };
+    db.select(database);
+    Collection::open(db, kind, &name)
+}
+
+/// Saves a collection unchanged, which gives it a head and any index that it lacks.
+fn complete(db: &mut Db<'_>, kind: Kind, key: &Bytes) -> Result<()> {
+    match open(db, kind, key)? {
+        Some(set) if kind == Kind::SortedSet => SortedSet::new(db, set)?.save(db),
+        Some(collection) => collection.save(db),
+        None => Ok(()),
+    }
+}
+
+/// `!wake key...`: purges the due fields of hashes, and renews or removes the keys' timers.
+fn wake(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    for_each_key(db, args.rest(), |db, key| {
+        match db.read_row(key)?.as_ref().and_then(Head::decode) {
+            Some(Head { kind: Kind::Hash, .. }) => {
+                if let Some(collection) = open(db, Kind::Hash, key)? {
+                    return Ok(!hash::purge(db, collection)?);
+                }
+            }
+            // `coracle load` leaves a timer with a large set from an old dump.
+            Some(Head { kind: Kind::SortedSet, has_index: false, .. }) => complete(db, Kind::SortedSet, key)?,
+            _ => {}
+        }
+        hash::stop_timer(db, key).map(|()| true)
+    })
+}
+
+/// `!sweep type key...`: converts collections with a marker, and deletes first-layout rows that nothing uses.
+fn sweep(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
+    let kind = Kind::FIRST_LAYOUT.into_iter().find(|kind| args.accept(kind.name())).ok_or_else(error::syntax)?;
+    for_each_key(db, args.rest(), |db, key| match db.read_row(key)? {
+        Some(value) if value == kind.marker() => complete(db, kind, key).map(|()| true),
+        Some(value) if Head::decode(&value).is_some_and(|head| head.kind == kind && head.is_in_place) => Ok(true),
+        _ => delete_rows(db, &Rows::internal(keys::first_layout_prefix(kind, key))),
+    })
+}
+
+/// Deletes some rows. Returns whether none remain.
+fn delete_rows(db: &mut Db<'_>, rows: &Rows) -> Result<bool> {
+    let (mut scan, mut cost) = (rows.scan(.., false), 0);
+    db.write_row(Bytes::from_static(keys::SWEPT), Effect::Put(Bytes::new(), Expiry::Never))?;
+    while cost < COST_MAX {
+        let Some((suffix, _)) = scan.next(db)? else { return Ok(true) };
+        rows.delete(db, &suffix)?;
+        cost += 4 * cpu::ITEM + suffix.len();
+    }
+    Ok(false)
+}

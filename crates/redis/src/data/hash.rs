@@ -5,7 +5,7 @@
 //! | Index row `f`, field | The field's deadline |
 //! | Index row `t`, deadline, field | Empty |
 //! | The head's `extra` | The earliest deadline, or empty |
-//! | [`TIMERS`], store key | The earliest deadline |
+//! | [`TIMERS`], store key | Empty |
 //! | [`ALARMS`], store key | Empty. The row expires at the earliest deadline. |
 //!
 //! A deadline is a log time in milliseconds (u64). A field is gone once the log's time has reached its deadline (C27),
@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_level::{Expiry, KeyRange, procedure::Effect};
 
-use super::{Collection, Db, Head, Kind, Object, Result, Scan, db::ROW_BYTES, keys};
+use super::{Collection, Db, Head, Kind, Result, Scan, db::ROW_BYTES, keys};
 
 /// Prefix of the rows by which a new leader finds the hashes whose alarms it has missed.
 pub(crate) const TIMERS: &[u8] = b"!redis!td";
@@ -37,6 +37,8 @@ pub(crate) struct Hash {
     /// The log's time, if it has reached that deadline.
     due_until: Option<Duration>,
     has_changed_deadlines: bool,
+    /// Whether the hash has deadlines but no alarm, because that has expired or `coracle load` could not write it.
+    lacks_alarm: bool,
 }
 
 impl Hash {
@@ -51,13 +53,14 @@ impl Hash {
     }
 
     pub(crate) fn new(db: &mut Db<'_>, collection: Collection) -> Result<Hash> {
-        let (earliest, mut due_until) = (decode_deadline(collection.extra()), None);
+        let (earliest, mut due_until, mut lacks_alarm) = (decode_deadline(collection.extra()), None, false);
         if let Some(earliest) = earliest {
             // If the alarm expires before the procedure commits, it runs again and cannot revive the field.
-            db.read_row(&[ALARMS, &keys::stored(db.database(), collection.name())].concat().into())?;
+            let alarm = [ALARMS, &keys::stored(db.database(), collection.name())].concat();
+            lacks_alarm = db.read_row(&alarm.into())?.is_none();
             due_until = Some(db.log_time()?).filter(|now| *now >= earliest);
         }
-        Ok(Hash { collection, earliest, due_until, has_changed_deadlines: false })
+        Ok(Hash { collection, earliest, due_until, has_changed_deadlines: false, lacks_alarm })
     }
 
     /// Returns the collection, whose rows include the fields that are due.
@@ -199,10 +202,10 @@ impl Hash {
 
     /// Stores the hash, as [`Collection::save`] does.
     pub(crate) fn save(mut self, db: &mut Db<'_>) -> Result<()> {
-        if self.has_changed_deadlines {
+        if self.has_changed_deadlines || self.lacks_alarm {
             let first = self.collection.index().scan(KeyRange::prefix(BY_DEADLINE), false).expecting(1).next(db)?;
             let earliest = first.and_then(|(row, _)| decode_deadline(&row[BY_DEADLINE.len()..]));
-            if earliest != self.earliest {
+            if earliest != self.earliest || self.lacks_alarm {
                 self.collection.set_extra(earliest.map_or_else(Vec::new, |it| encode_deadline(it).to_vec()));
                 set_timer(db, self.collection.name(), earliest)?;
             }
@@ -213,47 +216,47 @@ impl Hash {
 
 /// Starts the timer of a hash that has been copied to this key in the selected database. Does nothing for other types.
 pub(crate) fn after_copy(db: &mut Db<'_>, name: &Bytes) -> Result<()> {
-    let value = db.read_row(&keys::stored(db.database(), name))?;
-    value.as_ref().and_then(earliest_deadline).map_or(Ok(()), |deadline| set_timer(db, name, Some(deadline)))
+    let head = db.read_row(&keys::stored(db.database(), name))?.as_ref().and_then(Head::decode);
+    let earliest = head.filter(|head| head.kind == Kind::Hash).and_then(|head| decode_deadline(&head.extra));
+    earliest.map_or(Ok(()), |earliest| set_timer(db, name, Some(earliest)))
 }
 
-/// Removes some of the fields that are due, and renews or removes the key's timer. Returns whether more are due.
-pub(crate) fn purge(db: &mut Db<'_>, name: &Bytes) -> Result<bool> {
-    let mut hash = match db.object(name)? {
-        Some(Object::Collection(collection)) if collection.kind() == Kind::Hash => Hash::new(db, collection)?,
-        _ => return set_timer(db, name, None).map(|()| false),
-    };
-    let Some(mut due) = hash.scan_due() else { return set_timer(db, name, hash.earliest).map(|()| false) };
+/// Removes some of the fields that are due, and renews or removes the timer. Returns whether more are due.
+pub(crate) fn purge(db: &mut Db<'_>, collection: Collection) -> Result<bool> {
+    let (name, mut hash) = (collection.name().clone(), Hash::new(db, collection)?);
+    let Some(mut due) = hash.scan_due() else { return set_timer(db, &name, hash.earliest).map(|()| false) };
     let (mut fields, mut bytes) = (0, 0);
     while fields < PURGED_MAX.0
         && bytes < PURGED_MAX.1
         && let Some((row, _)) = due.next(db)?
     {
-        hash.remove_rows(db, row.get(BY_DEADLINE.len() + size_of::<u64>()..).unwrap_or_default())?;
+        let encoded = row.get(BY_DEADLINE.len() + size_of::<u64>()..).unwrap_or_default();
+        if hash.is_due(db, encoded)? && hash.collection.elements().get(db, encoded)?.is_some() {
+            hash.remove_rows(db, encoded)?;
+        } else {
+            // Only raw writes can leave such a row, but it would keep the sweeper busy forever.
+            hash.collection.index().delete(db, &row)?;
+        }
         (fields, bytes) = (fields + 1, bytes + row.len());
     }
-    let has_more = hash.has_changed_deadlines && due.next(db)?.is_some();
-    db.notify(b'h', "hexpired", name);
+    let has_more = due.next(db)?.is_some();
+    db.notify(b'h', "hexpired", &name);
     hash.has_changed_deadlines = true;
     hash.save(db)?;
     Ok(has_more)
 }
 
-/// Returns the earliest field deadline, given the value of a key of any type.
-pub(crate) fn earliest_deadline(value: &Bytes) -> Option<Duration> {
-    decode_deadline(&Head::decode(value).filter(|head| head.kind == Kind::Hash)?.extra)
-}
-
-/// Returns the writes that start or stop the timer for a store key.
-pub(crate) fn timer_rows(key: &[u8], deadline: Option<Duration>) -> [(Bytes, Effect); 2] {
-    let timer = deadline.map_or(Effect::Delete, |it| Effect::Put(encode_deadline(it).to_vec().into(), Expiry::Never));
-    let alarm = deadline.map_or(Effect::Delete, |it| Effect::Put(Bytes::new(), Expiry::At(it)));
-    [([TIMERS, key].concat().into(), timer), ([ALARMS, key].concat().into(), alarm)]
+/// Removes the timer of a store key that holds no hash.
+pub(crate) fn stop_timer(db: &mut Db<'_>, key: &[u8]) -> Result<()> {
+    [TIMERS, ALARMS].into_iter().try_for_each(|prefix| db.write_row([prefix, key].concat().into(), Effect::Delete))
 }
 
 fn set_timer(db: &mut Db<'_>, name: &Bytes, deadline: Option<Duration>) -> Result<()> {
-    let rows = timer_rows(&keys::stored(db.database(), name), deadline);
-    rows.into_iter().try_for_each(|(key, effect)| db.write_row(key, effect))
+    let key = keys::stored(db.database(), name);
+    let Some(deadline) = deadline else { return stop_timer(db, &key) };
+    [(TIMERS, Expiry::Never), (ALARMS, Expiry::At(deadline))].into_iter().try_for_each(|(prefix, expiry)| {
+        db.write_row([prefix, &key].concat().into(), Effect::Put(Bytes::new(), expiry))
+    })
 }
 
 pub(crate) fn encode_deadline(deadline: Duration) -> [u8; 8] {

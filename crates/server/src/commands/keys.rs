@@ -11,7 +11,7 @@ use coracle::level::{
     Condition, Error, Expiry, KeyRange, LeaseId, Level, ReadAt, Revision, Step, StepResult, Transaction, Value,
     store::{Kv, ReadRequest, ReadResponse},
 };
-use coracle_redis::copy::without_reserved;
+use coracle_redis::copy::{reserved, without_reserved};
 use serde_json::{Value as Json, json};
 
 use crate::{
@@ -257,9 +257,13 @@ pub(crate) struct ClearArgs {
 
 /// `coracle clear`: removes a range of keys.
 pub(crate) async fn clear(cluster: &ClusterArgs, args: ClearArgs) -> Outcome {
-    let mut ranges = if args.all { vec![KeyRange::all()] } else { without_reserved(args.range.range_to_remove()?) };
+    let mut ranges = without_reserved(if args.all { KeyRange::all() } else { args.range.range_to_remove()? });
     if args.reverse {
         ranges.reverse();
+    }
+    // With a limit, no Redis collection must lose its elements while its key remains.
+    if args.all {
+        ranges.extend(reserved());
     }
     let cleared = connect::with_level(cluster, async |level| {
         let removed = clear_ranges(level, ranges, args.limit, args.reverse).await;

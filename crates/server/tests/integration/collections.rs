@@ -92,7 +92,7 @@ fn path(folder: &Path, name: &str) -> String {
     folder.join(name).display().to_string()
 }
 
-/// Returns the lines of a collection, in the layout of docs/internals/decisions/redis.md.
+/// Returns the lines of a collection, in the layout from before cluster format 7.
 fn lines(key: &str, kind: &str, elements: impl IntoIterator<Item = (String, String)>) -> String {
     let line = |key: String, value: String| format!("{}\n", json!({ "key": key, "value": value }));
     let prefix = format!("!redis!{}{}:{key}", &kind[..1], key.len());
@@ -162,7 +162,7 @@ fn incomplete_collections_are_reported_and_change_nothing() {
     assert!(code == 0 && messages.contains("with no elements, starting with \"app:hash\""), "{messages}");
     let (code, messages) = store.load(lines("app:hash", "hash", fields(1)).split_once('\n').unwrap().1);
     assert!(code == 0 && messages.contains("whose key is not in the file"), "{messages}");
-    let too_large = lines("app:hash", "hash", fields(3).chain([("f".repeat(5000), String::new())]));
+    let too_large = lines("app:hash", "hash", fields(3).chain([("f".repeat(70_000), String::new())]));
     let (code, messages) = store.load(&(too_large + &lines("new", "hash", fields(1))));
     assert!(code == 65 && messages.contains("rejected line 1:"), "{messages}");
     store.expect_filled("app:");
@@ -189,17 +189,53 @@ fn collections_larger_than_a_transaction_are_copied_whole() {
 }
 
 #[test]
-fn collection_too_large_for_one_clear_is_replaced() {
-    let mut store = Store::start();
-    // Each member takes two rows, and a transaction clears at most 100,000.
-    for part in 0..26 {
-        let members: String = (0..2000).map(|number| format!(" 1 {part}-{number}")).collect();
-        store.run(&[&format!("ZADD scores{members}")]);
+fn full_copies_keep_streams_deadlines_long_names_databases_and_settings() {
+    let (mut source, folder, long) = (Store::start(), tempfile::tempdir().unwrap(), "m".repeat(60_000));
+    let members: String = (0..300).map(|number| format!(" {number} m{number}")).collect();
+    source.run(&[
+        "CONFIG SET notify-keyspace-events Kh",
+        "XGROUP CREATE empty workers 0 MKSTREAM",
+        "XADD stream 5-1 job a",
+        "XGROUP CREATE stream workers 0",
+        "XREADGROUP GROUP workers ada STREAMS stream >",
+        "HSET hash kept 1",
+        "HSETEX hash EX 3600 FIELDS 1 expiring 2",
+        &format!("SADD set {long}"),
+        &format!("ZADD zset{members}"),
+        "SELECT 3",
+        "RPUSH list a",
+        "SET text hello",
+    ]);
+    let (dump, backup) = (path(folder.path(), "dump"), path(folder.path(), "backup"));
+    source.node.ok(&["dump", &dump]);
+    source.node.ok(&["backup", &backup]);
+    for (command, prefix) in [(&["load", &dump][..], ""), (&["restore", &backup, "--prefix", "old/"], "old/")] {
+        let mut target = Store::start();
+        target.node.ok(command);
+        assert_eq!(target.node.ok(&["count", "--prefix", "!redis!ue"]), if prefix.is_empty() { "1\n" } else { "0\n" });
+        assert_eq!(target.query::<i64>(&format!("XGROUP DESTROY {prefix}empty workers")), 1);
+        assert_eq!(target.query::<i64>(&format!("XACK {prefix}stream workers 5-1")), 1);
+        assert_eq!(target.query::<String>(&format!("XADD {prefix}stream 5-* job b")), "5-2");
+        let ttls: Vec<i64> = target.query(&format!("HTTL {prefix}hash FIELDS 2 kept expiring"));
+        assert!(ttls[0] == -1 && (3000..=3601).contains(&ttls[1]), "{ttls:?}");
+        assert!(target.words(&format!("SMEMBERS {prefix}set")) == long);
+        assert_eq!(target.query::<i64>(&format!("ZRANK {prefix}zset m250")), 250);
+        assert_eq!(target.query::<i64>("DBSIZE"), 5);
+        target.run(&["SELECT 3"]);
+        assert_eq!(target.words("KEYS *"), format!("{prefix}list {prefix}text"));
+        assert_eq!(target.words(&format!("LRANGE {prefix}list 0 -1")), "a");
     }
-    let mut source = Store::start();
-    source.run(&["ZADD scores 5 only"]);
-    assert_eq!(store.load(&source.node.ok(&["dump"])), (0, String::new()));
-    assert_eq!(store.node.ok(&["scan"]), source.node.ok(&["scan"]));
+}
+
+#[test]
+fn old_dump_is_converted_and_a_failed_copy_in_parts_changes_nothing() {
+    let mut store = Store::start();
+    assert_eq!(store.load(&lines("hash", "hash", fields(6000))), (0, String::new()));
+    let too_large = lines("hash", "hash", fields(5000).chain([("x".repeat(70_000), String::new())]));
+    assert_eq!(store.load(&too_large).0, 65);
+    assert_eq!(store.query::<i64>("HLEN hash"), 6000);
+    assert_eq!(store.query::<String>("HGET hash 5999"), "v");
+    assert_eq!(store.node.ok(&["count", "--prefix", "!redis!g"]), "0\n");
 }
 
 #[test]
@@ -221,10 +257,14 @@ fn user_limited_to_a_prefix_copies_its_collections() {
     let token = store.node.ok(&["user", "add", "admin", "--role", "admin"]);
     fs::write(&admin, &token).unwrap();
     fs::write(&app, store.node.ok(&["--credentials", &admin, "user", "add", "app", "--role", "write:app:"])).unwrap();
+    store.run(&[&format!("AUTH admin {}", token.trim()), "HSETEX app:expiring EX 3600 FIELDS 1 f v"]);
+    store.run(&[&format!("RPUSH app:large{}", " x".repeat(6000))]);
     store.node.ok(&["--credentials", &app, "dump", &dump, "--prefix", "app:"]);
-    store.run(&[&format!("AUTH admin {}", token.trim())]);
     store.diverge();
+    store.run(&["DEL app:expiring app:large"]);
     store.node.ok(&["--credentials", &app, "load", &dump]);
+    assert_eq!(store.query::<i64>("LLEN app:large"), 6000);
+    assert!(store.query::<Vec<i64>>("HTTL app:expiring FIELDS 1 f")[0] > 3000);
     store.expect_filled("app:");
 }
 
@@ -239,12 +279,12 @@ fn clear_spares_the_elements_of_collections_outside_its_range() {
 }
 
 #[test]
-fn truncated_dump_does_not_replace_a_list_or_a_sorted_set() {
+fn truncated_dump_does_not_replace_a_collection() {
     let mut store = Store::filled();
-    for key in ["app:list", "app:zset"] {
+    for key in ["app:hash", "app:list", "app:set", "app:zset"] {
         let dump = String::from_utf8(feed(&store.node, &["dump", "--prefix", key], b"").stdout).unwrap();
-        // The marker, the row with the size, and one more row.
-        let (code, messages) = store.load(&dump.split_inclusive('\n').take(3).collect::<String>());
+        // The head and one element.
+        let (code, messages) = store.load(&dump.split_inclusive('\n').take(2).collect::<String>());
         assert!(code == 65 && messages.contains("is truncated"), "{code}: {messages}");
     }
     store.expect_filled("app:");

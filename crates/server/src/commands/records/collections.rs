@@ -1,34 +1,43 @@
 //! Writes spooled Redis collections to a cluster, replacing whatever their keys held.
 //!
-//! A collection that fits into one transaction is replaced atomically. A larger one starts with its marker and grows,
-//! because the Redis port sweeps away elements that have no marker.
+//! A collection that fits into one transaction is replaced atomically. [`Copier`] describes how larger ones are written.
 
-use std::ops::Bound;
+use std::{ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use coracle::level::{Error, Expiry, KeyRange, Level, Revision, Step, StepResult, Transaction};
-use coracle_redis::copy::{Collection, Copier};
+use coracle::level::{
+    Error, Expiry, KeyRange, Level, ReadAt, Revision, StepResult, Transaction,
+    store::{ReadRequest, ReadResponse},
+};
+use coracle_redis::copy::{Collection, Copier, Destination, with_prefix};
 
 use super::spool::{Marker, Spool};
 use crate::common::{
+    connect,
     exit::{Code, Failure, Outcome},
     out, text,
 };
 
-/// Maximum number of elements, and approximate maximum size, in one transaction. A sorted set member takes two of the
+/// Maximum number of rows, and approximate maximum size, in one transaction. A sorted set member takes two of the
 /// 10,000 steps that a node accepts by default.
-const PART_ELEMENTS: usize = 4900;
+const PART_ROWS: usize = 4900;
 const PART_BYTES: usize = 2 << 20;
 /// Maximum number of keys and elements in a batch of small collections.
 const BATCH_ROWS: usize = 1000;
 /// Number of rows removed per transaction from a collection that is too large to replace in one.
 const PURGE_ROWS: u32 = 10_000;
+/// Length of the key with which the cluster's format is probed, which is well below the default limit.
+const PROBE_BYTES_MAX: usize = 2048;
 
 /// Copies the collections of a [`Spool`] in key order.
 pub(crate) struct CollectionWriter<'a> {
     level: &'a Level,
     spool: &'a Spool,
     prefix: &'a [u8],
+    /// The log time to which the deadlines of hash fields in the input refer.
+    input_time: Duration,
+    /// The cluster, once it is known to have the versioned layout, which is final.
+    destination: Option<Destination>,
     /// Key in the input of the last collection that was handled.
     last: Option<Bytes>,
     /// Number of markers without elements, and the first such key.
@@ -47,28 +56,42 @@ pub(crate) struct Written {
 
 /// Collection on its way to the cluster.
 struct Transfer {
+    source: Collection,
     copier: Copier,
     expiry: Expiry,
-    /// Key and line number in the input.
-    key: Bytes,
+    /// Line number in the input.
     line: u64,
-    /// Elements that were read but not written yet.
-    elements: Vec<(Bytes, Bytes)>,
-    /// Range of the elements that were not read yet.
-    rest: Option<KeyRange>,
-    /// Number of elements that the input lacks, as far as the collection records its size.
-    missing: u64,
+    /// Rows that were read but not written yet.
+    rows: Vec<(Bytes, Bytes)>,
+    /// Ranges of the rows that were not read yet, the next one last. None of them is empty.
+    rest: Vec<KeyRange>,
+    /// The reason why the collection cannot be stored.
+    failure: Option<Failure>,
+}
+
+/// Returns the cluster's log time.
+pub(super) async fn log_time(level: &Level) -> Outcome<Duration> {
+    match level.kv().lookup(ReadAt::Linearizable, ReadRequest::Deadlines(Vec::new())).await?.value {
+        ReadResponse::Deadlines { now, .. } => Ok(now),
+        _ => Err(connect::mismatched().into()),
+    }
 }
 
 impl<'a> CollectionWriter<'a> {
     /// Creates a writer that prepends `prefix` to each key, and skips the collections up to the key `after`.
-    pub(crate) fn new(level: &'a Level, spool: &'a Spool, prefix: &'a [u8], after: Option<Bytes>) -> Self {
-        CollectionWriter { level, spool, prefix, last: after, empty: None }
+    pub(crate) fn new(
+        level: &'a Level,
+        spool: &'a Spool,
+        prefix: &'a [u8],
+        input_time: Duration,
+        after: Option<Bytes>,
+    ) -> Self {
+        CollectionWriter { level, spool, prefix, input_time, destination: None, last: after, empty: None }
     }
 
     /// Writes the next collections. At the end, warns about those that had no elements, and returns `None`.
     pub(crate) async fn write_batch(&mut self) -> Outcome<Option<Written>> {
-        let batch = self.read_batch()?;
+        let batch = self.read_batch().await?;
         let Some(last) = batch.last() else {
             if let Some((count, first)) = self.empty.take() {
                 let (count, first) = (text::count(count, "collection", "collections"), text::line(&first));
@@ -78,9 +101,9 @@ impl<'a> CollectionWriter<'a> {
             }
             return Ok(None);
         };
-        let mut written = Written { last: last.key.clone(), ..Written::default() };
+        let mut written = Written { last: last.source.key().clone(), ..Written::default() };
         if batch.len() > 1 {
-            let steps = |transfer: &Transfer| transfer.copier.clone().next_part(&transfer.elements, transfer.expiry);
+            let steps = |transfer: &Transfer| transfer.copier.clone().next_part(&transfer.rows, Some(transfer.expiry));
             let then = batch.iter().flat_map(steps).collect();
             match self.level.transact(Transaction { then, ..Transaction::default() }).await {
                 Ok(_) => return Ok(Some(Written { stored: batch.len() as u64, ..written })),
@@ -99,31 +122,34 @@ impl<'a> CollectionWriter<'a> {
     }
 
     /// Reads collections that fit into one transaction together, or the first part of a single large one.
-    fn read_batch(&mut self) -> Outcome<Vec<Transfer>> {
+    async fn read_batch(&mut self) -> Outcome<Vec<Transfer>> {
         let (mut batch, mut rows, mut bytes) = (Vec::new(), 0, 0);
-        while let Some(Marker { collection, ttl, line }) = self.spool.marker_after(self.last.as_deref())? {
-            let key = collection.key().clone();
-            let summary = self.spool.rows(&KeyRange::key(collection.summary_key()), 1, 0)?.pop();
-            let (_, summary) = summary.unwrap_or_default();
-            let rest = collection.elements(&summary);
-            let missing = match collection.recorded_len(&summary) {
-                Some(len) => len.saturating_sub(self.spool.count(&rest)?),
-                None => 0,
+        let (mut known, mut now) = (self.destination, None);
+        while let Some(marker) = self.spool.marker_after(self.last.as_deref())? {
+            let key = marker.collection.key().clone();
+            let mut destination = match known {
+                Some(destination) => destination,
+                None => *known.insert(self.probe(&key).await?),
             };
-            let (copier, expiry) = (Copier::new(collection, self.prefix), ttl.map_or(Expiry::Never, Expiry::After));
-            let mut transfer =
-                Transfer { copier, expiry, key: key.clone(), line, elements: Vec::new(), rest: Some(rest), missing };
+            if destination.is_versioned && marker.collection.has_deadlines() {
+                destination.log_time = match now {
+                    Some(now) => now,
+                    None => *now.insert(log_time(self.level).await?),
+                };
+            }
+            let Some(mut transfer) = self.open(marker, destination)? else {
+                self.last = Some(key.clone());
+                self.empty.get_or_insert((0, key)).0 += 1;
+                continue;
+            };
             bytes += self.read_part(&mut transfer)?;
-            rows += 1 + transfer.elements.len();
-            let is_full = transfer.rest.is_some() || missing > 0 || rows > BATCH_ROWS || bytes >= PART_BYTES;
+            rows += 1 + transfer.rows.len();
+            let is_alone = !transfer.rest.is_empty() || transfer.failure.is_some();
+            let is_full = is_alone || rows > BATCH_ROWS || bytes >= PART_BYTES;
             if is_full && !batch.is_empty() {
                 break;
             }
-            self.last = Some(key.clone());
-            if transfer.elements.is_empty() && missing == 0 {
-                self.empty.get_or_insert((0, key)).0 += 1;
-                continue;
-            }
+            self.last = Some(key);
             batch.push(transfer);
             if is_full {
                 break;
@@ -132,58 +158,107 @@ impl<'a> CollectionWriter<'a> {
         Ok(batch)
     }
 
-    /// Reads the next elements of a collection. Returns their size.
-    fn read_part(&self, transfer: &mut Transfer) -> Outcome<usize> {
-        let Some(mut rest) = transfer.rest.take() else { return Ok(0) };
-        let rows = self.spool.rows(&rest, PART_ELEMENTS, PART_BYTES)?;
-        let bytes = rows.iter().map(|(row, value)| row.len() + value.len()).sum();
-        if let Some((last, _)) = rows.last() {
-            rest.from = Bound::Excluded(last.clone());
-            transfer.rest = (!self.spool.rows(&rest, 1, 0)?.is_empty()).then_some(rest);
+    /// Finds out which layout the cluster requires. An older cluster may switch at any time.
+    async fn probe(&mut self, key: &Bytes) -> Outcome<Destination> {
+        let key = with_prefix(key, self.prefix);
+        // A key that is too long is rejected later, along with its line. Its start needs the same role.
+        let destination = Destination::probe(self.level, &key[..key.len().min(PROBE_BYTES_MAX)]).await?;
+        self.destination = Some(destination).filter(|destination| destination.is_versioned);
+        Ok(destination)
+    }
+
+    /// Prepares the transfer of a collection. Returns `None` if it has no elements and needs some.
+    fn open(&self, Marker { collection, ttl, line }: Marker, destination: Destination) -> Outcome<Option<Transfer>> {
+        let summary = collection.summary_key().map(|key| self.spool.rows(&KeyRange::key(key), 1, 0)).transpose()?;
+        let (_, summary) = summary.and_then(|mut rows| rows.pop()).unwrap_or_default();
+        let elements = collection.elements(&summary);
+        let count = self.spool.count(&elements)?;
+        let missing = collection.recorded_len(&summary).map_or(0, |len| len.saturating_sub(count));
+        if count == 0 && missing == 0 && !collection.may_be_empty() {
+            return Ok(None);
         }
-        transfer.elements.extend(rows.into_iter().filter(|(_, value)| transfer.copier.is_element(value)));
+        let copier = Copier::new(collection.clone(), self.prefix, destination);
+        let key = text::line(copier.key());
+        let failure = if missing > 0 {
+            let missing = text::count(missing, "element", "elements");
+            let text = format!("collection \"{key}\" is truncated: the input is missing {missing}");
+            Some(Failure::new(Code::Damaged, text))
+        } else {
+            copier.unsupported().map(|feature| {
+                let text = format!("cannot store \"{key}\": {feature} require cluster format 7; upgrade all members");
+                Failure::new(Code::Refused, text)
+            })
+        };
+        let mut rest = Vec::new();
+        for range in collection.index().into_iter().chain([elements]) {
+            self.add_unless_empty(&mut rest, range)?;
+        }
+        let expiry = ttl.map_or(Expiry::Never, Expiry::After);
+        Ok(Some(Transfer { source: collection, copier, expiry, line, rows: Vec::new(), rest, failure }))
+    }
+
+    fn add_unless_empty(&self, ranges: &mut Vec<KeyRange>, range: KeyRange) -> Outcome {
+        if !self.spool.rows(&range, 1, 0)?.is_empty() {
+            ranges.push(range);
+        }
+        Ok(())
+    }
+
+    /// Reads the next rows of a collection. Returns their size.
+    fn read_part(&self, transfer: &mut Transfer) -> Outcome<usize> {
+        let mut bytes = 0;
+        while transfer.rows.len() < PART_ROWS
+            && bytes < PART_BYTES
+            && let Some(mut range) = transfer.rest.pop()
+        {
+            for (row, value) in self.spool.rows(&range, PART_ROWS - transfer.rows.len(), PART_BYTES - bytes)? {
+                bytes += row.len() + value.len();
+                range.from = Bound::Excluded(row.clone());
+                let value = transfer.source.with_relative_deadline(&row, value, self.input_time);
+                transfer.rows.push((row, value));
+            }
+            self.add_unless_empty(&mut transfer.rest, range)?;
+        }
         Ok(bytes)
     }
 
     /// Writes one collection, in as many transactions as it takes. The inner failure affects only this collection.
     async fn write_one(&self, mut transfer: Transfer) -> Outcome<Outcome> {
-        let target = transfer.copier.target().clone();
-        let key = text::line(target.key());
-        if transfer.missing > 0 {
-            let missing = text::count(transfer.missing, "element", "elements");
-            return Ok(Err(Failure::new(
-                Code::Damaged,
-                format!("collection \"{key}\" is truncated: the input is missing {missing}"),
-            )));
+        if let Some(failure) = transfer.failure {
+            return Ok(Err(failure));
         }
-        let (mut previous, mut count_max): (Option<Revision>, _) = (None, PART_ELEMENTS);
-        while !transfer.elements.is_empty() {
-            let count = transfer.elements.len().min(count_max);
-            let is_last = count == transfer.elements.len() && transfer.rest.is_none();
-            // The TTL comes with the last part, so that the collection cannot expire halfway.
-            let expiry = if is_last { transfer.expiry } else { Expiry::Never };
+        let (key, is_atomic) = (text::line(transfer.copier.key()), transfer.copier.is_atomic());
+        let (mut previous, mut count_max): (Option<Revision>, _) = (None, PART_ROWS);
+        loop {
+            let count = transfer.rows.len().min(count_max);
+            let is_last = count == transfer.rows.len() && transfer.rest.is_empty();
             let mut copier = transfer.copier.clone();
-            let conditions = previous.map_or_else(Vec::new, |previous| copier.guard(previous));
-            let then = copier.next_part(&transfer.elements[..count], expiry);
+            let conditions = previous.map_or_else(Vec::new, |previous| copier.conditions(previous));
+            // The TTL comes with the last part, so that the collection cannot expire halfway.
+            let then = copier.next_part(&transfer.rows[..count], is_last.then_some(transfer.expiry));
             match self.level.transact(Transaction { conditions, then, otherwise: Vec::new() }).await {
+                Ok(outcome) if outcome.succeeded() && is_last => return Ok(Ok(())),
                 Ok(outcome) if outcome.succeeded() => {
                     (transfer.copier, previous) = (copier, Some(outcome.revision));
-                    transfer.elements.drain(..count);
-                    if transfer.elements.is_empty() {
+                    transfer.rows.drain(..count);
+                    if transfer.rows.is_empty() {
                         self.read_part(&mut transfer)?;
                     }
                 }
                 Ok(_) => {
-                    let text =
-                        format!("collection \"{key}\" is incomplete: a client modified it while it was being copied");
+                    let result = if is_atomic { "was not stored" } else { "is incomplete" };
+                    let text = format!("collection \"{key}\" {result}: a client modified it while it was being copied");
                     return Ok(Err(Failure::new(Code::NotHeld, text)));
                 }
-                Err(Error::LimitExceeded { limit, .. }) if limit == "cleared_keys_max" => self.purge(&target).await?,
+                Err(Error::LimitExceeded { limit, .. }) if limit == "cleared_keys_max" => self.purge(&copier).await?,
                 Err(Error::LimitExceeded { limit, .. }) if count > 1 && is_batch_limit(&limit) => count_max = count / 2,
                 Err(error @ Error::LimitExceeded { .. }) => {
-                    let Some(previous) = previous else { return Ok(Err(error.into())) };
-                    let (conditions, then) = (transfer.copier.guard(previous), vec![Step::del(target.key())]);
-                    self.level.transact(Transaction { conditions, then, otherwise: Vec::new() }).await?;
+                    if let Some(previous) = previous {
+                        self.level.transact(copier.abort(previous)).await?;
+                    }
+                    if previous.is_none() || is_atomic {
+                        return Ok(Err(error.into()));
+                    }
                     let text =
                         format!("collection \"{key}\" was deleted because it could only be partly copied: {error}");
                     return Ok(Err(Failure::new(Code::Refused, text)));
@@ -191,13 +266,11 @@ impl<'a> CollectionWriter<'a> {
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(Ok(()))
     }
 
-    /// Deletes a collection that has more rows than one transaction can clear.
-    async fn purge(&self, target: &Collection) -> Result<(), Error> {
-        let clear = Step::Clear { range: target.rows(), limit: Some(PURGE_ROWS), reverse: false };
-        let purge = Transaction { then: vec![Step::del(target.key()), clear], ..Transaction::default() };
+    /// Deletes a collection in the first layout that has more rows than one transaction can clear.
+    async fn purge(&self, copier: &Copier) -> Result<(), Error> {
+        let purge = Transaction { then: copier.purge(PURGE_ROWS), ..Transaction::default() };
         let full_page = StepResult::Removed(PURGE_ROWS.into());
         while self.level.transact(purge.clone()).await?.results.last() == Some(&full_page) {}
         Ok(())

@@ -14,14 +14,14 @@ use coracle::level::{
     Error, KeyRange, Level, ReadAt, Revision, Scan, Snapshot,
     store::{Kv, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
 };
-use coracle_redis::copy::Row;
+use coracle_redis::copy::{Collection, Row};
 use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::{task::JoinHandle, time::sleep};
 
-use super::{Format, Record, resume::StateFile};
+use super::{Format, Record, collections::log_time, resume::StateFile};
 use crate::{
     commands::{options::RangeArgs, output::Output, progress},
     common::{
@@ -242,10 +242,10 @@ impl Dump {
             let last = text::json(last);
             bar.inc(entries.len() as u64);
             // Elements follow their own collection, whether or not the range covers the reserved prefix.
-            entries.retain(|(key, value)| matches!(Row::of(key, value), Row::Plain | Row::Marker(_)));
+            entries.retain(|(key, value)| matches!(Row::of(key, value), Row::Plain | Row::Head(_) | Row::Setting));
             let records = with_ttls(snapshot, entries).await?;
             self.progress.keys += records.len() as u64;
-            self.write_records(snapshot, records).await?;
+            self.write_records(level, snapshot, records).await?;
             self.progress.last_key = Some(last);
             self.state.write(&self.progress)?;
         }
@@ -254,18 +254,24 @@ impl Dump {
     }
 
     /// Writes records, each Redis collection followed by its elements.
-    async fn write_records(&mut self, snapshot: &Snapshot, records: Vec<Record>) -> Outcome {
-        let opened = stream::iter(records).map(|record| open_elements(snapshot, record));
-        let (mut opened, mut lines) = (opened.buffered(COLLECTIONS_AHEAD), String::new());
-        while let Some((record, elements)) = opened.next().await {
+    async fn write_records(&mut self, level: &Level, snapshot: &Snapshot, records: Vec<Record>) -> Outcome {
+        let opened = stream::iter(records).map(|record| open_rows(snapshot, record));
+        let (mut opened, mut lines, mut now) = (opened.buffered(COLLECTIONS_AHEAD), String::new(), None);
+        while let Some((record, rows)) = opened.next().await {
             lines.push_str(&line(self.format, &record));
-            let Some((mut next, mut scan)) = elements else { continue };
-            while let Some((key, value)) = next.transpose()? {
-                lines.push_str(&line(self.format, &Record { key, value, ttl: None }));
-                if lines.len() >= CHUNK_BYTES {
-                    self.write(text::printable(mem::take(&mut lines)).as_bytes())?;
+            let Some((collection, scans)) = rows else { continue };
+            if now.is_none() && collection.has_deadlines() {
+                now = Some(log_time(level).await?);
+            }
+            for (mut next, mut scan) in scans {
+                while let Some((key, value)) = next.transpose()? {
+                    let value = collection.with_relative_deadline(&key, value, now.unwrap_or_default());
+                    lines.push_str(&line(self.format, &Record { key, value, ttl: None }));
+                    if lines.len() >= CHUNK_BYTES {
+                        self.write(text::printable(mem::take(&mut lines)).as_bytes())?;
+                    }
+                    next = Scan::next(&mut scan).await;
                 }
-                next = Scan::next(&mut scan).await;
             }
         }
         self.write(text::printable(lines).as_bytes())
@@ -278,14 +284,18 @@ impl Dump {
     }
 }
 
-/// First row of a collection, and the scan that yields the others.
-type Elements = (Option<Result<(Bytes, Bytes), Error>>, Scan);
+/// First row of a range, and the scan that yields the others.
+type Rows = (Option<Result<(Bytes, Bytes), Error>>, Scan);
 
-/// Fetches the first page of elements if the record is a Redis collection.
-async fn open_elements(snapshot: &Snapshot, record: Record) -> (Record, Option<Elements>) {
-    let Row::Marker(collection) = Row::of(&record.key, &record.value) else { return (record, None) };
-    let mut scan = snapshot.scan(collection.rows());
-    (record, Some((Scan::next(&mut scan).await, scan)))
+/// Fetches the first page of each range of rows if the record is a Redis collection.
+async fn open_rows(snapshot: &Snapshot, record: Record) -> (Record, Option<(Collection, Vec<Rows>)>) {
+    let Row::Head(collection) = Row::of(&record.key, &record.value) else { return (record, None) };
+    let mut scans = Vec::new();
+    for range in collection.rows() {
+        let mut scan = snapshot.scan(range);
+        scans.push((Scan::next(&mut scan).await, scan));
+    }
+    (record, Some((collection, scans)))
 }
 
 /// Turns the display into a bar if the cluster counts the keys. It does not count very many.

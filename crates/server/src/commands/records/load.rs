@@ -4,6 +4,7 @@ use std::{
     io::Read,
     mem,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use clap::Args;
@@ -158,8 +159,13 @@ impl Load {
 
     async fn store_collections(&mut self) -> Outcome {
         let (level, spool) = (self.level.clone(), mem::take(&mut self.spool));
-        let mut writer =
-            CollectionWriter::new(&level, &spool, b"", self.progress.collection.as_deref().map(text::bytes));
+        let mut writer = CollectionWriter::new(
+            &level,
+            &spool,
+            b"",
+            Duration::ZERO,
+            self.progress.collection.as_deref().map(text::bytes),
+        );
         while let Some(Written { last, stored, rejected }) = writer.write_batch().await? {
             for (line, failure) in rejected {
                 self.reject(line, &failure.to_string());

@@ -1,6 +1,6 @@
 //! Temporary storage for the Redis collections in a dump or backup.
 //!
-//! Backups and older dumps list a collection's elements far from its marker, and include leftovers of deleted
+//! Backups and older dumps list a collection's elements far from its key, and include leftovers of deleted
 //! collections. Only the end of the input shows which rows form a collection, so they wait in a temporary database.
 
 use std::{env, io, ops::Bound, time::Duration};
@@ -16,7 +16,7 @@ use redb::{
 use super::Record;
 use crate::common::exit::{Failure, Outcome};
 
-/// Marker, TTL in milliseconds and line number.
+/// Head or marker, TTL in milliseconds and line number.
 type MarkerRow<'a> = (&'a [u8], Option<u64>, u64);
 
 const MARKERS: TableDefinition<'_, &[u8], MarkerRow<'_>> = TableDefinition::new("markers");
@@ -55,25 +55,25 @@ impl Tables {
 }
 
 impl Spool {
-    /// Keeps a record that belongs to a collection, and drops a transient one. Returns an ordinary key to the caller.
+    /// Keeps a record that belongs to a collection, and drops a transient one. Returns any other to the caller.
     pub(crate) fn add(&mut self, line: u64, record: Record) -> Outcome<Option<Record>> {
         let row = Row::of(&record.key, &record.value);
-        if self.0.is_none() && matches!(row, Row::Marker(_) | Row::Element(_)) {
+        if self.0.is_none() && matches!(row, Row::Head(_) | Row::Element(_)) {
             self.0 = Some(Tables::create().map_err(failure)?);
         }
         let (key, value) = (&record.key[..], &record.value[..]);
         let ttl = record.ttl.map(|ttl| u64::try_from(ttl.as_millis().max(1)).unwrap_or(u64::MAX));
         self.with(|txn| {
             match row {
-                Row::Marker(_) => drop(txn.open_table(MARKERS)?.insert(key, (value, ttl, line))?),
+                Row::Head(_) => drop(txn.open_table(MARKERS)?.insert(key, (value, ttl, line))?),
                 Row::Element(_) => drop(txn.open_table(ELEMENTS)?.insert(key, value)?),
                 // The last line for a key wins.
                 Row::Plain => drop(txn.open_table(MARKERS)?.remove(key)?),
-                Row::Transient => {}
+                _ => {}
             }
             Ok(())
         })?;
-        Ok((row == Row::Plain).then_some(record))
+        Ok(matches!(row, Row::Plain | Row::Setting).then_some(record))
     }
 
     /// Returns whether the input had no rows of collections.
@@ -90,8 +90,8 @@ impl Spool {
                 return Ok(None);
             };
             let (value, ttl, line) = entry.value();
-            Ok(match Row::of(&Bytes::copy_from_slice(key.value()), value) {
-                Row::Marker(collection) => Some(Marker { collection, ttl: ttl.map(Duration::from_millis), line }),
+            Ok(match Row::of(&Bytes::copy_from_slice(key.value()), &Bytes::copy_from_slice(value)) {
+                Row::Head(collection) => Some(Marker { collection, ttl: ttl.map(Duration::from_millis), line }),
                 _ => None,
             })
         })
@@ -122,19 +122,18 @@ impl Spool {
         })
     }
 
-    /// Counts the collections that have elements in the input, but no marker.
+    /// Counts the collections that have elements in the input, but no key.
     pub(super) fn orphans(&self) -> Outcome<u64> {
         let (mut count, mut rest) = (0, KeyRange::all());
         while let Some((key, value)) = self.rows(&rest, 1, 0)?.pop()
-            && let Row::Element(collection) = Row::of(&key, &value)
+            && let Row::Element(owner) = Row::of(&key, &value)
         {
-            let has_marker = self.with(|txn| {
-                let markers = txn.open_table(MARKERS)?;
-                let marker = markers.get(&collection.key()[..])?;
-                Ok(marker.is_some_and(|marker| marker.value().0 == collection.marker()))
+            let head = self.with(|txn| {
+                Ok(txn.open_table(MARKERS)?.get(&owner.key[..])?.map(|head| Bytes::copy_from_slice(head.value().0)))
             })?;
-            count += u64::from(!has_marker);
-            let Bound::Excluded(end) = collection.rows().to else { break };
+            let head = head.map(|head| Row::of(&owner.key, &head));
+            count += u64::from(!matches!(head, Some(Row::Head(collection)) if collection.owns(&key)));
+            let Bound::Excluded(end) = owner.rows.to else { break };
             rest.from = Bound::Included(end);
         }
         Ok(count)

@@ -9,6 +9,7 @@ use coracle::{
     },
     storage::{Result, StorageError},
 };
+use coracle_redis::copy::{Row, with_prefix};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -40,7 +41,9 @@ pub(super) async fn load(cluster: &ClusterArgs, backup: String, prefix: String) 
     };
     let (spool, stored) = tokio::join!(read, store(&level, batches));
     let stored = match (stored, spool) {
-        (Ok(stored), Ok(spool)) => store_collections(&level, &spool, prefix.as_bytes(), stored).await,
+        (Ok(stored), Ok((spool, log_time))) => {
+            store_collections(CollectionWriter::new(&level, &spool, prefix.as_bytes(), log_time, None), stored).await
+        }
         // If a write fails, the reader only reports that nobody takes its keys.
         (Err(failure), _) | (_, Err(failure)) => Err(failure),
     };
@@ -61,8 +64,7 @@ async fn store(level: &Level, mut batches: mpsc::Receiver<Batch>) -> Outcome<u64
 }
 
 /// Stores the Redis collections. Returns their number plus `stored`.
-async fn store_collections(level: &Level, spool: &Spool, prefix: &[u8], mut stored: u64) -> Outcome<u64> {
-    let mut writer = CollectionWriter::new(level, spool, prefix, None);
+async fn store_collections(mut writer: CollectionWriter<'_>, mut stored: u64) -> Outcome<u64> {
     while let Some(Written { stored: more, mut rejected, .. }) =
         writer.write_batch().await.map_err(|failure| interrupted(failure, stored))?
     {
@@ -87,8 +89,8 @@ struct Batch {
     bytes: usize,
 }
 
-/// Reads the keys of a backup, and sends them in batches. Returns the Redis collections.
-fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outcome<Spool> {
+/// Reads the keys of a backup, and sends them in batches. Returns the Redis collections and the backup's log time.
+fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outcome<(Spool, Duration)> {
     // The first pass checks the whole backup before anything is stored. It also finds the time to which the deadlines
     // refer.
     let summary = Source::open(backup)?.read(|_| Ok(()))?;
@@ -106,7 +108,11 @@ fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outco
         let added = spool.add(0, Record { key: key.key, value: key.value, ttl });
         let added = added.map_err(|error| StorageError::Stopped(failure.insert(error).to_string()))?;
         let Some(Record { key, value, ttl }) = added else { return Ok(()) };
-        let name = [prefix, &key].concat();
+        // Redis functions and settings have no meaning under another key, and must not replace the current ones.
+        if !prefix.is_empty() && Row::of(&key, &value) == Row::Setting {
+            return Ok(());
+        }
+        let name = with_prefix(&key, prefix);
         match ttl {
             None => batch.writes.put(&name, &value),
             Some(left) => batch.writes.put_with(&name, &value, left),
@@ -123,7 +129,7 @@ fn read_keys(backup: &str, prefix: &[u8], batches: mpsc::Sender<Batch>) -> Outco
         // A failed write reports its own error.
         let _ = send(batch);
     }
-    Ok(spool)
+    Ok((spool, Duration::from_millis(summary.time.as_millis())))
 }
 
 /// Returns the time for which a key was to remain at the time of the backup. Returns `None` for a permanent key.

@@ -1,0 +1,263 @@
+//! Building blocks for tools that copy or delete Redis collections through the key-value API.
+//!
+//! A collection is a head under its own key, plus rows under the reserved prefix `!redis!`. A key range therefore does
+//! not contain its collections' rows, and may contain rows of unrelated ones. Before cluster format 7, the key holds a
+//! marker instead of a head, and the rows have another layout.
+
+mod copier;
+
+use std::{ops::Bound, time::Duration};
+
+use bytes::Bytes;
+use coracle_level::{
+    KeyRange,
+    collections::{ListPositions, RankingKeys},
+    procedure::{CollectionHead, ELEMENTS, GUARDS, SPACES, elements_prefix},
+};
+
+pub use self::copier::{Copier, Destination};
+use crate::{
+    data::{
+        Head, Kind,
+        hash::{self, ALARMS, BY_FIELD, TIMERS},
+        keys::{self, MESSAGES, RESERVED, SWEPT},
+        list,
+    },
+    number,
+    pubsub::EVENTS,
+};
+
+/// Prefixes of the replicated scripts and functions, and of `notify-keyspace-events`.
+const SETTINGS: [&[u8]; 2] = [b"!redis!f", b"!redis!ue"];
+/// Prefix of the nodes' subscriber counts.
+const SUBSCRIBERS: &[u8] = b"!redis!un";
+
+/// A collection, as its key and value describe it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Collection {
+    kind: Kind,
+    key: Bytes,
+    /// `None` for a marker.
+    head: Option<Head>,
+}
+
+/// The collection to which a row belongs, if that still exists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Owner {
+    /// The collection's key.
+    pub key: Bytes,
+    /// A range with this row, whose rows all have the same owner.
+    pub rows: KeyRange,
+}
+
+/// Meaning of a stored key-value pair to the Redis port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Row {
+    /// An ordinary key, or a string in any database.
+    Plain,
+    /// The key of a collection. It carries the collection's TTL.
+    Head(Collection),
+    /// An element or an index row. It is garbage unless a collection [owns](Collection::owns) it.
+    Element(Owner),
+    /// A script, a function or a setting, which has a meaning only under this key.
+    Setting,
+    /// A pub/sub message or other internal state, which must not be copied.
+    Transient,
+}
+
+impl Row {
+    /// Classifies a key-value pair.
+    pub fn of(key: &Bytes, value: &Bytes) -> Row {
+        let is_numbered =
+            |prefix| key.strip_prefix(prefix).is_some_and(|rest: &[u8]| rest.first().is_some_and(u8::is_ascii_digit));
+        let is_timer = value.is_empty() && (key.starts_with(TIMERS) || key.starts_with(ALARMS));
+        let is_guard = key.starts_with(GUARDS) && CollectionHead::parse(value).is_some();
+        if let Some(owner) = owner(key) {
+            Row::Element(owner)
+        } else if [MESSAGES, EVENTS].into_iter().any(is_numbered)
+            || key.starts_with(SUBSCRIBERS)
+            || key == SWEPT
+            || is_timer
+            || is_guard
+        {
+            Row::Transient
+        } else if SETTINGS.iter().any(|prefix| key.starts_with(prefix)) {
+            Row::Setting
+        } else {
+            let collection = |kind| Row::Head(Collection { kind, key: key.clone(), head: Head::decode(value) });
+            Kind::of(value).map_or(Row::Plain, collection)
+        }
+    }
+}
+
+fn owner(row: &Bytes) -> Option<Owner> {
+    if let Some((kind, key)) = keys::first_layout_owner(row) {
+        return Some(Owner { rows: KeyRange::prefix(keys::first_layout_prefix(kind, &key)), key });
+    }
+    let (key, rest) = keys::split_len(row.strip_prefix(ELEMENTS)?)?;
+    let version = u64::from_be_bytes(*rest.first_chunk()?);
+    Some(Owner { key: row.slice_ref(key), rows: KeyRange::prefix(elements_prefix(key, version)) })
+}
+
+impl Collection {
+    /// Returns the collection's key in the store.
+    pub fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    fn element_prefix(&self) -> Bytes {
+        match self.head.as_ref().filter(|head| !head.is_in_place) {
+            Some(head) => [&elements_prefix(&self.key, head.version)[..], b"e"].concat().into(),
+            None => keys::first_layout_prefix(self.kind, &self.key).into(),
+        }
+    }
+
+    fn index_prefix(&self) -> Option<Bytes> {
+        let head = self.head.as_ref().filter(|head| head.has_index)?;
+        Some([&elements_prefix(&self.key, head.version)[..], b"i"].concat().into())
+    }
+
+    /// Returns the ranges of all rows other than the key. The elements come last, because their number reveals a
+    /// truncated copy.
+    pub fn rows(&self) -> Vec<KeyRange> {
+        self.index_prefix().into_iter().chain([self.element_prefix()]).map(KeyRange::prefix).collect()
+    }
+
+    /// Returns whether a row belongs to this collection.
+    pub fn owns(&self, row: &[u8]) -> bool {
+        self.rows().iter().any(|range| range.contains(row))
+    }
+
+    /// Returns the key of the row in which a list with a marker stores its positions, and a sorted set its size.
+    pub fn summary_key(&self) -> Option<Bytes> {
+        (self.head.is_none() && matches!(self.kind, Kind::List | Kind::SortedSet)).then(|| self.element_prefix())
+    }
+
+    /// Returns the number of elements, given the value at [`summary_key`](Collection::summary_key). A hash or set
+    /// with a marker does not record it.
+    pub fn recorded_len(&self, summary: &[u8]) -> Option<u64> {
+        match (&self.head, self.kind) {
+            (Some(head), _) => Some(head.len),
+            (None, Kind::List) => u64::try_from(ListPositions::decode(summary).len()).ok(),
+            (None, Kind::SortedSet) => u64::try_from(number::integer(summary)?).ok(),
+            (None, _) => None,
+        }
+    }
+
+    /// Returns the range that holds exactly one row per element, given the value at
+    /// [`summary_key`](Collection::summary_key).
+    pub fn elements(&self, summary: &[u8]) -> KeyRange {
+        let prefix = self.element_prefix();
+        match (self.kind, &self.head) {
+            (Kind::List, None) => ListPositions::decode(summary).keys(&prefix),
+            (Kind::List, Some(head)) => {
+                let first = list::first_position(&head.extra);
+                let key = |position| ListPositions::key(&prefix, position);
+                KeyRange::new(key(first)..key(first.saturating_add_unsigned(head.len)))
+            }
+            (Kind::SortedSet, _) => KeyRange::prefix(RankingKeys(&prefix).member(b"")),
+            _ => KeyRange::prefix(prefix),
+        }
+    }
+
+    /// Returns the range of the index rows, if there may be any.
+    pub fn index(&self) -> Option<KeyRange> {
+        self.index_prefix().map(KeyRange::prefix)
+    }
+
+    /// Returns whether the collection exists even without elements, as a stream does.
+    pub fn may_be_empty(&self) -> bool {
+        self.kind == Kind::Stream
+    }
+
+    /// Returns whether this is a hash with expiring fields. Their deadlines refer to its cluster's log time.
+    pub fn has_deadlines(&self) -> bool {
+        self.kind == Kind::Hash && self.head.as_ref().is_some_and(|head| !head.extra.is_empty())
+    }
+
+    /// Returns a row's value with its deadline, if it holds one, replaced by the time that remains after `log_time`.
+    pub fn with_relative_deadline(&self, row: &[u8], value: Bytes, log_time: Duration) -> Bytes {
+        let index = self.index_prefix().filter(|_| self.has_deadlines());
+        let is_deadline =
+            index.and_then(|index| row.strip_prefix(&index[..])).is_some_and(|it| it.starts_with(BY_FIELD));
+        match hash::decode_deadline(&value).filter(|_| is_deadline) {
+            Some(deadline) => hash::encode_deadline(deadline.saturating_sub(log_time)).to_vec().into(),
+            None => value,
+        }
+    }
+}
+
+/// Returns a store key with `prefix` in front of the client's key, in the same database.
+pub fn with_prefix(key: &Bytes, prefix: &[u8]) -> Bytes {
+    let (database, name) = keys::named(key).unwrap_or_else(|| (0, key.clone()));
+    keys::stored(database, &[prefix, &name].concat().into())
+}
+
+/// Splits a range around the reserved prefix, so that deleting it cannot remove elements of collections outside it.
+/// A range that starts or ends inside the reserved prefix is returned unchanged.
+pub fn without_reserved(range: KeyRange) -> Vec<KeyRange> {
+    let start = Bytes::from_static(RESERVED);
+    let Bound::Excluded(end) = KeyRange::prefix(RESERVED).to else { return vec![range] };
+    let below = KeyRange { from: range.from.clone(), to: Bound::Excluded(start) };
+    let above = KeyRange { from: Bound::Included(end), to: range.to.clone() };
+    if below.is_empty() || above.is_empty() { vec![range] } else { vec![below, above] }
+}
+
+/// Returns the ranges that [`without_reserved`] leaves out, in an order that deletes keys before their elements.
+pub fn reserved() -> [KeyRange; 2] {
+    [KeyRange::prefix(SPACES), KeyRange::prefix(RESERVED)]
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn rows_are_classified() {
+        let row = |key: &'static str, value: &[u8]| Row::of(&Bytes::from(key), &Bytes::copy_from_slice(value));
+        let hash = Collection { kind: Kind::Hash, key: "a".into(), head: None };
+        assert_eq!(row("a", &Kind::Hash.marker()), Row::Head(hash));
+        for (key, prefix) in [("!redis!h1:afield", "!redis!h1:a"), ("!redis!s+1:a12345678ef", "!redis!s+1:a12345678")] {
+            let owner = Owner { key: "a".into(), rows: KeyRange::prefix(prefix) };
+            assert_eq!(row(key, &Kind::Hash.marker()), Row::Element(owner));
+        }
+        for key in ["!redis!m7", "!redis!e7", "!redis!cleaned", "!redis!tda", "!redis!taa", "!redis!un1:0"] {
+            assert_eq!(row(key, b""), Row::Transient, "{key}");
+        }
+        assert_eq!(row("!redis!ga", &CollectionHead { version: 1, body: b"" }.encode()), Row::Transient);
+        assert_eq!([row("!redis!f", b"code"), row("!redis!ue", b"KEA")], [Row::Setting, Row::Setting]);
+        for key in ["a", "!redis!d1:a", "!redis!h9:a", "!redis!master", "!redis!table", "!redis!group"] {
+            assert_eq!(row(key, b"text"), Row::Plain, "{key}");
+        }
+    }
+
+    #[test]
+    fn prefix_goes_inside_the_database() {
+        assert_eq!(with_prefix(&"a".into(), b"old/"), "old/a");
+        assert_eq!(with_prefix(&"!redis!d3:a".into(), b"old/"), "!redis!d3:old/a");
+    }
+
+    #[test]
+    fn only_ranges_that_span_the_reserved_prefix_are_split() {
+        let parts = [KeyRange::new(.."!redis!"), KeyRange::new("!redis\"".."m")];
+        assert_eq!(without_reserved(KeyRange::new(.."m")), parts);
+        assert_eq!(without_reserved(KeyRange::prefix("!")).len(), 2);
+        for range in [KeyRange::prefix("user:"), KeyRange::prefix("!a"), KeyRange::prefix("!redis!h")] {
+            assert_eq!(without_reserved(range.clone()), [range]);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_element_lies_in_its_owners_range(start in "!redis![hlsz][+]?[0-9]:", rest: Vec<u8>) {
+            let row = Bytes::from([start.as_bytes(), &rest].concat());
+            if let Row::Element(owner) = Row::of(&row, &Bytes::new()) {
+                prop_assert!(owner.rows.contains(&row));
+            }
+        }
+    }
+}
