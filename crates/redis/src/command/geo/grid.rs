@@ -29,10 +29,7 @@ impl Point {
         let bits = score as u64;
         let cell = Cell { column: even_bits(bits >> 1), row: even_bits(bits), depth: DEPTH_MAX };
         let center = |range: Range<f64>, max: f64| ((range.start + range.end) / 2.0).clamp(-max, max);
-        Point {
-            longitude: center(cell.longitudes(), LONGITUDE_MAX),
-            latitude: center(cell.latitudes(), LATITUDE_MAX),
-        }
+        Point { longitude: center(cell.longitudes(), LONGITUDE_MAX), latitude: center(cell.latitudes(), LATITUDE_MAX) }
     }
 
     pub(super) fn score(self) -> f64 {

@@ -209,8 +209,12 @@ pub(super) fn search(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let Some(target) = search.target else {
         return Ok(Reply::Array(matches.into_iter().map(|found| search.reply(found, unit)).collect()));
     };
-    let member = |Match { name, score, meters }| {
-        (name, if search.stores_distance { Score::new(meters / unit) } else { score })
-    };
-    store(db, target, matches.into_iter().map(member).collect(), if is_store { "geosearchstore" } else { "georadiusstore" })
+    let member =
+        |Match { name, score, meters }| (name, if search.stores_distance { Score::new(meters / unit) } else { score });
+    store(
+        db,
+        target,
+        matches.into_iter().map(member).collect(),
+        if is_store { "geosearchstore" } else { "georadiusstore" },
+    )
 }

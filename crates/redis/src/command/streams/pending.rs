@@ -109,7 +109,14 @@ impl<'a> Claim<'a> {
     }
 
     /// Claims an entry. Without an `old` state, the entry becomes pending.
-    fn take(&self, db: &mut Db<'_>, stream: &Stream, group: &mut Group, id: Id, old: Option<Pending>) -> Result<Claimed> {
+    fn take(
+        &self,
+        db: &mut Db<'_>,
+        stream: &Stream,
+        group: &mut Group,
+        id: Id,
+        old: Option<Pending>,
+    ) -> Result<Claimed> {
         let is_busy = old.as_ref().is_some_and(|old| old.idle(self.now) < self.min_idle);
         let reply = match is_busy || self.just_id {
             true => stream.contains(db, id)?.then(|| id_reply(id)),

@@ -163,7 +163,10 @@ impl Group {
         if let Some(consumer) = self.changed.get(name) {
             return Ok(Some(*consumer));
         }
-        self.rows(b'c').get(db, name)?.map(|value| Consumer::decode(value).ok_or_else(Failure::inconsistent)).transpose()
+        self.rows(b'c')
+            .get(db, name)?
+            .map(|value| Consumer::decode(value).ok_or_else(Failure::inconsistent))
+            .transpose()
     }
 
     /// Returns all saved consumers in the order of their names.
