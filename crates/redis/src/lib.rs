@@ -1,8 +1,9 @@
 //! Serves a Coracle key-value store to Redis clients.
 //!
 //! [`serve`] speaks RESP2 and RESP3 on top of any [`Kv`](coracle_level::store::Kv), such as an embedded node or an
-//! in-memory store. Strings are ordinary keys, so Redis clients and other clients see the same data. For TLS and users
-//! as in `coracle serve`, use `coracle-service`, which builds on this crate.
+//! in-memory store. Strings are ordinary keys, so Redis clients and other clients see the same data. [`Server`] has
+//! further settings, such as the [`Topology`] for Sentinel and Cluster clients. For TLS, users and failover as in
+//! `coracle serve`, use `coracle-service`, which builds on this crate.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -36,6 +37,7 @@ pub mod copy;
 mod cpu;
 mod cursors;
 mod data;
+mod discovery;
 mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
@@ -54,5 +56,6 @@ mod server;
 mod sweeper;
 
 pub use access::{Credentials, Gate, Login, Rights, Stream};
-pub use options::{Options, Status};
-pub use server::{reject, serve};
+pub use discovery::{Member, Topology};
+pub use options::{Options, Resources, Status};
+pub use server::{Server, reject, serve};

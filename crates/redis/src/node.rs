@@ -6,12 +6,17 @@ use std::{
     ops::Deref,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
-use coracle_level::{Error, Level, ReadAt, auth::UserId, handle::Sessions, store::Kv};
+use coracle_level::{
+    Error, Level, ReadAt,
+    auth::{UserId, UserTable},
+    handle::Sessions,
+    store::Kv,
+};
 use coracle_listener::Slots;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -22,9 +27,10 @@ use crate::{
     cpu::Scheduler,
     cursors::Cursors,
     data::Clock,
+    discovery::Discovery,
     error,
-    monitor::Config,
-    options::Options,
+    monitor::{Clients, Config, SlowLog, Stats},
+    options::{Options, Resources, Setup},
     procedure::{Caller, Procedures},
     pubsub::Hub,
     resp::Reply,
@@ -57,10 +63,15 @@ pub(crate) struct Shared {
     pub(crate) started: Instant,
     /// Open connections.
     pub(crate) slots: Slots,
-    /// Number of connections since the start. The last one has this number as its ID.
-    pub(crate) connections_total: AtomicU64,
-    /// Number of requests since the start.
-    pub(crate) requests_total: AtomicU64,
+    pub(crate) clients: Arc<Clients>,
+    pub(crate) discovery: Arc<Discovery>,
+    pub(crate) stats: Stats,
+    pub(crate) slow_log: SlowLog,
+    pub(crate) resources: Box<dyn Fn() -> Resources + Send + Sync>,
+    /// The listener's port.
+    pub(crate) port: u16,
+    /// Identifies this run of the server.
+    pub(crate) run_id: String,
     /// Size of the buffers of all connections.
     pub(crate) buffer_bytes: AtomicUsize,
     /// The store with all rights.
@@ -85,26 +96,39 @@ impl Deref for Node {
 
 impl Node {
     /// Returns the node for clients that may do everything.
-    pub(crate) fn new(kv: Arc<dyn Kv>, options: Options) -> Node {
+    pub(crate) fn new(kv: Arc<dyn Kv>, setup: impl Into<Setup>) -> Node {
+        let Setup { options, has_scripting, master_name, topology, resources, port } = setup.into();
         let scheduler = Arc::new(Scheduler::default());
         let hub = Arc::new(Hub::new(Level::new(kv.clone()), scheduler.clone()));
-        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(true));
+        let clients = Arc::new(Clients::default());
+        let discovery = Arc::new(Discovery::new(master_name, topology, hub.clone(), clients.clone(), port));
+        let (clock, cursors, scripts) = (Clock::default(), Cursors::default(), Scripts::new(has_scripting));
         let services = Arc::new(Services { clock, cursors, hub, scripts });
         let shared = Shared {
             procedures: Arc::new(Procedures::new(kv.clone(), services.clone())),
             services,
             scheduler,
             slots: Slots::new("Redis", options.connections_max, IDLE_TIME_MIN),
-            config: Config::new(0, options.connections_max),
+            config: Config::new(port, options.connections_max),
             options,
             started: Instant::now(),
-            connections_total: AtomicU64::new(0),
-            requests_total: AtomicU64::new(0),
+            clients,
+            discovery,
+            stats: Stats::new(),
+            slow_log: SlowLog::default(),
+            resources,
+            port,
+            run_id: format!("{:032x}{:08x}", fastrand::u128(..), fastrand::u32(..)),
             buffer_bytes: AtomicUsize::new(0),
             kv,
             pools: Mutex::default(),
         };
         Node::of_client(Arc::new(shared), None, None)
+    }
+
+    /// Returns the store's users by name.
+    pub(crate) fn users(&self) -> Arc<UserTable> {
+        self.kv.users().map(|users| users.table()).unwrap_or_default()
     }
 
     /// Returns the node for a new connection.

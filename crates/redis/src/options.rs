@@ -1,10 +1,10 @@
 //! Settings of the Redis port.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
-use crate::access::Gate;
+use crate::{access::Gate, discovery::Topology};
 
-/// Options for [`serve`](crate::serve).
+/// Options for [`serve`](crate::serve) and [`Server::options`](crate::Server::options).
 #[derive(Clone)]
 pub struct Options {
     /// Connection limit, 10,000 by default. At the limit, a new client evicts the longest-idle connection if that has
@@ -23,6 +23,36 @@ pub struct Status {
     pub is_leader: bool,
     /// Fields for the `Raft` section of `INFO`.
     pub fields: Vec<(&'static str, String)>,
+}
+
+/// The process's resource use, for `INFO`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Resources {
+    /// Resident memory.
+    pub memory_bytes: u64,
+    /// CPU time in user mode.
+    pub user_time: Duration,
+    /// CPU time in the kernel.
+    pub system_time: Duration,
+}
+
+/// Everything that a [`Server`](crate::Server) configures.
+pub(crate) struct Setup {
+    pub(crate) options: Options,
+    pub(crate) has_scripting: bool,
+    pub(crate) master_name: String,
+    pub(crate) topology: Option<Arc<dyn Topology>>,
+    pub(crate) resources: Box<dyn Fn() -> Resources + Send + Sync>,
+    /// The listener's port.
+    pub(crate) port: u16,
+}
+
+impl From<Options> for Setup {
+    fn from(options: Options) -> Setup {
+        let (master_name, resources) = ("mymaster".to_owned(), Box::new(Resources::default));
+        Setup { options, has_scripting: true, master_name, topology: None, resources, port: 0 }
+    }
 }
 
 impl Default for Options {

@@ -1,6 +1,6 @@
 //! Connects the Redis protocol to the listener.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use coracle_level::store::Kv;
 use coracle_listener::Activity;
@@ -14,44 +14,120 @@ use tokio::{
 use crate::{
     access::{Login, Stream},
     connection::Connection,
+    discovery::Topology,
+    monitor::Details,
     node::Node,
-    options::Options,
+    options::{Options, Resources, Setup},
     sweeper,
 };
 
 /// Time allowed for sending an error to a rejected client, including the TLS handshake.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves Redis clients on `listener` until `stop` completes, then waits for the commands in flight.
+/// Configures a Redis port.
 ///
-/// That wait has no timeout: drop the future to close all connections at once. It must run within a tokio runtime.
-///
-/// A connection pipelines its writes only if the store [supports
-/// ordering](coracle_level::store::Pipeline::supports_order), as a node's store does.
+/// ```no_run
+/// # async fn example(listener: tokio::net::TcpListener) {
+/// let kv = std::sync::Arc::new(coracle_level::MemoryKv::new());
+/// coracle_redis::Server::new(kv).scripting(false).serve(listener, std::future::pending()).await;
+/// # }
+/// ```
+#[must_use = "call serve() to accept clients"]
+pub struct Server {
+    kv: Arc<dyn Kv>,
+    setup: Setup,
+}
+
+impl Server {
+    /// Creates a server for a store, with the default settings.
+    pub fn new(kv: Arc<dyn Kv>) -> Server {
+        Server { kv, setup: Options::default().into() }
+    }
+
+    /// Sets the connection limit, the node's status, and the hooks for TLS and authentication.
+    pub fn options(mut self, options: Options) -> Server {
+        self.setup.options = options;
+        self
+    }
+
+    /// Enables or disables Lua scripts and functions. They are enabled by default.
+    ///
+    /// Use the same setting on all nodes, because scripts that write run on the leader.
+    pub fn scripting(mut self, is_enabled: bool) -> Server {
+        self.setup.has_scripting = is_enabled;
+        self
+    }
+
+    /// Sets the master name that Sentinel clients ask for, which must not contain spaces. Defaults to `mymaster`.
+    pub fn master_name(mut self, name: impl Into<String>) -> Server {
+        self.setup.master_name = name.into();
+        self
+    }
+
+    /// Describes the cluster to Sentinel and Cluster clients. By default, the server names only itself.
+    ///
+    /// With a topology, the server also closes its connections a few seconds after it has lost the majority, so that
+    /// clients move to another node. Connections that have asked for stale or bounded reads stay open.
+    pub fn topology(mut self, topology: Arc<dyn Topology>) -> Server {
+        self.setup.topology = Some(topology);
+        self
+    }
+
+    /// Provides the memory and CPU figures in `INFO`, which are 0 by default. `measure` must not block.
+    pub fn resources(mut self, measure: impl Fn() -> Resources + Send + Sync + 'static) -> Server {
+        self.setup.resources = Box::new(measure);
+        self
+    }
+
+    /// Serves Redis clients on `listener` until `stop` completes, then waits for the commands in flight.
+    ///
+    /// That wait has no timeout: drop the future to close all connections at once. It must run within a tokio runtime.
+    ///
+    /// A connection pipelines its writes only if the store [supports
+    /// ordering](coracle_level::store::Pipeline::supports_order), as a node's store does.
+    pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
+        let port = listener.local_addr().map_or(0, |address| address.port());
+        let node = Arc::new(Node::new(self.kv, Setup { port, ..self.setup }));
+        let mut background = JoinSet::new();
+        background.spawn(node.procedures.run());
+        background.spawn(node.services.hub.clone().run());
+        background.spawn(node.discovery.clone().run());
+        background.spawn(sweeper::run(Arc::downgrade(&node)));
+        let secure = |stream| -> (Box<dyn Stream>, Option<Box<dyn Login>>) {
+            let Some(gate) = &node.options.gate else { return (Box::new(stream), None) };
+            let (stream, login) = gate.accept(stream);
+            (stream, Some(login))
+        };
+        let admit = |stream: TcpStream| -> (Arc<dyn Activity>, _) {
+            let (address, local_address) = (stream.peer_addr().ok(), stream.local_addr().ok());
+            let (stream, login) = secure(stream);
+            let connection = Connection::new(stream, login, &node);
+            *connection.client.details.lock() = Details { address, local_address, ..Details::default() };
+            let usage = connection.client.usage.clone();
+            let task = Box::pin(async move {
+                if let Err(error) = connection.run().await {
+                    tracing::debug!(%error, "Redis connection failed");
+                }
+            });
+            (usage, node.scheduler.clone().run(task))
+        };
+        let reject = |stream| {
+            node.stats.rejected_connections.add(1);
+            send_error(secure(stream).0, "ERR max number of clients reached".to_owned())
+        };
+        coracle_listener::serve(listener, &node.slots, admit, reject, stop).await;
+    }
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").field("options", &self.setup.options).finish_non_exhaustive()
+    }
+}
+
+/// Serves Redis clients on `listener` until `stop` completes. Shorthand for [`Server::options`] and [`Server::serve`].
 pub async fn serve(listener: TcpListener, kv: Arc<dyn Kv>, options: Options, stop: impl Future<Output = ()>) {
-    let node = Arc::new(Node::new(kv, options));
-    let mut background = JoinSet::new();
-    background.spawn(node.procedures.run());
-    background.spawn(node.services.hub.clone().run());
-    background.spawn(sweeper::run(Arc::downgrade(&node)));
-    let secure = |stream| -> (Box<dyn Stream>, Option<Box<dyn Login>>) {
-        let Some(gate) = &node.options.gate else { return (Box::new(stream), None) };
-        let (stream, login) = gate.accept(stream);
-        (stream, Some(login))
-    };
-    let admit = |stream| -> (Arc<dyn Activity>, _) {
-        let (stream, login) = secure(stream);
-        let connection = Connection::new(stream, login, &node);
-        let usage = connection.usage.clone();
-        let task = Box::pin(async move {
-            if let Err(error) = connection.run().await {
-                tracing::debug!(%error, "Redis connection failed");
-            }
-        });
-        (usage, node.scheduler.clone().run(task))
-    };
-    let reject = |stream| send_error(secure(stream).0, "ERR max number of clients reached".to_owned());
-    coracle_listener::serve(listener, &node.slots, admit, reject, stop).await;
+    Server::new(kv).options(options).serve(listener, stop).await;
 }
 
 /// Rejects every client on `listener` with a `LOADING` error and `reason` until the future is dropped. Clients retry

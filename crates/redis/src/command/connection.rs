@@ -1,20 +1,18 @@
 //! Commands that concern the connection or the server. The connection executes most of them.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
-use super::{Arguments, Group, Keys, Outcome, Spec};
+use super::{Arguments, Flags, Group, Keys, Outcome, Spec};
 use crate::{data::Db, error, resp::Reply};
 
 pub(super) const COMMANDS: &[Spec] = &[
+    Spec::constant("asking", 1, |_| Ok(Reply::OK)),
     Spec::connection("auth", -2, Group::Session),
     Spec::connection("client", -2, Group::Session),
-    Spec::connection("command", -1, Group::Server),
-    Spec::connection("config", -2, Group::Server),
     Spec::connection("discard", 1, Group::Transaction),
     Spec::constant("echo", 2, |mut args| Ok(Reply::Bulk(args.word()?.clone()))),
     Spec::connection("exec", 1, Group::Transaction),
     Spec::connection("hello", -1, Group::Session),
-    Spec::connection("info", -1, Group::Server),
     Spec::connection("multi", 1, Group::Transaction),
     Spec::constant("ping", -1, ping),
     Spec::connection("quit", -1, Group::Session),
@@ -22,10 +20,69 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::connection("readwrite", 1, Group::Session),
     Spec::connection("reset", 1, Group::Session),
     Spec::read("select", 2, Keys::None, select),
-    Spec::constant("time", 1, time),
     Spec::connection("unwatch", 1, Group::Transaction),
     Spec { keys: Keys::ALL, ..Spec::connection("watch", -2, Group::Transaction) },
 ];
+
+pub(super) const SERVER_COMMANDS: &[Spec] = &[
+    Spec::connection("acl", -2, Group::Server),
+    Spec::connection("cluster", -2, Group::Server),
+    Spec::connection("command", -1, Group::Server),
+    Spec::connection("config", -2, Group::Server),
+    Spec::constant("info", -1, info_in_script),
+    // Every acknowledged write has been saved.
+    Spec::constant("lastsave", 1, |_| Ok(Reply::count(unix_time().as_secs()))),
+    Spec::connection("latency", -2, Group::Server),
+    Spec::constant("lolwut", -1, lolwut),
+    Spec::constant("role", 1, role).with(Flags::NO_SCRIPT),
+    Spec::connection("sentinel", -2, Group::Server),
+    Spec::connection("slowlog", -2, Group::Server),
+    Spec::constant("time", 1, time),
+    Spec::connection("wait", 3, Group::Server),
+    Spec::connection("waitaof", 4, Group::Server),
+];
+
+impl Spec {
+    /// Version of Redis whose commands the server follows. Some clients check it.
+    pub(crate) const REDIS_VERSION: &str = "7.2.0";
+
+    /// Returns the form in which a client runs the command, as opposed to a script. It has no [index](Spec::index).
+    pub(crate) fn for_client(&'static self) -> &'static Spec {
+        const INFO: &Spec = &Spec::connection("info", -1, Group::Server);
+        if self.name == "info" { INFO } else { self }
+    }
+}
+
+/// Returns the fields that are the same on every node, because a script may run on any. Scripts use them to detect
+/// features.
+fn info_in_script(args: Arguments<'_>) -> Result<Reply, Reply> {
+    let is_named = |name: &str| args.peek().iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()));
+    let is_all = args.is_empty() || ["all", "default", "everything"].into_iter().any(is_named);
+    let server = format!("redis_version:{}\r\nredis_mode:standalone", Spec::REDIS_VERSION);
+    let sections = [
+        ("Server", &*server),
+        ("Memory", "maxmemory:0\r\nmaxmemory_policy:noeviction"),
+        ("Replication", "role:master\r\nconnected_slaves:0"),
+    ];
+    let wanted = sections.into_iter().filter(|(name, _)| is_all || is_named(name));
+    Ok(Reply::Text(wanted.map(|(name, fields)| format!("# {name}\r\n{fields}\r\n")).collect::<Vec<_>>().join("\r\n")))
+}
+
+fn lolwut(mut args: Arguments<'_>) -> Result<Reply, Reply> {
+    if args.len() > 1 && args.accept("VERSION") {
+        args.integer()?;
+    }
+    Ok(Reply::Text(format!("\\___/ Coracle {}, Redis ver. {}\n", env!("CARGO_PKG_VERSION"), Spec::REDIS_VERSION)))
+}
+
+/// Every node accepts writes, and none has Redis replicas.
+fn role(_: Arguments<'_>) -> Result<Reply, Reply> {
+    Ok(Reply::Array(vec![Reply::copy("master"), Reply::Integer(0), Reply::Array(Vec::new())]))
+}
+
+fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
 
 fn ping(mut args: Arguments<'_>) -> Result<Reply, Reply> {
     match args.rest() {
@@ -42,6 +99,6 @@ fn select(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 }
 
 fn time(_: Arguments<'_>) -> Result<Reply, Reply> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time();
     Ok(Reply::Array([now.as_secs(), now.subsec_micros().into()].map(|part| Reply::copy(part.to_string())).into()))
 }

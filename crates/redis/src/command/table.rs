@@ -11,8 +11,7 @@ use super::{
 const NAME_BYTES_MAX: usize = 24;
 
 /// Redis commands that Coracle does not have.
-const UNSUPPORTED: [&str; 19] = [
-    "acl",
+const UNSUPPORTED: [&str; 17] = [
     "bgrewriteaof",
     "bgsave",
     "debug",
@@ -30,11 +29,10 @@ const UNSUPPORTED: [&str; 19] = [
     "shutdown",
     "slaveof",
     "sync",
-    "lolwut",
 ];
 
 /// The commands, by their group in Redis's documentation.
-const FAMILIES: [(&str, &[Spec]); 16] = [
+const FAMILIES: [(&str, &[Spec]); 17] = [
     ("bitmap", bitmaps::COMMANDS),
     ("connection", connection::COMMANDS),
     ("generic", keys::COMMANDS),
@@ -46,6 +44,7 @@ const FAMILIES: [(&str, &[Spec]); 16] = [
     ("list", lists::COMMANDS),
     ("pubsub", channels::COMMANDS),
     ("scripting", scripts::COMMANDS),
+    ("server", connection::SERVER_COMMANDS),
     ("server", maintenance::COMMANDS),
     ("set", sets::COMMANDS),
     ("sorted-set", sorted_sets::COMMANDS),
@@ -74,7 +73,6 @@ impl Spec {
     /// Returns the command's group in Redis's documentation.
     pub(crate) fn family(&self) -> &'static str {
         match self.run {
-            Run::Connection(Group::Server) => "server",
             Run::Connection(Group::Transaction) => "transactions",
             _ => {
                 let mut families = FAMILIES.iter().flat_map(|(family, specs)| specs.iter().map(move |_| *family));

@@ -1,9 +1,12 @@
 //! Decides how each request runs.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use coracle_level::Error;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Instant, timeout},
+};
 
 use super::{Connection, flow::Work};
 use crate::{
@@ -12,6 +15,9 @@ use crate::{
     procedure::{Invocation, Outcome},
     resp::{Protocol, Reply, Request},
 };
+
+/// Maximum time for which a command waits for an election. The store retries a request for as long.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request that has been accepted.
 pub(super) enum Next {
@@ -22,21 +28,37 @@ pub(super) enum Next {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Returns the next command from a request. After `MULTI`, most requests are only queued.
-    pub(super) fn prepare(&mut self, request: Request) -> Next {
-        self.node.requests_total.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn prepare(&mut self, request: Request, arrived: Instant) -> Next {
         let reply = |reply| Next::Work(Work::Reply(reply));
+        let found = command::find(&request).and_then(|spec| self.check(spec));
+        self.calls.add(found.as_ref().ok().copied(), arrived);
         if command::is_http(&request) {
             self.is_closing = true;
             return reply(Reply::error("ERR HTTP request sent to the Redis port"));
         }
-        let spec = match command::find(&request).and_then(|spec| self.check(spec)) {
-            Ok(spec) => spec,
-            Err(error) => return reply(self.transaction.reject(&request, error)),
+        let spec = match found {
+            Ok(spec) => spec.for_client(),
+            Err(error) => {
+                if let Some(spec) = request.first().and_then(|name| Spec::named(name)) {
+                    self.node.stats.command(spec).rejected.add(1);
+                }
+                return reply(self.transaction.reject(&request, error));
+            }
         };
         let mut args = Arguments::of(spec, &request);
         match spec.run {
-            _ if self.transaction.queues(spec) => reply(self.transaction.enqueue(spec, request)),
-            Run::Connection(group) => Next::Connection(group, spec, request),
+            _ if self.transaction.queues(spec) => {
+                let queued = self.transaction.enqueue(spec, request);
+                self.client.details.lock().queued = self.transaction.len();
+                reply(queued)
+            }
+            Run::Connection(group) => {
+                // The slow log must show neither passwords nor the time that a client asked to wait.
+                if !matches!(spec.name, "auth" | "hello" | "wait" | "waitaof") {
+                    self.calls.time_copy(&request);
+                }
+                Next::Connection(group, spec, request)
+            }
             _ if spec.name == "ping" && self.is_only_subscriber() => {
                 reply(Reply::Array(vec![Reply::copy("pong"), Reply::Bulk(args.next().cloned().unwrap_or_default())]))
             }
@@ -44,10 +66,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 |error| error,
                 |database| {
                     self.session.database = database;
+                    self.publish_details();
                     Reply::OK
                 },
             )),
-            Run::Constant(run) => reply(run(args).unwrap_or_else(|error| error)),
+            Run::Constant(run) => {
+                let result = run(args).unwrap_or_else(|error| error);
+                self.calls.time(request);
+                reply(result)
+            }
             Run::Data(_) | Run::Serviced(_) => {
                 Next::Work(self.work(spec, request).unwrap_or_else(|error| Work::Reply(error::from_store(&error))))
             }
@@ -78,12 +105,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(spec)
     }
 
-    fn work(&self, spec: &Spec, request: Request) -> Result<Work, Error> {
+    fn work(&mut self, spec: &Spec, request: Request) -> Result<Work, Error> {
         let find = |context: &direct::Context<'_>| direct::find(spec, &request, context);
         if self.flow.accepts_direct()
             && let Some(direct) = self.node.caller.with_context(self.session.database, find)
         {
+            self.calls.time(request);
             return Ok(Work::Direct(direct));
+        }
+        if !spec.has(Flags::BLOCKING) {
+            self.calls.time_copy(&request);
         }
         let invocation = self.invocation(vec![request], !spec.may_write())?;
         Ok(if spec.has(Flags::BLOCKING) { Work::Blocking(invocation) } else { Work::Procedure(invocation) })
@@ -97,16 +128,37 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Starts a command. Returns it if it has to wait.
     pub(super) async fn start(&mut self, next: Next) -> Option<Next> {
+        if !matches!(next, Next::Work(Work::Reply(_)) | Next::Connection(Group::Server | Group::Session, ..)) {
+            self.client.uses_store.store(true, Ordering::Relaxed);
+        }
+        // A command that is held back while there is no leader has certainly had no effect if none is elected. Blocking
+        // commands must notice that their client has gone, and commands in flight must keep running.
+        let is_held = !self.node.discovery.has_leader()
+            && matches!(next, Next::Work(Work::Direct(_) | Work::Procedure(_)))
+            && self.flow.is_empty()
+            && !self.is_stale();
+        if is_held && Box::pin(timeout(LEADER_TIMEOUT, self.node.discovery.wait_for_leader())).await.is_err() {
+            self.flow.reply(self.node.fail(&Error::Unavailable("there is no leader".to_owned())));
+        } else if let Some(waiting) = self.submit(next).await {
+            return Some(waiting);
+        }
+        self.calls.started(self.flow.len());
+        None
+    }
+
+    async fn submit(&mut self, next: Next) -> Option<Next> {
         let work = match next {
             Next::Work(work) => work,
             Next::Connection(group, spec, request) if self.flow.is_idle() || spec.name == "multi" => {
                 // The command may change the encoding of later replies.
                 self.encode_replies(usize::MAX);
+                self.calls.sending();
                 let replies = match spec.name {
                     "exec" => vec![Box::pin(self.exec()).await],
                     _ => Box::pin(self.execute(group, Arguments::of(spec, &request))).await,
                 };
                 replies.into_iter().for_each(|reply| self.flow.reply(reply));
+                self.publish_details();
                 return None;
             }
             next => return Some(next),
@@ -117,7 +169,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.flow.reply(self.node.fail(&error));
             return None;
         }
-        match self.flow.start(work)? {
+        if !matches!(work, Work::Reply(_)) {
+            self.calls.sending();
+        }
+        let was_waiting = self.flow.is_waiting();
+        let refused = self.flow.start(work);
+        if self.flow.is_waiting() && !was_waiting {
+            self.client.set_blocked(true);
+        }
+        match refused? {
             Work::Procedure(procedure) if self.flow.is_idle() => {
                 let outcome = Box::pin(self.node.caller.invoke(self.flow.at, procedure)).await;
                 self.flow.reply(outcome.map_or_else(|error| self.node.fail(&error), Outcome::into_reply));

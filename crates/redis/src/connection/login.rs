@@ -13,7 +13,7 @@ use super::{Connection, FIRST_REQUEST, REQUEST};
 use crate::{access::Credentials, command::Arguments, error, resp::Reply};
 
 /// Name of the user if a client sends only a password.
-const DEFAULT_USER: &str = "default";
+pub(super) const DEFAULT_USER: &str = "default";
 /// Maximum time until a client has logged in, so that strangers cannot occupy all connections.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -22,6 +22,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(super) fn log_out(&mut self) {
         if self.login.is_some() {
             self.denied = Some(Error::Unauthenticated("no credentials provided".to_owned()));
+            self.client.details.lock().user = None;
             self.login_end = Instant::now() + LOGIN_TIMEOUT;
             self.decoder.set_limits(FIRST_REQUEST);
         }
@@ -52,7 +53,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     async fn log_in(&mut self, credentials: Option<&Credentials>) -> Result<(), Error> {
         let Some(login) = &self.login else { return Ok(()) };
         let rights = login.log_in(credentials).await?;
+        let user = rights.user()?.id;
         self.node = Arc::new(self.node.with_rights(rights).await?);
+        self.client.details.lock().user = Some(user);
         self.flow.set_node(self.node.clone());
         self.decoder.set_limits(REQUEST);
         self.denied = None;

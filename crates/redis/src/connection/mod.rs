@@ -1,10 +1,14 @@
 //! Connection of a client: reads requests, executes them in order, and writes the replies.
 
+mod calls;
 mod catalog;
+mod clients;
+mod cluster;
 mod dispatch;
 mod flow;
 mod info;
 mod login;
+mod sentinel;
 mod server;
 mod session;
 mod subcommand;
@@ -12,7 +16,6 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod transaction;
-mod usage;
 
 use std::{
     future::poll_fn,
@@ -31,10 +34,12 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use self::{dispatch::Next, flow::Flow, session::Session, transaction::Transaction, usage::Usage};
+use self::{calls::Calls, dispatch::Next, flow::Flow, session::Session, transaction::Transaction};
 use crate::{
     access::Login,
-    command, cpu, error,
+    command::{self, Flags},
+    cpu, error,
+    monitor::{Client, Unblock, Usage},
     node::Node,
     pubsub::Mailbox,
     resp::{DecodeError, Decoder, Reply, RequestLimits},
@@ -56,6 +61,9 @@ const WRITE_BYTES: usize = 256 << 10;
 const BUFFERS_MAX: usize = 512 << 20;
 /// Maximum time for a client to accept a part of its replies.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Maximum time for sending the last replies on a node that has lost its majority.
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// See the module.
 pub(crate) struct Connection<S> {
@@ -83,24 +91,27 @@ pub(crate) struct Connection<S> {
     input_closed: Option<Instant>,
     /// Whether no further command is executed.
     is_closing: bool,
-    pub(crate) usage: Arc<Usage>,
+    pub(crate) client: Arc<Client>,
+    calls: Calls,
     /// Size of the buffers, as the node has counted it.
     counted_bytes: usize,
 }
 
 impl<S> Drop for Connection<S> {
     fn drop(&mut self) {
+        self.node.clients.remove(self.client.id);
         self.node.buffer_bytes.fetch_sub(self.counted_bytes, Ordering::Relaxed);
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(crate) fn new(stream: S, login: Option<Box<dyn Login>>, node: &Node) -> Connection<S> {
-        let id = node.connections_total.fetch_add(1, Ordering::Relaxed) + 1;
+        node.stats.connections.add(1);
+        let client = node.clients.add();
         let node = Arc::new(node.for_connection());
         let mut connection = Connection {
             stream,
-            session: Session::new(id),
+            session: Session::new(client.id),
             transaction: Transaction::default(),
             flow: Flow::new(node.clone()),
             node,
@@ -115,7 +126,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             mailbox: None,
             input_closed: None,
             is_closing: false,
-            usage: Arc::new(Usage::new()),
+            calls: Calls::new(client.clone()),
+            client,
             counted_bytes: 0,
         };
         connection.log_out();
@@ -127,7 +139,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// # Errors
     /// If the connection is lost, or the client does not read its replies.
     pub(crate) async fn run(mut self) -> io::Result<()> {
+        let usage = self.client.usage.clone();
+        tokio::select! {
+            biased;
+            () = poll_fn(|cx| usage.poll_cut_off(cx)) => {}
+            ended = self.serve() => return ended,
+        }
+        timeout(FAREWELL_TIMEOUT, self.say_farewell()).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    /// Closes the connection of a node that has lost its majority, after an error for the oldest command in flight.
+    async fn say_farewell(&mut self) -> io::Result<()> {
+        // Otherwise, a part of the output may have been written already.
+        if self.output.is_empty() {
+            self.encode_replies(WRITE_BYTES);
+            // Blocked clients reconnect and wait again by themselves.
+            let is_owed = self.calls.oldest().is_some_and(|spec| !spec.has(Flags::BLOCKING));
+            if is_owed && self.output.len() < WRITE_BYTES {
+                let reason = "this node cannot reach a majority of the cluster".to_owned();
+                let error = if self.calls.has_writes() { Error::Unknown(reason) } else { Error::Unavailable(reason) };
+                error::from_store(&error).encode(self.session.protocol, &mut self.output);
+            }
+            self.stream.write_all(&self.output).await?;
+        }
+        self.stream.shutdown().await
+    }
+
+    async fn serve(&mut self) -> io::Result<()> {
         loop {
+            self.settle_wait();
             if let Err(error) = self.dispatch().await {
                 // A client that has not logged in may have sent a larger request than it can.
                 let invalid = || Reply::error(format!("ERR {error}"));
@@ -151,15 +191,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let is_done = self.is_closing || self.input_closed.is_some() && self.waiting.is_none() && !was_full;
             if is_done && self.flow.is_empty() {
                 // The client may have closed the connection already.
-                let _ = within_limit(&self.usage, true, self.stream.shutdown()).await;
+                let _ = within_limit(&self.client.usage, true, self.stream.shutdown()).await;
                 return Ok(());
             }
             // Other commands may be able to start now, and nothing else would wake the connection for them.
             if has_progress || was_full && self.has_room() {
-                self.usage.record_progress(false);
+                self.client.usage.record_progress(false);
                 continue;
             }
-            self.usage.record_progress(self.flow.is_idle() && !self.is_subscribed());
+            self.client.usage.record_progress(self.flow.is_idle() && !self.is_subscribed());
             self.count_buffers()?;
             if self.flow.is_empty() {
                 cpu::settle();
@@ -170,8 +210,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 poll_fn(|cx| self.poll_event(cx)).await?;
             }
             // Some commands do not use the flow.
-            self.usage.record_progress(false);
+            self.client.usage.record_progress(false);
         }
+    }
+
+    /// Records the end of a blocking command, and gives it its reply if `CLIENT UNBLOCK` has stopped it.
+    fn settle_wait(&mut self) {
+        if self.flow.is_waiting() {
+            return;
+        }
+        if let Some(how) = self.client.unblocked().filter(|_| self.calls.lacks_reply(self.flow.len())) {
+            self.flow.reply(match how {
+                Unblock::Timeout => Reply::NullArray,
+                Unblock::Error => Reply::error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
+            });
+        }
+        self.client.set_blocked(false);
     }
 
     /// Reads the rest of a pipeline in which a write has failed, so that its commands are rejected too. Returns whether
@@ -201,6 +255,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if let Some(next) = self.waiting.take() {
             self.waiting = self.start(next).await;
         }
+        let mut arrived = None;
         while !self.is_closing && self.waiting.is_none() && self.has_room() {
             // A long pipeline must not delay the other connections of the thread.
             consume_budget().await;
@@ -210,7 +265,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             let Some(request) = self.decoder.decode(&mut self.input)? else { return Ok(()) };
             cpu::spend(command::cost(&request)).await;
-            let next = self.prepare(request);
+            let next = self.prepare(request, *arrived.get_or_insert_with(Instant::now));
             self.waiting = self.start(next).await;
         }
         Ok(())
@@ -218,15 +273,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Encodes the replies that are ready, up to a size.
     fn encode_replies(&mut self, bytes_max: usize) {
+        let mut now = None;
         while self.output.len() < bytes_max
             && let Some(reply) = self.flow.pop()
         {
-            reply.encode(self.session.protocol, &mut self.output);
+            if self.calls.finish(&self.node, &reply, *now.get_or_insert_with(Instant::now)) {
+                reply.encode(self.session.protocol, &mut self.output);
+            }
         }
     }
 
     /// Writes the replies that are ready. Returns whether commands in flight have continued meanwhile.
     async fn write_replies(&mut self) -> io::Result<bool> {
+        // A confirmation may leave only once the other nodes count the subscription.
+        if let Some(mailbox) = &mut self.mailbox {
+            mailbox.wait_until_counted().await;
+        }
         let mut has_progress = false;
         loop {
             self.encode_replies(WRITE_BYTES);
@@ -240,7 +302,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let mut written = 0;
             while written < self.output.len() {
                 let (is_idle, write) = (self.flow.is_idle(), self.stream.write(&self.output[written..]));
-                match within_limit(&self.usage, is_idle, beside(&mut self.flow, write)).await? {
+                match within_limit(&self.client.usage, is_idle, beside(&mut self.flow, write)).await? {
                     Some(0) => return Err(io::ErrorKind::WriteZero.into()),
                     Some(bytes) => written += bytes,
                     None => {
@@ -251,10 +313,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             // TLS may have kept a part.
             let is_idle = self.flow.is_idle();
-            while within_limit(&self.usage, is_idle, beside(&mut self.flow, self.stream.flush())).await?.is_none() {
+            while within_limit(&self.client.usage, is_idle, beside(&mut self.flow, self.stream.flush()))
+                .await?
+                .is_none()
+            {
                 has_progress = true;
                 self.count_buffers()?;
             }
+            self.node.stats.output_bytes.add(self.output.len());
             self.output.clear();
             if self.output.capacity() > KEPT_BYTES {
                 self.output = Vec::new();
@@ -278,7 +344,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if bytes == before {
             return Ok(());
         }
-        self.usage.record_bytes(bytes);
+        self.client.usage.record_bytes(bytes);
         let others = self.node.buffer_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.node.buffer_bytes.fetch_sub(before, Ordering::Relaxed);
         let is_over_limit = bytes > 2 * KEPT_BYTES && others - before + bytes > BUFFERS_MAX;
@@ -295,6 +361,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.flow.is_waiting() && self.poll_input(cx)?.is_ready() {
             return Poll::Ready(Ok(()));
         }
+        if self.client.unblocked().is_some() {
+            self.flow.stop_waiting(None);
+        }
         let mut is_ready = self.flow.poll(cx).is_ready();
         if is_ready && self.flow.is_idle() {
             // The replies come first. The client mostly waits for them before it sends more.
@@ -308,7 +377,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 is_ready = true;
             }
         }
-        if !self.is_closing && self.usage.poll_end(cx).is_ready() {
+        if !self.is_closing && self.client.usage.poll_end(cx).is_ready() {
             self.is_closing = true;
             is_ready = true;
         }
@@ -324,6 +393,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.poll_read(cx).map_ok(|bytes| {
             // Decoding also takes time if the input contains only empty requests.
             cpu::charge(4 * bytes);
+            self.node.stats.input_bytes.add(bytes);
             self.input_closed = (bytes == 0).then(Instant::now);
         })
     }

@@ -1,10 +1,17 @@
 //! Commands that describe or configure the server.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::Instant,
+};
 
 use super::{
-    Connection, catalog, info,
+    Connection, catalog,
+    clients::user_name,
+    cluster, info, sentinel,
     subcommand::{self, Subcommand},
 };
 use crate::{
@@ -15,8 +22,25 @@ use crate::{
     resp::Reply,
 };
 
-/// Version of Redis whose commands the server follows. Some clients check it.
-pub(super) const REDIS_VERSION: &str = "7.2.0";
+/// Longest time for which `WAIT` and `WAITAOF` wait, because they do not notice that their client has gone.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+const ACL: &[Subcommand] = &[("WHOAMI", 2, "", "Return this connection's user. Manage users with `coracle user`.")];
+
+const LATENCY: &[Subcommand] = &[
+    ("DOCTOR", 2, "", "Say where to find latency figures."),
+    ("GRAPH", 3, "<event>", "Fail, because no events are recorded."),
+    ("HISTOGRAM", -2, "[<command> ...]", "Return an empty map."),
+    ("HISTORY", 3, "<event>", "Return an empty list."),
+    ("LATEST", 2, "", "Return an empty list."),
+    ("RESET", -2, "[<event> ...]", "Return 0."),
+];
+
+const SLOWLOG: &[Subcommand] = &[
+    ("GET", -2, "[<count>]", "Return the newest entries: 10 by default, or all for -1."),
+    ("LEN", 2, "", "Return the number of entries."),
+    ("RESET", 2, "", "Delete all entries."),
+];
 
 const CONFIG: &[Subcommand] = &[
     ("GET", -3, "<pattern> [<pattern> ...]", "Return the options whose names match a pattern."),
@@ -25,8 +49,22 @@ const CONFIG: &[Subcommand] = &[
 ];
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    pub(super) async fn server_command(&mut self, args: Arguments<'_>) -> Result<Reply, Reply> {
+    pub(super) async fn server_command(&mut self, mut args: Arguments<'_>) -> Result<Reply, Reply> {
+        let details = self.details();
         match args.command {
+            "acl" => {
+                let unsupported = [
+                    "CAT", "DELUSER", "DRYRUN", "GENPASS", "GETUSER", "LIST", "LOAD", "LOG", "SAVE", "SETUSER", "USERS",
+                ];
+                subcommand::refuse(args, &unsupported)?;
+                subcommand::parse(&mut args, ACL)?;
+                Ok(Reply::copy(user_name(&self.node.users(), details.user)))
+            }
+            "cluster" => cluster::cluster(&self.node.discovery, details.local_address, args).await,
+            "sentinel" => sentinel::sentinel(&self.node.discovery, details.local_address, args).await,
+            "latency" => latency(args),
+            "slowlog" => self.slow_log(args).await,
+            "wait" | "waitaof" => self.wait(args).await,
             "command" => catalog::command(args).await,
             "config" => self.config(args).await,
             _ => Ok(info::info(&self.node, args)),
@@ -45,6 +83,44 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Err(Reply::error(format!("NOPERM permission denied: {command} requires the admin role")))
     }
 
+    async fn slow_log(&mut self, mut args: Arguments<'_>) -> Result<Reply, Reply> {
+        const INVALID_COUNT: &str = "ERR count should be greater than or equal to -1";
+        let subcommand = subcommand::parse(&mut args, SLOWLOG)?;
+        self.check_admin("SLOWLOG")?;
+        let log = &self.node.slow_log;
+        match subcommand {
+            "LEN" => Ok(Reply::count(log.len())),
+            "RESET" => {
+                log.clear();
+                Ok(Reply::OK)
+            }
+            _ if args.len() > 1 => Err(error::wrong_number("slowlog|get")),
+            _ => {
+                let count = match if args.is_empty() { 10 } else { args.integer_or(INVALID_COUNT)? } {
+                    -1 => usize::MAX,
+                    count => usize::try_from(count).map_err(|_| Reply::error(INVALID_COUNT))?,
+                };
+                cpu::spend(40 * cpu::ITEM * count.min(log.len())).await;
+                Ok(Reply::Array(log.newest(count)))
+            }
+        }
+    }
+
+    /// Executes `WAIT` or `WAITAOF`. An acknowledged write is already durable on a majority, so only a request for more
+    /// replicas has to wait.
+    async fn wait(&mut self, mut args: Arguments<'_>) -> Result<Reply, Reply> {
+        if args.command == "waitaof" {
+            args.at_least(0, error::NOT_AN_INTEGER)?;
+        }
+        let wanted = usize::try_from(args.integer()?).unwrap_or(0);
+        let millis = args.integer_or("ERR timeout is not an integer or out of range")?;
+        let millis = u64::try_from(millis).map_err(|_| Reply::error("ERR timeout is negative"))?;
+        let deadline =
+            Instant::now() + if millis == 0 { WAIT_MAX } else { Duration::from_millis(millis).min(WAIT_MAX) };
+        let replicas = Reply::count(self.node.discovery.wait_for_replicas(wanted, deadline).await);
+        Ok(if args.command == "wait" { replicas } else { Reply::Array(vec![Reply::Integer(1), replicas]) })
+    }
+
     async fn config(&mut self, mut args: Arguments<'_>) -> Result<Reply, Reply> {
         subcommand::refuse(args, &["REWRITE"])?;
         match subcommand::parse(&mut args, CONFIG)? {
@@ -59,7 +135,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
                 self.node.config.apply(&change);
             }
-            _ => self.check_admin("CONFIG RESETSTAT")?,
+            _ => {
+                self.check_admin("CONFIG RESETSTAT")?;
+                self.node.stats.reset();
+            }
         }
         Ok(Reply::OK)
     }
@@ -79,4 +158,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         Ok(subcommand::map(found))
     }
+}
+
+/// Answers as Redis does while its latency monitor is disabled.
+fn latency(mut args: Arguments<'_>) -> Result<Reply, Reply> {
+    Ok(match subcommand::parse(&mut args, LATENCY)? {
+        "DOCTOR" => Reply::Text("Latency monitoring is disabled. Use SLOWLOG or the node's metrics.\n".to_owned()),
+        "GRAPH" => {
+            let event = args.word()?;
+            let event = event[..event.len().min(error::SHOWN_BYTES)].escape_ascii();
+            return Err(Reply::error(format!("ERR No samples available for event '{event}'")));
+        }
+        "HISTOGRAM" => Reply::Map(Vec::new()),
+        "RESET" => Reply::Integer(0),
+        _ => Reply::Array(Vec::new()),
+    })
 }

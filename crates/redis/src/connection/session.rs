@@ -6,9 +6,9 @@ use bytes::Bytes;
 use coracle_level::ReadAt;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{Connection, Transaction, server::REDIS_VERSION};
+use super::{Connection, Transaction, calls::Muted};
 use crate::{
-    command::Arguments,
+    command::{Arguments, Spec},
     error,
     resp::{Protocol, Reply},
 };
@@ -19,16 +19,13 @@ const NAME_BYTES_MAX: usize = 1 << 10;
 /// A connection's settings.
 pub(super) struct Session {
     pub(super) id: u64,
-    name: Bytes,
-    /// Name and version of the client library.
-    library: (Bytes, Bytes),
     pub(super) protocol: Protocol,
     pub(super) database: u32,
 }
 
 impl Session {
     pub(super) fn new(id: u64) -> Session {
-        Session { id, name: Bytes::new(), library: Default::default(), protocol: Protocol::Two, database: 0 }
+        Session { id, protocol: Protocol::Two, database: 0 }
     }
 }
 
@@ -36,13 +33,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(super) async fn session_command(&mut self, args: Arguments<'_>) -> Result<Reply, Reply> {
         match args.command {
             "auth" => self.auth(args).await.map(|()| Reply::OK),
-            "client" => self.client(args),
+            "client" => self.client_command(args).await,
             "hello" => self.hello(args).await,
             "readonly" => Ok(self.read_at(ReadAt::Stale)),
             "readwrite" => Ok(self.read_at(ReadAt::Linearizable)),
             "reset" => {
                 (self.session, self.transaction) = (Session::new(self.session.id), Transaction::default());
                 self.mailbox = None;
+                self.client.details.lock().name = Bytes::new();
+                self.calls.mute(Muted::None);
                 self.log_out();
                 self.read_at(ReadAt::Linearizable);
                 Ok(Reply::status("RESET"))
@@ -52,6 +51,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 Ok(Reply::OK)
             }
         }
+    }
+
+    /// Returns whether the client has asked for reads that need no leader.
+    pub(super) fn is_stale(&self) -> bool {
+        matches!(self.flow.at, ReadAt::Stale | ReadAt::Bounded(_))
     }
 
     fn read_at(&mut self, at: ReadAt) -> Reply {
@@ -88,14 +92,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         self.session.protocol = protocol;
         if let Some(name) = name {
-            self.session.name = name;
+            self.client.details.lock().name = name;
         }
         let text = |text: &'static str| Reply::Bulk(Bytes::from_static(text.as_bytes()));
         let version = if protocol == Protocol::Two { 2 } else { 3 };
         let id = i64::try_from(self.session.id).unwrap_or(i64::MAX);
         Ok(Reply::Map(vec![
             (text("server"), text("redis")),
-            (text("version"), text(REDIS_VERSION)),
+            (text("version"), text(Spec::REDIS_VERSION)),
             (text("proto"), Reply::Integer(version)),
             (text("id"), Reply::Integer(id)),
             (text("mode"), text("standalone")),
@@ -103,63 +107,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             (text("modules"), Reply::Array(Vec::new())),
         ]))
     }
-
-    fn client(&mut self, mut args: Arguments<'_>) -> Result<Reply, Reply> {
-        let name = args.word()?;
-        Ok(match (&*name.to_ascii_uppercase(), args.len()) {
-            (b"ID", 0) => Reply::Integer(i64::try_from(self.session.id).unwrap_or(i64::MAX)),
-            (b"GETNAME", 0) => Reply::value(Some(self.session.name.clone()).filter(|name| !name.is_empty())),
-            (b"SETNAME", 1) => {
-                self.session.name = checked_name(args.word()?)?;
-                Reply::OK
-            }
-            (b"SETINFO", 2) => {
-                let (attribute, value) = (args.word()?, checked_name(args.word()?)?);
-                match &*attribute.to_ascii_uppercase() {
-                    b"LIB-NAME" => self.session.library.0 = value,
-                    b"LIB-VER" => self.session.library.1 = value,
-                    _ => return Err(Reply::error(format!("ERR Unrecognized option '{}'", attribute.escape_ascii()))),
-                }
-                Reply::OK
-            }
-            (b"INFO", 0) => Reply::Text(self.description()),
-            // Nothing is ever evicted, and reads do not change keys.
-            (b"NO-EVICT" | b"NO-TOUCH", 1) => match args.option().as_deref() {
-                Some("ON" | "OFF") => Reply::OK,
-                _ => return Err(error::syntax()),
-            },
-            (b"CONSISTENCY", 1..) => {
-                let at = consistency(&mut args)?;
-                args.end()?;
-                self.read_at(at)
-            }
-            (
-                b"ID" | b"GETNAME" | b"SETNAME" | b"SETINFO" | b"INFO" | b"NO-EVICT" | b"NO-TOUCH" | b"CONSISTENCY",
-                _,
-            ) => {
-                let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-                return Err(error::wrong_number(&format!("client|{name}")));
-            }
-            _ => return Err(error::unknown_subcommand(name, "CLIENT")),
-        })
-    }
-
-    /// Returns the fields of this connection, as Redis names them.
-    fn description(&self) -> String {
-        let Session { id, name, library, protocol, database } = &self.session;
-        let [channels, patterns, _] = self.subscription_counts();
-        let queued = self.transaction.len().map_or(-1, |len| i64::try_from(len).unwrap_or(i64::MAX));
-        let version = if *protocol == Protocol::Two { 2 } else { 3 };
-        format!(
-            "id={id} name={} db={database} sub={channels} psub={patterns} multi={queued} user=default resp={version} lib-name={} lib-ver={}\n",
-            name.escape_ascii(),
-            library.0.escape_ascii(),
-            library.1.escape_ascii(),
-        )
-    }
 }
 
-fn checked_name(name: &[u8]) -> Result<Bytes, Reply> {
+pub(super) fn checked_name(name: &[u8]) -> Result<Bytes, Reply> {
     error::check_size("name", name.len(), NAME_BYTES_MAX)?;
     if name.iter().all(u8::is_ascii_graphic) {
         // A slice would keep the whole input buffer in memory.
@@ -169,7 +119,7 @@ fn checked_name(name: &[u8]) -> Result<Bytes, Reply> {
 }
 
 /// Parses a consistency such as `BOUNDED 500`, with an age in milliseconds.
-fn consistency(args: &mut Arguments<'_>) -> Result<ReadAt, Reply> {
+pub(super) fn consistency(args: &mut Arguments<'_>) -> Result<ReadAt, Reply> {
     match args.option().as_deref() {
         Some("LINEARIZABLE") => Ok(ReadAt::Linearizable),
         Some("LEASE") => Ok(ReadAt::Lease),

@@ -29,7 +29,7 @@ async fn long_pipeline_lets_other_connections_run() {
     let mut running = pin!(connection.run());
     // The connection has everything that it needs for all replies.
     assert!(running.as_mut().now_or_never().is_none());
-    let done = node.requests_total.load(Ordering::Relaxed);
+    let done = node.stats.commands_total();
     assert!(done < 1000, "a connection has executed {done} requests without a pause");
     let mut replies = vec![0; "+PONG\r\n".len() * REQUESTS];
     tokio::select! {
@@ -41,7 +41,7 @@ async fn long_pipeline_lets_other_connections_run() {
 #[tokio::test(start_paused = true)]
 async fn client_that_does_not_read_its_replies_gives_way() {
     let (mut client, connection) = connect(64);
-    let usage = connection.usage.clone();
+    let usage = connection.client.usage.clone();
     let running = tokio::spawn(connection.run());
     client.write_all(format!("ECHO {}\r\n", "x".repeat(1000)).as_bytes()).await.unwrap();
     // The paused clock advances only once the connection is stuck in its write.

@@ -3,7 +3,10 @@
 //! Tuning options for Redis's internals are remembered but have no effect. An option that would promise different
 //! behavior, such as eviction, accepts only its current value.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::{
+    sync::atomic::{AtomicI64, Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 
@@ -11,6 +14,9 @@ use crate::{data::keys::DATABASES, error::SHOWN_BYTES, number, resp::Reply};
 
 /// The option that the pub/sub hub stores, because it applies to the whole cluster.
 pub(crate) const EVENTS_OPTION: &str = "notify-keyspace-events";
+
+/// Maximum length of the slow log, whatever `slowlog-max-len` says. An entry has up to 5 KiB.
+const SLOW_ENTRIES_MAX: i64 = 4096;
 
 /// The values that a tunable option accepts.
 #[derive(Clone, Copy)]
@@ -25,10 +31,14 @@ enum Kind {
 const COUNT: Kind = Kind::Integer(0, i64::MAX);
 const SMALL_COUNT: Kind = Kind::Integer(0, i32::MAX as i64);
 
+/// Positions in [`TUNABLE`] of the options that have an effect.
+const SLOW_MICROS: usize = 0;
+const SLOW_ENTRIES: usize = 1;
+
 /// Names, kinds and defaults. Further names are aliases.
 const TUNABLE: [(&[&str], Kind, i64); 32] = [
     (&["slowlog-log-slower-than"], Kind::Integer(-1, i64::MAX), 10_000),
-    (&["slowlog-max-len"], Kind::Integer(0, 10_000), 128),
+    (&["slowlog-max-len"], COUNT, 128),
     (&["active-expire-effort"], Kind::Integer(1, 10), 1),
     (&["activedefrag"], Kind::Switch, 0),
     (&["activerehashing"], Kind::Switch, 1),
@@ -107,6 +117,16 @@ impl Config {
         ];
         let fixed = texts.into_iter().map(|(name, value)| (name, value.to_owned())).chain(numbers).collect();
         Config { fixed, values: TUNABLE.map(|(_, _, default)| AtomicI64::new(default)) }
+    }
+
+    /// Returns whether a command of this duration belongs in the slow log.
+    pub(crate) fn is_slow(&self, duration: Duration) -> bool {
+        let micros = u64::try_from(self.values[SLOW_MICROS].load(Ordering::Relaxed));
+        micros.is_ok_and(|micros| duration >= Duration::from_micros(micros))
+    }
+
+    pub(crate) fn slow_entries_max(&self) -> usize {
+        self.values[SLOW_ENTRIES].load(Ordering::Relaxed).min(SLOW_ENTRIES_MAX) as usize
     }
 
     /// Returns all options except [`EVENTS_OPTION`].

@@ -16,13 +16,15 @@ const OPEN: u8 = 0;
 const DRAINING: u8 = 1;
 /// Other clients need the room: close even if the client has not read its replies.
 const EVICTED: u8 = 2;
+/// The node has lost its majority: close without waiting for the commands in flight.
+const CUT_OFF: u8 = 3;
 
 /// Value of [`Usage::idle_since`] while a command is in flight or the client is subscribed.
 const BUSY: u64 = u64::MAX;
 
 /// A connection's idle time and memory use. Lock-free, because every request updates it several times.
 pub(crate) struct Usage {
-    opened: Instant,
+    pub(super) opened: Instant,
     /// When the connection started waiting for its client, in nanoseconds after `opened`, or [`BUSY`].
     idle_since: AtomicU64,
     /// Buffer size.
@@ -33,28 +35,40 @@ pub(crate) struct Usage {
 }
 
 impl Usage {
-    pub(super) fn new() -> Usage {
+    pub(crate) fn new() -> Usage {
         let (idle_since, bytes, ending) = (AtomicU64::new(0), AtomicUsize::new(0), AtomicU8::new(OPEN));
         Usage { opened: Instant::now(), idle_since, bytes, ending, task: AtomicWaker::new() }
     }
 
     /// Records progress by the client or a command. `is_idle` means that the connection now only waits for its client.
-    pub(super) fn record_progress(&self, is_idle: bool) {
+    pub(crate) fn record_progress(&self, is_idle: bool) {
         let idle_since = if is_idle { self.opened.elapsed().as_nanos() as u64 } else { BUSY };
         self.idle_since.store(idle_since, Ordering::Relaxed);
     }
 
-    pub(super) fn record_bytes(&self, bytes: usize) {
+    pub(crate) fn record_bytes(&self, bytes: usize) {
         self.bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Waits until the connection must close, for any reason.
-    pub(super) fn poll_end(&self, cx: &Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_end(&self, cx: &Context<'_>) -> Poll<()> {
         self.poll_ending(cx, DRAINING)
     }
 
-    pub(super) fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {
         self.poll_ending(cx, EVICTED)
+    }
+
+    pub(crate) fn poll_cut_off(&self, cx: &Context<'_>) -> Poll<()> {
+        self.poll_ending(cx, CUT_OFF)
+    }
+
+    pub(crate) fn cut_off(&self) {
+        self.end(CUT_OFF);
+    }
+
+    pub(super) fn wake(&self) {
+        self.task.wake();
     }
 
     fn end(&self, ending: u8) {
