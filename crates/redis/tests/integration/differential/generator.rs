@@ -1,0 +1,251 @@
+//! Random commands from the templates in `commands.txt`.
+
+use std::{
+    fmt,
+    iter::Peekable,
+    str::SplitWhitespace,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use fastrand::Rng;
+
+use super::value::Rule;
+
+/// The types that have two keys each, such as `list-1` and `list-2`.
+const TYPES: [&str; 6] = ["string", "hash", "list", "set", "zset", "stream"];
+/// Wrong arguments. None is a valid time to live, because the key would expire during the test.
+const JUNK: [&str; 11] = ["", "x", "-1", "0", "1.5", "nan", " 1", "+1", "(", "NX", "9223372036854775808"];
+const MEMBERS: [&str; 10] = ["a", "b", "c", "d", "ab", "", "1", "2", "-7", "q\0\r\n\u{e9}"];
+
+/// A command with the rule for comparing its replies.
+#[derive(Clone)]
+pub(super) struct Command {
+    pub(super) words: Vec<String>,
+    pub(super) rule: Rule,
+}
+
+impl Command {
+    pub(super) fn new(words: &[&str], rule: Rule) -> Command {
+        Command { words: words.iter().map(|word| (*word).to_owned()).collect(), rule }
+    }
+}
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for word in self.words.iter().take(40) {
+            match word.len() {
+                1..300 if word.bytes().all(|byte| byte.is_ascii_graphic()) => write!(f, "{word} ")?,
+                0..300 => write!(f, "{word:?} ")?,
+                len => write!(f, "<{len} bytes, ending in {:?}> ", word.chars().last().unwrap())?,
+            }
+        }
+        if self.words.len() > 40 { write!(f, "<{} words in all>", self.words.len()) } else { Ok(()) }
+    }
+}
+
+#[derive(Clone)]
+enum Part {
+    Word(&'static str),
+    Optional(Vec<Part>),
+    OneOf(Vec<Vec<Part>>),
+    Few(Vec<Part>),
+    Many(Vec<Part>),
+    Counted(Vec<Part>),
+}
+
+#[derive(Clone)]
+pub(super) struct Template {
+    parts: Vec<Part>,
+    rule: Rule,
+    is_exact: bool,
+}
+
+/// Returns the templates of each family of commands. Each appears as often as its weight says.
+pub(super) fn families() -> Vec<Vec<Template>> {
+    let family = |text: &'static str| text.lines().filter(|line| !line.starts_with('#')).flat_map(parse_line).collect();
+    include_str!("commands.txt").split("\n\n").skip(1).map(family).collect()
+}
+
+fn parse_line(line: &'static str) -> Vec<Template> {
+    let mut tokens = line.split_whitespace().peekable();
+    let weight = tokens.next_if(|token| token.ends_with('x')).map_or(1, |it| it.trim_end_matches('x').parse().unwrap());
+    let is_exact = tokens.next_if_eq(&"exact:").is_some();
+    let rule = match tokens.next_if(|token| token.ends_with(':')) {
+        None => Rule::Equal,
+        Some("unordered:") => Rule::Unordered,
+        Some("pairs:") => Rule::Pairs,
+        Some("random:") => Rule::Random,
+        Some("time:") => Rule::Time,
+        Some(mark) => panic!("unknown mark {mark}"),
+    };
+    let parts = parse(&mut tokens);
+    assert_eq!(tokens.next(), None, "unbalanced brackets: {line}");
+    vec![Template { parts, rule, is_exact }; weight]
+}
+
+/// Parses up to the next closing bracket or `|`.
+fn parse(tokens: &mut Peekable<SplitWhitespace<'static>>) -> Vec<Part> {
+    let mut parts = Vec::new();
+    while let Some(token) = tokens.next_if(|token| !["]", ")", "|", "}", "}}"].contains(token)) {
+        let (part, end) = match token {
+            "[" => (Part::Optional(parse(tokens)), "]"),
+            "{" => (Part::Few(parse(tokens)), "}"),
+            "{{" => (Part::Many(parse(tokens)), "}}"),
+            "#{" => (Part::Counted(parse(tokens)), "}"),
+            "(" => {
+                let mut alternatives = vec![parse(tokens)];
+                while tokens.next_if_eq(&"|").is_some() {
+                    alternatives.push(parse(tokens));
+                }
+                (Part::OneOf(alternatives), ")")
+            }
+            word => {
+                parts.push(Part::Word(word));
+                continue;
+            }
+        };
+        assert_eq!(tokens.next(), Some(end));
+        parts.push(part);
+    }
+    parts
+}
+
+pub(super) struct Generator {
+    pub(super) rng: Rng,
+    templates: Vec<Template>,
+    /// Unix time in seconds, to which absolute deadlines are added.
+    started: u64,
+    /// Number of deadlines so far.
+    deadlines: u64,
+    /// The milliseconds of the newest stream ID.
+    newest_id: u64,
+    /// Whether the current command has hundreds of arguments, which then need to differ.
+    is_large: bool,
+}
+
+impl Generator {
+    /// Creates a generator that favors one family, so that its commands build on each other.
+    pub(super) fn new(seed: u64, families: &[Vec<Template>]) -> Generator {
+        let (mut templates, favorite) = (families.concat(), &families[seed as usize % families.len()]);
+        templates.extend(favorite.iter().cycle().take(templates.len()).cloned().collect::<Vec<_>>());
+        let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+        Generator { rng: Rng::with_seed(seed), templates, started, deadlines: 0, newest_id: 0, is_large: false }
+    }
+
+    pub(super) fn command(&mut self) -> Command {
+        let Template { parts, rule, is_exact } = self.templates[self.rng.usize(..self.templates.len())].clone();
+        let mut words = Vec::new();
+        self.is_large = false;
+        self.expand(&parts, &mut words);
+        if !is_exact && self.rng.u8(..12) == 0 {
+            self.spoil(&mut words);
+        }
+        if self.rng.u8(..10) == 0 {
+            words[0].make_ascii_lowercase();
+        }
+        Command { words, rule }
+    }
+
+    /// Removes, adds or replaces an argument.
+    fn spoil(&mut self, words: &mut Vec<String>) {
+        let (at, junk) = (self.rng.usize(..words.len()), self.pick(&JUNK));
+        // Without their order, geospatial results would be unspecified.
+        if at == 0 || ["ASC", "DESC"].contains(&&*words[at]) {
+            words.push(junk);
+        } else if at == 1 {
+            words.pop();
+        } else {
+            words[at] = junk;
+        }
+    }
+
+    fn expand(&mut self, parts: &[Part], words: &mut Vec<String>) {
+        for part in parts {
+            let (parts, times) = match part {
+                Part::Word(word) => {
+                    let name = word.strip_prefix('<').and_then(|word| word.strip_suffix('>'));
+                    words.push(name.map_or_else(|| word.replace("\\x20", " "), |name| self.value(name)));
+                    continue;
+                }
+                Part::Optional(parts) => (parts, usize::from(self.rng.u8(..5) < 2)),
+                Part::OneOf(alternatives) => (&alternatives[self.rng.usize(..alternatives.len())], 1),
+                Part::Many(parts) if self.rng.u8(..40) == 0 => {
+                    self.is_large = true;
+                    (parts, self.rng.usize(100..700))
+                }
+                Part::Few(parts) | Part::Many(parts) | Part::Counted(parts) => (parts, self.rng.usize(1..=3)),
+            };
+            if matches!(part, Part::Counted(_)) {
+                words.push(times.to_string());
+            }
+            (0..times).for_each(|_| self.expand(parts, words));
+        }
+    }
+
+    fn pick(&mut self, choices: &[&str]) -> String {
+        choices[self.rng.usize(..choices.len())].to_owned()
+    }
+
+    /// Returns a value for `<name>`.
+    pub(super) fn value(&mut self, name: &str) -> String {
+        let is_rare = self.rng.u8(..20) == 0;
+        match name {
+            "any" => format!("{}-{}", self.pick(&TYPES), self.rng.u8(1..=2)),
+            _ if TYPES.contains(&name) && is_rare => self.value("any"),
+            _ if TYPES.contains(&name) || ["sketch", "places", "group", "consumer"].contains(&name) => {
+                format!("{name}-{}", self.pick(&["1", "1", "2"]))
+            }
+            "member" if self.is_large || self.rng.u8(..10) == 0 => format!("m{}", self.rng.u16(..1000)),
+            // These are longer than a store key, and differ only at the end.
+            "member" | "value" if is_rare && !self.is_large => "l".repeat(5000) + &self.pick(&["a", "b", "c"]),
+            "member" => self.pick(&MEMBERS),
+            "value" if self.rng.bool() => self.value("integer"),
+            "value" => self.pick(&MEMBERS),
+            "integer" if is_rare => self.pick(&["9223372036854775807", "-9223372036854775808", "4294967296"]),
+            "integer" => self.rng.i16(-20..300).to_string(),
+            "index" if is_rare => self.rng.i16(-700..700).to_string(),
+            "index" => self.pick(&["0", "0", "0", "1", "2", "3", "7", "-1", "-1", "-1", "-2", "-3", "-8"]),
+            "count" if is_rare => self.rng.u16(..400).to_string(),
+            "count" => self.rng.u8(..6).to_string(),
+            // Sums of quarters are exact in every number format.
+            "float" => (f64::from(self.rng.i16(-40..40)) / 4.0).to_string(),
+            "score" if is_rare && !self.is_large => self.pick(&["inf", "-inf", "+inf", "1e3", "-0", "0.0625"]),
+            "score" if self.rng.bool() => self.value("float"),
+            "score" => self.rng.u8(..4).to_string(),
+            "score-bound" if self.rng.u8(..3) == 0 => self.pick(&["-inf", "+inf", "(inf", "(-inf"]),
+            "score-bound" => self.pick(&["", "", "("]) + &self.value("score"),
+            "name-bound" if self.rng.u8(..3) == 0 => self.pick(&["-", "+"]),
+            "name-bound" => self.pick(&["[", "("]) + &self.value("member"),
+            "ttl" => self.ttl().to_string(),
+            "ttl-ms" => (1000 * self.ttl()).to_string(),
+            "at" => (self.started + self.ttl()).to_string(),
+            "at-ms" => (1000 * (self.started + self.ttl())).to_string(),
+            "timeout" if is_rare => self.pick(&["-1", "x", ""]),
+            "timeout" => "0.002".to_owned(),
+            "new-id" => {
+                self.newest_id += self.rng.u64(..2);
+                format!("{}{}", self.newest_id, self.pick(&["-*", "-*", "-1", ""]))
+            }
+            "id" => format!("{}{}", self.newest_id.saturating_sub(self.rng.u64(..8)), self.pick(&["-0", "-1", ""])),
+            "id-bound" if self.rng.bool() => self.pick(&["-", "+"]),
+            "id-bound" => self.pick(&["", "", "("]) + &self.value("id"),
+            "database" => self.pick(&["0", "1", "1", "15", "16"]),
+            "pattern" => self.pick(&["*", "s*", "*-1", "?", "[a-c]*", "[^a]", "m1?", "\\a", "l*b", "list-2"]),
+            "bit" if is_rare => self.rng.u32(..100_000).to_string(),
+            "bit" => self.rng.u8(..40).to_string(),
+            "bit-type" => self.pick(&["u1", "u4", "i5", "u8", "i8", "i16", "u63", "i64", "u64"]),
+            "bit-field" => self.pick(&["", "#"]) + &self.rng.u8(..20).to_string(),
+            "longitude" => format!("{:.6}", 10.0 + 4.0 * self.rng.f64()),
+            "latitude" => format!("{:.6}", 50.0 + 4.0 * self.rng.f64()),
+            "distance" => self.pick(&["0", "50", "150.5", "400", "200000"]),
+            "unit" => self.pick(&["km", "km", "m", "MI", "ft"]),
+            _ => panic!("unknown value <{name}>"),
+        }
+    }
+
+    /// Returns a time to live in seconds. Any two differ by hours, so that their order does not depend on timing.
+    fn ttl(&mut self) -> u64 {
+        self.deadlines += 1;
+        10_000 * (1 + self.deadlines * 7919 % 10_007)
+    }
+}

@@ -1,0 +1,187 @@
+//! Replies with their exact types, and the rules for comparing them.
+
+use std::{
+    fmt,
+    io::{BufRead, BufReader, Read, Write},
+};
+
+use super::generator::Command;
+
+/// `XINFO` fields that describe Redis's memory layout, or that were added in Redis 7.2.
+const IGNORED_FIELDS: [&str; 4] = ["radix-tree-keys", "radix-tree-nodes", "inactive", "active-time"];
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Value {
+    /// A reply of one line, with its type character.
+    Line(String),
+    Bulk(Vec<u8>),
+    /// An array, set, map or push, with its type character. A map's keys and values alternate.
+    Items(char, Vec<Value>),
+}
+
+/// What Redis leaves unspecified in a reply.
+#[derive(Clone)]
+pub(super) enum Rule {
+    Equal,
+    /// The order of the items in the innermost array.
+    Unordered,
+    /// The order of the pairs in the innermost array.
+    Pairs,
+    /// The contents of strings and doubles.
+    Random,
+    /// The exact times, and the [`IGNORED_FIELDS`].
+    Time,
+    /// The reply is an array with a rule for each item.
+    Each(Vec<Rule>),
+}
+
+impl Rule {
+    /// Removes the unspecified differences between two replies.
+    pub(super) fn normalize(&self, ours: &mut Value, theirs: &mut Value) {
+        match (self, ours, theirs) {
+            (Rule::Each(rules), Value::Items(_, ours), Value::Items(_, theirs)) => {
+                rules.iter().zip(ours).zip(theirs).for_each(|((rule, ours), theirs)| rule.normalize(ours, theirs));
+            }
+            (Rule::Unordered, ours, theirs) => [ours, theirs].into_iter().for_each(|value| value.sort(1)),
+            (Rule::Pairs, ours, theirs) => [ours, theirs].into_iter().for_each(|value| value.sort(2)),
+            (Rule::Random, ours, theirs) => [ours, theirs].into_iter().for_each(Value::mask),
+            (Rule::Time, ours, theirs) => align_times(ours, theirs, false),
+            _ => {}
+        }
+    }
+}
+
+/// Makes two times equal if they are close. An integer below 5,000 is a time only if `is_idle` says so.
+fn align_times(ours: &mut Value, theirs: &mut Value, is_idle: bool) {
+    if let (Some(our), Some(their)) = (ours.integer(), theirs.integer()) {
+        // This allows for a pause of a minute, whether the unit is seconds or milliseconds.
+        let tolerance = if is_idle || their > 1_000_000_000_000 { 60_000 } else { (their / 100).min(60_000) };
+        if (is_idle || their >= 5000) && (our - their).abs() <= tolerance {
+            ours.clone_from(theirs);
+        }
+    } else if let (Value::Items(_, ours), Value::Items(_, theirs)) = (ours, theirs) {
+        for items in [&mut *ours, &mut *theirs] {
+            while let Some(at) = items.iter().position(|item| IGNORED_FIELDS.iter().any(|field| item.is(field))) {
+                items.drain(at..at + 2);
+            }
+        }
+        // A pending entry has an ID, a consumer, an idle time and a delivery count.
+        let is_pending = matches!(theirs[..], [Value::Bulk(_), Value::Bulk(_), Value::Line(_), Value::Line(_)]);
+        for at in 0..ours.len().min(theirs.len()) {
+            let is_idle = is_pending && at == 2 || at > 0 && theirs[at - 1].is("idle");
+            align_times(&mut ours[at], &mut theirs[at], is_idle);
+        }
+    }
+}
+
+impl Value {
+    pub(super) fn is(&self, text: &str) -> bool {
+        matches!(self, Value::Bulk(bytes) if bytes == text.as_bytes())
+    }
+
+    pub(super) fn items(&self) -> &[Value] {
+        if let Value::Items(_, items) = self { items } else { &[] }
+    }
+
+    /// Returns a string's contents, or a line without its type character.
+    pub(super) fn text(&self) -> String {
+        match self {
+            Value::Line(line) => line[1..].to_owned(),
+            Value::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+            Value::Items(..) => self.to_string(),
+        }
+    }
+
+    fn integer(&self) -> Option<i64> {
+        if let Value::Line(line) = self { line.strip_prefix(':')?.parse().ok() } else { None }
+    }
+
+    fn sort(&mut self, width: usize) {
+        let Value::Items(_, items) = self else { return };
+        if let Some(page @ Value::Items(..)) = items.last_mut() {
+            return page.sort(width);
+        }
+        let mut groups: Vec<&[Value]> = items.chunks(width).collect();
+        groups.sort();
+        *items = groups.concat();
+    }
+
+    fn mask(&mut self) {
+        match self {
+            Value::Line(line) if line.starts_with(',') => line.truncate(1),
+            Value::Line(_) => {}
+            Value::Bulk(bytes) => bytes.clear(),
+            Value::Items(_, items) => items.iter_mut().for_each(Value::mask),
+        }
+    }
+
+    /// Returns the positions that lead to the first difference, and the two values there.
+    pub(super) fn difference<'a>(&'a self, other: &'a Value) -> (Vec<usize>, &'a Value, &'a Value) {
+        let (ours, theirs) = (self.items(), other.items());
+        match ours.iter().zip(theirs).position(|(our, their)| our != their) {
+            Some(at) if ours.len() == theirs.len() && self.to_string().len() > 200 => {
+                let (path, our, their) = ours[at].difference(&theirs[at]);
+                ([vec![at], path].concat(), our, their)
+            }
+            _ => (Vec::new(), self, other),
+        }
+    }
+}
+
+impl fmt::Display for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Value::Line(line) => f.write_str(line),
+            Value::Bulk(bytes) if bytes.len() > 100 => write!(f, "<{} bytes>", bytes.len()),
+            Value::Bulk(bytes) => write!(f, "\"{}\"", bytes.escape_ascii()),
+            Value::Items(kind, items) => {
+                write!(f, "{kind}{}[{}]", items.len(), items.iter().map(Value::to_string).collect::<Vec<_>>().join(", "))
+            }
+        }
+    }
+}
+
+pub(super) trait Socket: Read + Write {}
+
+impl<S: Read + Write> Socket for S {}
+
+/// A blocking connection.
+pub(super) struct Connection(BufReader<Box<dyn Socket>>);
+
+impl Connection {
+    pub(super) fn new(socket: impl Socket + 'static) -> Connection {
+        Connection(BufReader::new(Box::new(socket)))
+    }
+
+    pub(super) fn send(&mut self, commands: &[Command]) {
+        let mut out = Vec::new();
+        for Command { words, .. } in commands {
+            write!(out, "*{}\r\n", words.len()).unwrap();
+            words.iter().for_each(|word| write!(out, "${}\r\n{word}\r\n", word.len()).unwrap());
+        }
+        self.0.get_mut().write_all(&out).unwrap();
+    }
+
+    /// Reads a reply. A timeout or a closed connection becomes a line that no server sends.
+    ///
+    /// Negative zero becomes zero, because Coracle does not store the sign of that score.
+    pub(super) fn read(&mut self) -> Value {
+        let mut line = Vec::new();
+        if !matches!(self.0.read_until(b'\n', &mut line), Ok(3..)) {
+            return Value::Line("?no reply".to_owned());
+        }
+        let line = String::from_utf8_lossy(&line[..line.len() - 2]).into_owned();
+        match (line.chars().next().unwrap(), line[1..].parse::<usize>()) {
+            ('$' | '=', Ok(len)) => {
+                let mut bytes = vec![0; len + 2];
+                self.0.read_exact(&mut bytes).unwrap();
+                bytes.truncate(len);
+                Value::Bulk(if bytes == b"-0" { b"0".to_vec() } else { bytes })
+            }
+            (kind @ ('*' | '~' | '>'), Ok(len)) => Value::Items(kind, (0..len).map(|_| self.read()).collect()),
+            ('%', Ok(len)) => Value::Items('%', (0..2 * len).map(|_| self.read()).collect()),
+            _ if line == ",-0" => Value::Line(",0".to_owned()),
+            _ => Value::Line(line),
+        }
+    }
+}
