@@ -58,7 +58,9 @@ pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
         if is_needed("redis") {
             command.env("CORACLE_BENCH_REDIS", redis::server()?);
         }
-        command.env("CORACLE_BENCH_CORACLE", dist_binary()?);
+        if std::env::var_os("CORACLE_BENCH_CORACLE").is_none() {
+            command.env("CORACLE_BENCH_CORACLE", dist_binary()?);
+        }
     }
     command.arg("--").arg(name).args(args);
     pass_through(&mut command)

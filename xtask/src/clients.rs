@@ -1,6 +1,10 @@
 //! `cargo xtask clients`: installs the libraries for the clients in tests/clients, without changing the system.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -19,7 +23,7 @@ pub(crate) struct Options {
 }
 
 /// Libraries of a language.
-struct Libraries {
+pub(crate) struct Libraries {
     language: &'static str,
     /// File that lists them, in the language's folder.
     list: &'static str,
@@ -35,45 +39,49 @@ enum Source {
     Debian,
 }
 
+pub(crate) const PYTHON: Libraries = Libraries {
+    language: "python",
+    list: "requirements.txt",
+    source: Source::Command(&[
+        "python3",
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--disable-pip-version-check",
+        "--no-input",
+        "--no-compile",
+        "--retries",
+        "1",
+        "--timeout",
+        "15",
+        "--target",
+        ".",
+        "--requirement",
+        "requirements.txt",
+    ]),
+    is_optional: false,
+};
+
+pub(crate) const NODE: Libraries = Libraries {
+    language: "node",
+    list: "package.json",
+    source: Source::Command(&[
+        "npm",
+        "install",
+        "--ignore-scripts",
+        "--no-package-lock",
+        "--no-audit",
+        "--no-fund",
+        "--fetch-retries=1",
+        "--fetch-timeout=15000",
+    ]),
+    is_optional: false,
+};
+
 static LIBRARIES: [Libraries; 4] = [
-    Libraries {
-        language: "python",
-        list: "requirements.txt",
-        source: Source::Command(&[
-            "python3",
-            "-m",
-            "pip",
-            "install",
-            "--quiet",
-            "--disable-pip-version-check",
-            "--no-input",
-            "--no-compile",
-            "--retries",
-            "1",
-            "--timeout",
-            "15",
-            "--target",
-            ".",
-            "--requirement",
-            "requirements.txt",
-        ]),
-        is_optional: false,
-    },
-    Libraries {
-        language: "node",
-        list: "package.json",
-        source: Source::Command(&[
-            "npm",
-            "install",
-            "--ignore-scripts",
-            "--no-package-lock",
-            "--no-audit",
-            "--no-fund",
-            "--fetch-retries=1",
-            "--fetch-timeout=15000",
-        ]),
-        is_optional: false,
-    },
+    PYTHON,
+    NODE,
     Libraries { language: "java", list: "packages.txt", source: Source::Debian, is_optional: false },
     Libraries { language: "go", list: "packages.txt", source: Source::Debian, is_optional: true },
 ];
@@ -81,21 +89,19 @@ static LIBRARIES: [Libraries; 4] = [
 /// Installs the libraries of the languages. After an error, those of the other languages are installed all the same.
 pub(crate) fn run(options: &Options) -> Result<()> {
     let chosen = LIBRARIES.iter().filter(|libraries| options.all || !libraries.is_optional);
-    let install = |libraries: &Libraries| {
-        libraries.install().with_context(|| format!("could not install the libraries for {}", libraries.language))
-    };
+    let install = |libraries: &Libraries| libraries.install("clients").map(|folder| println!("{}", folder.display()));
     let installed: Vec<Result<()>> = chosen.map(install).collect();
     installed.into_iter().collect()
 }
 
 impl Libraries {
-    /// Installs the libraries in `target/clients`, unless it has those of the same list.
-    fn install(&self) -> Result<()> {
-        let list = fs::read_to_string(root().join("tests/clients").join(self.language).join(self.list))?;
-        let folder = root().join("target/clients").join(self.language);
+    /// Installs the libraries for the programs in `tests/GROUP` into `target/GROUP`, unless it has those of the same
+    /// list. Returns their folder.
+    pub(crate) fn install(&self, group: &str) -> Result<PathBuf> {
+        let list = fs::read_to_string(root().join("tests").join(group).join(self.language).join(self.list))?;
+        let folder = root().join("target").join(group).join(self.language);
         if fs::read_to_string(folder.join(self.list)).is_ok_and(|installed| installed == list) {
-            println!("{}", folder.display());
-            return Ok(());
+            return Ok(folder);
         }
         // The folder gets its name when it is complete, since a test may look for it at the same time.
         let temporary = folder.with_extension(format!("{}.tmp", std::process::id()));
@@ -111,9 +117,8 @@ impl Libraries {
             // The incomplete files are useless. An error of their removal must not hide the first one.
             let _ = fs::remove_dir_all(&temporary);
         }
-        installed?;
-        println!("{}", folder.display());
-        Ok(())
+        installed.with_context(|| format!("could not install the libraries for {}", self.language))?;
+        Ok(folder)
     }
 }
 

@@ -6,6 +6,7 @@ mod bench;
 mod browser;
 mod clients;
 mod cluster;
+mod compat;
 mod debian;
 mod examples;
 mod fuzz;
@@ -51,6 +52,11 @@ enum Task {
     ///
     /// Run this after changing the protocol, a store or a public API. For decoders, use `cargo xtask fuzz`.
     Soak(soak::Options),
+    /// Run applications that were written for Redis, such as BullMQ, Sidekiq and Celery, on three nodes
+    ///
+    /// Needs Node.js, Python and Sidekiq. The libraries for the first two are installed in target/applications.
+    /// The applications whose names end in `failover` lose a node every five seconds. Logs are in target/compat.
+    Compat(compat::Options),
     /// Check the public API against every release with cargo-semver-checks
     ///
     /// Needs the full git history. The first run builds cargo-semver-checks in target/tools if it is not installed.
@@ -124,6 +130,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Cluster(options) => return cluster::run(&options),
         Task::Test(options) => test::run(&options)?,
         Task::Soak(options) => soak::run(&options)?,
+        Task::Compat(options) => compat::run(&options)?,
         Task::CheckAlone(options) => alone::run(&options)?,
         Task::Redis => redis::run()?,
         Task::Released { version } => println!("{}", version.binary()?.display()),

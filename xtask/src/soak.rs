@@ -37,7 +37,7 @@ const KILLS: &str = "resilience";
 /// Number of these tests.
 const KILLED_CLUSTERS: u32 = 4;
 /// Other tests of real processes with faults at random moments. Each repetition has different faults.
-const REPEATED_TESTS: [&str; 9] = [
+const REPEATED_TESTS: [&str; 11] = [
     "crashes",
     "power_cut",
     "power_cut_load",
@@ -47,11 +47,14 @@ const REPEATED_TESTS: [&str; 9] = [
     "interruption",
     "watch",
     "rolling_upgrade",
+    "redis_histories",
+    "redis_upgrade",
 ];
 /// Tests that use the released binaries.
-const UPGRADE_TESTS: [&str; 5] = ["rolling_upgrade", "cluster_format", "released_data", "space", "verify"];
+const UPGRADE_TESTS: [&str; 6] =
+    ["rolling_upgrade", "redis_upgrade", "cluster_format", "released_data", "space", "verify"];
 /// Tests whose rounds `CORACLE_TEST_FACTOR` multiplies. With 31, those of storage-file try every case.
-const ROUNDS: [Rounds; 5] = [
+const ROUNDS: [Rounds; 7] = [
     Rounds {
         binary: ("storage-file coracle_storage_file", "coracle-storage-file --lib"),
         filter: "tests::",
@@ -65,6 +68,8 @@ const ROUNDS: [Rounds; 5] = [
     Rounds { binary: ("fuzz corpus", "coracle-fuzz --test corpus"), filter: "every_target", factor: 30 },
     Rounds { binary: ("model integration", "coracle-model --test integration"), filter: "canonical::", factor: 4 },
     Rounds { binary: PROCESSES, filter: "redis_queues::", factor: 50 },
+    Rounds { binary: PROCESSES, filter: "redis_histories::", factor: 10 },
+    Rounds { binary: ("redis integration", "coracle-redis --test integration"), filter: "differential::", factor: 30 },
 ];
 /// Tests of real processes.
 const PROCESSES: Binary = ("tests integration", "coracle-tests --test integration");

@@ -135,7 +135,12 @@ impl fmt::Display for Value {
             Value::Bulk(bytes) if bytes.len() > 100 => write!(f, "<{} bytes>", bytes.len()),
             Value::Bulk(bytes) => write!(f, "\"{}\"", bytes.escape_ascii()),
             Value::Items(kind, items) => {
-                write!(f, "{kind}{}[{}]", items.len(), items.iter().map(Value::to_string).collect::<Vec<_>>().join(", "))
+                write!(
+                    f,
+                    "{kind}{}[{}]",
+                    items.len(),
+                    items.iter().map(Value::to_string).collect::<Vec<_>>().join(", ")
+                )
             }
         }
     }

@@ -1,0 +1,224 @@
+//! `cargo xtask compat redis`: runs applications that were written for Redis on three nodes.
+//!
+//! Each file in `tests/applications` is an application, unless its name starts with an underscore. It gets new servers
+//! and an empty working directory, and exits with 0 if it works. These environment variables configure it:
+//!
+//! - `REDIS_PORTS`, `SENTINEL_PORTS` and `CLUSTER_PORTS`: three loopback ports each, for the three kinds of clients
+//! - `MASTER_NAME`: the name to ask a Sentinel for
+//! - `JOBS`: the number of jobs for a queue
+//!
+//! Once an application prints the line `underway`, a node is killed every five seconds, and each kill is announced on
+//! the application's standard input. A line that starts with `result: ` appears in the report.
+
+mod servers;
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, ValueEnum};
+
+use self::servers::Servers;
+use crate::{
+    clients, debian,
+    process::{build_binary, remove_dir, root, tail},
+    redis,
+};
+
+/// The applications that CI runs. They need only Node.js, and take a few seconds each.
+const SHORT: [&str; 6] = [
+    "node/bullmq",
+    "node/express_session",
+    "node/ioredis_sentinel_failover",
+    "node/rate_limiter",
+    "node/redlock",
+    "node/socket_io",
+];
+const KILL_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which a killed node stays down. It is longer than an election, so clients have to use another node.
+const DOWNTIME: Duration = Duration::from_secs(3);
+/// Time limit for an application, and its increase for each job.
+const TIMEOUT: (Duration, Duration) = (Duration::from_secs(300), Duration::from_millis(20));
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Options of `cargo xtask compat`.
+#[derive(Args)]
+pub(crate) struct Options {
+    /// Protocol whose applications to run
+    #[arg(value_enum)]
+    protocol: Protocol,
+    /// Run only the applications whose names contain one of these words
+    #[arg(long, value_name = "WORDS", value_delimiter = ',')]
+    only: Vec<String>,
+    /// Run only the quick applications that CI runs
+    #[arg(long)]
+    short: bool,
+    /// Number of jobs that BullMQ and Sidekiq process while nodes are killed
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
+    jobs: u32,
+    /// Server binary to test [default: a new release build]
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
+    /// Run against redis-server without killing it, to check the applications themselves
+    #[arg(long, conflicts_with = "binary")]
+    control: bool,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Protocol {
+    Redis,
+}
+
+struct Application {
+    /// The folder and the file's stem, such as `node/bullmq`.
+    name: String,
+    file: PathBuf,
+}
+
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let Protocol::Redis = options.protocol;
+    let mut applications = applications()?;
+    let names = applications.iter().map(|application| &*application.name).collect::<Vec<_>>().join(", ");
+    applications.retain(|Application { name, .. }| {
+        let is_chosen = options.only.is_empty() || options.only.iter().any(|word| name.contains(word));
+        is_chosen && (!options.short || SHORT.contains(&&**name))
+    });
+    ensure!(!applications.is_empty(), "no application matches {}; choose from {names}", options.only.join(","));
+    let commands = applications.iter().map(Application::command).collect::<Result<Vec<_>>>()?;
+    let binary = match &options.binary {
+        _ if options.control => redis::server()?,
+        Some(path) => path.canonicalize().with_context(|| format!("cannot find the binary {}", path.display()))?,
+        None => build_binary("coracle-server", "coracle", "release")?,
+    };
+    let mut failed = Vec::new();
+    for (Application { name, .. }, command) in applications.iter().zip(commands) {
+        let (folder, started) = (root().join("target/compat").join(name), Instant::now());
+        let result = run_application(command, &binary, &folder, options);
+        let seconds = started.elapsed().as_secs_f64();
+        match result {
+            Ok(summary) => println!("{}", format!("{seconds:6.1} s  works  {name}  {summary}").trim_end()),
+            Err(error) => {
+                println!("{seconds:6.1} s  FAILS  {name}: {error:#}\nlogs: {}", folder.display());
+                failed.push(&**name);
+            }
+        }
+    }
+    println!("{} of {} applications work", applications.len() - failed.len(), applications.len());
+    ensure!(failed.is_empty(), "failed applications: {}", failed.join(", "));
+    Ok(())
+}
+
+fn applications() -> Result<Vec<Application>> {
+    let mut found = Vec::new();
+    for (language, extension) in [("node", ".js"), ("python", ".py"), ("ruby", ".rb")] {
+        for entry in fs::read_dir(root().join("tests/applications").join(language))? {
+            let entry = entry?;
+            let file_name = entry.file_name().to_string_lossy().into_owned();
+            if let Some(stem) = file_name.strip_suffix(extension).filter(|stem| !stem.starts_with('_')) {
+                found.push(Application { name: format!("{language}/{stem}"), file: entry.path() });
+            }
+        }
+    }
+    found.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(found)
+}
+
+impl Application {
+    /// Returns the command that runs the application, after installing its libraries if necessary.
+    fn command(&self) -> Result<Command> {
+        let mut command;
+        if self.name.starts_with("node/") {
+            command = Command::new("node");
+            command.env("NODE_PATH", clients::NODE.install("applications")?.join("node_modules"));
+        } else if self.name.starts_with("python/") {
+            // Worker processes import the application by its name.
+            let folders = [clients::PYTHON.install("applications")?, self.file.with_file_name("")];
+            command = Command::new("python3");
+            command.env("PYTHONPATH", std::env::join_paths(folders)?);
+            command.env("PYTHONPYCACHEPREFIX", root().join("target/applications/pycache"));
+        } else {
+            let advice = "install version 6 (Debian 12: `apt-get install ruby-sidekiq`), or use `--only node,python`";
+            ensure!(debian::installed("sidekiq").is_some(), "Sidekiq is missing; {advice}");
+            command = Command::new("ruby");
+        }
+        command.arg(&self.file);
+        Ok(command)
+    }
+}
+
+/// A process that is killed when this is dropped.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Runs an application on new servers. Returns its results.
+fn run_application(mut command: Command, binary: &Path, folder: &Path, options: &Options) -> Result<String> {
+    remove_dir(folder)?;
+    fs::create_dir_all(folder)?;
+    let mut servers = if options.control { Servers::redis(binary, folder)? } else { Servers::coracle(binary, folder)? };
+    let (output, errors) = (folder.join("stdout.log"), folder.join("stderr.log"));
+    command.current_dir(folder).envs(servers.variables()).env("JOBS", options.jobs.to_string());
+    command.stdin(Stdio::piped()).stdout(File::create(&output)?).stderr(File::create(&errors)?);
+    let mut application = Process(command.spawn().context("could not start the interpreter")?);
+    let mut input = application.0.stdin.take().context("the application has no standard input")?;
+
+    let deadline = Instant::now() + TIMEOUT.0 + TIMEOUT.1 * options.jobs;
+    let (mut kills, mut last_kill) = (0, None::<Instant>);
+    let status = loop {
+        if let Some(status) = application.0.try_wait()? {
+            break status;
+        }
+        ensure!(Instant::now() < deadline, "timed out\n{}", tail(&errors, 20));
+        let is_due = match last_kill {
+            Some(at) => at.elapsed() >= KILL_INTERVAL,
+            None => fs::read_to_string(&output)?.lines().any(|line| line == "underway"),
+        };
+        if last_kill.is_some_and(|at| at.elapsed() >= DOWNTIME) {
+            servers.restart()?;
+        }
+        if is_due {
+            last_kill = Some(Instant::now());
+            if !options.control {
+                servers.kill(kills);
+                kills += 1;
+            }
+            // The application may have exited just now.
+            let _ = writeln!(input, "killed");
+        }
+        servers.check()?;
+        thread::sleep(POLL_INTERVAL);
+    };
+    let output = fs::read_to_string(&output)?;
+    let results = output.lines().filter_map(|line| line.strip_prefix("result: ")).map(str::to_owned);
+    let summary = results.chain((kills > 0).then(|| format!("nodes killed: {kills}"))).collect::<Vec<_>>().join("; ");
+    if !status.success() {
+        bail!("{status} {summary}\n{}", tail(&errors, 20));
+    }
+    drop(servers);
+    remove_dir(&folder.join("data"))?;
+    Ok(summary)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_run_names_existing_applications() {
+        let names: Vec<String> = applications().unwrap().into_iter().map(|application| application.name).collect();
+        assert!(SHORT.iter().all(|short| names.iter().any(|name| name == short)), "{names:?}");
+        assert!(!names.iter().any(|name| name.contains("common")), "{names:?}");
+    }
+}

@@ -1,0 +1,173 @@
+//! The servers for one application: three Coracle nodes, or real Redis servers as a control.
+
+use std::{
+    fs::{self, File},
+    io::{BufRead, BufReader, Read, Write},
+    net::{TcpListener, TcpStream},
+    path::{Path, PathBuf},
+    process::{self, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::{POLL_INTERVAL, Process};
+use crate::process::tail;
+
+/// The default name under which the nodes answer as Sentinels.
+const MASTER_NAME: &str = "mymaster";
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+struct Server {
+    command: Command,
+    /// The Redis port.
+    port: u16,
+    log: PathBuf,
+    /// `None` while the server is down.
+    process: Option<Process>,
+}
+
+impl Server {
+    fn start(&mut self) -> Result<()> {
+        let log = File::options().create(true).append(true).open(&self.log)?;
+        let child = self.command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn();
+        self.process = Some(Process(child.context("could not start the server")?));
+        Ok(())
+    }
+
+    /// Sends an inline command. Returns the reply's first line, or its contents if it is a string.
+    fn ask(&self, command: &str) -> Option<String> {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
+        stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
+        stream.write_all(format!("{command}\r\n").as_bytes()).ok()?;
+        let (mut reader, mut reply) = (BufReader::new(stream), String::new());
+        reader.read_line(&mut reply).ok()?;
+        if let Some(Ok(len)) = reply.strip_prefix('$').map(|len| len.trim_end().parse()) {
+            reader.take(len).read_to_string(&mut reply).ok()?;
+        }
+        Some(reply)
+    }
+}
+
+pub(super) struct Servers {
+    servers: Vec<Server>,
+    /// The ports for plain, Sentinel and Cluster clients.
+    ports: [[u16; 3]; 3],
+}
+
+impl Servers {
+    /// Starts three nodes with default settings, and waits until each accepts writes.
+    pub(super) fn coracle(binary: &Path, folder: &Path) -> Result<Servers> {
+        let ports = free_ports(9)?;
+        let redis = [ports[0], ports[1], ports[2]];
+        let peers: Vec<String> = ports[3..6].iter().map(|port| format!("/ip4/127.0.0.1/tcp/{port}")).collect();
+        let mut servers = Servers { servers: Vec::new(), ports: [redis; 3] };
+        for (node, peer) in peers.iter().enumerate() {
+            let mut command = Command::new(binary);
+            command.args(["serve", peer, "--peers", &peers.join(","), "--exit-with-stdin"]);
+            command
+                .args([format!("--api=127.0.0.1:{}", ports[6 + node]), format!("--redis=127.0.0.1:{}", redis[node])]);
+            command.arg(format!("--storage=file:data/node-{node}"));
+            servers.add(command, redis[node], folder)?;
+        }
+        for node in 0..3 {
+            servers.wait_for(node, "DEL ready", ":0")?;
+            // A node needs the others' addresses before it can tell clients about them.
+            servers.wait_for(node, &format!("SENTINEL SENTINELS {MASTER_NAME}"), "*2")?;
+        }
+        Ok(servers)
+    }
+
+    /// Starts a Redis server, a Sentinel that monitors it, and a Redis Cluster with one node.
+    pub(super) fn redis(binary: &Path, folder: &Path) -> Result<Servers> {
+        let ports = free_ports(4)?;
+        let settings = [
+            String::new(),
+            format!("sentinel monitor {MASTER_NAME} 127.0.0.1 {} 1", ports[0]),
+            format!("cluster-enabled yes\ncluster-announce-ip 127.0.0.1\ncluster-port {}", ports[3]),
+        ];
+        let mut servers = Servers { servers: Vec::new(), ports: [0, 1, 2].map(|kind| [ports[kind]; 3]) };
+        for (port, settings) in ports.into_iter().zip(settings) {
+            let file = folder.join(format!("{port}.conf"));
+            fs::write(&file, format!("bind 127.0.0.1\nport {port}\nsave \"\"\n{settings}\n"))?;
+            let mut command = Command::new(binary);
+            command.arg(file).args(settings.starts_with("sentinel").then_some("--sentinel"));
+            servers.add(command, port, folder)?;
+        }
+        servers.wait_for(0, "PING", "+PONG")?;
+        servers.wait_for(1, "PING", "+PONG")?;
+        servers.wait_for(2, "CLUSTER ADDSLOTSRANGE 0 16383", "+OK")?;
+        servers.wait_for(2, "CLUSTER INFO", "cluster_state:ok")?;
+        Ok(servers)
+    }
+
+    fn add(&mut self, mut command: Command, port: u16, folder: &Path) -> Result<()> {
+        command.current_dir(folder);
+        let log = folder.join(format!("server-{}.log", self.servers.len()));
+        self.servers.push(Server { command, port, log, process: None });
+        self.restart()
+    }
+
+    /// Repeats a command until its reply contains `expected`.
+    fn wait_for(&mut self, server: usize, command: &str, expected: &str) -> Result<()> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        loop {
+            let reply = self.servers[server].ask(command).unwrap_or_default();
+            if reply.contains(expected) {
+                return Ok(());
+            }
+            self.check()?;
+            ensure!(Instant::now() < deadline, "server {server} is not ready: {command} returns {:?}", reply.trim());
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Returns the environment variables with which an application finds the servers.
+    pub(super) fn variables(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let lists = self.ports.map(|ports| ports.map(|port| port.to_string()).join(","));
+        let lists = ["REDIS_PORTS", "SENTINEL_PORTS", "CLUSTER_PORTS"].into_iter().zip(lists);
+        lists.chain([("MASTER_NAME", MASTER_NAME.to_owned())])
+    }
+
+    /// Kills a node with SIGKILL. Depending on the round, this is the node with the most clients, the leader, or the
+    /// next one in turn.
+    pub(super) fn kill(&mut self, round: usize) {
+        let field = |node: &usize, name: &str| {
+            let info = self.servers[*node].ask("INFO")?;
+            info.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned()))
+        };
+        let chosen = match round % 3 {
+            0 => (0..3).max_by_key(|node| field(node, "connected_clients")?.parse::<u64>().ok()),
+            1 => (0..3).find(|node| field(node, "raft_role").is_some_and(|role| role == "leader")),
+            _ => None,
+        };
+        self.servers[chosen.unwrap_or(round / 3 % 3)].process = None;
+    }
+
+    /// Starts the servers that are down.
+    pub(super) fn restart(&mut self) -> Result<()> {
+        self.servers.iter_mut().filter(|server| server.process.is_none()).try_for_each(Server::start)
+    }
+
+    /// Fails if a server has exited by itself.
+    pub(super) fn check(&mut self) -> Result<()> {
+        for Server { process, log, .. } in &mut self.servers {
+            if let Some(Process(child)) = process
+                && let Some(status) = child.try_wait()?
+            {
+                bail!("a server exited with {status}\n{}", tail(log, 20));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns free ports below those of outgoing connections, so that a killed node's ports are still free at its restart.
+fn free_ports(count: usize) -> Result<Vec<u16>> {
+    let first = 12_000 + (process::id().wrapping_mul(997) % 18_000) as u16;
+    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    let ports: Vec<u16> = (first..32_000).filter(is_free).take(count).collect();
+    ensure!(ports.len() == count, "too few free ports from {first} to 32000");
+    Ok(ports)
+}
