@@ -11,7 +11,7 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::{self, JoinHandle},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use coracle_tests::{
@@ -19,7 +19,7 @@ use coracle_tests::{
     network::{Direction, Network},
     wait::{TIMEOUT, wait_until},
 };
-use redis::Connection;
+use redis::{Commands, Connection};
 
 use super::redis_clients::{connect, start_behind};
 
@@ -36,7 +36,7 @@ enum Fault {
     Partition,
 }
 
-fn factor() -> usize {
+pub(crate) fn factor() -> usize {
     env::var("CORACLE_TEST_FACTOR").map_or(1, |text| text.parse().expect("CORACLE_TEST_FACTOR is a number"))
 }
 
@@ -133,6 +133,37 @@ async fn workers_receive_each_job_once_while_leaders_fail() {
     }
     received.sort_unstable();
     assert!(received.iter().copied().eq(0..jobs), "{} of {jobs} jobs arrived, or some twice", received.len());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn pop_through_a_follower_survives_the_leader_exactly_once() {
+    let network = Network::default();
+    let (mut cluster, addresses) = start_behind(&network);
+    let script = ["EVAL", "return {KEYS[1], redis.call('LPOP', KEYS[1])}", "1", "jobs"];
+    // A large reply travels apart from its procedure's log entry.
+    for (pop, bytes) in [(&["BLPOP", "jobs", "0"][..], 10), (&script, 100_000)] {
+        make_victim_leader(&cluster);
+        let (mut worker, mut observer) = (connect(&addresses[1]).unwrap(), connect(&addresses[2]).unwrap());
+        let jobs = ["a", "b", "c", "d"].map(|letter| letter.repeat(bytes));
+        redis::pipe().del("jobs").rpush("jobs", &jobs).exec(&mut worker).unwrap();
+        let pop = redis::cmd(pop[0]).arg(&pop[1..]).clone();
+        assert_eq!(pop.query::<(String, String)>(&mut worker).unwrap().1, jobs[0]);
+
+        // The leader receives the pop and commits it with the other follower, but its reply does not arrive.
+        network.hold(cluster.nodes[1].peer_port, cluster.nodes[1].pid(), Direction::Incoming);
+        let popping = thread::spawn(move || pop.query::<(String, String)>(&mut worker));
+        // On a busy machine, the follower may give up on its leader first. The outcome must be the same.
+        let patience = Instant::now() + Duration::from_secs(1);
+        wait_until("the pop commits", || matches!(observer.llen("jobs"), Ok(2)) || Instant::now() > patience);
+        cluster.nodes[VICTIM].kill();
+        cluster.nodes[VICTIM].wait();
+        network.heal();
+
+        assert_eq!(popping.join().unwrap().unwrap().1, jobs[1]);
+        assert_eq!(observer.lrange::<_, Vec<String>>("jobs", 0, -1).unwrap(), jobs[2..]);
+        cluster.nodes[VICTIM].start();
+        cluster.nodes[VICTIM].expect_ready();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

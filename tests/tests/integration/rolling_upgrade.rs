@@ -24,7 +24,7 @@ fn stop(node: &mut Node) {
 
 /// Restarts a node on its data with another binary. `None` is the current one.
 #[track_caller]
-fn restart_with(cluster: &mut Cluster, node: usize, program: Option<&Path>) {
+pub(crate) fn restart_with(cluster: &mut Cluster, node: usize, program: Option<&Path>) {
     let node = &mut cluster.nodes[node];
     stop(node);
     node.program = program.map(Path::to_owned);

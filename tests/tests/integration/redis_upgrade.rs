@@ -1,0 +1,164 @@
+//! Collections from version 0.1.1 survive a rolling upgrade while clients use them on old and new nodes (C26).
+//!
+//! The test needs that version's binary in `CORACLE_BIN_0_1_1`. `cargo xtask released 0.1.1` builds it.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use coracle::level::procedure::CollectionHead;
+use coracle_core::FORMAT_MAX;
+use coracle_tests::wait::{eventually, wait_until};
+use redis::{Commands, Connection, Direction, RedisResult};
+
+use super::{
+    cluster_format::previous,
+    redis_clients::{connect, start},
+    rolling_upgrade::restart_with,
+};
+
+/// Number of elements in each collection that no client touches during the upgrade.
+const IDLE_LEN: usize = 3000;
+const IDLE_KEYS: [&str; 4] = ["idle-hash", "idle-list", "idle-set", "idle-zset"];
+
+/// What a client knows about its jobs.
+#[derive(Default)]
+struct Journal {
+    acknowledged: Vec<usize>,
+    popped: Vec<usize>,
+    /// Number of pops that have failed, each of which may have removed a job.
+    failed_pops: usize,
+}
+
+impl Journal {
+    /// Adds a job to a collection of each type, and takes a job from the queue.
+    fn work(&mut self, connection: &mut Connection, job: usize) -> RedisResult<()> {
+        let mut pipeline = redis::pipe();
+        if job.is_multiple_of(5) {
+            pipeline.atomic();
+        }
+        pipeline.rpush("jobs", job).hset("hash", job, job).sadd("set", job).zadd("zset", job, job).exec(connection)?;
+        self.acknowledged.push(job);
+        if job.is_multiple_of(2) {
+            return connection.lmove("jobs", "done", Direction::Left, Direction::Right).map(|_: Option<usize>| ());
+        }
+        let popped: Option<(String, usize)> = connection.blpop("jobs", 0.05).inspect_err(|_| self.failed_pops += 1)?;
+        self.popped.extend(popped.map(|(_, job)| job));
+        Ok(())
+    }
+}
+
+/// Starts a client that stays with one node. Returns it with the number of its completed rounds.
+fn start_client(address: String, node: usize, is_over: Arc<AtomicBool>) -> (JoinHandle<Journal>, Arc<AtomicUsize>) {
+    let rounds = Arc::new(AtomicUsize::new(0));
+    let completed = rounds.clone();
+    let client = thread::spawn(move || {
+        let (mut journal, mut connection) = (Journal::default(), None);
+        for job in (node..).step_by(3).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+            // The old version's LMOVE starves beside clients that never pause.
+            thread::sleep(Duration::from_millis(10));
+            let Ok(mut connected) = connection.take().map_or_else(|| connect(&address), Ok) else { continue };
+            match journal.work(&mut connected, job) {
+                Ok(()) => connection = Some(connected),
+                Err(error) => {
+                    let expected = ["UNKNOWN", "CLUSTERDOWN", "TRYAGAIN", "LOADING"];
+                    assert!(error.code().is_none_or(|code| expected.contains(&code)), "node {node}: {error}");
+                    continue;
+                }
+            }
+            completed.fetch_add(1, Ordering::Relaxed);
+        }
+        journal
+    });
+    (client, rounds)
+}
+
+fn fill_idle(connection: &mut Connection) -> RedisResult<()> {
+    let numbers = Vec::from_iter(0..IDLE_LEN);
+    let pairs: Vec<_> = numbers.iter().map(|number| (number, number)).collect();
+    let mut pipeline = redis::pipe();
+    pipeline.del(&IDLE_KEYS).hset_multiple("idle-hash", &pairs).rpush("idle-list", &numbers).sadd("idle-set", &numbers);
+    pipeline.zadd_multiple("idle-zset", &pairs).expire("idle-hash", 100_000).exec(connection)
+}
+
+/// Returns the numbers in a hash, a list, a set and a sorted set, after checking their sizes and a rank.
+fn read(connection: &mut Connection, [hash, list, set, zset]: [&str; 4]) -> RedisResult<[Vec<usize>; 4]> {
+    let mut all = redis::pipe();
+    all.atomic().hvals(hash).lrange(list, 0, -1).smembers(set).zrange(zset, 0, -1);
+    all.hlen(hash).llen(list).scard(set).zcard(zset).zcount(zset, "-inf", "+inf");
+    let replies: Vec<Vec<usize>> = all.query(connection)?;
+    let mut contents: [Vec<usize>; 4] = replies[..4].to_vec().try_into().unwrap();
+    assert_eq!(replies[4..].concat(), [0, 1, 2, 3, 3].map(|at| contents[at].len()), "sizes of {hash} and the others");
+    let middle = contents[3].len() / 2;
+    assert_eq!(connection.zrank::<_, _, usize>(zset, contents[3][middle])?, middle);
+    contents[0].sort_unstable();
+    contents[2].sort_unstable();
+    Ok(contents)
+}
+
+fn check_idle(address: &str) {
+    let read = || RedisResult::Ok((read(&mut connect(address)?, IDLE_KEYS)?, connect(address)?.ttl("idle-hash")?));
+    let (contents, ttl): (_, i64) = eventually("the collections can be read", || read().map_err(|it| it.to_string()));
+    assert!(contents.iter().all(|numbers| numbers.iter().copied().eq(0..IDLE_LEN)), "{address}: {contents:?}");
+    assert!((90_000..=100_001).contains(&ttl), "{address}: {ttl}");
+}
+
+fn check_jobs(connection: &mut Connection, journals: &[Journal]) {
+    let [hash, waiting, set, zset] = read(connection, ["hash", "jobs", "set", "zset"]).unwrap();
+    let acknowledged: BTreeSet<usize> = journals.iter().flat_map(|it| it.acknowledged.iter().copied()).collect();
+    for (name, jobs) in [("hash", hash), ("set", set), ("zset", zset)] {
+        let lost: Vec<_> = acknowledged.iter().filter(|job| jobs.binary_search(job).is_err()).collect();
+        assert!(lost.is_empty(), "{name} has lost {lost:?}");
+    }
+    let mut jobs: Vec<usize> = connection.lrange("done", 0, -1).unwrap();
+    jobs.extend(waiting.iter().chain(journals.iter().flat_map(|journal| &journal.popped)));
+    let distinct = BTreeSet::from_iter(jobs.iter().copied());
+    assert_eq!(distinct.len(), jobs.len(), "some jobs were delivered twice");
+    let lost: Vec<_> = acknowledged.difference(&distinct).collect();
+    assert!(lost.len() <= journals.iter().map(|journal| journal.failed_pops).sum(), "lost jobs: {lost:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn c26_collections_from_0_1_1_are_converted_under_queue_traffic() {
+    let Some(previous) = previous() else { return };
+    let (mut cluster, addresses) = start(|nodes| nodes.iter_mut().for_each(|it| it.program = Some(previous.clone())));
+    let fill = || fill_idle(&mut connect(&addresses[0])?);
+    eventually("the collections are written", || fill().map_err(|error| error.to_string()));
+    let is_over = Arc::new(AtomicBool::new(false));
+    let clients = [0, 1, 2].map(|node| start_client(addresses[node].clone(), node, is_over.clone()));
+    let wait_for_progress = || {
+        let goals = clients.each_ref().map(|(_, rounds)| rounds.load(Ordering::Relaxed) + 10);
+        for ((client, rounds), goal) in clients.iter().zip(goals) {
+            wait_until("each node serves its client", || {
+                rounds.load(Ordering::Relaxed) >= goal || client.is_finished()
+            });
+        }
+    };
+    for node in 0..3 {
+        wait_for_progress();
+        addresses.iter().for_each(|address| check_idle(address));
+        restart_with(&mut cluster, node, None);
+    }
+    wait_until("the cluster has switched its format", || {
+        cluster.statuses().iter().all(|status| status["format"] == FORMAT_MAX)
+    });
+    wait_for_progress();
+    is_over.store(true, Ordering::Relaxed);
+    let journals = clients.map(|(client, _)| client.join().unwrap());
+
+    let db = cluster.level();
+    for key in IDLE_KEYS.into_iter().chain(["hash", "set", "zset", "done"]) {
+        let head = || tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(db.get(key)));
+        wait_until(&format!("{key} is converted"), || CollectionHead::parse(&head().unwrap().unwrap()).is_some());
+    }
+    for address in &addresses {
+        check_idle(address);
+        check_jobs(&mut connect(address).unwrap(), &journals);
+    }
+}
