@@ -229,7 +229,7 @@ mod tests {
             Request::Transact(transact),
             Request::GetMany(client::GetManyRequest { at: None, keys: keys(6) }),
             Request::ContainsMany(client::ContainsManyRequest { at: None, keys: keys(7) }),
-            Request::GetTtl(client::GetTtlRequest { at: None, keys: keys(8) }),
+            Request::GetTtl(client::GetTtlRequest { at: None, keys: keys(8), log_time: false }),
         ];
         let calls = calls.map(|request| client::PipelineCall { id: 1, request: Some(request) }).into();
         assert_eq!(count(&client::PipelineRequest { calls }.encode_to_vec(), PIPELINE.paths), Ok(4 + 12 + 6 + 7 + 8));

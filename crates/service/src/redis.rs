@@ -1,39 +1,59 @@
 //! The port for Redis clients.
 
-use std::sync::Arc;
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use coracle::{
-    Node,
+    Detail, Node,
     client::Credentials,
+    core::MemberRole,
     level::{Result, auth::User, store::Kv},
 };
-use coracle_redis::{Options, Rights, Status, Stream};
+use coracle_redis::{Member, Options, Resources, Rights, Server, Status, Stream, Topology};
+use futures_util::future::join_all;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::oneshot,
 };
 
 use crate::{
+    admin::LocalNode,
     auth::{AccessControl, Caller},
     listener::{Peer, PortSecurity, ServingTask},
 };
 
+/// The settings of the Redis port.
+#[derive(Clone, Default)]
+pub(crate) struct RedisSettings {
+    pub(crate) advertised: Option<(String, u16)>,
+    pub(crate) master_name: Option<String>,
+    pub(crate) disables_scripting: bool,
+}
+
 /// Port for Redis clients. It rejects them until the node is ready.
 pub(crate) struct RedisPort {
-    node: oneshot::Sender<(Node, AccessControl)>,
+    node: oneshot::Sender<(Arc<LocalNode>, AccessControl)>,
     task: ServingTask,
 }
 
 impl RedisPort {
     /// Accepts connections from now on.
-    pub(crate) fn open(listener: TcpListener, security: &PortSecurity, connections_max: usize) -> RedisPort {
+    pub(crate) fn open(
+        listener: TcpListener,
+        security: &PortSecurity,
+        settings: RedisSettings,
+        connections_max: usize,
+    ) -> RedisPort {
         let ((node, ready), security) = (oneshot::channel(), security.clone());
-        let task = ServingTask::start(|stop| serve(listener, security, ready, stop, connections_max));
+        let task = ServingTask::start(|stop| serve(listener, security, ready, stop, settings, connections_max));
         RedisPort { node, task }
     }
 
     /// Serves the data of a node from now on.
-    pub(crate) fn start(self, node: &Node, access: &AccessControl) -> ServingTask {
+    pub(crate) fn start(self, node: &Arc<LocalNode>, access: &AccessControl) -> ServingTask {
         // An error means that the task has ended.
         let _ = self.node.send((node.clone(), access.clone()));
         self.task
@@ -43,8 +63,9 @@ impl RedisPort {
 async fn serve(
     listener: TcpListener,
     security: PortSecurity,
-    ready: oneshot::Receiver<(Node, AccessControl)>,
+    ready: oneshot::Receiver<(Arc<LocalNode>, AccessControl)>,
     stop: impl Future<Output = ()>,
+    settings: RedisSettings,
     connections_max: usize,
 ) {
     let secure = |stream| -> Box<dyn Stream> { Box::new(security.accept(stream).0) };
@@ -55,10 +76,79 @@ async fn serve(
         () = coracle_redis::reject(&listener, secure, "this node has not joined a cluster yet") => return,
     };
     // The listeners were dropped before a node was served.
-    let Ok((node, access)) = node else { return };
-    let (kv, gate) = (node.kv(), Gate { security, access });
-    let options = Options { connections_max, status: Arc::new(move || status(&node)), gate: Some(Arc::new(gate)) };
-    coracle_redis::serve(listener, kv, options, stop).await;
+    let Ok((local, access)) = node else { return };
+    let (node, monitor, gate) = (local.node.clone(), local.resources.clone(), Gate { security, access });
+    *local.redis.lock() = settings.advertised.or_else(|| Some(default_address(&node, listener.local_addr().ok()?)));
+    let mut server = Server::new(node.kv())
+        .options(Options { connections_max, status: Arc::new(move || status(&node)), gate: Some(Arc::new(gate)) })
+        .scripting(!settings.disables_scripting)
+        .topology(Arc::new(Members(local.clone())))
+        .resources(move || {
+            let (latest, mut resources) = (monitor.latest(), Resources::default());
+            let seconds = |seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default();
+            resources.memory_bytes = latest.memory_bytes;
+            resources.user_time = seconds(latest.cpu_seconds - latest.system_seconds);
+            resources.system_time = seconds(latest.system_seconds);
+            resources
+        });
+    if let Some(name) = settings.master_name {
+        server = server.master_name(name);
+    }
+    let stop = async {
+        stop.await;
+        *local.redis.lock() = None;
+    };
+    server.serve(listener, stop).await;
+}
+
+/// Returns the address to give to clients. A port on all interfaces uses the host of the node's other addresses.
+fn default_address(node: &Node, bound: SocketAddr) -> (String, u16) {
+    let own = node.status().members.into_iter().find(|member| member.is_self).filter(|_| bound.ip().is_unspecified());
+    let hosts = own.iter().flat_map(|own| {
+        let client = own.client_address.rsplit_once(':').map(|(host, _)| host.trim_matches(['[', ']']));
+        let networked =
+            own.addresses.iter().filter(|address| address.starts_with("/ip") || address.starts_with("/dns"));
+        client.into_iter().chain(networked.filter_map(|address| address.split('/').nth(2)))
+    });
+    let is_remote = |host: &&str| *host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let host = hosts.into_iter().find(is_remote).map_or_else(|| bound.ip().to_string(), str::to_owned);
+    (host, bound.port())
+}
+
+/// The cluster, for Sentinel and Cluster clients.
+struct Members(Arc<LocalNode>);
+
+#[tonic::async_trait]
+impl Topology for Members {
+    fn leader(&self) -> Option<u64> {
+        self.0.node.raft_status().leader.filter(|_| self.0.node.is_running()).map(|leader| leader.0)
+    }
+
+    async fn leader_changed(&self, known: Option<u64>) {
+        let mut observer = self.0.node.observe(Detail::Changes);
+        while self.leader() == known {
+            if observer.next().await.is_none() && self.leader() == known {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    async fn members(&self) -> Vec<Member> {
+        let describe = async |status: coracle::MemberStatus| {
+            let (description, mut member) = (self.0.describe_member(status.id).await, Member::default());
+            (member.id, member.is_self, member.is_reachable) = (status.id.0, status.is_self, description.is_some());
+            member.is_voter = !matches!(status.role(), Some(MemberRole::Learner | MemberRole::Promotable));
+            if let Some(description) = description {
+                let port = u16::try_from(description.redis_port).ok().filter(|port| *port != 0);
+                member.address = port.map(|port| (description.redis_host, port));
+                (member.has_leader, member.applied_index) = (description.has_leader, description.applied_index);
+            }
+            member
+        };
+        let mut members = join_all(self.0.node.status().members.into_iter().map(describe)).await;
+        members.sort_unstable_by_key(|member| member.id);
+        members
+    }
 }
 
 /// Secures the connections of Redis clients, and lets the clients log in like all others.

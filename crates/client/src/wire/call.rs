@@ -41,7 +41,8 @@ pub fn request_to_wire(call: Call) -> Result<Request> {
                 scan_request(scan, Some(pb::SnapshotRequest { hold_ms: whole_ms(hold) }))
             }
             ReadRequest::Count(range) => Request::Count(pb::CountRequest { at, range: Some(range_to_wire(range)) }),
-            ReadRequest::TimesToLive(keys) => Request::GetTtl(pb::GetTtlRequest { at, keys }),
+            ReadRequest::TimesToLive(keys) => Request::GetTtl(pb::GetTtlRequest { at, keys, log_time: false }),
+            ReadRequest::Deadlines(keys) => Request::GetTtl(pb::GetTtlRequest { at, keys, log_time: true }),
             ReadRequest::Lease(LeaseId(lease)) => Request::GetLease(pb::GetLeaseRequest { at, lease }),
             _ => return Err(unsupported_call()),
         },
@@ -89,6 +90,7 @@ pub fn request_from_wire(request: Request) -> Result<Call> {
         Request::ContainsMany(get) => Ok(Call::ContainsMany { at: read_at_from_wire(get.at)?, keys: get.keys }),
         Request::Scan(scan) => Ok(scan_from_wire(read_at_from_wire(scan.at)?, scan)),
         Request::Count(count) => read(count.at, ReadRequest::Count(range_from_wire(count.range))),
+        Request::GetTtl(get) if get.log_time => read(get.at, ReadRequest::Deadlines(get.keys)),
         Request::GetTtl(get) => read(get.at, ReadRequest::TimesToLive(get.keys)),
         Request::GetLease(get) => read(get.at, ReadRequest::Lease(LeaseId(get.lease))),
         Request::Transact(pb::TransactRequest { transaction, idempotency_key, blind }) => {
@@ -155,7 +157,12 @@ pub fn response_to_wire(answer: Answer) -> Result<Response> {
             ReadResponse::Opened(page) => scanned(page, revision),
             ReadResponse::Count(count) => Response::Count(pb::CountResponse { count, revision }),
             ReadResponse::TimesToLive(ttls) => {
-                Response::GetTtl(pb::GetTtlResponse { ttls: ttls_to_wire(ttls), revision })
+                Response::GetTtl(pb::GetTtlResponse { ttls: ttls_to_wire(ttls), revision, log_time_ms: None })
+            }
+            ReadResponse::Deadlines { now, mut keys } => {
+                keys.iter_mut().flatten().flatten().for_each(|deadline| *deadline = deadline.saturating_sub(now));
+                let (ttls, log_time_ms) = (ttls_to_wire(keys), Some(whole_ms(now)));
+                Response::GetTtl(pb::GetTtlResponse { ttls, revision, log_time_ms })
             }
             ReadResponse::Lease(lease) => {
                 Response::GetLease(pb::GetLeaseResponse { lease: lease.map(lease_to_wire), revision })
@@ -199,6 +206,11 @@ pub fn response_from_wire(request: &Request, response: Response) -> Result<Answe
             }
         }
         Response::Count(counted) => found(ReadResponse::Count(counted.count), counted.revision),
+        Response::GetTtl(pb::GetTtlResponse { ttls, revision, log_time_ms: Some(now) }) => {
+            let (now, mut keys) = (Duration::from_millis(now), ttls_from_wire(ttls));
+            keys.iter_mut().flatten().flatten().for_each(|ttl| *ttl = now.saturating_add(*ttl));
+            found(ReadResponse::Deadlines { now, keys }, revision)
+        }
         Response::GetTtl(read) => found(ReadResponse::TimesToLive(ttls_from_wire(read.ttls)), read.revision),
         Response::GetLease(read) => found(ReadResponse::Lease(read.lease.map(lease_from_wire)), read.revision),
         Response::Transact(pb::TransactResponse { revision, succeeded, results }) => {

@@ -179,6 +179,9 @@ pub struct GetTtlRequest {
     /// The keys to look up.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Whether to return `log_time_ms`.
+    #[prost(bool, tag = "3")]
+    pub log_time: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetTtlResponse {
@@ -188,6 +191,9 @@ pub struct GetTtlResponse {
     /// The revision that was read.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
+    /// The time from which the TTLs count, if requested. The log's clock is monotonic and starts with the cluster.
+    #[prost(uint64, optional, tag = "3")]
+    pub log_time_ms: ::core::option::Option<u64>,
 }
 /// A key's remaining time to live.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -141,8 +141,8 @@ impl Calls {
             node.stats.record_error(error);
         }
         let is_sent = matches!(reply, Reply::Push(_)) || !self.calls.front().is_some_and(|call| call.is_muted);
-        let taken = self.taken;
-        let Some(call) = self.calls.pop_front_if(|call| call.end <= taken) else { return is_sent };
+        let is_complete = self.calls.front().is_some_and(|call| call.end <= self.taken);
+        let Some(call) = is_complete.then(|| self.calls.pop_front()).flatten() else { return is_sent };
         let duration = now.duration_since(call.arrived.max(mem::replace(&mut self.last_reply, now)));
         if call.is_write {
             self.writes -= 1;

@@ -41,7 +41,15 @@ impl Reply {
                     second.encode(protocol, out);
                 }
             }
-            Reply::Map(entries) => {
+            Reply::NestedMap(entries) if !is_three => {
+                put_len(b'*', entries.len(), out);
+                for (key, value) in entries {
+                    put_len(b'*', 2, out);
+                    key.encode(protocol, out);
+                    value.encode(protocol, out);
+                }
+            }
+            Reply::Map(entries) | Reply::NestedMap(entries) => {
                 if is_three {
                     put_len(b'%', entries.len(), out);
                 } else {

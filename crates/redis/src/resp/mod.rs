@@ -61,6 +61,8 @@ pub(crate) enum Reply {
     Map(Vec<(Reply, Reply)>),
     /// Array of pairs in version 3, and of all their parts in version 2.
     Pairs(Vec<(Reply, Reply)>),
+    /// Map in version 3, and array of two-element arrays in version 2.
+    NestedMap(Vec<(Reply, Reply)>),
     /// Array in version 2.
     Set(Vec<Reply>),
     /// Message that belongs to no request. Array in version 2.
@@ -111,7 +113,7 @@ impl Reply {
             Reply::Text(text) | Reply::Double(text) | Reply::BigNumber(text) => text.len(),
             Reply::Verbatim(_, bytes) => bytes.len(),
             Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => items.iter().map(Reply::bytes).sum(),
-            Reply::Map(entries) | Reply::Pairs(entries) => {
+            Reply::Map(entries) | Reply::Pairs(entries) | Reply::NestedMap(entries) => {
                 entries.iter().map(|(key, value)| key.bytes() + value.bytes()).sum()
             }
             Reply::Status(text) | Reply::Error(text) | Reply::Refusal(text) => text.len(),

@@ -25,9 +25,9 @@ impl Owner {
     /// Returns the owner of the scripts that a user sends. `None` stands for a user who may write all keys.
     pub(crate) fn of(user: Option<&User>) -> Owner {
         let role = |role: &UserRole| match role {
-            UserRole::Admin => 0,
             UserRole::Read(prefix) => Digest::of(&[b"r", &prefix[..]].concat()).short(),
             UserRole::Write(prefix) => Digest::of(&[b"w", &prefix[..]].concat()).short(),
+            _ => 0,
         };
         user.map_or(Owner::Everyone, |user| Owner::Roles(user.roles.iter().map(role).fold(0, u64::wrapping_add)))
     }

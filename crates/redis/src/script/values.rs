@@ -72,6 +72,9 @@ fn value(lua: &Lua, reply: &Reply, is_resp3: bool) -> Result<Value> {
         let fields = lua.create_table_from([("format", string(format)?), ("string", string(bytes)?)])?;
         tagged("verbatim_string", Value::Table(fields))
     };
+    let nested = |pairs: &[(Reply, Reply)]| {
+        array(lua, pairs.iter(), |(first, second)| array(lua, [first, second].into_iter(), convert))?.into_lua(lua)
+    };
     match reply {
         Reply::Bulk(bytes) | Reply::Encoded(bytes) => string(bytes),
         Reply::Integer(number) => Ok(Value::Number(*number as f64)),
@@ -91,14 +94,13 @@ fn value(lua: &Lua, reply: &Reply, is_resp3: bool) -> Result<Value> {
             members.iter().try_for_each(|member| set.raw_set(convert(member)?, true))?;
             tagged("set", Value::Table(set))
         }
-        Reply::Map(entries) if is_resp3 => {
+        Reply::Map(entries) | Reply::NestedMap(entries) if is_resp3 => {
             let map = lua.create_table()?;
             entries.iter().try_for_each(|(key, value)| map.raw_set(convert(key)?, convert(value)?))?;
             tagged("map", Value::Table(map))
         }
-        Reply::Pairs(pairs) if is_resp3 => {
-            array(lua, pairs.iter(), |(first, second)| array(lua, [first, second].into_iter(), convert))?.into_lua(lua)
-        }
+        Reply::Pairs(pairs) if is_resp3 => nested(pairs),
+        Reply::NestedMap(pairs) => nested(pairs),
         Reply::Map(pairs) | Reply::Pairs(pairs) => {
             array(lua, pairs.iter().flat_map(|(first, second)| [first, second]), convert).map(Value::Table)
         }

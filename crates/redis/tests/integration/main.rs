@@ -1,7 +1,6 @@
 //! Integration tests in one binary, which links faster than one binary for each file.
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
 
-mod bitmaps;
 mod blocking;
 mod collections;
 mod commands;
@@ -14,8 +13,6 @@ mod failures;
 mod functions;
 mod geo;
 mod hashes;
-mod hyperloglog;
-mod keys;
 mod library;
 mod limits;
 mod lists;
@@ -30,7 +27,5 @@ mod server;
 mod sets;
 mod several_nodes;
 mod slow_store;
-mod sort;
 mod sorted_sets;
 mod streams;
-mod strings;

@@ -215,6 +215,27 @@ pub(crate) fn endpoint(text: &str) -> Result<String, String> {
     }
 }
 
+/// Parses a host name or IP address, and a port.
+pub(crate) fn host_and_port(text: &str) -> Result<(String, u16), String> {
+    let parts =
+        text.rsplit_once(':').and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
+    let parts = parts.filter(|(host, port)| is_word(host) && *port != 0).map(|(host, port)| (host.to_owned(), port));
+    parts.ok_or_else(|| "expected a host and a port, such as node1.internal:9690".to_owned())
+}
+
+/// Parses a Sentinel master name.
+pub(crate) fn master_name(text: &str) -> Result<String, String> {
+    if is_word(text) {
+        Ok(text.to_owned())
+    } else {
+        Err("expected printable ASCII characters without spaces".to_owned())
+    }
+}
+
+fn is_word(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

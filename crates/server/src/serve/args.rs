@@ -94,6 +94,15 @@ pub(crate) struct ServeArgs {
     /// Serve Redis clients on this address, such as 127.0.0.1. The port defaults to 9690. Disabled unless set
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse::redis_socket)]
     pub(crate) redis: Option<SocketAddr>,
+    /// Redis address to give to Sentinel and Cluster clients, if different from --redis
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse::host_and_port, requires = "redis")]
+    pub(crate) advertise_redis: Option<(String, u16)>,
+    /// Master name that Sentinel clients ask for. Default: mymaster
+    #[arg(long, value_name = "NAME", value_parser = parse::master_name, requires = "redis")]
+    pub(crate) redis_master_name: Option<String>,
+    /// Refuse Lua scripts and functions on the Redis port. Use the same setting on all nodes
+    #[arg(long, requires = "redis")]
+    pub(crate) no_redis_scripting: bool,
     /// Serve metrics, health checks and the dashboard on this address, such as 127.0.0.1. The port defaults to 9790,
     /// and uses TLS if --api does. Disabled unless set
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse::http_socket)]

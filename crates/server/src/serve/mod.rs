@@ -120,7 +120,13 @@ fn server(args: &ServeArgs) -> Outcome<coracle_service::Builder> {
         .not_ready_message(not_ready_reason(args))
         .on_log_level(log::set_level);
     if let Some(address) = args.redis {
-        server = server.redis(address);
+        server = server.redis(address).redis_scripting(!args.no_redis_scripting);
+    }
+    if let Some((host, port)) = &args.advertise_redis {
+        server = server.advertise_redis(host, *port);
+    }
+    if let Some(name) = &args.redis_master_name {
+        server = server.redis_master_name(name);
     }
     if let Some(address) = args.http {
         server = server.http(address);

@@ -1,4 +1,4 @@
-//! Requests between the services of two members: for the leader's member list, and for measurements.
+//! Requests between the services of two members: for the leader's member list, measurements and Redis addresses.
 //!
 //! The node forwards membership changes and transfers by itself. Version 0.1.1 forwards them here instead, so they are
 //! still answered, and still sent to a leader of that version.
@@ -13,6 +13,7 @@ use coracle::{
     level::Error,
     transport::{Address, AddressError},
 };
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -20,6 +21,8 @@ use super::{LocalNode, NodeControl, OperatorResult, ResourceMonitor, SetLogLevel
 
 /// Maximum time for a list or for measurements. Without the leader's list of members, a node answers with its own.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time for a member to describe itself. Sentinel clients wait for the slowest one.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum time for a change. The leader may wait for other nodes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -29,15 +32,35 @@ pub(super) const JOIN: u8 = 2;
 pub(super) const LEAVE: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
 const MEASURE: u8 = 5;
+const DESCRIBE: u8 = 6;
 
 // First byte of an answer.
 const DONE: u8 = 0;
 const FAILED: u8 = 1;
 
+/// A member's own account of its Redis port.
+#[derive(Clone, Message)]
+pub(crate) struct Description {
+    /// The address to give to Redis clients. The port is 0 if the member has none.
+    #[prost(string, tag = "1")]
+    pub(crate) redis_host: String,
+    #[prost(uint32, tag = "2")]
+    pub(crate) redis_port: u32,
+    #[prost(bool, tag = "3")]
+    pub(crate) has_leader: bool,
+    #[prost(uint64, tag = "4")]
+    pub(crate) applied_index: u64,
+}
+
 impl LocalNode {
     /// Wraps a node, and answers requests from other members until the result is dropped.
     pub(crate) fn start(node: Node, set_log_level: Option<SetLogLevel>) -> Arc<LocalNode> {
-        let local = Arc::new(LocalNode { resources: ResourceMonitor::new(node.data_dir()), node, set_log_level });
+        let local = Arc::new(LocalNode {
+            resources: ResourceMonitor::new(node.data_dir()),
+            node,
+            set_log_level,
+            redis: Mutex::default(),
+        });
         // The node owns the handler, so a strong reference would keep it running after the application dropped it.
         let weak = Arc::downgrade(&local);
         local.node.answer_members(move |request| {
@@ -88,11 +111,31 @@ impl LocalNode {
         decode_answer(&answer).ok()
     }
 
+    /// Asks a member to describe itself. Returns `None` if it does not answer in time, and an empty description if it
+    /// does not understand the request.
+    pub(crate) async fn describe_member(&self, member: NodeId) -> Option<Description> {
+        if member == self.node.id() {
+            return Some(self.describe());
+        }
+        match self.node.ask_member(member, vec![DESCRIBE], DESCRIBE_TIMEOUT).await {
+            Ok(answer) => Some(decode_answer(&answer).unwrap_or_default()),
+            Err(MemberRequestError::Unsupported { .. }) => Some(Description::default()),
+            Err(_) => None,
+        }
+    }
+
+    fn describe(&self) -> Description {
+        let ((redis_host, port), status) = (self.redis.lock().clone().unwrap_or_default(), self.node.raft_status());
+        let has_leader = status.leader.is_some() && self.node.is_running();
+        Description { redis_host, redis_port: port.into(), has_leader, applied_index: status.applied_index.0 }
+    }
+
     /// Processes the request of another member, and returns the encoded response.
     async fn process(&self, request: &[u8]) -> OperatorResult<Vec<u8>> {
         let (kind, message) = request.split_first().ok_or_else(invalid_request)?;
         Ok(match *kind {
             MEMBERS => self.own_members().encode_to_vec(),
+            DESCRIBE => self.describe().encode_to_vec(),
             MEASURE => self.measure().encode_to_vec(),
             JOIN => {
                 let pb::JoinRequest { address, learner } = decode(message)?;

@@ -34,6 +34,8 @@ pub(crate) struct LocalNode {
     pub(crate) node: Node,
     pub(crate) resources: ResourceMonitor,
     set_log_level: Option<SetLogLevel>,
+    /// The host and port to give to Redis clients, while that port is open.
+    pub(crate) redis: parking_lot::Mutex<Option<(String, u16)>>,
 }
 
 /// Only the leader can list, change and transfer. Other nodes forward such requests, because an operator may reach only

@@ -21,6 +21,8 @@ const AGE_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct Resources {
     pub(crate) memory_bytes: u64,
     pub(crate) cpu_seconds: f64,
+    /// The part of that time spent in the kernel.
+    pub(crate) system_seconds: f64,
     pub(crate) open_files: u64,
     /// Size of the files in the node's directory.
     pub(crate) disk_used_bytes: u64,
@@ -67,9 +69,11 @@ impl ResourceMonitor {
 impl Resources {
     fn read(directory: Option<&Path>) -> Resources {
         let disk = directory.and_then(|directory| files::disk_space(directory).ok()).unwrap_or_default();
+        let (user_seconds, system_seconds) = cpu_in(&fs::read_to_string("/proc/self/stat").unwrap_or_default());
         Resources {
             memory_bytes: fs::read_to_string("/proc/self/status").map(|status| memory_in(&status)).unwrap_or_default(),
-            cpu_seconds: fs::read_to_string("/proc/self/stat").map(|stat| cpu_in(&stat)).unwrap_or_default(),
+            cpu_seconds: user_seconds + system_seconds,
+            system_seconds,
             open_files: fs::read_dir("/proc/self/fd").map(|files| files.count() as u64).unwrap_or_default(),
             disk_used_bytes: directory.map(files::directory_bytes).unwrap_or_default(),
             disk_free_bytes: disk.free_bytes,
@@ -85,14 +89,14 @@ fn memory_in(status: &str) -> u64 {
     kib.unwrap_or_default() << 10
 }
 
-/// Returns the processor time in seconds, from the text of `/proc/self/stat`.
-fn cpu_in(stat: &str) -> f64 {
+/// Returns the user and system time in seconds, from the text of `/proc/self/stat`.
+fn cpu_in(stat: &str) -> (f64, f64) {
     /// Linux reports these times in hundredths of a second, whatever its clock is.
     const TICKS_PER_SECOND: f64 = 100.0;
     // The name of the program, in parentheses, may have spaces. The times are the 12th and 13th field after it.
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-    let ticks: f64 = fields.skip(11).take(2).filter_map(|field| field.parse::<f64>().ok()).sum();
-    ticks / TICKS_PER_SECOND
+    let mut seconds = fields.skip(11).map(|field| field.parse().unwrap_or(0.0) / TICKS_PER_SECOND);
+    (seconds.next().unwrap_or(0.0), seconds.next().unwrap_or(0.0))
 }
 
 #[cfg(test)]
@@ -104,7 +108,7 @@ mod tests {
         assert_eq!(memory_in("Name:\tcoracle\nVmHWM:\t  900 kB\nVmRSS:\t  512 kB\n"), 512 << 10);
         assert_eq!(memory_in(""), 0);
         let stat = "7 (a ) b) S 1 7 7 0 -1 4194560 100 0 0 0 150 50 0 0 20 0 4 0 1 2 3";
-        assert_eq!((cpu_in(stat), cpu_in("")), (2.0, 0.0));
+        assert_eq!((cpu_in(stat), cpu_in("")), ((1.5, 0.5), (0.0, 0.0)));
     }
 
     #[test]

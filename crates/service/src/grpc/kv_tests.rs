@@ -81,7 +81,10 @@ async fn keys_expire_with_a_ttl_or_a_lease() {
     let lease = stub.grant_lease(grant).await.unwrap().into_inner().lease;
     stub.put(pb::PutRequest { expiry: Some(Expiry::Lease(lease)), ..put("a", "") }).await.unwrap();
     stub.put(pb::PutRequest { expiry: Some(Expiry::TtlMs(600_000)), ..put("b", "") }).await.unwrap();
-    let ttls = stub.get_ttl(pb::GetTtlRequest { at: None, keys: vec!["b".into(), "c".into()] }).await.unwrap();
+    let ttls = stub
+        .get_ttl(pb::GetTtlRequest { at: None, keys: vec!["b".into(), "c".into()], log_time: false })
+        .await
+        .unwrap();
     let ttls = ttls.into_inner().ttls;
     assert!(ttls[0].remaining_ms.is_some() && !ttls[1].exists, "{ttls:?}");
     let renew = pb::RenewLeasesRequest { leases: vec![lease, lease + 1000], idempotency_key: None };

@@ -18,7 +18,7 @@ use crate::{
     dashboard::HttpPort,
     grpc::{self, ApiLimits},
     listener::{PortSecurity, ServingTask, open_files},
-    redis::RedisPort,
+    redis::{RedisPort, RedisSettings},
 };
 
 /// Configures a [`Server`]. Created by [`Server::builder`].
@@ -31,6 +31,7 @@ pub struct Builder {
     security: PortSecurity,
     connections_max: Option<usize>,
     advertised: Option<String>,
+    redis: RedisSettings,
     not_ready_message: String,
     set_log_level: Option<SetLogLevel>,
 }
@@ -81,6 +82,26 @@ impl Builder {
     /// [`Listeners::configure`] passes it to the node, and the dashboard accepts its host name.
     pub fn advertise(self, address: impl ToString) -> Builder {
         Builder { advertised: Some(address.to_string()), ..self }
+    }
+
+    /// Sets the address that Sentinel and Cluster clients are given for this node's Redis port.
+    ///
+    /// The default is the listen address. For `0.0.0.0`, it is the host of the node's client or peer address.
+    pub fn advertise_redis(mut self, host: impl Into<String>, port: u16) -> Builder {
+        self.redis.advertised = Some((host.into(), port));
+        self
+    }
+
+    /// Sets the master name that Sentinel clients ask for. Defaults to `mymaster`.
+    pub fn redis_master_name(mut self, name: impl Into<String>) -> Builder {
+        self.redis.master_name = Some(name.into());
+        self
+    }
+
+    /// Enables or disables Lua scripts and functions on the Redis port. They are enabled by default.
+    pub fn redis_scripting(mut self, is_enabled: bool) -> Builder {
+        self.redis.disables_scripting = !is_enabled;
+        self
     }
 
     /// Limits the connections per port. At the limit, a new client replaces an idle connection or is rejected.
@@ -134,7 +155,8 @@ impl Builder {
         let grpc = take(Port::Grpc).map(|listener| GrpcPort::open(listener, &self, connections_max, &control));
         Ok(Listeners {
             grpc: grpc.transpose()?,
-            redis: take(Port::Redis).map(|listener| RedisPort::open(listener, security, connections_max)),
+            redis: take(Port::Redis)
+                .map(|listener| RedisPort::open(listener, security, self.redis.clone(), connections_max)),
             http: take(Port::Http).map(|listener| HttpPort::open(listener, security, connections_max)),
             addresses,
             control,
@@ -256,7 +278,7 @@ impl Listeners {
             ports.push((Port::Http, port.start(&local, &access, self.advertised.as_deref(), &mut feed)));
         }
         if let Some(port) = self.redis {
-            ports.push((Port::Redis, port.start(node, &access)));
+            ports.push((Port::Redis, port.start(&local, &access)));
         }
         Ok(Server { addresses: self.addresses, ports, feed, _local: local })
     }
@@ -284,6 +306,7 @@ impl Server {
             security: PortSecurity::plaintext(false),
             connections_max: None,
             advertised: None,
+            redis: RedisSettings::default(),
             not_ready_message: "this node is starting".to_owned(),
             set_log_level: None,
         }

@@ -44,7 +44,7 @@ pub(super) fn flush(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
 
 pub(super) fn resume(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     let databases = args.database()?..args.database()? + 1;
-    let range = KeyRange::new(args.word()?..=args.word()?);
+    let range = KeyRange::new::<&Bytes>(args.word()?..=args.word()?);
     run(db, databases, range, SMALL_STEP)
 }
 

@@ -224,7 +224,8 @@ impl Generator {
             "timeout" => "0.002".to_owned(),
             "new-id" => {
                 self.newest_id += self.rng.u64(..2);
-                format!("{}{}", self.newest_id, self.pick(&["-*", "-*", "-1", ""]))
+                let sequence = self.pick(&["-*", "-*", "-1", ""]);
+                format!("{}{sequence}", self.newest_id)
             }
             "id" => format!("{}{}", self.newest_id.saturating_sub(self.rng.u64(..8)), self.pick(&["-0", "-1", ""])),
             "id-bound" if self.rng.bool() => self.pick(&["-", "+"]),
