@@ -56,6 +56,12 @@ pub const TARGETS: &[Target] = &[
         seeds: coracle_redis::fuzzing::requests_seeds,
     },
     Target { name: "redis_rows", body: coracle_storage_redis::fuzzing::rows, seeds: stores::redis_rows_seeds },
+    Target { name: "redis_script", body: coracle_redis::fuzzing::script, seeds: coracle_redis::fuzzing::script_seeds },
+    Target {
+        name: "redis_script_libraries",
+        body: coracle_redis::fuzzing::script_libraries,
+        seeds: coracle_redis::fuzzing::script_libraries_seeds,
+    },
     Target { name: "replica_questions", body: questions::questions, seeds: questions::seeds },
     Target { name: "sim_histories", body: histories::histories, seeds: histories::seeds },
     Target { name: "sled_log", body: coracle_storage_sled::fuzzing::log, seeds: stores::sled_log_seeds },
