@@ -11,10 +11,10 @@ use super::{
 const NAME_BYTES_MAX: usize = 24;
 
 /// Redis commands that Coracle does not have.
-const UNSUPPORTED: [&str; 17] = [
+const UNSUPPORTED: [&str; 19] = [
     "bgrewriteaof",
     "bgsave",
-    "debug",
+    "debug", "dump", "restore",
     "failover",
     "migrate",
     "module",

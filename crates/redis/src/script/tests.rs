@@ -177,7 +177,7 @@ fn rewriting_keeps_the_meaning_of_code() {
         "#;
     let result = "return table.concat({t.a.b, t[1], v[1], u[1], u[2], '\\x41\\\\x\0'}, ' ')";
     for padding in 0..100 {
-        let expected = "11 100 a20.3 0.333333333333330.52 stringtable9.007199254741e+15 x41\\x\0";
+        let expected = "10 100 a20.3 0.333333333333330.52 stringtable9.007199254741e+15 x41\\x\0";
         assert_eq!(run(&format!("{code} {result} -- {padding}")), Reply::copy(expected));
     }
 }

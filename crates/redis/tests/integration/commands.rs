@@ -70,7 +70,7 @@ async fn file_has_the_replies_of_a_real_server() {
 #[tokio::test]
 async fn unsupported_commands_are_named() {
     let mut client = new_client().await;
-    for command in ["LINSERT list BEFORE a b", "xadd stream * a 1", "Move a 1"] {
+    for command in ["REPLICAOF no one", "debug sleep 0", "Dump a"] {
         let reply = client.ask(command).await;
         let name = command.split(' ').next().unwrap();
         assert_eq!(reply, format!("-ERR the command '{name}' is not supported by Coracle"));
@@ -92,7 +92,7 @@ async fn too_many_random_members_are_an_error() {
     client.ask("SADD s a").await;
     for count in [-100_000_000, -i64::MAX] {
         let reply = client.ask(&format!("SRANDMEMBER s {count}")).await;
-        assert!(reply.contains("bytes read per command: got ") && reply.ends_with("maximum 67108864"), "{reply}");
+        assert!(reply.contains("bytes read per command: got ") && reply.ends_with("maximum 268435456"), "{reply}");
     }
 }
 

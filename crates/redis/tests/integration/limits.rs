@@ -38,6 +38,7 @@ async fn long_key_is_not_copied_for_each_member() {
 async fn patterns_and_names_have_a_size_limit() {
     let mut client = new_client().await;
     let long = "a".repeat(9000);
+    client.ask("HSET h f v").await;
     for command in
         ["KEYS", "SCAN 0 MATCH", "HSCAN h 0 MATCH", "PSUBSCRIBE", "PUBSUB CHANNELS", "CONFIG GET", "CLIENT SETNAME"]
     {

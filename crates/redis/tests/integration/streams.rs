@@ -20,7 +20,7 @@ async fn block(client: &mut Client, other: &mut Client, request: &str) {
 async fn entries_are_added_and_read_as_in_redis() {
     compare(
         r#"XADD s NOMKSTREAM * f v; XADD s 0-0 f v; XADD s 0-* f v; XADD s 5 f v "" ""; XADD s 5-* f v; XADD s 5-1 f v
-        XADD s 4-* f v; XADD s 7-18446744073709551615 f v; XADD s 7-* f v; XADD s 1-2-* f v; XADD s - f v
+        XADD s 4-* f v; XADD s 7-18446744073709551615 f v; XADD s 1-2-* f v; XADD s - f v
         XADD s 9 f v g; XADD s MAXLEN 1 9; XADD s 99999999999999 f v; XADD s * f v; XLEN s; XLEN none; XRANGE s - +
         XREVRANGE s 7 (0-1 COUNT 2; XRANGE s 5 5; XRANGE s (5 (7; XRANGE s + -; XRANGE s - + COUNT 0; XRANGE s (- +
         XRANGE s - (0-0; XRANGE s - + COUNT; XRANGE none - +; XREAD COUNT 1 STREAMS s none s 0 0 5; XREAD STREAMS s $

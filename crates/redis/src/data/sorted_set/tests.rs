@@ -13,7 +13,8 @@ const KEY: Bytes = Bytes::from_static(b"z");
 type Model = BTreeMap<Bytes, Score>;
 
 fn with_db(layout: Layout, test: impl FnOnce(&mut Db<'_>)) {
-    let (state, clock) = (MemoryKv::new().replica().unwrap().state(), Clock::default());
+    let kv = MemoryKv::new();
+    let (state, clock) = (kv.replica().unwrap().state(), Clock::default());
     let source = LocalSource { state: &*state, at: None, remote: None };
     let settings = Settings {
         source: &source,

@@ -32,6 +32,9 @@ const SCRIPT: &str = "local replies, at = {}, 2 redis.setresp(tonumber(ARGV[1]))
       local last = at + ARGV[at] replies[#replies + 1] = redis.pcall(unpack(ARGV, at + 1, last)) or false at = last + 1 \
     end return replies";
 
+/// Causes an event that follows all others. A published message could overtake them.
+const MARK: &str = "redis.call('select', 14) redis.call('set', 'mark', '')";
+
 /// A reply or an event that differs.
 struct Difference {
     command: Command,
@@ -59,8 +62,8 @@ impl Pair {
             assert!(pair.ask(words, Rule::Equal).is_ok(), "{words:?} failed");
         }
         for subscriber in &mut pair.subscribers {
-            subscriber.send(&[Command::new(&["PSUBSCRIBE", "__keyevent@*", "end"], Rule::Equal)]);
-            let _confirmations = [subscriber.read(), subscriber.read()];
+            subscriber.send(&[Command::new(&["PSUBSCRIBE", "__keyevent@*"], Rule::Equal)]);
+            subscriber.read();
         }
         pair
     }
@@ -123,13 +126,13 @@ impl Pair {
     /// Compares the keyspace events since the last call.
     fn compare_events(&mut self) -> Result<(), Difference> {
         for client in &mut self.clients {
-            client.send(&[Command::new(&["PUBLISH", "end", ""], Rule::Equal)]);
+            client.send(&[Command::new(&["EVAL", MARK, "0"], Rule::Equal)]);
             client.read();
         }
         let [ours, theirs] = self.subscribers.each_mut().map(|subscriber| {
             let mut events = Vec::new();
-            while let [_, pattern, channel, key] = subscriber.read().items()
-                && !pattern.is("end")
+            while let [_, _, channel, key] = subscriber.read().items()
+                && !key.is("mark")
             {
                 events.push(Value::Line(format!("{} {:?}", channel.text().replace("__keyevent", ""), key.text())));
             }
