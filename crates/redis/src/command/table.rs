@@ -14,7 +14,9 @@ const NAME_BYTES_MAX: usize = 24;
 const UNSUPPORTED: [&str; 19] = [
     "bgrewriteaof",
     "bgsave",
-    "debug", "dump", "restore",
+    "debug",
+    "dump",
+    "restore",
     "failover",
     "migrate",
     "module",

@@ -86,10 +86,7 @@ async fn only_expensive_requests_leave_the_runtime_thread() {
     ] {
         assert!(!is_offloaded(&node, format!("{cheap}\r\n").as_bytes()).await, "{cheap}");
     }
-    for expensive in [
-        format!("PUBSUB CHANNELS {slow}"),
-        format!("HMGET {long} {members}"),
-    ] {
+    for expensive in [format!("PUBSUB CHANNELS {slow}"), format!("HMGET {long} {members}")] {
         assert!(is_offloaded(&node, format!("{expensive}\r\n").as_bytes()).await, "{expensive:.40}");
     }
 }

@@ -9,8 +9,7 @@ use std::{
     mem,
     panic::{self, AssertUnwindSafe},
     sync::{Arc, mpsc},
-    task::{Context, Wake, Waker},
-    thread::{self, Thread},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -19,13 +18,14 @@ use coracle_level::{
     Error, ReadAt, Result,
     auth::UserId,
     procedure::{Effects, StateReader},
-    store::{Answer, Call, Kv, KvPipeline, Pipeline, WriteRequest, WriteResponse},
+    store::{Call, Kv, KvPipeline, WriteRequest, WriteResponse},
 };
 use tokio::runtime;
 
 use super::{
     Invocation, Outcome,
     invocation::{Execution, Place},
+    link::{Event, Handle, Link},
     message::{self, Message, Order, TicketKey, ticket_key},
     outbox::{self, Outbox},
     tickets::Tickets,
@@ -90,36 +90,6 @@ struct Proposal {
     bytes: usize,
 }
 
-/// The sending side of an executor. Dropping it ends the thread.
-pub(super) struct Handle {
-    jobs: Option<mpsc::Sender<Job>>,
-    thread: Option<Thread>,
-}
-
-impl Handle {
-    /// Queues a job. Returns `false` if the executor is not running.
-    pub(super) fn send(&self, job: Job) -> bool {
-        let is_sent = self.jobs.as_ref().is_some_and(|jobs| jobs.send(job).is_ok());
-        self.thread.iter().for_each(Thread::unpark);
-        is_sent
-    }
-}
-
-impl Drop for Handle {
-    fn drop(&mut self) {
-        self.jobs = None;
-        self.thread.iter().for_each(Thread::unpark);
-    }
-}
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Unpark>) {
-        self.0.unpark();
-    }
-}
-
 pub(super) struct Executor {
     kv: Arc<dyn Kv>,
     state: Arc<dyn StateReader>,
@@ -127,7 +97,9 @@ pub(super) struct Executor {
     tickets: Arc<Tickets>,
     waiting: Arc<Waiting>,
     runtime: runtime::Handle,
-    pipeline: Box<dyn Pipeline>,
+    link: Arc<Link>,
+    /// The start of the group whose entries have not been submitted.
+    group: Option<Instant>,
     queue: VecDeque<Job>,
     /// The entries in flight, by their number in the pipeline.
     proposals: BTreeMap<u64, Proposal>,
@@ -156,13 +128,15 @@ impl Executor {
         services: Arc<Services>,
         tickets: Arc<Tickets>,
         waiting: Arc<Waiting>,
-    ) -> Handle {
+    ) -> Option<Handle<Job>> {
+        let link = Arc::new(Link::new(kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone())))));
         let executor = Executor {
-            pipeline: kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone()))),
+            link: link.clone(),
+            group: None,
             kv,
             state,
             services,
-            tickets,
+            tickets: tickets.clone(),
             waiting,
             runtime: runtime::Handle::current(),
             queue: VecDeque::new(),
@@ -177,52 +151,48 @@ impl Executor {
             yielding: None,
             expected: Vec::new(),
         };
-        let (jobs, receiver) = mpsc::channel();
+        let (events, receiver) = mpsc::channel();
         let builder = thread::Builder::new().name("redis-executor".to_owned()).stack_size(STACK_BYTES);
         let spawned = builder.spawn(move || executor.run(&receiver));
         let spawned = spawned.inspect_err(|error| tracing::error!(%error, "failed to start the Redis executor"));
-        Handle { jobs: Some(jobs), thread: spawned.ok().map(|spawned| spawned.thread().clone()) }
+        Some(Handle::new(link, events, spawned.ok()?.thread().clone(), tickets))
     }
 
-    fn run(mut self, jobs: &mpsc::Receiver<Job>) {
-        let (runtime, waker) = (self.runtime.clone(), Waker::from(Arc::new(Unpark(thread::current()))));
-        let (_entered, mut answers) = (runtime.enter(), Vec::new());
-        // The start of the group whose entries have not been submitted.
-        let mut group: Option<Instant> = None;
+    fn run(mut self, events: &mpsc::Receiver<Event<Job>>) {
+        let runtime = self.runtime.clone();
+        let _entered = runtime.enter();
         loop {
             loop {
-                match jobs.try_recv() {
-                    Ok(job) => self.accept(job),
+                match events.try_recv() {
+                    Ok(Event::Job(job)) => self.accept(job),
+                    Ok(Event::Answer(number, answer)) => self.settle(number, answer),
                     Err(mpsc::TryRecvError::Empty) => break,
                     Err(mpsc::TryRecvError::Disconnected) => return,
                 }
             }
-            let remaining = group.map_or(GROUP_TIME, |started| GROUP_TIME.saturating_sub(started.elapsed()));
+            if self.is_draining && self.proposals.is_empty() {
+                self.requeue();
+            }
+            let remaining = self.group.map_or(GROUP_TIME, |started| GROUP_TIME.saturating_sub(started.elapsed()));
             if !remaining.is_zero() {
                 if let Some(job) = self.next_job() {
-                    group.get_or_insert_with(Instant::now);
+                    self.group.get_or_insert_with(Instant::now);
                     self.execute(job);
                     continue;
                 }
                 // A push and the pop that it wakes should commit together, as they do in Redis.
-                if group.is_some() && !self.expected.is_empty() {
+                if self.group.is_some() && !self.expected.is_empty() {
                     thread::park_timeout(remaining);
                     continue;
                 }
             }
-            self.expected.clear();
-            self.pipeline.submit();
-            let has_answers = self.pipeline.poll_answers(&mut Context::from_waker(&waker), &mut answers).is_ready();
-            answers.drain(..).for_each(|(number, answer)| self.settle(number, answer));
-            let has_drained = self.is_draining && self.proposals.is_empty();
-            if has_drained {
-                self.requeue();
-            }
-            if group.take().is_none() && !has_answers && !has_drained {
-                match &self.yielding {
-                    Some((_, until)) => thread::park_timeout(until.saturating_duration_since(Instant::now())),
-                    None => thread::park(),
+            match (self.group.take(), &self.yielding) {
+                (Some(_), _) => {
+                    self.expected.clear();
+                    self.link.submit();
                 }
+                (None, Some((_, until))) => thread::park_timeout(until.saturating_duration_since(Instant::now())),
+                (None, None) => thread::park(),
             }
         }
     }
@@ -333,21 +303,20 @@ impl Executor {
         if let Some(key) = job.predecessor().filter(|key| !self.completed.iter().any(|keys| keys.contains(key))) {
             call = Call::After { previous: key.1, write: Box::new(call) };
         }
-        self.pipeline.push(number, call);
+        self.link.push(number, Some(job.key()), call);
         (self.next_number, self.proposed_bytes) = (number + 1, self.proposed_bytes + bytes);
         self.proposals.insert(number, Proposal { job, attempt, written, bytes });
     }
 
     /// Handles the answer to an entry.
-    fn settle(&mut self, number: u64, answer: Result<Answer>) {
+    fn settle(&mut self, number: u64, answer: Result<WriteResponse>) {
         let Some(Proposal { job, attempt, written, bytes }) = self.proposals.remove(&number) else { return };
         self.proposed_bytes -= bytes;
         written.into_iter().for_each(|key| self.pending.retire(key, number));
-        match answer.and_then(WriteResponse::try_from) {
-            Ok(WriteResponse::Completed(revision, kept)) => {
+        match answer {
+            Ok(WriteResponse::Completed(_, kept)) => {
                 // If an earlier attempt was applied, the successors have seen writes that never happened.
                 self.is_draining |= !kept.starts_with(&attempt.to_le_bytes());
-                self.tickets.complete(job.key(), revision, &kept);
                 if self.completed[0].len() >= COMPLETED_KEPT {
                     self.completed.swap(0, 1);
                     self.completed[0].clear();
@@ -400,7 +369,8 @@ impl Executor {
             return self.tickets.fail(job.key(), false, error);
         }
         let update = WriteRequest::Signal(message::encode(&Message::Failed(job.key(), error)));
-        self.pipeline.push(SIGNAL, Call::Update { update, once: None });
+        self.link.push(SIGNAL, None, Call::Update { update, once: None });
+        self.group.get_or_insert_with(Instant::now);
     }
 }
 

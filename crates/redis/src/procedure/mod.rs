@@ -7,6 +7,7 @@
 mod blocking;
 mod executor;
 mod invocation;
+mod link;
 mod message;
 mod outbox;
 mod portable;

@@ -28,7 +28,8 @@ use tokio::{
 };
 
 use super::{
-    executor::{Executor, Handle, Job},
+    executor::{Executor, Job},
+    link::Handle,
     message::{self, Message, Order, TicketKey, ticket_key},
     tickets::{Inbox, Receiver, Tickets},
     waiting::Waiting,
@@ -57,7 +58,7 @@ pub(super) struct Router {
     waiting: Arc<Waiting>,
     tickets: Arc<Tickets>,
     /// Started by the first procedure. Its thread ends when this is dropped.
-    executor: OnceLock<Handle>,
+    executor: OnceLock<Option<Handle<Job>>>,
     /// The last term whose leader has confirmed that it has an executor.
     serving: AtomicU64,
     /// The term and the time of the last probe.
@@ -198,7 +199,7 @@ impl Router {
             Executor::spawn(kv, state, self.services.clone(), tickets, self.waiting.clone())
         });
         let key = job.key();
-        if !executor.send(job) {
+        if !executor.as_ref().is_some_and(|executor| executor.send(job)) {
             self.tickets.fail(key, false, Error::Closed);
         }
     }
