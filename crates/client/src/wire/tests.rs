@@ -79,8 +79,15 @@ fn updates_survive_conversion() {
 #[test]
 fn procedures_have_no_wire_form() {
     let (writes, conditions, expected) = (vec![(key("a"), Effect::Delete)], Vec::new(), Vec::new());
-    let effects =
-        Effects { author: UserId::PROGRAM, writes, conditions, expected, reply: key(""), is_announced: false };
+    let effects = Effects {
+        author: UserId::PROGRAM,
+        writes,
+        conditions,
+        expected,
+        patches: Vec::new(),
+        reply: key(""),
+        is_announced: false,
+    };
     let try_increment = Transaction { then: vec![Step::TryIncrement(key("a"), 1)], ..Transaction::default() };
     for update in [
         WriteRequest::Effects(Box::new(effects)),

@@ -118,6 +118,7 @@ impl Limits {
 
     fn check_effects(&self, effects: &Effects) -> Result<()> {
         within("batch_ops_max", EFFECTS_MAX, effects.expected.len() + effects.conditions.len() + effects.writes.len())?;
+        effects.patches.iter().try_for_each(|patch| within("value_bytes_max", self.value_bytes_max, patch.end()))?;
         for (key, effect) in &effects.writes {
             // An element's row contains its collection's key and its own name.
             let limits = if is_client_key(key) { self } else { &Limits::CEILING };

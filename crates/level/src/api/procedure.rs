@@ -4,7 +4,7 @@
 //! A procedure reads through a [`StateReader`], and commits [`Effects`] that are conditional on what it has read.
 //! Safety therefore does not depend on which node runs it, or on how current that node's state is.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -27,6 +27,8 @@ pub struct Effects {
     pub conditions: Vec<Condition>,
     /// The keys that the procedure has read.
     pub expected: Vec<Expected>,
+    /// Changes to parts of expected keys that `writes` does not contain.
+    pub patches: Vec<Patch>,
     /// The procedure's reply, which the session keeps for retries.
     pub reply: Bytes,
     /// Whether every replica publishes the reply as a [`Notice::Completed`].
@@ -35,6 +37,49 @@ pub struct Effects {
 
 fn program() -> UserId {
     UserId::PROGRAM
+}
+
+/// Overwrites or extends a value, which keeps its expiry. An append then replicates only the new bytes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Patch {
+    /// The key.
+    pub key: Bytes,
+    /// The position of the first new byte, which is at most the value's length.
+    pub at: u16,
+    /// The new bytes.
+    pub bytes: Bytes,
+}
+
+impl Patch {
+    /// Size range of the values to patch. A larger value would make a small entry slow to apply.
+    const VALUE_BYTES: Range<usize> = 128..1 << 16;
+
+    /// Returns the patch that turns `old` into `new`, if it is much smaller than `new`.
+    pub fn between(key: &Bytes, old: &[u8], new: &Bytes) -> Option<Patch> {
+        if !Patch::VALUE_BYTES.contains(&new.len()) || new.len() < old.len() {
+            return None;
+        }
+        let is_same = |(one, other): &(&u8, &u8)| one == other;
+        let start = if new.starts_with(old) { old.len() } else { old.iter().zip(new).take_while(is_same).count() };
+        let kept = if new.len() == old.len() {
+            old[start..].iter().zip(&new[start..]).rev().take_while(is_same).count()
+        } else {
+            0
+        };
+        let bytes = Some(new.slice(start..new.len() - kept)).filter(|bytes| bytes.len() <= new.len() / 2)?;
+        Some(Patch { key: key.clone(), at: u16::try_from(start).ok()?, bytes })
+    }
+
+    /// Returns the patched value, or `None` if the patch does not fit.
+    pub(crate) fn apply(&self, old: &[u8]) -> Option<Vec<u8>> {
+        let (start, end) = (usize::from(self.at), self.end());
+        let new = [old.get(..start)?, &self.bytes, old.get(end..).unwrap_or_default()];
+        (end.max(old.len()) < Patch::VALUE_BYTES.end).then(|| new.concat())
+    }
+
+    pub(crate) fn end(&self) -> usize {
+        usize::from(self.at) + self.bytes.len()
+    }
 }
 
 /// A key as a procedure has seen it.
@@ -177,4 +222,23 @@ pub trait LocalReplica: Send + Sync {
 
     /// Waits until procedures are supported, if the cluster is new and about to switch its format.
     async fn wait_for_support(&self);
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn patch_reproduces_a_small_change(old in vec(0..3_u8, 128..300), at in 0..=300_usize, bytes in vec(0..3_u8, 0..40)) {
+            let (at, mut new) = (at.min(old.len()), old.clone());
+            new.splice(at..old.len().min(at + bytes.len()), bytes.clone());
+            let patch = Patch::between(&Bytes::new(), &old, &new.clone().into()).unwrap();
+            prop_assert!(patch.bytes.len() <= bytes.len());
+            prop_assert_eq!(patch.apply(&old), Some(new));
+            prop_assert_eq!(Patch { at: 301, ..patch }.apply(&old), None);
+        }
+    }
 }

@@ -260,8 +260,8 @@ impl User {
     fn check_effects(&self, effects: &Effects) -> Result<()> {
         self.check_conditions(&effects.conditions)?;
         let read = effects.expected.iter().map(|expected| (&expected.key, false));
-        let mut keys =
-            read.chain(effects.writes.iter().map(|(key, _)| (key, true))).filter(|(key, _)| is_client_key(key));
+        let written = effects.writes.iter().map(|(key, _)| key).chain(effects.patches.iter().map(|patch| &patch.key));
+        let mut keys = read.chain(written.map(|key| (key, true))).filter(|(key, _)| is_client_key(key));
         keys.try_for_each(|(key, is_write)| self.check_key(key, is_write))
     }
 

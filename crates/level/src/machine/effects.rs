@@ -66,6 +66,12 @@ impl LevelMachine {
                 Effect::Release => transaction.release(key)?,
             }
         }
+        for patch in &effects.patches {
+            let patched =
+                transaction.get(&patch.key)?.and_then(|old| Some((patch.apply(&old.value)?, old.head.expiry)));
+            let Some((value, expiry)) = patched else { return Ok(WriteResponse::Conflict(Some(patch.key.clone()))) };
+            transaction.put(&patch.key, &value, expiry)?;
+        }
         let changes = transaction.into_changes();
         self.size.check(&changes)?;
         let is_changed = self.commit(index, changes, Cause::Steps)?;

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use coracle_level::{
     Error, Expiry, KeyRange,
     auth::User,
-    procedure::{Effect, Expected, fingerprint},
+    procedure::{Effect, Expected, Patch, fingerprint},
     store::ScanPage,
 };
 
-use super::{Clock, Failure, Overlay, Result, Source};
+use super::{Clock, Failure, Kind, Overlay, Result, Source};
 use crate::{cpu, resp::Reply};
 
 /// Maximum memory for the data that one command collects.
@@ -75,6 +75,8 @@ pub(crate) struct Changes {
     pub(crate) ranges: Vec<KeyRange>,
     /// The writes, in key order.
     pub(crate) writes: Vec<(Bytes, Effect)>,
+    /// Shorter forms of some writes to strings, in key order.
+    pub(crate) patches: Vec<Patch>,
     /// Row prefixes of the collections that the procedure has created.
     pub(crate) created: Vec<Bytes>,
     pub(crate) messages: Vec<Message>,
@@ -135,8 +137,13 @@ impl<'a> Db<'a> {
             value: seen.value.as_deref().map(fingerprint),
             expiry: seen.expiry,
         };
+        let patch = |(key, seen): (&Bytes, &Seen)| match self.writes.effect(key)? {
+            Effect::Put(new, Expiry::Keep) if Kind::of(new).is_none() => Patch::between(key, seen.value.as_ref()?, new),
+            _ => None,
+        };
+        let patches = self.seen.iter().filter_map(patch).collect();
         let expected = self.seen.into_iter().map(expected).collect();
-        Changes { expected, writes: self.writes.into_writes(), ..self.changes }
+        Changes { expected, patches, writes: self.writes.into_writes(), ..self.changes }
     }
 
     pub(crate) fn settings(&self) -> &Settings<'a> {

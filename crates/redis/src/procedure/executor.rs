@@ -293,12 +293,20 @@ impl Executor {
         let is_aborted = matches!(outcome, Ok(Outcome::Aborted { .. }) | Err(_));
         let watched = job.invocation.watched.iter().filter(|_| !is_aborted);
         let conditions = watched.flat_map(|watched| watched.conditions(Layout::Versioned)).collect();
-        let Changes { expected, writes, .. } = changes;
+        let Changes { expected, mut writes, patches, .. } = changes;
         let (number, bytes) = (self.next_number, writes.iter().map(outbox::size).sum());
         writes.iter().for_each(|(key, effect)| drop(self.pending.write(key.clone(), effect.clone(), number)));
         let written = writes.iter().map(|(key, _)| key.clone()).collect();
-        let effects =
-            Effects { author: job.author, expected, conditions, writes, reply: kept, is_announced: !job.is_local };
+        writes.retain(|(key, _)| patches.binary_search_by(|patch| patch.key.cmp(key)).is_err());
+        let effects = Effects {
+            author: job.author,
+            expected,
+            conditions,
+            writes,
+            patches,
+            reply: kept,
+            is_announced: !job.is_local,
+        };
         let mut call = Call::Update { update: WriteRequest::Effects(Box::new(effects)), once: Some(job.order.once) };
         if let Some(key) = job.predecessor().filter(|key| !self.completed.iter().any(|keys| keys.contains(key))) {
             call = Call::After { previous: key.1, write: Box::new(call) };

@@ -129,7 +129,7 @@ impl Invocation {
         }
         match outcome {
             Ok(_) => services.hub.attach(&mut changes, has_events),
-            Err(_) => (changes.writes, changes.created) = Default::default(),
+            Err(_) => (changes.writes, changes.patches, changes.created) = Default::default(),
         }
         Execution { outcome, changes, cost }
     }

@@ -78,8 +78,15 @@ impl Outbox<'_> {
             let written = Expected { key: guard.clone(), value: Some(fingerprint(&value)), expiry: None };
             writes.push((guard.clone(), Effect::Put(value, Expiry::After(GUARD_TTL))));
             let (author, conditions, reply) = (UserId::PROGRAM, Vec::new(), Bytes::new());
-            let effects =
-                Effects { author, expected: Vec::from_iter(expected), conditions, writes, reply, is_announced: false };
+            let effects = Effects {
+                author,
+                expected: Vec::from_iter(expected),
+                conditions,
+                writes,
+                patches: Vec::new(),
+                reply,
+                is_announced: false,
+            };
             match self.runtime.block_on(self.kv.update(WriteRequest::Effects(Box::new(effects)), None))? {
                 WriteResponse::Completed(..) if rows.peek().is_none() => return Ok(written),
                 WriteResponse::Completed(..) => expected = Some(written),

@@ -10,9 +10,10 @@ use std::{
 };
 
 use coracle::testing::TestCluster;
+use coracle_level::{MemoryKv, ReadAt};
 use tokio::task::JoinSet;
 
-use crate::common::{Client, start, wait_for_clients};
+use crate::common::{Client, new_client, start, wait_for_clients};
 
 /// Starts three nodes with a Redis port. Returns their addresses, the leader's first.
 async fn start_cluster() -> (TestCluster, Vec<SocketAddr>) {
@@ -71,7 +72,7 @@ async fn c22_forwarded_procedures_run_exactly_once_while_the_leader_crashes() {
 async fn c23_each_procedure_on_a_busy_key_is_one_entry() {
     let (cluster, addresses) = start_cluster().await;
     let node = cluster.node(cluster.leader().await);
-    let (before, mut clients) = (node.applied_index().0, JoinSet::new());
+    let mut clients = JoinSet::new();
     for _ in 0..16 {
         let mut client = Client::connect(addresses[0]).await;
         clients.spawn(async move {
@@ -83,8 +84,9 @@ async fn c23_each_procedure_on_a_busy_key_is_one_entry() {
     clients.join_all().await;
     assert_eq!(Client::connect(addresses[1]).await.ask("HGET counts n").await, "\"320\"");
     // The other entries record the time. A conflict would repeat the procedures of all clients.
-    let entries = node.applied_index().0 - before;
-    assert!((320..640).contains(&entries), "{entries} entries");
+    let head = node.kv().get_many(ReadAt::Linearizable, vec!["counts".into()]).await.unwrap().value.remove(0).unwrap();
+    assert_eq!(head.version, 320);
+    assert!(head.modified.0 - head.created.0 < 640, "{head:?}");
 }
 
 #[tokio::test]
@@ -170,7 +172,7 @@ async fn large_effects_and_replies_span_several_entries() {
 
 #[tokio::test]
 async fn blocked_client_is_served_before_later_commands() {
-    let address = start(Arc::new(coracle_level::MemoryKv::new())).await;
+    let address = start(Arc::new(MemoryKv::new())).await;
     let (mut first, mut second) = (Client::connect(address).await, Client::connect(address).await);
     let mut other = Client::connect(address).await;
     for (count, waiter) in [(1, &mut first), (2, &mut second)] {
@@ -198,8 +200,21 @@ async fn nothing_is_popped_for_a_client_whose_node_has_crashed() {
 
 #[tokio::test]
 async fn command_takes_a_hundred_thousand_arguments() {
-    let mut client = crate::common::new_client().await;
+    let mut client = new_client().await;
     let members = (0..100_000).map(|number| format!("member:{number}"));
     assert_eq!(ask_words(&mut client, ["SADD", "s"].map(str::to_owned).into_iter().chain(members)).await, ":100000");
     assert_eq!(client.ask("SCARD s").await, ":100000");
+}
+
+#[tokio::test]
+async fn small_changes_to_a_long_string_reach_all_nodes_and_keep_its_ttl() {
+    let (_cluster, addresses) = start_cluster().await;
+    let (mut client, long) = (Client::connect(addresses[0]).await, "a".repeat(200));
+    client.send(format!("SET text {long} EX 1000\r\nAPPEND text bc\r\nSETRANGE text 1 x\r\nAPPEND text d\r\n")).await;
+    for expected in ["+OK", ":202", ":202", ":203"] {
+        assert_eq!(client.reply().await, expected);
+    }
+    let mut other = Client::connect(addresses[1]).await;
+    assert_eq!(other.ask("GET text").await, format!("\"ax{}bcd\"", &long[2..]));
+    assert_eq!(other.ask("PERSIST text").await, ":1");
 }

@@ -110,6 +110,7 @@ fn effects(model: &Model, rng: &mut Rng) -> Effects {
         conditions: rng.chance(0.2).then(|| condition(model, rng)).into_iter().collect(),
         expected: vec![Expected { key: holder, value: seen, expiry: None }],
         reply: value(rng),
+        patches: Vec::new(),
         is_announced: false,
     }
 }

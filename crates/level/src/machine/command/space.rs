@@ -49,7 +49,7 @@ pub fn may_grow(command: &[u8]) -> bool {
     if is_update(command) {
         return match decode_update(command) {
             Ok((WriteRequest::Transaction(it), _)) => steps_may_grow(&it.then) || steps_may_grow(&it.otherwise),
-            Ok((WriteRequest::Effects(effects), _)) => effects_may_grow(&effects.writes),
+            Ok((WriteRequest::Effects(effects), _)) => !effects.patches.is_empty() || effects_may_grow(&effects.writes),
             _ => false,
         };
     }

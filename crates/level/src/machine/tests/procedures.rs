@@ -47,7 +47,8 @@ fn steps(then: Vec<Step>) -> WriteRequest {
 
 fn effects_with(writes: Vec<(Bytes, Effect)>, change: impl FnOnce(&mut Effects)) -> WriteRequest {
     let (author, expected, conditions) = (UserId::PROGRAM, Vec::new(), Vec::new());
-    let mut effects = Effects { author, writes, conditions, expected, reply: Bytes::new(), is_announced: false };
+    let mut effects =
+        Effects { author, writes, conditions, expected, patches: Vec::new(), reply: Bytes::new(), is_announced: false };
     change(&mut effects);
     WriteRequest::Effects(Box::new(effects))
 }
