@@ -253,10 +253,16 @@ fn bitfield(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     db.spend(cpu::ITEM * fields.len())?;
     let old = db.string(key)?.unwrap_or_default();
     let mut new = padded(db, &old, end.unwrap_or(0).div_ceil(8))?;
-    let replies = fields.iter().map(|field| field.apply(&mut new).map_or(Reply::Null, Reply::Integer)).collect();
+    let replies: Vec<Reply> =
+        fields.iter().map(|field| field.apply(&mut new).map_or(Reply::Null, Reply::Integer)).collect();
     if new != old {
         db.set_string(key, new, Expiry::Keep)?;
-        db.notify(b'$', "setbit", key);
+        // The string also grows for a write that overflows and fails, but that is not an event.
+        let has_written =
+            |(field, reply): (&Field, &Reply)| !matches!(field.action, Action::Get) && *reply != Reply::Null;
+        if fields.iter().zip(&replies).any(has_written) {
+            db.notify(b'$', "setbit", key);
+        }
     }
     Ok(Reply::Array(replies))
 }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::{
     Arguments, Flags, Group, Keys, Outcome, Services, Spec,
     direct::{Context, Write},
+    subcommand::{self, Subcommand},
 };
 use crate::{
     cpu,
@@ -19,7 +20,7 @@ use crate::{
 pub(super) const COMMANDS: &[Spec] = &[
     Spec::connection("psubscribe", -2, Group::Subscription),
     Spec::serviced("publish", 3, Keys::None, publish).with(Flags::MAY_WRITE),
-    Spec::serviced("pubsub", -2, Keys::None, pubsub),
+    Spec::serviced("pubsub", -2, Keys::None, pubsub).with_subcommands(PUBSUB),
     Spec::connection("punsubscribe", -1, Group::Subscription),
     // Cluster clients route shard channels like keys.
     Spec::serviced("spublish", 3, Keys::ONE, publish).with(Flags::MAY_WRITE),
@@ -29,20 +30,12 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::connection("unsubscribe", -1, Group::Subscription),
 ];
 
-const HELP: [&str; 13] = [
-    "PUBSUB <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "CHANNELS [<pattern>]",
-    "    List the channels that have subscribers on any node.",
-    "NUMPAT",
-    "    Count the patterns that have subscribers on any node.",
-    "NUMSUB [<channel> ...]",
-    "    Count each channel's subscribers on all nodes, without those of patterns.",
-    "SHARDCHANNELS [<pattern>]",
-    "    Like CHANNELS, for shard channels.",
-    "SHARDNUMSUB [<shardchannel> ...]",
-    "    Like NUMSUB, for shard channels.",
-    "HELP",
-    "    Show this text.",
+const PUBSUB: &[Subcommand] = &[
+    ("CHANNELS", -2, "[<pattern>]", "List the channels that have subscribers on any node."),
+    ("NUMPAT", 2, "", "Count the patterns that have subscribers on any node."),
+    ("NUMSUB", -2, "[<channel> ...]", "Count each channel's subscribers on all nodes, excluding pattern subscribers."),
+    ("SHARDCHANNELS", -2, "[<pattern>]", "Like CHANNELS, for shard channels."),
+    ("SHARDNUMSUB", -2, "[<shardchannel> ...]", "Like NUMSUB, for shard channels."),
 ];
 
 fn message(mut args: Arguments<'_>) -> Result<Message, Reply> {
@@ -74,20 +67,15 @@ fn publish(db: &mut Db<'_>, services: &Services, args: Arguments<'_>) -> Outcome
 }
 
 fn pubsub(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
-    let (hub, name) = (&services.hub, args.word()?);
+    let (hub, all) = (&services.hub, args);
+    let subcommand = subcommand::parse(&mut args, PUBSUB)?;
     hub.refresh(db)?;
-    let subcommand = name.to_ascii_lowercase();
-    let is_sharded = subcommand.starts_with(b"shard");
-    match (&subcommand[..], args.len()) {
-        (b"channels" | b"shardchannels", 0 | 1) => {
+    let is_sharded = subcommand.starts_with("SHARD");
+    match (subcommand, args.len()) {
+        ("CHANNELS" | "SHARDCHANNELS", 0 | 1) => {
             channels(db, hub, is_sharded, &Pattern::new(args.next().map_or(b"*", |pattern| pattern))?)
         }
-        (b"channels" | b"shardchannels", _) => {
-            let name = name.escape_ascii();
-            let text = format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP.");
-            Err(Reply::error(text).into())
-        }
-        (b"numsub" | b"shardnumsub", _) => {
+        ("NUMSUB" | "SHARDNUMSUB", _) => {
             db.spend(5 * cpu::ITEM * args.len())?;
             let count = |channel: &Bytes| {
                 let subscribers = hub.subscribers(&Topic::channel(channel.clone(), is_sharded));
@@ -95,10 +83,8 @@ fn pubsub(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outc
             };
             Ok(Reply::Array(args.rest().iter().flat_map(count).collect()))
         }
-        (b"numpat", 0) => Ok(Reply::count(hub.pattern_count())),
-        (b"help", 0) => Ok(Reply::Array(HELP.map(Reply::status).into())),
-        (b"numpat" | b"help", _) => Err(error::wrong_number(&format!("pubsub|{}", subcommand.escape_ascii())).into()),
-        _ => Err(error::unknown_subcommand(name, "PUBSUB").into()),
+        ("NUMPAT", _) => Ok(Reply::count(hub.pattern_count())),
+        _ => Err(subcommand::syntax_error(all).into()),
     }
 }
 

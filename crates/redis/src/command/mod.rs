@@ -20,6 +20,7 @@ mod sorted_sets;
 mod spec;
 mod streams;
 mod strings;
+pub(crate) mod subcommand;
 mod table;
 
 use std::sync::Arc;
@@ -76,6 +77,9 @@ pub(crate) fn find(request: &[Bytes]) -> Result<&'static Spec, Reply> {
     let arity = usize::from(spec.arity.unsigned_abs());
     if request.len() < arity || spec.arity > 0 && request.len() > arity {
         return Err(error::wrong_number(spec.name));
+    }
+    if !spec.subcommands.is_empty() {
+        subcommand::find(spec.name, words, spec.subcommands)?;
     }
     Ok(spec)
 }

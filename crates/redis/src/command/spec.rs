@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Arguments, Outcome, Services};
+use super::{Arguments, Outcome, Services, subcommand::Subcommand};
 use crate::{data::Db, number, resp::Reply};
 
 /// A command, with its name in lower case.
@@ -14,6 +14,8 @@ pub(crate) struct Spec {
     pub(super) flags: u8,
     pub(crate) keys: Keys,
     pub(crate) run: Run,
+    /// Checked before the command runs, so that `MULTI` does not queue an invalid subcommand.
+    pub(super) subcommands: &'static [Subcommand],
 }
 
 /// A property of a command.
@@ -100,7 +102,7 @@ impl Keys {
 
 impl Spec {
     pub(super) const fn read(name: &'static str, arity: i8, keys: Keys, run: DataFunction) -> Spec {
-        Spec { name, arity, flags: 0, keys, run: Run::Data(run) }
+        Spec { name, arity, flags: 0, keys, run: Run::Data(run), subcommands: &[] }
     }
 
     pub(super) const fn write(name: &'static str, arity: i8, keys: Keys, run: DataFunction) -> Spec {
@@ -109,7 +111,7 @@ impl Spec {
 
     /// Describes a command that also needs the node's [`Services`]. Unless flags say otherwise, it only reads.
     pub(super) const fn serviced(name: &'static str, arity: i8, keys: Keys, run: ServicedFunction) -> Spec {
-        Spec { name, arity, flags: 0, keys, run: Run::Serviced(run) }
+        Spec { name, arity, flags: 0, keys, run: Run::Serviced(run), subcommands: &[] }
     }
 
     pub(super) const fn constant(
@@ -117,15 +119,19 @@ impl Spec {
         arity: i8,
         run: fn(Arguments<'_>) -> Result<Reply, Reply>,
     ) -> Spec {
-        Spec { name, arity, flags: 0, keys: Keys::None, run: Run::Constant(run) }
+        Spec { name, arity, flags: 0, keys: Keys::None, run: Run::Constant(run), subcommands: &[] }
     }
 
     pub(super) const fn connection(name: &'static str, arity: i8, group: Group) -> Spec {
-        Spec { name, arity, flags: Flags::NO_SCRIPT.0, keys: Keys::None, run: Run::Connection(group) }
+        Spec { name, arity, flags: Flags::NO_SCRIPT.0, keys: Keys::None, run: Run::Connection(group), subcommands: &[] }
     }
 
     pub(super) const fn with(self, flag: Flags) -> Spec {
         Spec { flags: self.flags | flag.0, ..self }
+    }
+
+    pub(super) const fn with_subcommands(self, subcommands: &'static [Subcommand]) -> Spec {
+        Spec { subcommands, ..self }
     }
 
     pub(crate) fn has(&self, flag: Flags) -> bool {

@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 
-use super::subcommand::{self, Subcommand, map};
 use crate::{
-    command::{self, Arguments, Flags, Keys, Run, Spec},
+    command::{
+        self, Arguments, Flags, Keys, Run, Spec,
+        subcommand::{self, Subcommand},
+    },
     cpu, error,
     glob::Pattern,
     resp::Reply,
@@ -40,7 +42,7 @@ pub(super) async fn command(mut args: Arguments<'_>) -> Result<Reply, Reply> {
             if name == "INFO" {
                 return Ok(Reply::Array(specs.into_iter().map(|spec| spec.map_or(Reply::Null, describe)).collect()));
             }
-            let docs = |spec: &Spec| map([("summary", Reply::copy("")), ("group", Reply::copy(spec.family()))]);
+            let docs = |spec: &Spec| Reply::map([("summary", Reply::copy("")), ("group", Reply::copy(spec.family()))]);
             Ok(Reply::Map(specs.into_iter().flatten().map(|spec| (Reply::copy(spec.name), docs(spec))).collect()))
         }
     }
@@ -153,7 +155,7 @@ fn key_flags(spec: &Spec) -> Reply {
 }
 
 fn key_spec(spec: &Spec, begin: Reply, find: Reply) -> Reply {
-    map([("flags", key_flags(spec)), ("begin_search", begin), ("find_keys", find)])
+    Reply::map([("flags", key_flags(spec)), ("begin_search", begin), ("find_keys", find)])
 }
 
 fn range_spec(spec: &Spec, first: i8, last: i8, step: i8) -> Reply {
@@ -169,5 +171,5 @@ fn counted_spec(spec: &Spec, at: u8) -> Reply {
 
 fn search(kind: &str, fields: &[(&'static str, i64)]) -> Reply {
     let fields = fields.iter().map(|(name, value)| (*name, Reply::Integer(*value)));
-    map([("type", Reply::copy(kind)), ("spec", map(fields))])
+    Reply::map([("type", Reply::copy(kind)), ("spec", Reply::map(fields))])
 }

@@ -12,10 +12,12 @@ use super::{
     calls::Muted,
     login::DEFAULT_USER,
     session::{checked_name, consistency},
-    subcommand::{self, Subcommand},
 };
 use crate::{
-    command::Arguments,
+    command::{
+        Arguments,
+        subcommand::{self, Subcommand},
+    },
     cpu,
     error::{self, SHOWN_BYTES},
     monitor::{Client, Details, Unblock},

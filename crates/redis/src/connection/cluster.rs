@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 
 use crc::{CRC_16_XMODEM, Crc};
 
-use super::{
-    sentinel::{no_majority, node_id},
-    subcommand::{self, Subcommand, map},
-};
+use super::sentinel::{no_majority, node_id};
 use crate::{
-    command::Arguments,
+    command::{
+        Arguments,
+        subcommand::{self, Subcommand},
+    },
     cpu,
     discovery::{Discovery, Endpoint, View},
     resp::Reply,
@@ -75,7 +75,7 @@ pub(super) async fn cluster(
         }
         ("SHARDS", Some(master)) => {
             let nodes = [master].into_iter().chain(view.replicas()).map(|it| shard_node(it, view.is_master(it)));
-            Reply::Array(vec![map([("slots", Reply::Array(range())), ("nodes", Reply::Array(nodes.collect()))])])
+            Reply::Array(vec![Reply::map([("slots", Reply::Array(range())), ("nodes", Reply::Array(nodes.collect()))])])
         }
         ("NODES", Some(master)) => Reply::Text(view.endpoints.iter().map(|it| line(it, master) + "\n").collect()),
         (_, Some(master)) if *args.word()? == node_id(master.id) => {
@@ -105,7 +105,7 @@ fn info(view: &View) -> Reply {
 }
 
 fn shard_node(endpoint: &Endpoint, is_master: bool) -> Reply {
-    map([
+    Reply::map([
         ("id", Reply::copy(node_id(endpoint.id))),
         ("port", Reply::count(endpoint.port)),
         ("ip", Reply::copy(&endpoint.host)),

@@ -11,7 +11,6 @@ mod login;
 mod sentinel;
 mod server;
 mod session;
-mod subcommand;
 mod subscriptions;
 #[cfg(test)]
 mod tests;

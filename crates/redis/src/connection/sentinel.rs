@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 
-use super::subcommand::{self, Subcommand, map};
 use crate::{
-    command::Arguments,
+    command::{
+        Arguments,
+        subcommand::{self, Subcommand},
+    },
     discovery::{Discovery, Endpoint, View},
     resp::Reply,
 };
@@ -92,5 +94,5 @@ fn describe(endpoint: &Endpoint, name: String, role: &str, further: &[(&'static 
         ("runid", node_id(endpoint.id)),
         ("flags", if endpoint.is_up { role.to_owned() } else { format!("s_down,{role},disconnected") }),
     ];
-    map(fields.iter().chain(further).map(|(name, value)| (*name, Reply::copy(value))))
+    Reply::map(fields.iter().chain(further).map(|(name, value)| (*name, Reply::copy(value))))
 }

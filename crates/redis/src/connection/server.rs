@@ -8,14 +8,12 @@ use tokio::{
     time::Instant,
 };
 
-use super::{
-    Connection, catalog,
-    clients::user_name,
-    cluster, info, sentinel,
-    subcommand::{self, Subcommand},
-};
+use super::{Connection, catalog, clients::user_name, cluster, info, sentinel};
 use crate::{
-    command::Arguments,
+    command::{
+        Arguments,
+        subcommand::{self, Subcommand},
+    },
     cpu, error,
     glob::{PATTERN_BYTES_MAX, Pattern},
     monitor::EVENTS_OPTION,
@@ -156,7 +154,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 found.push((name, Reply::copy(value)));
             }
         }
-        Ok(subcommand::map(found))
+        Ok(Reply::map(found))
     }
 }
 

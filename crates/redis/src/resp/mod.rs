@@ -86,6 +86,11 @@ impl Reply {
         Reply::Refusal(text.into())
     }
 
+    /// Returns a map with fixed keys.
+    pub(crate) fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+        Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect())
+    }
+
     /// Returns a copy of some bytes as a reply.
     pub(crate) fn copy(bytes: impl AsRef<[u8]>) -> Reply {
         Reply::Bulk(Bytes::copy_from_slice(bytes.as_ref()))

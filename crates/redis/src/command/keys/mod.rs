@@ -41,8 +41,10 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::write("flushdb", -1, Keys::None, flush::flush).with(Flags::BLOCKING),
     Spec::write("flushall", -1, Keys::None, flush::flush).with(Flags::BLOCKING),
     Spec::write(flush::RESUME, 5, Keys::None, flush::resume).with(Flags::BLOCKING).with(Flags::INTERNAL),
-    Spec::read("object", -2, Keys::Found((0, 0, 0), object::key_position), object::object),
-    Spec::read("memory", -2, Keys::Found((0, 0, 0), object::key_position), object::memory),
+    Spec::read("object", -2, Keys::Found((0, 0, 0), object::key_position), object::object)
+        .with_subcommands(object::OBJECT),
+    Spec::read("memory", -2, Keys::Found((0, 0, 0), object::key_position), object::memory)
+        .with_subcommands(object::MEMORY),
 ];
 
 /// Number of keys among which `RANDOMKEY` chooses evenly.

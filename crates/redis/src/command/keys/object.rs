@@ -3,7 +3,10 @@
 use bytes::Bytes;
 
 use crate::{
-    command::{Arguments, Outcome},
+    command::{
+        Arguments, Outcome,
+        subcommand::{self, Subcommand},
+    },
     data::{Collection, Db, Kind, Object, Result},
     error, number,
     resp::Reply,
@@ -12,63 +15,42 @@ use crate::{
 /// Approximate size of a row's metadata in the store.
 const ROW_OVERHEAD: u64 = 32;
 
-const OBJECT_HELP: &[&str] = &[
-    "OBJECT <subcommand> [<arg> ...]. Subcommands are:",
-    "ENCODING <key>",
-    "    Return the encoding that Redis would use for the value.",
-    "FREQ <key>",
-    "    Fail, because Coracle never evicts keys.",
-    "IDLETIME <key>",
-    "    Return 0, because Coracle does not record reads.",
-    "REFCOUNT <key>",
-    "    Return 1.",
-    "HELP",
-    "    Print this help.",
+pub(super) const OBJECT: &[Subcommand] = &[
+    ("ENCODING", 3, "<key>", "Return the encoding that Redis would use for the value."),
+    ("FREQ", 3, "<key>", "Fail, because Coracle never evicts keys."),
+    ("IDLETIME", 3, "<key>", "Return 0, because Coracle does not record reads."),
+    ("REFCOUNT", 3, "<key>", "Return 1."),
 ];
 
-const MEMORY_HELP: &[&str] = &[
-    "MEMORY <subcommand> [<arg> ...]. Subcommands are:",
-    "DOCTOR",
-    "MALLOC-STATS",
-    "PURGE",
-    "    Accepted for compatibility.",
-    "STATS",
-    "    Return the number of keys in the selected database.",
-    "USAGE <key> [SAMPLES <count>]",
-    "    Estimate the stored size of a key from <count> rows (default: 5; 0 reads all).",
-    "HELP",
-    "    Print this help.",
+pub(super) const MEMORY: &[Subcommand] = &[
+    ("DOCTOR", 2, "", "Accepted for compatibility."),
+    ("MALLOC-STATS", 2, "", "Accepted for compatibility."),
+    ("PURGE", 2, "", "Accepted for compatibility."),
+    ("STATS", 2, "", "Return the number of keys in the selected database."),
+    (
+        "USAGE",
+        -3,
+        "<key> [SAMPLES <count>]",
+        "Estimate the stored size of a key from <count> rows (default: 5; 0 reads all).",
+    ),
 ];
 
 pub(super) fn key_position(request: &[Bytes]) -> Vec<usize> {
     if request.len() > 2 { vec![2] } else { Vec::new() }
 }
 
-fn help(lines: &[&'static str]) -> Reply {
-    Reply::Array(lines.iter().copied().map(Reply::status).collect())
-}
-
 pub(super) fn object(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let word = args.word()?;
-    let name = String::from_utf8_lossy(word).to_ascii_lowercase();
-    let key = match (&*name, args.rest()) {
-        ("help", []) => return Ok(help(OBJECT_HELP)),
-        ("encoding" | "freq" | "idletime" | "refcount", [key]) => key,
-        ("encoding" | "freq" | "idletime" | "refcount" | "help", _) => {
-            return Err(error::wrong_number(&format!("object|{name}")).into());
-        }
-        _ => return Err(error::unknown_subcommand(word, "OBJECT").into()),
-    };
+    let (name, key) = (subcommand::parse(&mut args, OBJECT)?, args.word()?);
     let Some(object) = db.object(key)? else { return Ok(Reply::Null) };
-    Ok(match (&*name, object) {
-        ("encoding", Object::String(value)) if number::integer(&value).is_some() => Reply::copy("int"),
-        ("encoding", Object::String(value)) => Reply::copy(if value.len() <= 44 { "embstr" } else { "raw" }),
-        ("encoding", Object::Collection(collection)) => Reply::copy(encoding(db, collection)?),
-        ("freq", _) => Reply::error(
+    Ok(match (name, object) {
+        ("ENCODING", Object::String(value)) if number::integer(&value).is_some() => Reply::copy("int"),
+        ("ENCODING", Object::String(value)) => Reply::copy(if value.len() <= 44 { "embstr" } else { "raw" }),
+        ("ENCODING", Object::Collection(collection)) => Reply::copy(encoding(db, collection)?),
+        ("FREQ", _) => Reply::error(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
              switching between policies at runtime LRU and LFU data will take some time to adjust.",
         ),
-        _ => Reply::from(name == "refcount"),
+        _ => Reply::from(name == "REFCOUNT"),
     })
 }
 
@@ -95,19 +77,12 @@ fn encoding(db: &mut Db<'_>, mut collection: Collection) -> Result<&'static str>
 }
 
 pub(super) fn memory(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let word = args.word()?;
-    let name = String::from_utf8_lossy(word).to_ascii_lowercase();
-    Ok(match (&*name, args.len()) {
-        ("usage", 1..) => return usage(db, args),
-        ("help", 0) => help(MEMORY_HELP),
-        ("doctor", 0) => Reply::Text("Coracle has no memory advice. See INFO memory.".to_owned()),
-        ("malloc-stats", 0) => Reply::Text("Stats not supported for the current allocator".to_owned()),
-        ("purge", 0) => Reply::OK,
-        ("stats", 0) => Reply::Map(vec![(Reply::copy("keys.count"), Reply::count(db.key_count()?))]),
-        ("usage" | "help" | "doctor" | "malloc-stats" | "purge" | "stats", _) => {
-            error::wrong_number(&format!("memory|{name}"))
-        }
-        _ => error::unknown_subcommand(word, "MEMORY"),
+    Ok(match subcommand::parse(&mut args, MEMORY)? {
+        "USAGE" => return usage(db, args),
+        "DOCTOR" => Reply::Text("Coracle has no memory advice. See INFO memory.".to_owned()),
+        "MALLOC-STATS" => Reply::Text("Stats not supported for the current allocator".to_owned()),
+        "STATS" => Reply::map([("keys.count", Reply::count(db.key_count()?))]),
+        _ => Reply::OK,
     })
 }
 

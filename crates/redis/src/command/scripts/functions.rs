@@ -5,39 +5,36 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::{
-    dump, help, host, is_flush_mode,
+    dump, host, is_flush_mode,
     libraries::{self, Library, Totals},
     not_busy, parse_call,
 };
 use crate::{
-    command::{Arguments, Outcome, Services},
+    command::{
+        Arguments, Outcome, Services,
+        subcommand::{self, Subcommand},
+    },
     data::{Db, Result},
-    error::{self, SHOWN_BYTES},
+    error::SHOWN_BYTES,
     glob::Pattern,
     resp::Reply,
     script::{Call, FunctionInfo, Kind, Limits, Sandbox},
 };
 
-const HELP: &[&str] = &[
-    "FUNCTION <subcommand> [<arg> ...]. Subcommands are:",
-    "LOAD [REPLACE] <code>",
-    "    Load a library on all nodes. Its first line is: #!lua name=<library>",
-    "DELETE <library>",
-    "    Remove a library and its functions.",
-    "LIST [LIBRARYNAME <pattern>] [WITHCODE]",
-    "    Describe the libraries and their functions.",
-    "STATS",
-    "    Count the libraries and functions.",
-    "KILL",
-    "    Reply NOTBUSY, because functions are aborted when they time out.",
-    "FLUSH [ASYNC|SYNC]",
-    "    Remove all libraries.",
-    "DUMP",
-    "    Serialize all libraries for FUNCTION RESTORE.",
-    "RESTORE <payload> [FLUSH|APPEND|REPLACE]",
-    "    Load the libraries in a dump. The default, APPEND, fails if one of them exists.",
-    "HELP",
-    "    Print this help.",
+pub(super) const SUBCOMMANDS: &[Subcommand] = &[
+    ("DELETE", 3, "<library>", "Remove a library and its functions."),
+    ("DUMP", 2, "", "Serialize all libraries for FUNCTION RESTORE."),
+    ("FLUSH", -2, "[ASYNC|SYNC]", "Remove all libraries."),
+    ("KILL", 2, "", "Reply NOTBUSY, because functions are aborted when they time out."),
+    ("LIST", -2, "[LIBRARYNAME <pattern>] [WITHCODE]", "Describe the libraries and their functions."),
+    ("LOAD", -3, "[REPLACE] <code>", "Load a library on all nodes. Its first line is: #!lua name=<library>"),
+    (
+        "RESTORE",
+        -3,
+        "<payload> [FLUSH|APPEND|REPLACE]",
+        "Load the libraries in a dump. The default, APPEND, fails if one of them exists.",
+    ),
+    ("STATS", 2, "", "Count the libraries and functions."),
 ];
 
 pub(super) fn fcall(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
@@ -56,44 +53,34 @@ pub(super) fn fcall(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_
 
 pub(super) fn function(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
     services.scripts.check_enabled()?;
-    let (name, limits) = (args.word()?, services.scripts.limits);
-    let subcommand = name.to_ascii_lowercase();
+    let (all, limits) = (args, services.scripts.limits);
+    let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
     // A function runs with its caller's rights, so whoever may change it could borrow them.
-    if matches!(&subcommand[..], b"load" | b"delete" | b"flush" | b"restore") {
+    if matches!(subcommand, "LOAD" | "DELETE" | "FLUSH" | "RESTORE") {
         db.check_access(b"", true)?;
     }
-    match (&subcommand[..], args.peek()) {
-        (b"load", [options @ .., source]) => load(db, options, source, limits),
-        (b"delete", [name]) => {
+    match (subcommand, args.peek()) {
+        ("LOAD", [options @ .., source]) => load(db, options, source, limits),
+        ("DELETE", [name]) => {
             let library = libraries::library(db, name)?.ok_or_else(|| Reply::error("ERR Library not found"))?;
             library.remove(db).map(|()| Reply::OK)
         }
-        (b"flush", options) if is_flush_mode(options) => flush(db).map(|()| Reply::OK),
-        (b"flush", [_]) => Err(Reply::error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option").into()),
-        (b"list", _) => list(db, args),
-        (b"dump", []) => {
+        ("FLUSH", options) if is_flush_mode(options) => flush(db).map(|()| Reply::OK),
+        ("FLUSH", [_]) => Err(Reply::error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option").into()),
+        ("LIST", _) => list(db, args),
+        ("DUMP", []) => {
             let sources = libraries::all(db)?.into_iter().map(|library| libraries::source(db, &library.name));
             Ok(Reply::Bulk(dump::encode(&sources.collect::<Result<Vec<_>>>()?)))
         }
-        (b"restore", [payload]) => restore(db, payload, b"append", limits),
-        (b"restore", [payload, policy]) => restore(db, payload, &policy.to_ascii_lowercase(), limits),
-        (b"stats", []) => {
+        ("RESTORE", [payload]) => restore(db, payload, b"append", limits),
+        ("RESTORE", [payload, policy]) => restore(db, payload, &policy.to_ascii_lowercase(), limits),
+        ("STATS", []) => {
             let Totals { libraries, functions, .. } = Totals::read(db)?;
             let counts = [("libraries_count", Reply::count(libraries)), ("functions_count", Reply::count(functions))];
-            Ok(map([("running_script", Reply::Null), ("engines", map([("LUA", map(counts))]))]))
+            Ok(Reply::map([("running_script", Reply::Null), ("engines", Reply::map([("LUA", Reply::map(counts))]))]))
         }
-        (b"kill", []) => Err(not_busy().into()),
-        (b"help", []) => Ok(help(HELP)),
-        (b"flush" | b"restore", [_, ..]) => {
-            let name = name.escape_ascii();
-            let problem =
-                format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try FUNCTION HELP.");
-            Err(Reply::error(problem).into())
-        }
-        (b"load" | b"delete" | b"dump" | b"restore" | b"stats" | b"kill" | b"help", _) => {
-            Err(error::wrong_number(&format!("function|{}", subcommand.escape_ascii())).into())
-        }
-        _ => Err(error::unknown_subcommand(name, "FUNCTION").into()),
+        ("KILL", []) => Err(not_busy().into()),
+        _ => Err(subcommand::syntax_error(all).into()),
     }
 }
 
@@ -175,7 +162,7 @@ fn list(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
     }
     let function = |FunctionInfo { name, description, flags }| {
         let flags = Reply::Set(flags.names().map(Reply::status).collect());
-        map([("name", Reply::copy(name)), ("description", Reply::value(description)), ("flags", flags)])
+        Reply::map([("name", Reply::copy(name)), ("description", Reply::value(description)), ("flags", flags)])
     };
     let mut replies = Vec::new();
     for Library { name, functions, .. } in libraries::all(db)? {
@@ -185,14 +172,10 @@ fn list(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
             let functions = Reply::Array(functions.into_iter().map(function).collect());
             let fields =
                 [("library_name", Reply::Bulk(name)), ("engine", Reply::copy("LUA")), ("functions", functions)];
-            replies.push(map(fields.into_iter().chain(code.map(|code| ("library_code", Reply::Bulk(code))))));
+            replies.push(Reply::map(fields.into_iter().chain(code.map(|code| ("library_code", Reply::Bulk(code))))));
         }
     }
     Ok(Reply::Array(replies))
-}
-
-fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
-    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::copy(name), value)).collect())
 }
 
 fn shown(word: &[u8]) -> String {

@@ -12,6 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use self::loaded::Queue;
 use super::{Arguments, Flags, Keys, Outcome, Services, Spec};
 use crate::{
+    command::subcommand::{self, Subcommand},
     data::{Db, Failure, Result, Rows},
     error,
     resp::Reply,
@@ -30,22 +31,18 @@ pub(super) const COMMANDS: &[Spec] = &[
     scripting("evalsha_ro", -3, Keys::Counted(2), evalsha),
     scripting("fcall", -3, Keys::Counted(2), functions::fcall).with(Flags::MAY_WRITE),
     scripting("fcall_ro", -3, Keys::Counted(2), functions::fcall),
-    scripting("function", -2, Keys::None, functions::function).with(Flags::MAY_WRITE),
-    scripting("script", -2, Keys::None, script).with(Flags::MAY_WRITE),
+    scripting("function", -2, Keys::None, functions::function)
+        .with(Flags::MAY_WRITE)
+        .with_subcommands(functions::SUBCOMMANDS),
+    scripting("script", -2, Keys::None, script).with(Flags::MAY_WRITE).with_subcommands(SCRIPT),
 ];
 
-const SCRIPT_HELP: &[&str] = &[
-    "SCRIPT <subcommand> [<arg> ...]. Subcommands are:",
-    "EXISTS <sha1> [<sha1> ...]",
-    "    Report which of the scripts are loaded.",
-    "FLUSH [ASYNC|SYNC]",
-    "    Remove the loaded scripts from all nodes.",
-    "KILL",
-    "    Reply NOTBUSY, because scripts are aborted when they time out.",
-    "LOAD <script>",
-    "    Load a script on all nodes, and return its SHA-1 digest.",
-    "HELP",
-    "    Print this help.",
+const SCRIPT: &[Subcommand] = &[
+    ("DEBUG", 3, "NO", "Accepted for compatibility. There is no debugger."),
+    ("EXISTS", -3, "<sha1> [<sha1> ...]", "Report which of the scripts are loaded."),
+    ("FLUSH", -2, "[ASYNC|SYNC]", "Remove the loaded scripts from all nodes."),
+    ("KILL", 2, "", "Reply NOTBUSY, because scripts are aborted when they time out."),
+    ("LOAD", 3, "<script>", "Load a script on all nodes, and return its SHA-1 digest."),
 ];
 
 const fn scripting(
@@ -96,30 +93,24 @@ fn parse_call<'a>(args: &mut Arguments<'a>, invalid: &'static str) -> Result<Cal
 fn script(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
     let scripts = &services.scripts;
     scripts.check_enabled()?;
-    let name = args.word()?;
-    match (&name.to_ascii_lowercase()[..], args.rest()) {
-        (b"load", [source]) => {
+    match (subcommand::parse(&mut args, SCRIPT)?, args.rest()) {
+        ("LOAD", [source]) => {
             let digest = Sandbox::with(|sandbox| Ok(sandbox.compile(Kind::Script, source)?.digest))?;
             loaded::add(db, scripts, digest, source, Some(Queue::Loaded))?;
             Ok(Reply::copy(digest.to_string()))
         }
-        (b"exists", digests @ [_, ..]) => {
+        ("EXISTS", digests) => {
             let exists = |text: &Bytes| {
                 let found = Digest::parse(text).map(|digest| loaded::find(db, scripts, digest)).transpose()?;
                 Ok(Reply::from(found.flatten().is_some()))
             };
             digests.iter().map(exists).collect::<Result<_>>().map(Reply::Array)
         }
-        (b"flush", options) if is_flush_mode(options) => loaded::flush(db, scripts).map(|()| Reply::OK),
-        (b"flush", _) => Err(Reply::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option").into()),
-        (b"debug", [mode]) if mode.eq_ignore_ascii_case(b"no") => Ok(Reply::OK),
-        (b"debug", [_]) => Err(Reply::refusal("ERR the Lua debugger is not supported by Coracle").into()),
-        (b"kill", []) => Err(not_busy().into()),
-        (b"help", []) => Ok(help(SCRIPT_HELP)),
-        (known @ (b"load" | b"exists" | b"debug" | b"kill" | b"help"), _) => {
-            Err(error::wrong_number(&format!("script|{}", known.escape_ascii())).into())
-        }
-        _ => Err(error::unknown_subcommand(name, "SCRIPT").into()),
+        ("FLUSH", options) if is_flush_mode(options) => loaded::flush(db, scripts).map(|()| Reply::OK),
+        ("FLUSH", _) => Err(Reply::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option").into()),
+        ("DEBUG", [mode]) if mode.eq_ignore_ascii_case(b"no") => Ok(Reply::OK),
+        ("DEBUG", [_]) => Err(Reply::refusal("ERR the Lua debugger is not supported by Coracle").into()),
+        _ => Err(not_busy().into()),
     }
 }
 
@@ -133,10 +124,6 @@ fn is_flush_mode(options: &[Bytes]) -> bool {
 /// Returns the reply to `KILL`. Redis accepts that command only after five seconds, when a script here has timed out.
 fn not_busy() -> Reply {
     Reply::error("NOTBUSY No scripts in execution right now.")
-}
-
-fn help(lines: &[&'static str]) -> Reply {
-    Reply::Array(lines.iter().copied().map(Reply::status).collect())
 }
 
 /// Returns the store key of a row in one of the tables under [`PREFIX`].

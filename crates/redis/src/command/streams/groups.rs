@@ -2,9 +2,12 @@
 
 use bytes::Bytes;
 
-use super::{Subcommand, any_id, fail, help, no_group, strict_id};
+use super::{any_id, fail, no_group, strict_id};
 use crate::{
-    command::{Arguments, Outcome},
+    command::{
+        Arguments, Outcome,
+        subcommand::{self, Subcommand},
+    },
     data::{
         Db, Result,
         stream::{Group, Stream},
@@ -13,20 +16,17 @@ use crate::{
     resp::Reply,
 };
 
-const HELP: &[&str] = &[
-    "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]",
-    "    Add a consumer group that reads the entries after <id>. MKSTREAM also creates a missing stream.",
-    "CREATECONSUMER <key> <group> <consumer>",
-    "    Add a consumer to a group.",
-    "DELCONSUMER <key> <group> <consumer>",
-    "    Delete a consumer and its pending entries.",
-    "DESTROY <key> <group>",
-    "    Delete a group, its consumers and its pending entries.",
-    "SETID <key> <group> <id|$> [ENTRIESREAD <count>]",
-    "    Make a group continue after <id>.",
-    "HELP",
-    "    Show this text.",
+pub(super) const SUBCOMMANDS: &[Subcommand] = &[
+    (
+        "CREATE",
+        -5,
+        "<key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]",
+        "Add a consumer group that reads the entries after <id>. MKSTREAM also creates a missing stream.",
+    ),
+    ("CREATECONSUMER", 5, "<key> <group> <consumer>", "Add a consumer to a group."),
+    ("DELCONSUMER", 5, "<key> <group> <consumer>", "Delete a consumer and its pending entries."),
+    ("DESTROY", 4, "<key> <group>", "Delete a group, its consumers and its pending entries."),
+    ("SETID", -5, "<key> <group> <id|$> [ENTRIESREAD <count>]", "Make a group continue after <id>."),
 ];
 
 #[derive(Default)]
@@ -36,16 +36,16 @@ struct Options {
 }
 
 impl Options {
-    fn parse(mut args: Arguments<'_>, subcommand: &Subcommand<'_>) -> Result<Options> {
+    fn parse(mut args: Arguments<'_>, is_create: bool, all: Arguments<'_>) -> Result<Options> {
         let mut options = Options::default();
         while let Some(option) = args.option() {
             match &*option {
-                "MKSTREAM" if subcommand.name == "create" => options.mkstream = true,
+                "MKSTREAM" if is_create => options.mkstream = true,
                 "ENTRIESREAD" if !args.is_empty() => match args.integer()? {
                     ..-1 => return fail("ERR value for ENTRIESREAD must be positive or -1"),
                     count => options.entries_read = u64::try_from(count).ok(),
                 },
-                _ => return Err(subcommand.syntax_error()),
+                _ => return Err(subcommand::syntax_error(all).into()),
             }
         }
         Ok(options)
@@ -53,21 +53,11 @@ impl Options {
 }
 
 pub(super) fn xgroup(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let known = [
-        ("create", 3..=usize::MAX),
-        ("setid", 3..=usize::MAX),
-        ("destroy", 2..=2),
-        ("createconsumer", 3..=3),
-        ("delconsumer", 3..=3),
-        ("help", 0..=0),
-    ];
-    let subcommand = Subcommand::parse(&mut args, &known)?;
-    if subcommand.name == "help" {
-        return Ok(help(HELP));
-    }
+    let all = args;
+    let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
     // The third word is an ID or a consumer.
     let (key, name, word) = (args.word()?, args.word()?, &args.next().cloned().unwrap_or_default());
-    let Options { mkstream, entries_read } = Options::parse(args, &subcommand)?;
+    let Options { mkstream, entries_read } = Options::parse(args, subcommand == "CREATE", all)?;
     let mut stream = match Stream::open(db, key)? {
         Some(stream) => stream,
         None if mkstream => Stream::create(db, key)?,
@@ -78,33 +68,33 @@ pub(super) fn xgroup(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
             );
         }
     };
-    match (subcommand.name, stream.group(db, name)?) {
-        ("create", _) if args.len() > 3 => Err(subcommand.syntax_error()),
-        ("create", existing) => {
+    match (subcommand, stream.group(db, name)?) {
+        ("CREATE", _) if args.len() > 3 => Err(subcommand::syntax_error(all).into()),
+        ("CREATE", existing) => {
             let last_id = if word == "$" { stream.meta.last_id } else { strict_id(word)? };
             if existing.is_some() {
                 return fail("BUSYGROUP Consumer Group name already exists");
             }
             let mut group = stream.create_group(db, name)?;
-            (group.state.last_id, group.state.entries_read) = (last_id, entries_read);
+            group.set_position(last_id, entries_read);
             db.notify(b't', "xgroup-create", key);
             group.save(db, stream).map(|()| Reply::OK)
         }
-        ("destroy", None) => Ok(Reply::Integer(0)),
-        ("destroy", Some(group)) => {
+        ("DESTROY", None) => Ok(Reply::Integer(0)),
+        ("DESTROY", Some(group)) => {
             db.notify(b't', "xgroup-destroy", key);
             group.destroy(db, stream).map(|()| Reply::Integer(1))
         }
         (_, None) => Err(no_group(key, name)),
-        ("setid", _) if args.len() > 2 => Err(subcommand.syntax_error()),
-        ("setid", Some(mut group)) => {
+        ("SETID", _) if args.len() > 2 => Err(subcommand::syntax_error(all).into()),
+        ("SETID", Some(mut group)) => {
             let last_id = if word == "$" { stream.meta.last_id } else { any_id(word, 0)? };
-            (group.state.last_id, group.state.entries_read) = (last_id, entries_read);
+            group.set_position(last_id, entries_read);
             db.notify(b't', "xgroup-setid", key);
             stream.wake_clients();
             group.save(db, stream).map(|()| Reply::OK)
         }
-        ("createconsumer", Some(group)) => create_consumer(db, stream, group, word),
+        ("CREATECONSUMER", Some(group)) => create_consumer(db, stream, group, word),
         (_, Some(group)) => delete_consumer(db, stream, group, word),
     }
 }

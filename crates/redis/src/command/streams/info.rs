@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 
-use super::{
-    NO_SUCH_KEY, Subcommand, entries_reply, entry_reply, fail, help, id_reply, no_group, or_unlimited,
-    pending::PENDING_BYTES,
-};
+use super::{NO_SUCH_KEY, entries_reply, entry_reply, fail, id_reply, no_group, or_unlimited, pending::PENDING_BYTES};
 use crate::{
-    command::{Arguments, Outcome},
+    command::{
+        Arguments, Outcome,
+        subcommand::{self, Subcommand},
+    },
     data::{
         Db, Result,
         stream::{BATCH_LEN, Consumer, Group, Id, Stream},
@@ -16,16 +16,15 @@ use crate::{
     resp::Reply,
 };
 
-const HELP: &[&str] = &[
-    "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "CONSUMERS <key> <group>",
-    "    List a group's consumers.",
-    "GROUPS <key>",
-    "    List a stream's consumer groups.",
-    "STREAM <key> [FULL [COUNT <count>]]",
-    "    Describe a stream. FULL adds its entries, groups, consumers and pending entries.",
-    "HELP",
-    "    Show this text.",
+pub(super) const SUBCOMMANDS: &[Subcommand] = &[
+    ("CONSUMERS", 4, "<key> <group>", "List a group's consumers."),
+    ("GROUPS", 3, "<key>", "List a stream's consumer groups."),
+    (
+        "STREAM",
+        -3,
+        "<key> [FULL [COUNT <count>]]",
+        "Describe a stream. FULL adds its entries, groups, consumers and pending entries.",
+    ),
 ];
 
 /// Default length of the lists in the full description.
@@ -33,26 +32,19 @@ const FULL_COUNT: u64 = 10;
 
 type Field = (&'static str, Reply);
 
-fn map(fields: impl IntoIterator<Item = Field>) -> Reply {
-    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect())
-}
-
 pub(super) fn xinfo(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    let known = [("stream", 1..=usize::MAX), ("groups", 1..=1), ("consumers", 2..=2), ("help", 0..=0)];
-    let subcommand = Subcommand::parse(&mut args, &known)?;
-    if subcommand.name == "help" {
-        return Ok(help(HELP));
-    }
+    let all = args;
+    let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
     let Some(stream) = Stream::open(db, args.word()?)? else { return fail(NO_SUCH_KEY) };
-    match (subcommand.name, args.len()) {
-        ("groups", _) => groups(db, &stream),
-        ("consumers", _) => consumers(db, &stream, args.word()?),
+    match (subcommand, args.len()) {
+        ("GROUPS", _) => groups(db, &stream),
+        ("CONSUMERS", _) => consumers(db, &stream, args.word()?),
         (_, 0) => overview(db, &stream),
         (_, 1) if args.accept("FULL") => full(db, &stream, FULL_COUNT),
         (_, 3) if args.accept("FULL") && args.accept("COUNT") => {
             full(db, &stream, u64::try_from(args.integer()?).map_or(FULL_COUNT, or_unlimited))
         }
-        _ => Err(subcommand.syntax_error()),
+        _ => Err(subcommand::syntax_error(all).into()),
     }
 }
 
@@ -84,7 +76,7 @@ fn overview(db: &mut Db<'_>, stream: &Stream) -> Outcome {
         Ok(stream.range(db, Id::MIN..=Id::MAX, reverse, 1)?.pop().map_or(Reply::Null, entry_reply))
     };
     let rest = [groups, ("first-entry", end(false)?), ("last-entry", end(true)?)];
-    Ok(map(stream_fields(db, stream)?.into_iter().chain(rest)))
+    Ok(Reply::map(stream_fields(db, stream)?.into_iter().chain(rest)))
 }
 
 fn groups(db: &mut Db<'_>, stream: &Stream) -> Outcome {
@@ -95,7 +87,7 @@ fn groups(db: &mut Db<'_>, stream: &Stream) -> Outcome {
             ("consumers", Reply::count(group.state.consumers)),
             ("pending", Reply::count(group.state.pending)),
         ];
-        groups.push(map(fields.into_iter().chain(progress_fields(db, stream, &group)?)));
+        groups.push(Reply::map(fields.into_iter().chain(progress_fields(db, stream, &group)?)));
     }
     Ok(Reply::Array(groups))
 }
@@ -104,7 +96,7 @@ fn consumers(db: &mut Db<'_>, stream: &Stream, name: &Bytes) -> Outcome {
     let (group, now) = (stream.group(db, name)?.ok_or_else(|| no_group(stream.key(), name))?, unix_millis());
     let describe = |(name, Consumer { seen_at, pending })| {
         let idle = Reply::Integer(now.saturating_sub(seen_at).max(0));
-        map([("name", Reply::Bulk(name)), ("pending", Reply::count(pending)), ("idle", idle)])
+        Reply::map([("name", Reply::Bulk(name)), ("pending", Reply::count(pending)), ("idle", idle)])
     };
     Ok(Reply::Array(group.consumers(db)?.into_iter().map(describe).collect()))
 }
@@ -116,7 +108,7 @@ fn full(db: &mut Db<'_>, stream: &Stream, count: u64) -> Outcome {
         let mut consumers = Vec::new();
         for (name, consumer) in group.consumers(db)? {
             let pending = pending(db, &group, Some(&name), count)?;
-            consumers.push(map([
+            consumers.push(Reply::map([
                 ("name", Reply::Bulk(name)),
                 ("seen-time", Reply::Integer(consumer.seen_at)),
                 ("pel-count", Reply::count(consumer.pending)),
@@ -130,10 +122,12 @@ fn full(db: &mut Db<'_>, stream: &Stream, count: u64) -> Outcome {
             ("pending", pending(db, &group, None, count)?),
             ("consumers", Reply::Array(consumers)),
         ]);
-        groups.push(map(fields));
+        groups.push(Reply::map(fields));
     }
     let entries = entries_reply(stream.range(db, Id::MIN..=Id::MAX, false, count)?);
-    Ok(map(stream_fields(db, stream)?.into_iter().chain([("entries", entries), ("groups", Reply::Array(groups))])))
+    Ok(Reply::map(
+        stream_fields(db, stream)?.into_iter().chain([("entries", entries), ("groups", Reply::Array(groups))]),
+    ))
 }
 
 /// Lists the first pending entries of a consumer, or of a group together with their consumers.

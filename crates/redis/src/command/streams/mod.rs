@@ -7,8 +7,6 @@ mod read;
 
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
-
 use super::{Arguments, Flags, Keys, Outcome, Spec};
 use crate::{
     data::{
@@ -35,12 +33,12 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec::read(read::XREAD_AGAIN, -4, AFTER_STREAMS, read::xread).with(Flags::BLOCKING).with(Flags::INTERNAL),
     Spec::write("xreadgroup", -7, AFTER_STREAMS, read::xread).with(Flags::BLOCKING),
     Spec::write(read::XREADGROUP_AGAIN, -7, AFTER_STREAMS, read::xread).with(Flags::BLOCKING).with(Flags::INTERNAL),
-    Spec::write("xgroup", -2, AFTER_SUBCOMMAND, groups::xgroup),
+    Spec::write("xgroup", -2, AFTER_SUBCOMMAND, groups::xgroup).with_subcommands(groups::SUBCOMMANDS),
     Spec::write("xack", -4, Keys::ONE, pending::xack),
     Spec::read("xpending", -3, Keys::ONE, pending::xpending),
     Spec::write("xclaim", -6, Keys::ONE, pending::xclaim),
     Spec::write("xautoclaim", -6, Keys::ONE, pending::xautoclaim),
-    Spec::read("xinfo", -2, AFTER_SUBCOMMAND, info::xinfo),
+    Spec::read("xinfo", -2, AFTER_SUBCOMMAND, info::xinfo).with_subcommands(info::SUBCOMMANDS),
 ];
 
 const NO_SUCH_KEY: &str = "ERR no such key";
@@ -299,34 +297,4 @@ fn no_key_or_group(key: &[u8], group: &[u8], context: &str) -> Failure {
 /// Returns the error for a group that a stream does not have.
 fn no_group(key: &[u8], group: &[u8]) -> Failure {
     Reply::error(format!("NOGROUP No such consumer group '{}' for key name '{}'", shown(group), shown(key))).into()
-}
-
-/// The second word of `XGROUP` or `XINFO`.
-struct Subcommand<'a> {
-    command: &'static str,
-    /// The name in lower case.
-    name: &'static str,
-    word: &'a Bytes,
-}
-
-impl<'a> Subcommand<'a> {
-    /// Consumes one of the `known` subcommands, each of which has a range for its number of arguments.
-    fn parse(args: &mut Arguments<'a>, known: &[(&'static str, RangeInclusive<usize>)]) -> Result<Subcommand<'a>> {
-        let (command, word) = (args.command, args.word()?);
-        match known.iter().find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes())) {
-            Some((name, arity)) if arity.contains(&args.len()) => Ok(Subcommand { command, name, word }),
-            Some((name, _)) => Err(error::wrong_number(&format!("{command}|{name}")).into()),
-            None => Err(error::unknown_subcommand(word, &command.to_ascii_uppercase()).into()),
-        }
-    }
-
-    fn syntax_error(&self) -> Failure {
-        let (name, command) = (shown(self.word), self.command.to_ascii_uppercase());
-        Reply::error(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP."))
-            .into()
-    }
-}
-
-fn help(lines: &[&'static str]) -> Reply {
-    Reply::Array(lines.iter().copied().map(Reply::status).collect())
 }

@@ -261,6 +261,12 @@ impl Group {
         stream.save(db)
     }
 
+    /// Moves the group's cursor. [`Group::save`] then writes even if nothing has changed, because only a write carries
+    /// a keyspace event.
+    pub(crate) fn set_position(&mut self, last_id: Id, entries_read: Option<u64>) {
+        (self.state.last_id, self.state.entries_read, self.stored) = (last_id, entries_read, None);
+    }
+
     /// Deletes all of the group's rows, and saves its stream.
     pub(crate) fn destroy(self, db: &mut Db<'_>, mut stream: Stream) -> Result<()> {
         for rows in b"cpq".map(|letter| self.rows(letter)) {

@@ -168,8 +168,6 @@ impl Connection {
     }
 
     /// Reads a reply. A timeout or a closed connection becomes a line that no server sends.
-    ///
-    /// Negative zero becomes zero, because Coracle does not store the sign of that score.
     pub(super) fn read(&mut self) -> Value {
         let mut line = Vec::new();
         if !matches!(self.0.read_until(b'\n', &mut line), Ok(3..)) {
@@ -181,12 +179,19 @@ impl Connection {
                 let mut bytes = vec![0; len + 2];
                 self.0.read_exact(&mut bytes).unwrap();
                 bytes.truncate(len);
-                Value::Bulk(if bytes == b"-0" { b"0".to_vec() } else { bytes })
+                Value::Bulk(str::from_utf8(&bytes).ok().and_then(score).map_or(bytes, String::into_bytes))
             }
             (kind @ ('*' | '~' | '>'), Ok(len)) => Value::Items(kind, (0..len).map(|_| self.read()).collect()),
             ('%', Ok(len)) => Value::Items('%', (0..2 * len).map(|_| self.read()).collect()),
-            _ if line == ",-0" => Value::Line(",0".to_owned()),
+            (',', _) => Value::Line(score(&line[1..]).map_or(line, |score| format!(",{score}"))),
             _ => Value::Line(line),
         }
     }
+}
+
+/// Normalizes the scores that the servers spell differently. Coracle does not store the sign of zero, and prints the
+/// shortest form of a huge number, as Redis does since 7.2.
+fn score(text: &str) -> Option<String> {
+    let number = text.parse::<f64>().ok().filter(|_| text == "-0" || text.contains("e+"))?;
+    Some((number + 0.0).to_string())
 }
