@@ -193,8 +193,9 @@ impl Discovery {
     /// Returns the cluster for a client that has connected to `local`. Waits briefly for an election in progress.
     pub(crate) async fn view(&self, local: Option<SocketAddr>) -> View {
         let deadline = Instant::now() + ELECTION_WAIT;
+        let known_leader = || self.topology.as_ref().map_or(Some(1), |topology| topology.leader());
         let (members, leader) = loop {
-            let leader = self.topology.as_ref().map_or(Some(1), |topology| topology.leader());
+            let leader = known_leader();
             let members = self.members().await;
             let live = leader.filter(|leader| members.iter().any(|it| it.id == *leader && it.is_reachable));
             let Some(topology) = self.topology.as_ref().filter(|_| live.is_none()) else { break (members, live) };
@@ -202,7 +203,7 @@ impl Discovery {
                 break (members, None);
             }
         };
-        let view = choose(&members, leader, local);
+        let view = choose(&members, leader, known_leader().is_some(), local);
         self.announce(&view, local);
         view
     }
@@ -282,7 +283,9 @@ fn has_majority(members: &[Member]) -> bool {
 }
 
 /// Chooses the master, given the leader if it has responded. Nodes that see the same members agree.
-fn choose(members: &[Member], leader: Option<u64>, local: Option<SocketAddr>) -> View {
+///
+/// A node that `has_leader` is connected, even if its peers are too slow to answer the survey.
+fn choose(members: &[Member], leader: Option<u64>, has_leader: bool, local: Option<SocketAddr>) -> View {
     let local_ip = local.map_or(Ipv4Addr::LOCALHOST.into(), |local| local.ip().to_canonical());
     // A member that has lost a leader which others still follow cannot serve clients.
     let is_led = members.iter().any(|member| member.has_leader);
@@ -294,7 +297,7 @@ fn choose(members: &[Member], leader: Option<u64>, local: Option<SocketAddr>) ->
         Some(Endpoint { id, host, port, is_self, is_up, applied_index })
     };
     let endpoints: Vec<Endpoint> = members.iter().filter_map(endpoint).collect();
-    let is_connected = has_majority(members) || members.iter().any(|it| leader == Some(it.id) && !it.is_self);
+    let is_connected = has_leader || has_majority(members);
     let candidates = endpoints.iter().filter(|endpoint| is_connected && endpoint.is_up);
     let master = candidates.min_by_key(|endpoint| (leader != Some(endpoint.id), endpoint.id)).cloned();
     let own_id = members.iter().find(|member| member.is_self).map_or(0, |member| member.id);

@@ -38,9 +38,14 @@ pub(crate) fn wrong_number(command: &str) -> Reply {
     Reply::error(format!("ERR wrong number of arguments for '{command}' command"))
 }
 
+/// Returns the start of a client's word, escaped for an error.
+pub(crate) fn shown(word: &[u8]) -> String {
+    word[..word.len().min(SHOWN_BYTES)].escape_ascii().to_string()
+}
+
 /// Returns the error for an unknown second word of a command. `command` is in upper case.
 pub(crate) fn unknown_subcommand(name: &[u8], command: &str) -> Reply {
-    let name = name[..name.len().min(SHOWN_BYTES)].escape_ascii();
+    let name = shown(name);
     Reply::error(format!("ERR unknown subcommand '{name}'. Try {command} HELP."))
 }
 

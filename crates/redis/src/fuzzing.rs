@@ -17,7 +17,8 @@ use crate::{
 
 const LIMITS: RequestLimits = RequestLimits { words_max: 1000, bytes_max: 1 << 16 };
 /// Keeps endless scripts from slowing the fuzzer down.
-const SCRIPT_LIMITS: Limits = Limits { timeout: Duration::from_millis(50), memory_bytes_max: 4 << 20 };
+const SCRIPT_LIMITS: Limits =
+    Limits { timeout: Duration::from_millis(50), elapsed: Duration::ZERO, memory_bytes_max: 4 << 20 };
 
 /// Decodes requests that arrive in pieces, whose size is the first byte, and executes them.
 ///
@@ -154,6 +155,7 @@ fn execute(requests: &[Request], limits: Limits) -> Vec<Reply> {
         is_read_only: false,
         has_events: true,
         promised: &|_| 0,
+        before_scan: &|| Ok(()),
     };
     let (mut db, mut replies) = (Db::new(settings, 0), Vec::new());
     for request in requests {

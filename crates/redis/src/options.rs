@@ -19,7 +19,7 @@ pub struct Options {
 /// Status of the serving node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// Whether the node is the leader. The leader garbage-collects the elements of deleted and expired collections.
+    /// Whether the node is the leader. Only the leader converts collections and removes orphaned elements.
     pub is_leader: bool,
     /// Fields for the `Raft` section of `INFO`.
     pub fields: Vec<(&'static str, String)>,

@@ -91,7 +91,7 @@ pub struct Expected {
     pub key: Bytes,
     /// The value's [`fingerprint`], or `None` if the key was absent.
     pub value: Option<u64>,
-    /// The key's expiry, if the procedure has read it. [`Expiry::After`] matches any deadline.
+    /// The key's expiry, if the procedure has read it. [`Expiry::After`] matches the deadline that it would set now.
     pub expiry: Option<Expiry>,
 }
 
@@ -168,6 +168,9 @@ pub trait StateReader: Send + Sync {
     /// Returns a number that changes whenever the state is replaced, or `None` while it is incomplete. Reads are valid
     /// only if it is the same before and after them.
     fn epoch(&self) -> Option<u64>;
+
+    /// Returns a number that changes with the newest state. Reads show one state if it is the same before and after.
+    fn generation(&self) -> u64;
 
     /// Returns whether the next read will not block on a device.
     fn is_quick(&self) -> bool;

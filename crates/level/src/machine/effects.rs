@@ -6,7 +6,7 @@ use coracle_storage::Result;
 use super::{
     LevelMachine, command,
     commit::Cause,
-    head::ValueHead,
+    head::{KeyExpiry, ValueHead},
     transaction::{Failure, Transaction, separate},
 };
 use crate::api::{
@@ -45,7 +45,7 @@ impl LevelMachine {
         effects: &Effects,
     ) -> std::result::Result<WriteResponse, Failure> {
         for expected in &effects.expected {
-            if !self.current(&expected.key, |found| is_expected(found, expected))? {
+            if !self.current(&expected.key, |found| self.is_expected(found, expected))? {
                 self.procedures.notify(|| Notice::Conflict(expected.key.clone()));
                 return Ok(WriteResponse::Conflict(Some(expected.key.clone())));
             }
@@ -77,13 +77,13 @@ impl LevelMachine {
         let is_changed = self.commit(index, changes, Cause::Steps)?;
         Ok(WriteResponse::Completed(Revision(if is_changed { index } else { index - 1 }), effects.reply.clone()))
     }
-}
 
-fn is_expected(found: Option<(ValueHead, &[u8])>, expected: &Expected) -> bool {
-    let Some((head, value)) = found else { return expected.value.is_none() };
-    let has_expiry = |expiry| match (expiry, Expiry::from(head.expiry)) {
-        (Expiry::After(_), stored) => matches!(stored, Expiry::At(_)),
-        (expiry, stored) => expiry == stored,
-    };
-    expected.value == Some(fingerprint(value)) && expected.expiry.is_none_or(has_expiry)
+    fn is_expected(&self, found: Option<(ValueHead, &[u8])>, expected: &Expected) -> bool {
+        let Some((head, value)) = found else { return expected.value.is_none() };
+        let has_expiry = |expiry| match expiry {
+            Expiry::After(ttl) => head.expiry == KeyExpiry::At(self.expiry.deadline(ttl)),
+            expiry => expiry == Expiry::from(head.expiry),
+        };
+        expected.value == Some(fingerprint(value)) && expected.expiry.is_none_or(has_expiry)
+    }
 }

@@ -49,6 +49,8 @@ pub struct ProcedureFeed {
 
 /// The state that is not in rows.
 struct Totals {
+    /// Number of times that they were published.
+    generation: u64,
     /// Time of the last time entry.
     time: LogTime,
     /// See [`View::expired_at`].
@@ -88,6 +90,11 @@ impl StateReader for ProcedureFeed {
 
     fn epoch(&self) -> Option<u64> {
         Some(self.epoch.load(Ordering::SeqCst)).filter(|epoch| epoch.is_multiple_of(2))
+    }
+
+    fn generation(&self) -> u64 {
+        let _between_batches = self.pins.lock_write();
+        self.totals.lock().generation
     }
 
     fn is_quick(&self) -> bool {
@@ -161,6 +168,7 @@ pub(super) struct ProcedurePublisher {
 impl ProcedurePublisher {
     pub(super) fn new(kv: &Arc<dyn KvStore>, pins: Arc<Pins>) -> ProcedurePublisher {
         let totals = Totals {
+            generation: 0,
             time: LogTime::ZERO,
             expired_at: None,
             reading: (LogTime::ZERO, Instant::now()),
@@ -216,6 +224,7 @@ impl LevelMachine {
             totals.reading = (self.expiry.current.unwrap_or(time), Instant::now());
         }
         (totals.time, totals.expired_at, totals.is_counted) = (time, self.expiry.expired_at(), counts.is_some());
+        totals.generation += 1;
         counts.unwrap_or_default().clone_into(&mut totals.key_counts);
     }
 

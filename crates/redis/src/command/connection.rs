@@ -3,7 +3,11 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::{Arguments, Flags, Group, Keys, Outcome, Spec};
-use crate::{data::Db, error, resp::Reply};
+use crate::{
+    data::Db,
+    error,
+    resp::{self, Reply},
+};
 
 pub(super) const COMMANDS: &[Spec] = &[
     Spec::constant("asking", 1, |_| Ok(Reply::OK)),
@@ -43,9 +47,6 @@ pub(super) const SERVER_COMMANDS: &[Spec] = &[
 ];
 
 impl Spec {
-    /// Version of Redis whose commands the server follows. Some clients check it.
-    pub(crate) const REDIS_VERSION: &str = "7.2.0";
-
     /// Returns the form in which a client runs the command, as opposed to a script. It has no [index](Spec::index).
     pub(crate) fn for_client(&'static self) -> &'static Spec {
         const INFO: &Spec = &Spec::connection("info", -1, Group::Server);
@@ -58,7 +59,7 @@ impl Spec {
 fn info_in_script(args: Arguments<'_>) -> Result<Reply, Reply> {
     let is_named = |name: &str| args.peek().iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()));
     let is_all = args.is_empty() || ["all", "default", "everything"].into_iter().any(is_named);
-    let server = format!("redis_version:{}\r\nredis_mode:standalone", Spec::REDIS_VERSION);
+    let server = format!("redis_version:{}\r\nredis_mode:standalone", resp::REDIS_VERSION);
     let sections = [
         ("Server", &*server),
         ("Memory", "maxmemory:0\r\nmaxmemory_policy:noeviction"),
@@ -72,7 +73,7 @@ fn lolwut(mut args: Arguments<'_>) -> Result<Reply, Reply> {
     if args.len() > 1 && args.accept("VERSION") {
         args.integer()?;
     }
-    Ok(Reply::Text(format!("\\___/ Coracle {}, Redis ver. {}\n", env!("CARGO_PKG_VERSION"), Spec::REDIS_VERSION)))
+    Ok(Reply::Text(format!("\\___/ Coracle {}, Redis ver. {}\n", env!("CARGO_PKG_VERSION"), resp::REDIS_VERSION)))
 }
 
 /// Every node accepts writes, and none has Redis replicas.

@@ -29,6 +29,7 @@ use bytes::Bytes;
 
 pub(crate) use self::{
     args::{Arguments, Unit},
+    keys::flushed_databases,
     spec::{Flags, Group, Keys, Run, Spec},
     table::all,
 };

@@ -19,7 +19,7 @@ use crate::{
         subcommand::{self, Subcommand},
     },
     cpu,
-    error::{self, SHOWN_BYTES},
+    error::{self, shown},
     monitor::{Client, Details, Unblock},
     resp::{Protocol, Reply},
 };
@@ -223,10 +223,6 @@ fn kind(word: &[u8]) -> Result<String, Reply> {
     let kinds = ["NORMAL", "PUBSUB", "MASTER", "REPLICA", "SLAVE"];
     let kind = kinds.into_iter().find(|kind| word.eq_ignore_ascii_case(kind.as_bytes()));
     kind.map(str::to_owned).ok_or_else(|| Reply::error(format!("ERR Unknown client type '{}'", shown(word))))
-}
-
-fn shown(word: &[u8]) -> String {
-    word[..word.len().min(SHOWN_BYTES)].escape_ascii().to_string()
 }
 
 fn text(address: Option<SocketAddr>) -> String {

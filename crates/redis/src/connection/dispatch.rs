@@ -99,8 +99,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 spec.name
             )));
         }
-        if spec.has(Flags::SCRIPTING) && !self.node.services.scripts.is_enabled {
-            return Err(Reply::error("ERR scripting is disabled on this server"));
+        if spec.has(Flags::SCRIPTING) {
+            self.node.services.scripts.check_enabled()?;
         }
         Ok(spec)
     }

@@ -234,7 +234,9 @@ impl Flow {
     fn can_invoke(&self) -> bool {
         let has_direct = self.writes_in_flight > self.procedures_in_flight || !self.reads.is_empty();
         let is_next = !has_direct && self.reads_in_flight == 0 && self.queries.len() <= LOGGED_KEYS_MAX;
-        is_next && self.node.caller.has_executor() && self.node.caller.access.is_writer()
+        // The reads before it would run on the executor, and their replies may have to go through the log.
+        let has_long_read = || self.queries.iter().any(|(_, query)| !query.is_short_read());
+        is_next && !has_long_read() && self.node.caller.has_executor() && self.node.caller.access.is_writer()
     }
 
     /// Ends the wait of a blocking command, if there is one. Returns whether this was the case.

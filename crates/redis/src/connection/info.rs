@@ -9,11 +9,11 @@ use std::{
 use coracle_level::KeyRange;
 
 use crate::{
-    command::{self, Arguments, Spec},
+    command::{self, Arguments},
     cpu,
     data::keys::{self, DATABASES},
     node::Node,
-    resp::Reply,
+    resp::{self, Reply},
 };
 
 /// A section's name, and the function that writes its fields.
@@ -75,7 +75,7 @@ pub(super) fn info(node: &Node, args: Arguments<'_>) -> Reply {
 
 fn server(node: &Node, text: &mut Text) {
     let uptime = node.started.elapsed().as_secs();
-    text.field("redis_version", Spec::REDIS_VERSION);
+    text.field("redis_version", resp::REDIS_VERSION);
     text.field("redis_mode", "standalone");
     text.field("server_name", "coracle");
     text.field("coracle_version", env!("CARGO_PKG_VERSION"));

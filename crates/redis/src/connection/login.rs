@@ -14,7 +14,7 @@ use crate::{access::Credentials, command::Arguments, error, resp::Reply};
 
 /// Name of the user if a client sends only a password.
 pub(super) const DEFAULT_USER: &str = "default";
-/// Maximum time until a client has logged in, so that strangers cannot occupy all connections.
+/// Maximum time until a client has logged in, so that idle clients cannot occupy all connections.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {

@@ -46,7 +46,7 @@ use crate::{
 
 /// Limits of a request. A transaction of the largest size fits.
 const REQUEST: RequestLimits = RequestLimits { words_max: 1 << 20, bytes_max: 9 << 20 };
-/// Limits of a request before the login, so that strangers cannot fill the memory.
+/// Limits of a request before the login, so that unauthenticated clients cannot fill the memory.
 const FIRST_REQUEST: RequestLimits = RequestLimits { words_max: 64, bytes_max: 16 << 10 };
 /// Free space in the input buffer before a read. It grows while the client fills it.
 const READ_BYTES: (usize, usize) = (4 << 10, 64 << 10);
@@ -62,7 +62,7 @@ const BUFFERS_MAX: usize = 512 << 20;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum time for sending the last replies on a node that has lost its majority.
-const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// See the module.
 pub(crate) struct Connection<S> {
@@ -144,11 +144,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             () = poll_fn(|cx| usage.poll_cut_off(cx)) => {}
             ended = self.serve() => return ended,
         }
-        timeout(FAREWELL_TIMEOUT, self.say_farewell()).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        timeout(CLOSE_TIMEOUT, self.send_last_replies()).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
     /// Closes the connection of a node that has lost its majority, after an error for the oldest command in flight.
-    async fn say_farewell(&mut self) -> io::Result<()> {
+    async fn send_last_replies(&mut self) -> io::Result<()> {
         // Otherwise, a part of the output may have been written already.
         if self.output.is_empty() {
             self.encode_replies(WRITE_BYTES);

@@ -163,8 +163,7 @@ fn latency(mut args: Arguments<'_>) -> Result<Reply, Reply> {
     Ok(match subcommand::parse(&mut args, LATENCY)? {
         "DOCTOR" => Reply::Text("Latency monitoring is disabled. Use SLOWLOG or the node's metrics.\n".to_owned()),
         "GRAPH" => {
-            let event = args.word()?;
-            let event = event[..event.len().min(error::SHOWN_BYTES)].escape_ascii();
+            let event = error::shown(args.word()?);
             return Err(Reply::error(format!("ERR No samples available for event '{event}'")));
         }
         "HISTOGRAM" => Reply::Map(Vec::new()),

@@ -8,9 +8,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Connection, Transaction, calls::Muted};
 use crate::{
-    command::{Arguments, Spec},
+    command::Arguments,
     error,
-    resp::{Protocol, Reply},
+    resp::{self, Protocol, Reply},
 };
 
 /// Maximum length of a client's name, and of its library's name and version.
@@ -99,7 +99,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let id = i64::try_from(self.session.id).unwrap_or(i64::MAX);
         Ok(Reply::Map(vec![
             (text("server"), text("redis")),
-            (text("version"), text(Spec::REDIS_VERSION)),
+            (text("version"), text(resp::REDIS_VERSION)),
             (text("proto"), Reply::Integer(version)),
             (text("id"), Reply::Integer(id)),
             (text("mode"), text("standalone")),

@@ -1,6 +1,9 @@
 //! A procedure's view of the store: what it has read, what it has written, and what that has cost.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use coracle_level::{
@@ -47,6 +50,8 @@ pub(crate) struct Settings<'a> {
     pub(crate) has_events: bool,
     /// Returns how many of a key's elements are promised to clients that have been blocked for longer.
     pub(crate) promised: &'a dyn Fn(&[u8]) -> u64,
+    /// Called before a scan of keys, whose result is not validated afterwards.
+    pub(crate) before_scan: &'a dyn Fn() -> coracle_level::Result<()>,
 }
 
 /// A message published by a command.
@@ -105,6 +110,8 @@ pub(crate) struct Db<'a> {
     pub(super) database: u32,
     /// Whether the current command is part of a transaction or script.
     pub(crate) is_nested: bool,
+    /// The time at which the first script began. All of a transaction's scripts share one timeout.
+    pub(crate) scripts_started: Option<Instant>,
     pub(super) seen: BTreeMap<Bytes, Seen>,
     pub(super) writes: Overlay,
     /// The write that each write has replaced, oldest first.
@@ -121,6 +128,7 @@ impl<'a> Db<'a> {
             settings,
             database,
             is_nested: false,
+            scripts_started: None,
             seen: BTreeMap::new(),
             writes: Overlay::default(),
             undo: Vec::new(),

@@ -36,7 +36,7 @@ pub(crate) fn stored(database: u32, name: &Bytes) -> Bytes {
 /// Returns the database and the client's name of a store key, or `None` for an internal row.
 pub(crate) fn named(key: &Bytes) -> Option<(u32, Bytes)> {
     let Some(rest) = key.strip_prefix(SPACES) else { return (!is_reserved(key)).then(|| (0, key.clone())) };
-    let (database, name) = split_number(rest)?;
+    let (database, name) = split_at_colon(rest)?;
     Some((u32::try_from(database).ok()?, key.slice_ref(name)))
 }
 
@@ -62,12 +62,12 @@ pub(crate) fn with_len(mut out: Vec<u8>, bytes: &[u8]) -> Vec<u8> {
 
 /// Splits bytes from [`with_len`] into the first part and the bytes after it.
 pub(crate) fn split_len(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (len, rest) = split_number(bytes)?;
+    let (len, rest) = split_at_colon(bytes)?;
     rest.split_at_checked(len)
 }
 
 /// Accepts only canonical numbers, because another form, such as 03, would be a second name for the same key.
-fn split_number(bytes: &[u8]) -> Option<(usize, &[u8])> {
+fn split_at_colon(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let colon = bytes.iter().position(|byte| *byte == b':')?;
     Some((usize::try_from(number::integer(&bytes[..colon])?).ok()?, &bytes[colon + 1..]))
 }

@@ -155,6 +155,7 @@ impl Db<'_> {
         let rows = Rows::internal(keys::stored(self.database, &Bytes::new()));
         let range = if self.database == 0 { range } else { rows.range(range) };
         self.settings.user.map_or(Ok(()), |user| user.check_range(&range))?;
+        (self.settings.before_scan)()?;
         let mut ranges = if self.database == 0 { around_reserved(range) } else { vec![range] };
         if !reverse {
             ranges.reverse();
@@ -206,6 +207,14 @@ impl Db<'_> {
         keys.sort_unstable();
         keys.dedup();
         Ok(Box::new(Block { kind, keys, timeout, request: None }))
+    }
+}
+
+/// Returns the store keys of a database's keys.
+pub(crate) fn database_ranges(database: u32) -> Vec<KeyRange> {
+    match database {
+        0 => around_reserved(KeyRange::all()),
+        _ => vec![KeyRange::prefix(keys::stored(database, &Bytes::new()))],
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) use self::{
     collection::Collection,
     db::{Changes, Db, Event, Layout, Message, Settings},
     head::{Head, Kind},
-    keyspace::Object,
+    keyspace::{Object, database_ranges},
     overlay::{Layered, Overlay},
     rows::{Rows, Scan},
     source::{LocalSource, RemoteSource, Source},

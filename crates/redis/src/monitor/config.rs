@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{data::keys::DATABASES, error::SHOWN_BYTES, number, resp::Reply};
+use crate::{data::keys::DATABASES, error, number, resp::Reply};
 
 /// The option that the pub/sub hub stores, because it applies to the whole cluster.
 pub(crate) const EVENTS_OPTION: &str = "notify-keyspace-events";
@@ -141,7 +141,7 @@ impl Config {
     pub(crate) fn parse<'a>(&self, pairs: &'a [[Bytes; 2]]) -> Result<Change<'a>, Reply> {
         let mut change = Change::default();
         for (number, [name, value]) in pairs.iter().enumerate() {
-            let shown = name[..name.len().min(SHOWN_BYTES)].escape_ascii();
+            let shown = error::shown(name);
             let failed = |why: &str| {
                 Reply::error(format!("ERR CONFIG SET failed (possibly related to argument '{shown}') - {why}"))
             };

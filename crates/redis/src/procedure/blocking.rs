@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 
-use super::{Caller, Invocation, Outcome};
+use super::{Caller, Invocation, Outcome, router::Router};
 use crate::{command, resp::Reply};
 
 /// Approximate size of a wait in memory for each word of its request.
@@ -76,6 +76,15 @@ impl Wait {
     }
 }
 
+/// Gives up a client's place in the leader's queues when it is dropped, unless its command has ended.
+struct Departure<'a>(Option<&'a Router>, u64);
+
+impl Drop for Departure<'_> {
+    fn drop(&mut self) {
+        self.0.inspect(|router| router.leave(self.1));
+    }
+}
+
 async fn run(
     caller: Arc<Caller>,
     at: ReadAt,
@@ -84,10 +93,11 @@ async fn run(
 ) -> Option<Result<Reply, Error>> {
     let (waiter, started) = (caller.procedures.waiting.join(), Instant::now());
     invocation.waiter = Some(waiter.id);
-    loop {
+    let mut departure = Departure(caller.procedures.router.as_deref(), waiter.id);
+    let reply = loop {
         let (mut block, reply) = match caller.invoke(at, invocation.clone()).await {
             Ok(Outcome::Blocked(block, reply)) => (block, reply),
-            outcome => return Some(outcome.map(Outcome::into_reply)),
+            outcome => break outcome.map(Outcome::into_reply),
         };
         if let Some(request) = block.request.take() {
             invocation.requests = vec![request];
@@ -105,8 +115,10 @@ async fn run(
         tokio::select! {
             biased;
             _ = &mut stopped => return None,
-            () = timeout => return Some(Ok(Reply::Encoded(reply))),
+            () = timeout => break Ok(Reply::Encoded(reply)),
             () = waiter.sleep(*block) => {}
         }
-    }
+    };
+    departure.0 = None;
+    Some(reply)
 }

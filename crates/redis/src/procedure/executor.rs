@@ -5,6 +5,7 @@
 //! failed procedures again in their order.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, HashSet, VecDeque},
     mem,
     panic::{self, AssertUnwindSafe},
@@ -24,8 +25,8 @@ use tokio::runtime;
 
 use super::{
     Invocation, Outcome,
-    invocation::{Execution, Place},
-    link::{Event, Handle, Link},
+    invocation::{Execution, Site},
+    link::{Event, ExecutorHandle, Link},
     message::{self, Message, Order, TicketKey, ticket_key},
     outbox::{self, Outbox},
     tickets::Tickets,
@@ -50,7 +51,7 @@ const INLINE_BYTES_MAX: (usize, usize) = (200, 16 << 10);
 /// Number of completed procedures to remember, at least.
 const COMPLETED_KEPT: usize = 4096;
 /// The pipeline number of signals, whose answers do not matter.
-const SIGNAL: u64 = 0;
+const UNANSWERED: u64 = 0;
 
 /// A procedure in the executor.
 pub(super) struct Job {
@@ -105,7 +106,7 @@ pub(super) struct Executor {
     proposals: BTreeMap<u64, Proposal>,
     proposed_bytes: usize,
     next_number: u64,
-    /// Their writes.
+    /// The writes of the entries in flight.
     pending: Overlay,
     /// Jobs whose entries were rejected, with the answers, by number.
     rejected: BTreeMap<u64, (Job, Result<WriteResponse>)>,
@@ -128,7 +129,7 @@ impl Executor {
         services: Arc<Services>,
         tickets: Arc<Tickets>,
         waiting: Arc<Waiting>,
-    ) -> Option<Handle<Job>> {
+    ) -> Option<ExecutorHandle> {
         let link = Arc::new(Link::new(kv.pipeline().unwrap_or_else(|| Box::new(KvPipeline::new(kv.clone())))));
         let executor = Executor {
             link: link.clone(),
@@ -142,7 +143,7 @@ impl Executor {
             queue: VecDeque::new(),
             proposals: BTreeMap::new(),
             proposed_bytes: 0,
-            next_number: SIGNAL + 1,
+            next_number: UNANSWERED + 1,
             pending: Overlay::default(),
             rejected: BTreeMap::new(),
             is_draining: false,
@@ -155,16 +156,17 @@ impl Executor {
         let builder = thread::Builder::new().name("redis-executor".to_owned()).stack_size(STACK_BYTES);
         let spawned = builder.spawn(move || executor.run(&receiver));
         let spawned = spawned.inspect_err(|error| tracing::error!(%error, "failed to start the Redis executor"));
-        Some(Handle::new(link, events, spawned.ok()?.thread().clone(), tickets))
+        Some(ExecutorHandle::new(link, events, spawned.ok()?.thread().clone(), tickets))
     }
 
-    fn run(mut self, events: &mpsc::Receiver<Event<Job>>) {
+    fn run(mut self, events: &mpsc::Receiver<Event>) {
         let runtime = self.runtime.clone();
         let _entered = runtime.enter();
         loop {
             loop {
                 match events.try_recv() {
                     Ok(Event::Job(job)) => self.accept(job),
+                    Ok(Event::Left(waiter)) => self.turns.leave(waiter),
                     Ok(Event::Answer(number, answer)) => self.settle(number, answer),
                     Err(mpsc::TryRecvError::Empty) => break,
                     Err(mpsc::TryRecvError::Disconnected) => return,
@@ -257,9 +259,16 @@ impl Executor {
         let below = LocalSource { state: &*self.state, at: None, remote: Some(remote) };
         let source = Layered { pending: &self.pending, below: &below };
         let promised = |key: &[u8]| self.turns.promised(key, job.invocation.waiter);
-        let place = Place { promised: &promised, ..Place::new(&self.services, &source, Layout::Versioned) };
+        // Nothing else tells this node that it lags, or that it is no longer the leader.
+        let barrier = LazyCell::new(|| self.runtime.block_on(self.kv.contains_many(ReadAt::Linearizable, Vec::new())));
+        let before_scan = || barrier.as_ref().map(drop).map_err(Error::clone);
+        let site = Site {
+            promised: &promised,
+            before_scan: &before_scan,
+            ..Site::new(&self.services, &source, Layout::Versioned)
+        };
         // One command's bug must not end the thread on which all others depend.
-        let execution = panic::catch_unwind(AssertUnwindSafe(|| job.invocation.execute(place))).unwrap_or_else(|_| {
+        let execution = panic::catch_unwind(AssertUnwindSafe(|| job.invocation.execute(site))).unwrap_or_else(|_| {
             let error = Error::Rejected("internal error while executing the command".to_owned());
             Execution { outcome: Err(error), changes: Changes::default(), cost: 0 }
         });
@@ -377,7 +386,7 @@ impl Executor {
             return self.tickets.fail(job.key(), false, error);
         }
         let update = WriteRequest::Signal(message::encode(&Message::Failed(job.key(), error)));
-        self.link.push(SIGNAL, None, Call::Update { update, once: None });
+        self.link.push(UNANSWERED, None, Call::Update { update, once: None });
         self.group.get_or_insert_with(Instant::now);
     }
 }

@@ -16,6 +16,9 @@ use crate::{
 /// Maximum size of a procedure's replies.
 const REPLY_BYTES_MAX: usize = 256 << 20;
 
+const SHORT_READS: &str = "exists get hexists hget hlen lindex llen pttl scard sismember strlen ttl type xlen zcard \
+                           zcount zrank zrevrank zscore";
+
 /// A command or a transaction, with everything that its execution needs to know about the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Invocation {
@@ -89,20 +92,29 @@ impl Outcome {
     }
 }
 
-/// The place where a procedure runs. [`Settings`] describes the fields.
+/// The environment in which a procedure runs. [`Settings`] describes the fields.
 #[derive(Clone, Copy)]
-pub(super) struct Place<'a> {
+pub(super) struct Site<'a> {
     pub(super) services: &'a Services,
     pub(super) source: &'a dyn Source,
     pub(super) layout: Layout,
     pub(super) budget: usize,
     pub(super) is_read_only: bool,
     pub(super) promised: &'a dyn Fn(&[u8]) -> u64,
+    pub(super) before_scan: &'a dyn Fn() -> Result<(), Error>,
 }
 
-impl<'a> Place<'a> {
-    pub(super) fn new(services: &'a Services, source: &'a dyn Source, layout: Layout) -> Place<'a> {
-        Place { services, source, layout, budget: usize::MAX, is_read_only: false, promised: &|_| 0 }
+impl<'a> Site<'a> {
+    pub(super) fn new(services: &'a Services, source: &'a dyn Source, layout: Layout) -> Site<'a> {
+        Site {
+            services,
+            source,
+            layout,
+            budget: usize::MAX,
+            is_read_only: false,
+            promised: &|_| 0,
+            before_scan: &|| Ok(()),
+        }
     }
 }
 
@@ -115,12 +127,19 @@ pub(super) struct Execution {
 }
 
 impl Invocation {
+    /// Returns whether the procedure is a read of one element or number.
+    pub(crate) fn is_short_read(&self) -> bool {
+        let is_short = |name: &Bytes| SHORT_READS.split(' ').any(|short| name.eq_ignore_ascii_case(short.as_bytes()));
+        self.requests.iter().all(|request| request.first().is_some_and(is_short))
+    }
+
     /// Runs the procedure, without any effect on the store.
-    pub(super) fn execute(&self, place: Place<'_>) -> Execution {
-        let Place { services, source, layout, budget, is_read_only, promised } = place;
+    pub(super) fn execute(&self, site: Site<'_>) -> Execution {
+        let Site { services, source, layout, budget, is_read_only, promised, before_scan } = site;
         let user = self.roles.clone().map(|roles| User { roles, ..User::anyone() });
         let (clock, user, has_events) = (&services.clock, user.as_ref(), services.hub.has_events());
-        let settings = Settings { source, clock, layout, user, budget, is_read_only, has_events, promised };
+        let settings =
+            Settings { source, clock, layout, user, budget, is_read_only, has_events, promised, before_scan };
         let mut db = Db::new(settings, self.database);
         let mut outcome = self.run(&mut db, services);
         let (cost, mut changes) = (db.spent(), db.finish());
@@ -162,7 +181,12 @@ impl Invocation {
         Ok(Outcome::Replies { replies, database: db.database(), has_messages: false })
     }
 
-    pub(super) fn encode(&self, reply: &Reply) -> Bytes {
+    /// Returns the outcome of a single command that has run in another way.
+    pub(super) fn outcome(&self, reply: &Reply) -> Outcome {
+        Outcome::Replies { replies: vec![self.encode(reply)], database: self.database, has_messages: false }
+    }
+
+    fn encode(&self, reply: &Reply) -> Bytes {
         let mut out = Vec::new();
         reply.encode(self.protocol, &mut out);
         out.into()

@@ -23,11 +23,13 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-use super::{message::TicketKey, tickets::Tickets};
+use super::{executor::Job, message::TicketKey, tickets::Tickets};
 
 /// An input to the executor.
-pub(super) enum Event<J> {
-    Job(J),
+pub(super) enum Event {
+    Job(Job),
+    /// The blocked client with this number has gone.
+    Left(u64),
     /// The answer to the entry with this number. It arrives before any job that its client sends in response.
     Answer(u64, Result<WriteResponse>),
 }
@@ -62,7 +64,7 @@ impl Link {
     }
 
     /// Passes on the answers. Returns whether there were any.
-    fn deliver<J>(&self, cx: &mut Context<'_>, events: &mpsc::Sender<Event<J>>, tickets: &Tickets) -> bool {
+    fn deliver(&self, cx: &mut Context<'_>, events: &mpsc::Sender<Event>, tickets: &Tickets) -> bool {
         // The executor may be encoding a large entry. It wakes this task again when it submits that.
         let Some(mut calls) = self.calls.try_lock() else { return false };
         let mut answers = Vec::new();
@@ -83,9 +85,9 @@ impl Link {
 }
 
 /// The sending side of an executor. Dropping it ends the task and the thread.
-pub(super) struct Handle<J> {
+pub(super) struct ExecutorHandle {
     link: Arc<Link>,
-    events: mpsc::Sender<Event<J>>,
+    events: mpsc::Sender<Event>,
     task: AbortHandle,
     /// Declared last, so that it is dropped after the sender.
     _thread: Unpark,
@@ -100,14 +102,14 @@ impl Drop for Unpark {
     }
 }
 
-impl<J: Send + 'static> Handle<J> {
+impl ExecutorHandle {
     /// Starts the task. Must be called within a tokio runtime.
     pub(super) fn new(
         link: Arc<Link>,
-        events: mpsc::Sender<Event<J>>,
+        events: mpsc::Sender<Event>,
         thread: Thread,
         tickets: Arc<Tickets>,
-    ) -> Handle<J> {
+    ) -> ExecutorHandle {
         let (polled, executor) = (link.clone(), (events.clone(), Unpark(thread.clone())));
         let task = tokio::spawn(poll_fn(move |cx| {
             let (events, Unpark(thread)) = &executor;
@@ -122,12 +124,12 @@ impl<J: Send + 'static> Handle<J> {
             }
             Poll::<()>::Pending
         }));
-        Handle { link, events, task: task.abort_handle(), _thread: Unpark(thread) }
+        ExecutorHandle { link, events, task: task.abort_handle(), _thread: Unpark(thread) }
     }
 
-    /// Queues a job. Returns `false` if the executor has stopped.
-    pub(super) fn send(&self, job: J) -> bool {
-        let is_sent = self.events.send(Event::Job(job)).is_ok();
+    /// Queues an event. Returns `false` if the executor has stopped.
+    pub(super) fn send(&self, event: Event) -> bool {
+        let is_sent = self.events.send(event).is_ok();
         if !self.link.has_jobs.swap(true, Ordering::AcqRel) {
             self.link.task.wake();
         }
@@ -135,7 +137,7 @@ impl<J: Send + 'static> Handle<J> {
     }
 }
 
-impl<J> Drop for Handle<J> {
+impl Drop for ExecutorHandle {
     fn drop(&mut self) {
         self.task.abort();
     }

@@ -39,6 +39,8 @@ pub(super) enum Message {
     Part(TicketKey, u64, Bytes),
     /// The executor has given up on an order.
     Failed(TicketKey, Error),
+    /// The blocked client with this number has gone.
+    Left(u64),
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Bytes {

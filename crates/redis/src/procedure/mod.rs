@@ -6,6 +6,7 @@
 
 mod blocking;
 mod executor;
+mod flush;
 mod invocation;
 mod link;
 mod message;
@@ -44,6 +45,8 @@ use crate::{
 
 /// Maximum number of procedures that run on blocking threads. Each may keep much data in memory.
 const THREADS_MAX: usize = 8;
+/// Maximum number of those that run read-only scripts, so that slow ones cannot hold up all large reads.
+const SCRIPT_THREADS_MAX: usize = 4;
 
 /// The state that all connections share for their procedures.
 pub(crate) struct Procedures {
@@ -55,14 +58,15 @@ pub(crate) struct Procedures {
     portable: Portable,
     waiting: Arc<Waiting>,
     threads: Arc<Semaphore>,
+    script_threads: Semaphore,
 }
 
 impl Procedures {
     pub(crate) fn new(kv: Arc<dyn Kv>, services: Arc<Services>) -> Procedures {
         let waiting = Arc::new(Waiting::new(Level::new(kv.clone())));
         let router = kv.replica().map(|it| Arc::new(Router::new(kv.clone(), it, services.clone(), waiting.clone())));
-        let threads = Arc::new(Semaphore::new(THREADS_MAX));
-        Procedures { services, kv, router, portable: Portable::default(), waiting, threads }
+        let (threads, script_threads) = (Arc::new(Semaphore::new(THREADS_MAX)), Semaphore::new(SCRIPT_THREADS_MAX));
+        Procedures { services, kv, router, portable: Portable::default(), waiting, threads, script_threads }
     }
 
     /// Receives the other nodes' procedures and replies until it is dropped.
@@ -133,6 +137,9 @@ impl Caller {
             && !state.is_supported()
         {
             replica.wait_for_support().await;
+        }
+        if let Some(outcome) = flush::at_once(self, &invocation).await? {
+            return Ok(outcome);
         }
         let is_query = invocation.is_read || !self.access.is_writer();
         match self.state() {

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use coracle_level::{
     Condition, Error, KeyRange, Level, ReadAt, Result, Revision, Step, Transaction,
     internal::Backoff,
@@ -28,7 +29,7 @@ use tokio::{
 
 use super::{
     Caller, Invocation, Outcome,
-    invocation::{Execution, Place},
+    invocation::{Execution, Site},
 };
 use crate::{
     command::{
@@ -114,8 +115,8 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
     let running = spawn_blocking(move || {
         let (_permit, (caller, invocation), runtime) = (permit, shared, Handle::current());
         let source = RemoteSource { kv: &**caller.db.kv(), at: ReadAt::Revision(revision), runtime: &runtime };
-        let place = Place::new(&caller.procedures.services, &source, layout);
-        invocation.execute(Place { is_read_only: !caller.access.is_writer(), ..place })
+        let site = Site::new(&caller.procedures.services, &source, layout);
+        invocation.execute(Site { is_read_only: !caller.access.is_writer(), ..site })
     });
     let Execution { outcome, mut changes, .. } = running.await.map_err(|_| Error::Closed)?;
     if invocation.roles.is_some() {
@@ -156,8 +157,7 @@ async fn write_blindly(caller: &Caller, invocation: &Invocation, write: Write) -
         Some(Err(Error::NotAnInteger { .. })) | None => return Ok(None),
         Some(answer) => Written::try_from(answer?)?,
     };
-    let replies = vec![invocation.encode(&(write.reply)(written))];
-    Ok(Some(Outcome::Replies { replies, database: invocation.database, has_messages: false }))
+    Ok(Some(invocation.outcome(&(write.reply)(written))))
 }
 
 fn transaction(changes: Changes, mut conditions: Vec<Condition>, revision: Revision, layout: Layout) -> Transaction {
@@ -167,12 +167,15 @@ fn transaction(changes: Changes, mut conditions: Vec<Condition>, revision: Revis
     // In the first layout, a new collection has the same rows as any earlier one with its key.
     let cleared =
         created.iter().filter(|_| layout == Layout::First).map(|prefix| Step::clear(KeyRange::prefix(prefix)));
-    let step = |(key, effect)| match effect {
+    Transaction { conditions, then: cleared.chain(writes.into_iter().map(step)).collect(), otherwise: Vec::new() }
+}
+
+pub(super) fn step((key, effect): (Bytes, Effect)) -> Step {
+    match effect {
         Effect::Put(value, expiry) => Step::Put { key, value, expiry },
         Effect::Expire(expiry) => Step::Expire { key, expiry },
         Effect::Delete | Effect::Release => Step::Delete(key),
-    };
-    Transaction { conditions, then: cleared.chain(writes.into_iter().map(step)).collect(), otherwise: Vec::new() }
+    }
 }
 
 /// Returns whether conditions hold. This needs no session, which a read-only user could not open.

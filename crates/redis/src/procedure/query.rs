@@ -7,22 +7,31 @@ use std::sync::Arc;
 
 use coracle_level::{
     Error, ReadAt, Result, Revision,
-    procedure::{StateReader, fingerprint},
+    procedure::{Expected, StateReader, fingerprint},
 };
 use tokio::{runtime::Handle, task::spawn_blocking};
 
 use super::{
     Caller, Invocation, Outcome,
-    invocation::{Execution, Place},
+    invocation::{Execution, Site},
 };
 use crate::{
-    command::{self, Flags, Services},
+    command::{self, Flags, Services, Spec},
     cpu,
     data::{Layout, LocalSource, RemoteSource},
 };
 
 /// Maximum [cost](cpu) of a run without a pinned revision, which is about a thousand rows.
 const BUDGET: usize = cpu::BUDGET / 2;
+
+/// Number of times that a run's reads are compared with a state that keeps changing.
+const VALIDATIONS_MAX: usize = 3;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Pinned,
+    Unpinned { budget: usize, is_stale: bool },
+}
 
 /// Runs a procedure after its read barrier.
 pub(super) async fn run(
@@ -33,42 +42,44 @@ pub(super) async fn run(
 ) -> Result<Outcome> {
     // The roles must be at least as new as the state.
     invocation.roles = caller.access.limited_user()?.map(|user| user.roles.clone());
-    let is_script = |request: &Vec<_>| command::find_accepted(request).is_ok_and(|spec| spec.has(Flags::SCRIPTING));
-    let has_scripts = invocation.requests.iter().any(is_script);
+    let has_scripts = has_command(&invocation, |spec| spec.has(Flags::SCRIPTING));
+    // A pin needs a leader, and a stale read must work without one.
+    let is_stale = matches!(at, ReadAt::Stale | ReadAt::Bounded(_));
     let is_inline = !has_scripts && state.is_quick();
     if is_inline {
         let source = LocalSource { state: &**state, at: None, remote: None };
-        let (outcome, cost) = attempt(&invocation, &caller.procedures.services, &source, BUDGET);
+        let (outcome, cost) =
+            attempt(&invocation, &caller.procedures.services, &source, Mode::Unpinned { budget: BUDGET, is_stale });
         cpu::spend(cost).await;
         if outcome != Err(Error::Conflict) {
             return outcome;
         }
     }
     let invocation = Arc::new(invocation);
-    // A pin needs a leader, and a stale read must work without one.
-    let budget = if matches!(at, ReadAt::Stale | ReadAt::Bounded(_)) {
-        Some(usize::MAX)
-    } else {
-        (!is_inline).then_some(BUDGET)
-    };
+    let budget = if is_stale { Some(usize::MAX) } else { (!is_inline).then_some(BUDGET) };
+    let procedures = &caller.procedures;
+    let _script = if has_scripts { procedures.script_threads.acquire().await.ok() } else { None };
     if let Some(budget) = budget {
-        let outcome = Box::pin(offload(caller, state, &invocation, false, budget)).await;
+        let outcome = Box::pin(offload(caller, state, &invocation, Mode::Unpinned { budget, is_stale })).await;
         if outcome != Err(Error::Conflict) {
             return outcome;
         }
     }
-    Box::pin(offload(caller, state, &invocation, true, usize::MAX)).await
+    Box::pin(offload(caller, state, &invocation, Mode::Pinned)).await
+}
+
+fn has_command(invocation: &Invocation, is_meant: impl Fn(&Spec) -> bool) -> bool {
+    invocation.requests.iter().any(|request| command::find_accepted(request).is_ok_and(&is_meant))
 }
 
 async fn offload(
     caller: &Arc<Caller>,
     state: &Arc<dyn StateReader>,
     invocation: &Arc<Invocation>,
-    is_pinned: bool,
-    budget: usize,
+    mode: Mode,
 ) -> Result<Outcome> {
     let permit = caller.procedures.threads.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
-    let snapshot = if is_pinned { Some(caller.db.snapshot().await?) } else { None };
+    let snapshot = if mode == Mode::Pinned { Some(caller.db.snapshot().await?) } else { None };
     let at: Option<Revision> = snapshot.as_ref().map(|snapshot| snapshot.revision());
     let (caller, state, invocation) = (caller.clone(), state.clone(), invocation.clone());
     let running = spawn_blocking(move || {
@@ -76,7 +87,7 @@ async fn offload(
         let remote =
             RemoteSource { kv: &**caller.db.kv(), at: at.map_or(ReadAt::Stale, ReadAt::Revision), runtime: &runtime };
         let source = LocalSource { state: &*state, at, remote: Some(remote) };
-        attempt(&invocation, &caller.procedures.services, &source, budget).0
+        attempt(&invocation, &caller.procedures.services, &source, mode).0
     });
     running.await.map_err(|_| Error::Closed)?
 }
@@ -86,19 +97,25 @@ fn attempt(
     invocation: &Invocation,
     services: &Services,
     source: &LocalSource<'_>,
-    budget: usize,
+    mode: Mode,
 ) -> (Result<Outcome>, usize) {
     let epoch = source.state.epoch();
-    let place = Place { budget, is_read_only: true, ..Place::new(services, source, Layout::Versioned) };
-    let Execution { outcome, changes, cost } = invocation.execute(place);
+    let (budget, is_checked) = match mode {
+        Mode::Pinned => (usize::MAX, false),
+        Mode::Unpinned { budget, is_stale } => (budget, !is_stale),
+    };
+    // `SCAN` and `RANDOMKEY` do not promise to show one state, and `DBSIZE` reads one number.
+    let needs_one_state = |spec: &Spec| spec.name == "keys" || spec.has(Flags::SCRIPTING);
+    let before_scan = || {
+        let needs_pin = is_checked && (invocation.is_transaction || has_command(invocation, needs_one_state));
+        if needs_pin { Err(Error::Conflict) } else { Ok(()) }
+    };
+    let site = Site::new(services, source, Layout::Versioned);
+    let site = Site { budget, is_read_only: true, before_scan: &before_scan, ..site };
+    let Execution { outcome, changes, cost } = invocation.execute(site);
     let validate = |outcome| {
-        for expected in changes.expected.iter().filter(|_| source.at.is_none()) {
-            let now = source.state.get(&expected.key, None)?;
-            if now.as_ref().map(|now| fingerprint(&now.value)) != expected.value
-                || expected.expiry.is_some_and(|expiry| now.is_none_or(|now| now.expiry != expiry))
-            {
-                return Err(Error::Conflict);
-            }
+        if mode != Mode::Pinned {
+            check_reads(source.state, &changes.expected)?;
         }
         if epoch.is_none() || source.state.epoch() != epoch {
             return Err(Error::Unavailable("the node is installing a snapshot".to_owned()));
@@ -109,4 +126,24 @@ fn attempt(
         Ok(outcome)
     };
     (outcome.and_then(validate), cost)
+}
+
+/// Fails with a conflict unless there is one moment at which all keys are as they were read.
+fn check_reads(state: &dyn StateReader, reads: &[Expected]) -> Result<()> {
+    let generation = || (reads.len() > 1).then(|| state.generation());
+    for _ in 0..VALIDATIONS_MAX {
+        let before = generation();
+        for expected in reads {
+            let now = state.get(&expected.key, None)?;
+            if now.as_ref().map(|now| fingerprint(&now.value)) != expected.value
+                || expected.expiry.is_some_and(|expiry| now.is_none_or(|now| now.expiry != expiry))
+            {
+                return Err(Error::Conflict);
+            }
+        }
+        if generation() == before {
+            return Ok(());
+        }
+    }
+    Err(Error::Conflict)
 }

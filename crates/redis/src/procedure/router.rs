@@ -5,7 +5,7 @@
 //! executor, each node uses its own, which is just as safe but causes conflicts.
 
 use std::{
-    collections::{HashSet, VecDeque},
+    collections::{HashMap, VecDeque},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -23,13 +23,14 @@ use coracle_level::{
 };
 use parking_lot::Mutex;
 use tokio::{
+    runtime,
     sync::{Notify, broadcast::error::RecvError},
     time::{Instant, sleep_until},
 };
 
 use super::{
     executor::{Executor, Job},
-    link::Handle,
+    link::{Event, ExecutorHandle},
     message::{self, Message, Order, TicketKey, ticket_key},
     tickets::{Inbox, Receiver, Tickets},
     waiting::Waiting,
@@ -46,6 +47,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const CONTENTION_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of such keys.
 const CONTENDED_MAX: usize = 10_000;
+/// Maximum size of a forwarded procedure. A larger one might not fit into an entry, so it runs on its own node.
+const FORWARDED_BYTES_MAX: usize = 4 << 20;
 /// Marks the numbers of signals in a pipeline.
 const SIGNAL: u64 = 1 << 63;
 
@@ -58,15 +61,16 @@ pub(super) struct Router {
     waiting: Arc<Waiting>,
     tickets: Arc<Tickets>,
     /// Started by the first procedure. Its thread ends when this is dropped.
-    executor: OnceLock<Option<Handle<Job>>>,
+    executor: OnceLock<Option<ExecutorHandle>>,
     /// The last term whose leader has confirmed that it has an executor.
     serving: AtomicU64,
     /// The term and the time of the last probe.
     probed: Mutex<Option<(u64, Instant)>>,
     /// Notified when a procedure is forwarded.
     forwarded: Notify,
-    /// Keys on which procedures have recently conflicted, and the time of the last conflict.
-    contended: Mutex<(HashSet<Bytes>, Instant)>,
+    /// Keys on which procedures have recently conflicted, each with the time of its last conflict, and the latest
+    /// of these times.
+    contended: Mutex<(HashMap<Bytes, Instant>, Instant)>,
     has_contention: AtomicBool,
 }
 
@@ -88,7 +92,7 @@ impl Router {
             serving: AtomicU64::new(0),
             probed: Mutex::new(None),
             forwarded: Notify::new(),
-            contended: Mutex::new((HashSet::new(), Instant::now())),
+            contended: Mutex::new((HashMap::new(), Instant::now())),
             has_contention: AtomicBool::new(false),
         }
     }
@@ -100,10 +104,10 @@ impl Router {
         }
         let mut contended = self.contended.lock();
         if contended.1.elapsed() > CONTENTION_TIME {
-            contended.0 = HashSet::new();
+            contended.0 = HashMap::new();
             self.has_contention.store(false, Ordering::Relaxed);
         }
-        contended.0.contains(key)
+        contended.0.get(key).is_some_and(|conflict| conflict.elapsed() <= CONTENTION_TIME)
     }
 
     /// Handles the log's notices, and the timeouts of forwarded procedures.
@@ -140,8 +144,9 @@ impl Router {
                 if contended.0.len() == CONTENDED_MAX {
                     contended.0.clear();
                 }
-                contended.0.insert(key.clone());
-                contended.1 = Instant::now();
+                let now = Instant::now();
+                contended.0.insert(key.clone(), now);
+                contended.1 = now;
                 return self.has_contention.store(true, Ordering::Relaxed);
             }
         };
@@ -154,7 +159,19 @@ impl Router {
             }
             Ok(Message::Part(key, attempt, part)) => self.tickets.hold(key, attempt, part),
             Ok(Message::Failed(key, error)) => self.tickets.fail(key, true, error),
+            Ok(Message::Left(waiter)) => {
+                self.executor.get().and_then(Option::as_ref).map(|executor| executor.send(Event::Left(waiter)));
+            }
             _ => {}
+        }
+    }
+
+    /// Tells the leader that a blocked client has gone, so that it keeps no element for that client.
+    pub(super) fn leave(&self, waiter: u64) {
+        let Leadership { term, is_leader } = self.replica.leadership();
+        // A runtime that shuts down drops its tasks outside its context.
+        if !is_leader && self.serving.load(Ordering::Relaxed) == term && runtime::Handle::try_current().is_ok() {
+            self.send(&Message::Left(waiter));
         }
     }
 
@@ -199,7 +216,7 @@ impl Router {
             Executor::spawn(kv, state, self.services.clone(), tickets, self.waiting.clone())
         });
         let key = job.key();
-        if !executor.as_ref().is_some_and(|executor| executor.send(job)) {
+        if !executor.as_ref().is_some_and(|executor| executor.send(Event::Job(job))) {
             self.tickets.fail(key, false, Error::Closed);
         }
     }
@@ -256,7 +273,8 @@ impl RoutedPipeline {
         if !self.open.iter().any(|(_, open)| *open == key) {
             self.open.push_back((number, key));
         }
-        let forwarded = router.forwarding_term().map(|term| (term, Instant::now()));
+        let term = router.forwarding_term().filter(|_| invocation.len() <= FORWARDED_BYTES_MAX);
+        let forwarded = term.map(|term| (term, Instant::now()));
         router.tickets.open(key, Receiver { inbox: self.inbox.clone(), number, forwarded });
         let order = Order { once, previous, invocation };
         let Some((term, _)) = forwarded else { return router.execute(Job::new(order, self.user, true)) };

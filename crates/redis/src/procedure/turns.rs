@@ -109,12 +109,21 @@ impl Turns {
             let (Effect::Put(value, _), Some(queue)) = (effect, self.queues.get_mut(key)) else { continue };
             let Some(Head { kind, len: mut supply, .. }) = Head::decode(value) else { continue };
             let now = Instant::now();
+            // One lapsed promise probably means that a whole node has gone. Waiting for each of its clients would stall
+            // the executor again and again.
+            let is_lapsed = |place: &Place| place.promised_until.is_some_and(|until| now >= until);
+            let is_remote = |place: &Place| self.clients.get(&place.client).is_some_and(|client| !client.is_local);
+            let has_lost_node = queue.front().is_some_and(|first| is_lapsed(first) && is_remote(first));
             for place in queue {
+                if has_lost_node && is_remote(place) {
+                    gone.push(place.client);
+                    continue;
+                }
                 let Some(client) = self.clients.get(&place.client).filter(|it| it.kind == kind) else { continue };
                 if supply == 0 {
                     break;
                 }
-                let is_late = place.promised_until.is_some_and(|until| now >= until) || now >= client.until;
+                let is_late = is_lapsed(place) || now >= client.until;
                 let is_due = !is_late && place.promised_until.is_none() && client.is_local;
                 match is_due.then(|| waiting.wake(place.client)) {
                     _ if is_late => gone.push(place.client),

@@ -35,6 +35,10 @@ impl Classes {
         LETTERS.iter().position(|known| *known == letter).is_some_and(|bit| self.0 & 1 << bit != 0)
     }
 
+    pub(super) fn includes(self, other: Classes) -> bool {
+        self.0 & other.0 == other.0
+    }
+
     /// Returns whether events are sent to any channel.
     pub(super) fn has_channels(self) -> bool {
         self.has(b'K') || self.has(b'E')

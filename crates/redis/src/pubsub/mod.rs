@@ -17,7 +17,7 @@ mod rows;
 mod topics;
 
 use std::{
-    mem,
+    iter, mem,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -26,7 +26,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use coracle_level::{Level, Revision, Step, procedure::Effect};
+use coracle_level::{Error, Level, Revision, Step, procedure::Effect};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, watch},
@@ -134,10 +134,21 @@ impl Hub {
     pub(crate) async fn set_event_classes(self: &Arc<Hub>, db: &Level, text: &[u8]) -> Result<(), Reply> {
         cpu::spend(cpu::ITEM * text.len()).await;
         let classes = Classes::parse(text).ok_or(Reply::error(INVALID_CLASS))?;
-        let revision = db.put(rows::SETTING, classes.letters()).await.map_err(|error| error::from_store(&error))?;
+        let revision = match db.put(rows::SETTING, classes.letters()).await {
+            // Libraries ask for their events at startup, also as users with few rights.
+            Err(Error::PermissionDenied(_)) if self.mirror.setting().is_none_or(|set| set.includes(classes)) => {
+                return Ok(());
+            }
+            written => written.map_err(|error| error::from_store(&error))?,
+        };
         self.mirror.wait_for_setting(revision).await;
         self.apply_setting().await;
         Ok(())
+    }
+
+    /// Returns the writes which say that their entry has no keyspace events.
+    pub(crate) fn no_events(&self) -> Vec<(Bytes, Effect)> {
+        if self.has_events() { rows::event_rows(iter::empty()).collect() } else { Vec::new() }
     }
 
     /// Turns a procedure's messages and events into writes, in order. `has_events` is whether it has recorded events.

@@ -27,7 +27,7 @@ pub(super) struct Budget {
 impl Budget {
     pub(super) fn new() -> Budget {
         Budget {
-            limits: Cell::new(Limits { timeout: Duration::ZERO, memory_bytes_max: 0 }),
+            limits: Cell::new(Limits { timeout: Duration::ZERO, elapsed: Duration::ZERO, memory_bytes_max: 0 }),
             deadline: Cell::new(Instant::now()),
             stack_start: Cell::new(0),
             failure: RefCell::new(None),
@@ -36,7 +36,7 @@ impl Budget {
 
     pub(super) fn start(&self, limits: Limits) {
         self.limits.set(limits);
-        self.deadline.set(Instant::now() + limits.timeout);
+        self.deadline.set(Instant::now() + limits.timeout.saturating_sub(limits.elapsed));
         self.stack_start.set(stack_position());
     }
 
@@ -70,7 +70,7 @@ impl Budget {
             return Err(aborted());
         }
         if self.is_overdue() {
-            return Err(self.refuse(format!("script timed out after {} ms", self.limits.get().timeout.as_millis())));
+            return Err(self.abort(self.limits.get().timed_out()));
         }
         if stack_position().abs_diff(self.stack_start.get()) > STACK_BYTES_MAX {
             return Err(self.refuse(format!("script nests too deeply: maximum {STACK_BYTES_MAX} bytes of stack")));

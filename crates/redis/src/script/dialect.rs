@@ -76,7 +76,7 @@ struct Rewriter<'a> {
 /// Returns the code to compile.
 ///
 /// # Errors
-/// The line of a character that is not part of Lua.
+/// The line of a token that is not part of Lua.
 pub(super) fn translate(source: &[u8], seed: u64) -> Result<Vec<u8>, usize> {
     let mut rewriter = Rewriter {
         source,
@@ -91,11 +91,13 @@ pub(super) fn translate(source: &[u8], seed: u64) -> Result<Vec<u8>, usize> {
     };
     let mut at = 0;
     while let Some(byte) = source.get(at) {
+        let (token, end) = rewriter.scan(at);
+        // Luau has `if` expressions, which would hide operands from the checks of the budget.
+        let is_operand = matches!(rewriter.previous.0, Token::Tight | Token::Loose | Token::Concat | Token::Open(_));
         // Luau would stop at a NUL, and read a backtick as the start of a string.
-        if matches!(byte, 0 | b'`') {
+        if matches!(byte, 0 | b'`') || is_operand && &source[at..end] == b"if" {
             return Err(1 + source[..at].iter().filter(|byte| **byte == b'\n').count());
         }
-        let (token, end) = rewriter.scan(at);
         if let Some(token) = token {
             rewriter.accept(token, at..end);
         }

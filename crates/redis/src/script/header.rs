@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    error::SHOWN_BYTES,
+    error::shown,
     resp::{self, Reply},
 };
 
@@ -93,10 +93,6 @@ impl Header {
 fn split(source: &[u8]) -> Option<(Vec<Bytes>, &[u8])> {
     let (line, code) = source.split_at(source.iter().position(|byte| *byte == b'\n')?);
     Some((resp::split(line)?, code))
-}
-
-fn shown(word: &[u8]) -> String {
-    String::from_utf8_lossy(&word[..word.len().min(SHOWN_BYTES)]).into_owned()
 }
 
 fn invalid(problem: &str, word: &[u8]) -> Reply {

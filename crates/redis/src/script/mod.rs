@@ -12,7 +12,10 @@ mod sandbox;
 mod tests;
 mod values;
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
@@ -23,7 +26,10 @@ pub(crate) use self::{
     header::ScriptFlags,
     sandbox::{Call, FunctionInfo, Kind, Sandbox},
 };
-use crate::{data::Result, resp::Reply};
+use crate::{
+    data::{Db, Failure, Result},
+    resp::Reply,
+};
 
 /// Maximum size of a script or library, which is the store's default limit for values.
 pub(crate) const SOURCE_BYTES_MAX: usize = 1 << 20;
@@ -38,13 +44,20 @@ pub(crate) struct Scripts {
 
 impl Scripts {
     pub(crate) fn new(is_enabled: bool) -> Scripts {
-        let limits = Limits { timeout: Duration::from_secs(5), memory_bytes_max: 128 << 20 };
+        let limits = Limits { timeout: Duration::from_secs(5), elapsed: Duration::ZERO, memory_bytes_max: 128 << 20 };
         Scripts { is_enabled, limits, local: LocalCache::default() }
     }
 
+    /// Returns the limits of a procedure's next scripting command, or fails if it must not start.
+    pub(crate) fn admit(&self, db: &mut Db<'_>) -> Result<Limits> {
+        self.check_enabled()?;
+        let limits = Limits { elapsed: db.scripts_started.get_or_insert_with(Instant::now).elapsed(), ..self.limits };
+        if limits.elapsed > limits.timeout { Err(limits.timed_out()) } else { Ok(limits) }
+    }
+
     /// Fails if the operator has disabled scripting. The leader checks this too, because it runs other nodes' scripts.
-    pub(crate) fn check_enabled(&self) -> Result<()> {
-        if self.is_enabled { Ok(()) } else { Err(Reply::error("ERR scripting is disabled on this server").into()) }
+    pub(crate) fn check_enabled(&self) -> std::result::Result<(), Reply> {
+        if self.is_enabled { Ok(()) } else { Err(Reply::error("ERR scripting is disabled on this server")) }
     }
 }
 
@@ -52,8 +65,16 @@ impl Scripts {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) timeout: Duration,
+    /// The part of `timeout` that earlier scripts in the same procedure have used.
+    pub(crate) elapsed: Duration,
     /// Maximum size of the Lua heap, and of each reply, request or encoding that is built from it.
     pub(crate) memory_bytes_max: usize,
+}
+
+impl Limits {
+    fn timed_out(self) -> Failure {
+        Reply::refusal(format!("ERR script timed out after {} ms", self.timeout.as_millis())).into()
+    }
 }
 
 /// The commands that a script can call.

@@ -132,6 +132,12 @@ for _, name in ipairs({ "find", "gmatch", "gsub", "match" }) do
             native.refuse(format("pattern too long for its subject: %d and %d bytes, maximum product %d",
                 #pattern, #subject, MATCH_WORK_MAX))
         end
+        -- Lua 5.1 ignores a needless escape in a replacement, and Luau rejects it.
+        if name == "gsub" and type(extra) == "string" and find(extra, "%", 1, true) then
+            extra = search(extra, "%%(.)", function(escaped)
+                return not find(escaped, "[%d%%]") and escaped
+            end)
+        end
         return search(text(subject), pattern, text(extra), ...)
     end
 end

@@ -88,7 +88,7 @@ pub(crate) struct Sandbox {
     run_function: Function,
     state: Rc<State>,
     /// Whether a run was aborted, which may have skipped the prelude's cleanup.
-    is_spoiled: bool,
+    has_aborted: bool,
     lua: Lua,
 }
 
@@ -102,7 +102,7 @@ impl Sandbox {
             lua.used_memory() <= RETAINED_BYTES_MAX
                 || lua.gc_collect().is_ok() && lua.used_memory() <= RETAINED_BYTES_MAX / 2
         };
-        if !sandbox.is_spoiled && sandbox.programs.len() <= PROGRAMS_MAX && is_small() {
+        if !sandbox.has_aborted && sandbox.programs.len() <= PROGRAMS_MAX && is_small() {
             IDLE.set(Some(sandbox));
         }
         result
@@ -132,7 +132,7 @@ impl Sandbox {
             run_script,
             run_function,
             state,
-            is_spoiled: false,
+            has_aborted: false,
             lua,
         })
     }
@@ -177,7 +177,7 @@ impl Sandbox {
 
     /// Loads a library, and returns the functions that it registers.
     pub(crate) fn functions(&mut self, library: &Program, limits: Limits) -> Result<Vec<FunctionInfo>> {
-        let limits = Limits { timeout: limits.timeout.min(LOAD_TIMEOUT), ..limits };
+        let limits = Limits { timeout: limits.timeout.min(limits.elapsed + LOAD_TIMEOUT), ..limits };
         let loaded = self.within(limits, |sandbox| {
             let (is_loaded, result): (bool, Table) = sandbox.load.call(&library.main)?;
             if !is_loaded {
@@ -259,7 +259,7 @@ impl Sandbox {
         });
         self.lua.set_memory_limit(0).map_err(internal)?;
         let result = self.state.budget.finish().map_or_else(|| result.map_err(internal), Err);
-        self.is_spoiled |= result.is_err();
+        self.has_aborted |= result.is_err();
         result
     }
 }

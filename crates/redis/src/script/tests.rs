@@ -10,8 +10,10 @@ use crate::{
     resp::Reply,
 };
 
-const GENEROUS: Limits = Limits { timeout: Duration::from_secs(60), memory_bytes_max: 8 << 20 };
-const BRIEF: Limits = Limits { timeout: Duration::from_millis(20), memory_bytes_max: 64 << 20 };
+const GENEROUS: Limits =
+    Limits { timeout: Duration::from_secs(60), elapsed: Duration::ZERO, memory_bytes_max: 8 << 20 };
+const BRIEF: Limits =
+    Limits { timeout: Duration::from_millis(20), elapsed: Duration::ZERO, memory_bytes_max: 64 << 20 };
 
 /// Counts its calls, and fails the command `conflict`.
 #[derive(Default)]
@@ -180,4 +182,16 @@ fn rewriting_keeps_the_meaning_of_code() {
         let expected = "10 100 a20.3 0.333333333333330.52 stringtable9.007199254741e+15 x41\\x\0";
         assert_eq!(run(&format!("{code} {result} -- {padding}")), Reply::copy(expected));
     }
+}
+
+#[test]
+fn if_expressions_are_not_operands() {
+    for code in ["local a = 'x' return a < if a then a else a", "return (if true then 1 else 2)"] {
+        assert!(matches!(run(code), Reply::Error(error) if error.contains("compiling")), "{code}");
+    }
+}
+
+#[test]
+fn replacements_may_have_needless_escapes() {
+    assert_eq!(run("return (string.gsub('a-b', '(%-)', '%.%1%%'))"), Reply::copy("a.-%b"));
 }

@@ -218,3 +218,45 @@ async fn small_changes_to_a_long_string_reach_all_nodes_and_keep_its_ttl() {
     assert_eq!(other.ask("GET text").await, format!("\"ax{}bcd\"", &long[2..]));
     assert_eq!(other.ask("PERSIST text").await, ":1");
 }
+
+#[tokio::test]
+async fn flush_takes_effect_at_one_point_among_concurrent_writes() {
+    let (_cluster, addresses) = start_cluster().await;
+    let (mut writer, mut flusher) = (Client::connect(addresses[0]).await, Client::connect(addresses[1]).await);
+    let is_done = AtomicBool::new(false);
+    let write = async {
+        for round in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+            writer.send((0..20).map(|n| format!("INCR count\r\nSET key{round}.{n} x\r\n")).collect::<String>()).await;
+            for _ in 0..40 {
+                writer.reply().await;
+            }
+        }
+    };
+    let flush = async {
+        flusher.ask_until("EXISTS key3.0", ":1").await;
+        assert_eq!(flusher.ask("FLUSHDB").await, "+OK");
+        is_done.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(write, flush);
+    let number = |reply: String| reply[1..].parse::<u64>().unwrap();
+    let (count, keys) = (number(flusher.ask("INCRBY count 0").await), number(flusher.ask("DBSIZE").await) - 1);
+    assert!(keys == count || keys == count + 1, "{keys} keys after {count} increments");
+}
+
+#[tokio::test]
+async fn follower_runs_a_procedure_that_is_too_large_to_forward() {
+    let (_cluster, addresses) = start_cluster().await;
+    let mut client = Client::connect(addresses[1]).await;
+    let words = ["EVAL", "return redis.call('INCRBY', 'count', #ARGV)", "0"].map(str::to_owned);
+    assert_eq!(ask_words(&mut client, words.into_iter().chain(vec!["x".repeat(1 << 20); 8])).await, ":8");
+}
+
+#[tokio::test]
+async fn scripts_of_a_transaction_share_one_timeout() {
+    let mut client = new_client().await;
+    for request in ["MULTI", "EVAL 'while true do end' 0", "EVAL 'return 1' 0", "INCR count"] {
+        assert!(client.ask(request).await.starts_with('+'));
+    }
+    let replies = client.ask("EXEC").await;
+    assert!(replies.matches("timed out after 5000 ms").count() == 2 && replies.ends_with(":1]"), "{replies}");
+}

@@ -127,7 +127,8 @@ fn c23_effects_are_applied_at_one_revision_or_not_at_all() {
         effects_with(writes(), |effects| effects.expected = vec![expected])
     };
     let hash = machine.state_hash();
-    for stale in [expecting(None, None), expecting(Some("0"), None), expecting(Some("1"), Some(Expiry::Never))] {
+    let expiries = [Expiry::Never, Expiry::After(2 * SECOND)].map(|expiry| expecting(Some("1"), Some(expiry)));
+    for stale in [expecting(None, None), expecting(Some("0"), None)].into_iter().chain(expiries) {
         assert_eq!(update(&mut machine, stale), Ok(WriteResponse::Conflict(Some(key("a")))));
         assert_eq!(notices.try_recv().unwrap()[..], [Notice::Conflict(key("a"))]);
     }

@@ -8,7 +8,7 @@ use super::{kept, save};
 use crate::{
     command::{Arguments, Outcome, Unit},
     data::{self, Db, Result, hash::Hash},
-    error::{self, SHOWN_BYTES},
+    error,
     resp::Reply,
 };
 
@@ -187,7 +187,7 @@ fn parse_hsetex_options(db: &Db<'_>, args: &mut Arguments<'_>) -> Result<(Option
     let only_one = |options: &str| Reply::error(format!("ERR Only one of {options} arguments can be specified"));
     while !args.accept("fields") {
         let word = args.next().ok_or_else(|| Reply::error(NO_FIELDS_ARGUMENT))?;
-        let word = String::from_utf8_lossy(&word[..word.len().min(SHOWN_BYTES)]);
+        let word = error::shown(word);
         match &*word.to_ascii_uppercase() {
             "FXX" | "FNX" if must_exist.is_some() => return Err(only_one("FXX or FNX").into()),
             option @ ("FXX" | "FNX") => must_exist = Some(option == "FXX"),

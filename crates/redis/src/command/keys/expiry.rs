@@ -98,7 +98,7 @@ pub(super) fn expire(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
             b"GT" => gt = true,
             b"LT" => lt = true,
             _ => {
-                let word = word[..word.len().min(error::SHOWN_BYTES)].escape_ascii();
+                let word = error::shown(word);
                 return Err(Reply::error(format!("ERR Unsupported option {word}")).into());
             }
         }

@@ -22,7 +22,7 @@ use crate::{
 /// The internal command for a later step: `first-database last-database next-key last-key`.
 pub(super) const RESUME: &str = "coracle.flush";
 
-/// The size of the first step, up to which a flush is atomic.
+/// The size of the first step, which is the only one in a transaction or script.
 const FIRST_STEP: Step = Step { keys: 100_000, key_bytes: 16 << 20 };
 /// The size of the later steps, which also fits into an ordinary transaction.
 const SMALL_STEP: Step = Step { keys: 5_000, key_bytes: 1 << 20 };
@@ -33,11 +33,24 @@ struct Step {
     key_bytes: usize,
 }
 
+/// Returns the databases that a request flushes, or `None` if it is not a valid flush.
+pub(crate) fn flushed_databases(request: &[Bytes], selected: u32) -> Option<Range<u32>> {
+    let is = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+    let (command, options) = request.split_first()?;
+    databases(is(command, "flushall"), options, selected).filter(|_| is(command, "flushall") || is(command, "flushdb"))
+}
+
+fn databases(is_all: bool, options: &[Bytes], selected: u32) -> Option<Range<u32>> {
+    let is_mode = |word: &Bytes| word.eq_ignore_ascii_case(b"sync") || word.eq_ignore_ascii_case(b"async");
+    (options.len() <= 1 && options.iter().all(is_mode)).then_some(if is_all {
+        0..DATABASES
+    } else {
+        selected..selected + 1
+    })
+}
+
 pub(super) fn flush(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
-    if !matches!(args.option().as_deref(), None | Some("SYNC" | "ASYNC")) || !args.is_empty() {
-        return Err(error::syntax().into());
-    }
-    let databases = if args.command == "flushall" { 0..DATABASES } else { db.database()..db.database() + 1 };
+    let databases = databases(args.command == "flushall", args.rest(), db.database()).ok_or_else(error::syntax)?;
     db.check_access(&keys::stored(databases.start, &Bytes::new()), true)?;
     run(db, databases, KeyRange::all(), FIRST_STEP)
 }

@@ -8,6 +8,7 @@ mod object;
 use bytes::Bytes;
 use coracle_level::KeyRange;
 
+pub(crate) use self::flush::flushed_databases;
 use super::{Arguments, Flags, Keys, Outcome, Spec};
 use crate::{
     data::{Db, Kind, Result},

@@ -15,7 +15,7 @@ use crate::{
         subcommand::{self, Subcommand},
     },
     data::{Db, Result},
-    error::SHOWN_BYTES,
+    error::shown,
     glob::Pattern,
     resp::Reply,
     script::{Call, FunctionInfo, Kind, Limits, Sandbox},
@@ -38,22 +38,19 @@ pub(super) const SUBCOMMANDS: &[Subcommand] = &[
 ];
 
 pub(super) fn fcall(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
-    services.scripts.check_enabled()?;
+    let limits = services.scripts.admit(db)?;
     let name = args.word()?;
     let function = libraries::function(db, name)?.ok_or_else(|| Reply::error("ERR Function not found"))?;
     let call = Call { function: name, ..parse_call(&mut args, "ERR Bad number of keys provided")? };
     Sandbox::with(|sandbox| {
         let library =
             sandbox.find_or_compile(Kind::Library, function.digest, || libraries::source(db, &function.library))?;
-        host::run(db, services, args.command, Some(function.flags), |host| {
-            sandbox.run(&library, call, services.scripts.limits, host)
-        })
+        host::run(db, services, args.command, Some(function.flags), |host| sandbox.run(&library, call, limits, host))
     })
 }
 
 pub(super) fn function(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
-    services.scripts.check_enabled()?;
-    let (all, limits) = (args, services.scripts.limits);
+    let (all, limits) = (args, services.scripts.admit(db)?);
     let subcommand = subcommand::parse(&mut args, SUBCOMMANDS)?;
     // A function runs with its caller's rights, so whoever may change it could borrow them.
     if matches!(subcommand, "LOAD" | "DELETE" | "FLUSH" | "RESTORE") {
@@ -129,8 +126,7 @@ fn restore(db: &mut Db<'_>, payload: &[u8], policy: &[u8], limits: Limits) -> Ou
     let mut restored = Vec::new();
     for source in &sources {
         // All libraries share one timeout.
-        let timeout = limits.timeout.saturating_sub(started.elapsed());
-        let library = describe(db, source, Limits { timeout, ..limits })?;
+        let library = describe(db, source, Limits { elapsed: limits.elapsed + started.elapsed(), ..limits })?;
         db.keep(
             library.bytes as usize + library.functions.iter().map(|it| size_of_val(it) + it.name.len()).sum::<usize>(),
         )?;
@@ -176,8 +172,4 @@ fn list(db: &mut Db<'_>, mut args: Arguments<'_>) -> Outcome {
         }
     }
     Ok(Reply::Array(replies))
-}
-
-fn shown(word: &[u8]) -> String {
-    word[..word.len().min(SHOWN_BYTES)].escape_ascii().to_string()
 }

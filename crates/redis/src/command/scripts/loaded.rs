@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{decode, encode, read, rows};
 use crate::{
     data::{Db, Failure, Layout, Result},
+    resp::Reply,
     script::{Digest, Owner, Scripts},
 };
 
@@ -133,7 +134,7 @@ pub(super) fn add(
         (new.queue, new.owner) = (queue.max(old.queue), old.owner.shared_with(sender));
         totals.remove(db, digest, old)?;
     }
-    totals.make_room(db, &new)?;
+    totals.make_room(db, &new, sender)?;
     rows(ENTRIES).put(db, &digest.0, encode(&new)?)?;
     rows(SOURCES).put(db, &digest.0, source.to_vec())?;
     rows(QUEUES).put(db, &new.place(), digest.0.to_vec())?;
@@ -170,8 +171,9 @@ impl Totals {
         rows(QUEUES).delete(db, &entry.place())
     }
 
-    /// Evicts scripts until a new one fits, and counts that.
-    fn make_room(&mut self, db: &mut Db<'_>, new: &Entry) -> Result<()> {
+    /// Evicts scripts until a new one fits, and counts that. A user cannot displace others' loaded scripts unless it may
+    /// also flush them.
+    fn make_room(&mut self, db: &mut Db<'_>, new: &Entry, sender: Owner) -> Result<()> {
         let (count_max, bytes_max) = new.queue.capacity();
         let mut oldest = rows(QUEUES).scan(KeyRange::prefix([new.queue as u8]), false).expecting(1);
         loop {
@@ -180,9 +182,17 @@ impl Totals {
                 (*count, *bytes) = (*count + 1, *bytes + new.bytes);
                 return Ok(());
             }
-            let victim = digest(&oldest.next(db)?.ok_or_else(Failure::inconsistent)?.1)?;
+            let Some((_, victim)) = oldest.next(db)? else {
+                if sender == Owner::Everyone || new.queue == Queue::Evaluated {
+                    return Err(Failure::inconsistent());
+                }
+                return Err(Reply::refusal("ERR other users have loaded too many scripts; use EVAL").into());
+            };
+            let victim = digest(&victim)?;
             let entry = entry(db, victim)?.ok_or_else(Failure::inconsistent)?;
-            self.remove(db, victim, entry)?;
+            if new.queue == Queue::Evaluated || sender.may_flush(entry.owner) {
+                self.remove(db, victim, entry)?;
+            }
         }
     }
 }

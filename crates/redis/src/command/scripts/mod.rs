@@ -55,30 +55,26 @@ const fn scripting(
 }
 
 fn eval(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
-    services.scripts.check_enabled()?;
+    let limits = services.scripts.admit(db)?;
     let source = args.word()?;
     let call = parse_call(&mut args, error::NOT_AN_INTEGER)?;
     Sandbox::with(|sandbox| {
         let program = sandbox.compile(Kind::Script, source)?;
         let queue = (!host::is_read_only(args.command)).then_some(Queue::Evaluated);
         loaded::add(db, &services.scripts, program.digest, source, queue)?;
-        host::run(db, services, args.command, program.header.flags, |host| {
-            sandbox.run(&program, call, services.scripts.limits, host)
-        })
+        host::run(db, services, args.command, program.header.flags, |host| sandbox.run(&program, call, limits, host))
     })
 }
 
 fn evalsha(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
-    services.scripts.check_enabled()?;
+    let limits = services.scripts.admit(db)?;
     let missing = || Reply::error("NOSCRIPT No matching script. Please use EVAL.");
     let digest = Digest::parse(args.word()?).ok_or_else(missing)?;
     let call = parse_call(&mut args, error::NOT_AN_INTEGER)?;
     let script = loaded::find(db, &services.scripts, digest)?.ok_or_else(missing)?;
     Sandbox::with(|sandbox| {
         let program = sandbox.find_or_compile(Kind::Script, digest, || script.source(db))?;
-        host::run(db, services, args.command, program.header.flags, |host| {
-            sandbox.run(&program, call, services.scripts.limits, host)
-        })
+        host::run(db, services, args.command, program.header.flags, |host| sandbox.run(&program, call, limits, host))
     })
 }
 
@@ -92,7 +88,7 @@ fn parse_call<'a>(args: &mut Arguments<'a>, invalid: &'static str) -> Result<Cal
 
 fn script(db: &mut Db<'_>, services: &Services, mut args: Arguments<'_>) -> Outcome {
     let scripts = &services.scripts;
-    scripts.check_enabled()?;
+    scripts.admit(db)?;
     match (subcommand::parse(&mut args, SCRIPT)?, args.rest()) {
         ("LOAD", [source]) => {
             let digest = Sandbox::with(|sandbox| Ok(sandbox.compile(Kind::Script, source)?.digest))?;

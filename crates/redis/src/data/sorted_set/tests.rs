@@ -25,6 +25,7 @@ fn with_db(layout: Layout, test: impl FnOnce(&mut Db<'_>)) {
         is_read_only: false,
         has_events: false,
         promised: &|_| 0,
+        before_scan: &|| Ok(()),
     };
     test(&mut Db::new(settings, 0));
 }

@@ -1,0 +1,24 @@
+//! Runs a lone `FLUSHDB` or `FLUSHALL` as one range deletion.
+//!
+//! A procedure deletes only the keys that it has seen, so it misses those that are written before it commits.
+
+use coracle_level::{Error, Result, Step, Transaction, store::WriteRequest};
+
+use super::{Caller, Invocation, Outcome, portable};
+use crate::{command, data::database_ranges, resp::Reply};
+
+/// Returns `None` if the procedure is something else, or has to run in steps, or has to find the right error.
+pub(super) async fn at_once(caller: &Caller, invocation: &Invocation) -> Result<Option<Outcome>> {
+    let ([request], false) = (&invocation.requests[..], invocation.is_transaction) else { return Ok(None) };
+    let Some(databases) = command::flushed_databases(request, invocation.database) else { return Ok(None) };
+    let mut then: Vec<Step> = databases.flat_map(database_ranges).map(Step::clear).collect();
+    if invocation.roles.is_none() {
+        then.extend(caller.procedures.services.hub.no_events().into_iter().map(portable::step));
+    }
+    let clear = WriteRequest::Transaction(Transaction { then, ..Transaction::default() });
+    match Box::pin(caller.writer.update(clear)).await {
+        Err(Error::LimitExceeded { .. } | Error::PermissionDenied(_)) => Ok(None),
+        Err(error) => Err(error),
+        Ok(_) => Ok(Some(invocation.outcome(&Reply::OK))),
+    }
+}
