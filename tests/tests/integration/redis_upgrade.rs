@@ -92,9 +92,10 @@ fn read(connection: &mut Connection, [hash, list, set, zset]: [&str; 4]) -> Redi
     let mut all = redis::pipe();
     all.atomic().hvals(hash).lrange(list, 0, -1).smembers(set).zrange(zset, 0, -1);
     all.hlen(hash).llen(list).scard(set).zcard(zset).zcount(zset, "-inf", "+inf");
-    let replies: Vec<Vec<usize>> = all.query(connection)?;
-    let mut contents: [Vec<usize>; 4] = replies[..4].to_vec().try_into().unwrap();
-    assert_eq!(replies[4..].concat(), [0, 1, 2, 3, 3].map(|at| contents[at].len()), "sizes of {hash} and the others");
+    let (values, items, members, ranked, hlen, llen, scard, zcard, zcount) = all.query(connection)?;
+    let (mut contents, sizes): ([Vec<usize>; 4], [usize; 5]) =
+        ([values, items, members, ranked], [hlen, llen, scard, zcard, zcount]);
+    assert_eq!(sizes, [0, 1, 2, 3, 3].map(|at| contents[at].len()), "sizes of {hash} and the others");
     let middle = contents[3].len() / 2;
     assert_eq!(connection.zrank::<_, _, usize>(zset, contents[3][middle])?, middle);
     contents[0].sort_unstable();

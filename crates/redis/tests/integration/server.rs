@@ -1,9 +1,10 @@
 //! Commands that inspect and manage the server.
 
-use crate::{
-    common::{new_client, wait_for_clients},
-    messages::two_clients,
-};
+use std::sync::Arc;
+
+use coracle_level::MemoryKv;
+
+use crate::common::{Client, new_client, start, wait_for_clients};
 
 #[tokio::test]
 async fn info_has_one_role_and_counts_keys() {
@@ -21,7 +22,8 @@ async fn info_has_one_role_and_counts_keys() {
 
 #[tokio::test]
 async fn clients_can_be_listed_unblocked_and_killed() {
-    let (mut admin, mut worker) = two_clients().await;
+    let address = start(Arc::new(MemoryKv::new())).await;
+    let (mut admin, mut worker) = (Client::connect(address).await, Client::connect(address).await);
     worker.ask("CLIENT SETNAME worker").await;
     let id = worker.ask("CLIENT ID").await[1..].to_owned();
     worker.send("BLPOP jobs 0\r\n").await;
