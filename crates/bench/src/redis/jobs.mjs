@@ -8,6 +8,7 @@ const [host, port] = address.split(":");
 const connection = { host, port: Number(port) };
 const name = `bench-${process.pid}`;
 
+/** @param {unknown} error */
 function fail(error) {
   console.error(error);
   process.exit(1);
@@ -15,13 +16,14 @@ function fail(error) {
 
 const queue = new Queue(name, { connection, defaultJobOptions: { removeOnComplete: true } }).on("error", fail);
 const add = () => queue.add("job", { added: performance.now() }).catch(fail);
+/** @type {number[]} */
 const latencies = [];
 new Worker(name, async () => {}, { connection, concurrency: Number(concurrency) })
-  .on("completed", (job) => {
+  .on("completed", (/** @type {{ data: { added: number } }} */ job) => {
     latencies.push(Math.round(1000 * (performance.now() - job.data.added)));
     add();
   })
-  .on("failed", (_, error) => fail(error))
+  .on("failed", (/** @type {unknown} */ _, /** @type {unknown} */ error) => fail(error))
   .on("error", fail);
 
 for (let job = 0; job < Number(inFlight); job++) add();

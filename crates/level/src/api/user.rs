@@ -256,7 +256,8 @@ impl User {
         })
     }
 
-    /// Checks only clients' keys. A procedure is trusted code, which changes a collection's key along with its elements.
+    /// Checks only clients' keys. A procedure is trusted code, which changes a collection's key along with its
+    /// elements.
     fn check_effects(&self, effects: &Effects) -> Result<()> {
         self.check_conditions(&effects.conditions)?;
         let read = effects.expected.iter().map(|expected| (&expected.key, false));

@@ -2,9 +2,9 @@
 //!
 //! The commands take effect in their order, as in Redis, although many are in flight at a time:
 //!
-//! - Direct writes follow each other at once, and so do procedures. They share a write to the log and its sync, and each
-//!   has an entry of its own. The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across elections,
-//!   exactly once and in order.
+//! - Direct writes follow each other at once, and so do procedures. They share a write to the log and its sync, and
+//!   each has an entry of its own. The [`OrderedWriter`](coracle_level::store::OrderedWriter) retries them across
+//!   elections, exactly once and in order.
 //! - A procedure waits for the direct requests before it, and all commands that follow it run as procedures too.
 //! - Consecutive direct reads are one request, and consecutive queries share a read barrier.
 //! - A read waits for the writes before it. If another write follows, a few reads go through the log, where they have
@@ -37,7 +37,8 @@ use crate::{
 const COMMANDS_MAX: usize = 256;
 /// Maximum number of keys in a request for several reads. The store permits more.
 const KEYS_MAX: usize = 5000;
-/// Maximum number of keys or queries that reads get in the log, where an answer of several large values could be too long.
+/// Maximum number of keys or queries that reads get in the log, where an answer of several large values could be too
+/// long.
 const LOGGED_KEYS_MAX: usize = 8;
 /// No further command starts while the replies that are ready have at least this size.
 const READY_BYTES_MAX: usize = 1 << 20;

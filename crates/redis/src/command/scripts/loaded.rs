@@ -171,8 +171,8 @@ impl Totals {
         rows(QUEUES).delete(db, &entry.place())
     }
 
-    /// Evicts scripts until a new one fits, and counts that. A user cannot displace others' loaded scripts unless it may
-    /// also flush them.
+    /// Evicts scripts until a new one fits, and counts that. A user cannot displace others' loaded scripts unless it
+    /// may also flush them.
     fn make_room(&mut self, db: &mut Db<'_>, new: &Entry, sender: Owner) -> Result<()> {
         let (count_max, bytes_max) = new.queue.capacity();
         let mut oldest = rows(QUEUES).scan(KeyRange::prefix([new.queue as u8]), false).expecting(1);

@@ -1,6 +1,7 @@
 //! Writes spooled Redis collections to a cluster, replacing whatever their keys held.
 //!
-//! A collection that fits into one transaction is replaced atomically. [`Copier`] describes how larger ones are written.
+//! A collection that fits into one transaction is replaced atomically. [`Copier`] describes how larger ones are
+//! written.
 
 use std::{ops::Bound, time::Duration};
 
