@@ -61,9 +61,10 @@ end
 
 # Waits until the worker has been idle for longer than a node retries a pop, unless all jobs have arrived.
 def drain(acknowledged)
-  size = changed = nil
-  until queue_empty? && (acknowledged - File.readlines("journal", chomp: true)).empty?
-    size, changed = JOURNAL.size, Time.now if JOURNAL.size != size
+  missing = changed = nil
+  until missing&.zero? && queue_empty?
+    now = (acknowledged - File.readlines("journal", chomp: true)).size
+    missing, changed = now, Time.now if now != missing
     break if Time.now - changed > 25
 
     sleep 0.5
