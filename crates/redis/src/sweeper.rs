@@ -90,10 +90,7 @@ impl Sweeper {
                 owners.dedup();
                 has_rows |= !owners.is_empty();
                 if is_versioned {
-                    let is_in_place =
-                        |value: &_| Head::decode(value).is_some_and(|it| it.kind == kind && it.is_in_place);
-                    let keys = self.select(&owners, |value| !is_in_place(value)).await?;
-                    self.finish(&["!sweep", kind.name()], &keys, PAUSE).await?;
+                    self.convert(kind, &owners).await?;
                 } else {
                     for key in self.select(&owners, |value| *value != kind.marker()).await? {
                         self.delete_rows(kind, &key).await?;
@@ -103,6 +100,23 @@ impl Sweeper {
             }
         }
         Ok(has_rows)
+    }
+
+    /// Deletes the dead rows of some keys, and then converts their markers.
+    ///
+    /// A failure does not end the pass: a conversion may need the space that later deletions free.
+    async fn convert(&self, kind: Kind, owners: &[Bytes]) -> Result<()> {
+        let is_in_place = |value: &_| Head::decode(value).is_some_and(|it| it.kind == kind && it.is_in_place);
+        let dead = self.select(owners, |value| *value != kind.marker() && !is_in_place(value)).await?;
+        let mut marked = self.select(owners, |value| *value == kind.marker()).await?;
+        marked.retain(|key| !dead.contains(key));
+        for keys in [dead, marked] {
+            if let Err(error) = self.finish(&["!sweep", kind.name()], &keys, PAUSE).await {
+                self.pause(Duration::ZERO).await?;
+                tracing::warn!(%error, "failed to convert Redis collections; retrying in the next pass");
+            }
+        }
+        Ok(())
     }
 
     /// Returns the keys that are absent, or whose value passes a test.

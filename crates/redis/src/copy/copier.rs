@@ -47,8 +47,8 @@ impl Destination {
         };
         let is_versioned = match check(keys::first_layout_prefix(Kind::Hash, key)).await {
             Ok(_) => false,
-            // A rejection has no code of its own over gRPC.
-            Err(Error::Rejected(_) | Error::Protocol(_)) => true,
+            // Older nodes have no error code for a rejection. Its text never changes.
+            Err(Error::Rejected(why) | Error::Protocol(why)) if why.contains("before cluster format 7") => true,
             Err(error) => return Err(error),
         };
         let is_restricted = is_versioned

@@ -27,8 +27,10 @@ use crate::{
     pubsub::EVENTS,
 };
 
-/// Prefixes of the replicated scripts and functions, and of `notify-keyspace-events`.
-const SETTINGS: [&[u8]; 2] = [b"!redis!f", b"!redis!ue"];
+/// Prefix of the replicated scripts and functions.
+const SCRIPTS: &[u8] = b"!redis!f";
+/// Key of `notify-keyspace-events`.
+const EVENT_SETTING: &[u8] = b"!redis!ue";
 /// Prefix of the nodes' subscriber counts.
 const SUBSCRIBERS: &[u8] = b"!redis!un";
 
@@ -70,20 +72,19 @@ pub enum Row {
 impl Row {
     /// Classifies a key-value pair.
     pub fn of(key: &Bytes, value: &Bytes) -> Row {
-        let is_numbered =
-            |prefix| key.strip_prefix(prefix).is_some_and(|rest: &[u8]| rest.first().is_some_and(u8::is_ascii_digit));
+        let is_number = |text: &[u8]| !text.is_empty() && text.iter().all(u8::is_ascii_digit);
+        let is_numbered = |prefix| key.strip_prefix(prefix).is_some_and(is_number);
+        let page = key.strip_prefix(SUBSCRIBERS).filter(|rest| rest.contains(&b':'));
+        let is_count = page.and_then(|rest| rest.rsplit(|byte| *byte == b':').next()).is_some_and(is_number);
+        let is_script =
+            matches!(key.strip_prefix(SCRIPTS), Some([b't' | b'v'] | [b'b' | b'c' | b'l' | b'n' | b'q' | b's', _, ..]));
         let is_timer = value.is_empty() && (key.starts_with(TIMERS) || key.starts_with(ALARMS));
         let is_guard = key.starts_with(GUARDS) && CollectionHead::parse(value).is_some();
         if let Some(owner) = owner(key) {
             Row::Element(owner)
-        } else if [MESSAGES, EVENTS].into_iter().any(is_numbered)
-            || key.starts_with(SUBSCRIBERS)
-            || key == SWEPT
-            || is_timer
-            || is_guard
-        {
+        } else if [MESSAGES, EVENTS].into_iter().any(is_numbered) || is_count || key == SWEPT || is_timer || is_guard {
             Row::Transient
-        } else if SETTINGS.iter().any(|prefix| key.starts_with(prefix)) {
+        } else if is_script || key == EVENT_SETTING {
             Row::Setting
         } else {
             let collection = |kind| Row::Head(Collection { kind, key: key.clone(), head: Head::decode(value) });
@@ -229,7 +230,10 @@ mod tests {
             assert_eq!(row(key, b""), Row::Transient, "{key}");
         }
         assert_eq!(row("!redis!ga", &CollectionHead { version: 1, body: b"" }.encode()), Row::Transient);
-        assert_eq!([row("!redis!f", b"code"), row("!redis!ue", b"KEA")], [Row::Setting, Row::Setting]);
+        assert_eq!([row("!redis!fcjobs", b"code"), row("!redis!ue", b"KEA")], [Row::Setting, Row::Setting]);
+        for key in ["!redis!unread", "!redis!e2e", "!redis!m1x", "!redis!foo", "!redis!uefa"] {
+            assert_eq!(row(key, b"text"), Row::Plain, "{key}");
+        }
         for key in ["a", "!redis!d1:a", "!redis!h9:a", "!redis!master", "!redis!table", "!redis!group"] {
             assert_eq!(row(key, b"text"), Row::Plain, "{key}");
         }

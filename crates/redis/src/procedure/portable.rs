@@ -37,7 +37,7 @@ use crate::{
         direct::{Write, Written},
         first_layout,
     },
-    data::{Changes, Kind, Layout, RemoteSource, keys},
+    data::{Changes, Head, Kind, Layout, RemoteSource, keys},
     error, pubsub,
 };
 
@@ -53,23 +53,25 @@ pub(super) struct Portable {
     rejects_first_layout: AtomicBool,
 }
 
+/// Finds out whether the store rejects the first layout, with a transaction that changes nothing.
+async fn probe(caller: &Caller) -> Result<()> {
+    let list = keys::first_layout_prefix(Kind::List, b"").into();
+    let then = vec![Step::Trim { list, first: 0, last: -1, values: false }];
+    let unchanged = WriteRequest::Transaction(Transaction { then, ..Transaction::default() });
+    match caller.procedures.kv.update(unchanged, None).await.map_err(error::without_effect) {
+        Err(Error::Rejected(_)) => caller.procedures.portable.rejects_first_layout.store(true, Ordering::Relaxed),
+        Err(error) if error.is_retryable() => return Err(error),
+        _ => {}
+    }
+    Ok(())
+}
+
 /// Returns the layout for new collections.
 async fn layout(caller: &Caller) -> Result<Layout> {
     let (procedures, portable) = (&caller.procedures, &caller.procedures.portable);
-    let probe = || async {
-        let list = keys::first_layout_prefix(Kind::List, b"").into();
-        let then = vec![Step::Trim { list, first: 0, last: -1, values: false }];
-        let unchanged = WriteRequest::Transaction(Transaction { then, ..Transaction::default() });
-        match procedures.kv.update(unchanged, None).await.map_err(error::without_effect) {
-            Err(Error::Rejected(_)) => portable.rejects_first_layout.store(true, Ordering::Relaxed),
-            Err(error) if error.is_retryable() => return Err(error),
-            _ => {}
-        }
-        Ok(())
-    };
     let is_versioned = match procedures.state() {
         Some(state) => state.is_supported(),
-        None => portable.is_probed.get_or_try_init(probe).await.map(|()| false)?,
+        None => portable.is_probed.get_or_try_init(|| probe(caller)).await.map(|()| false)?,
     };
     Ok(if is_versioned || portable.rejects_first_layout.load(Ordering::Relaxed) {
         Layout::Versioned
@@ -125,6 +127,14 @@ async fn attempt(caller: &Arc<Caller>, invocation: &Arc<Invocation>, layout: Lay
     }
     drop(snapshot);
     let outcome = outcome?;
+    let is_head = |effect: &Effect| matches!(effect, Effect::Put(value, _) if Head::decode(value).is_some());
+    if layout == Layout::First && changes.writes.iter().any(|(_, effect)| is_head(effect)) {
+        // The store accepts any transaction with a head, even if it writes another collection in the first layout.
+        probe(caller).await?;
+        if caller.procedures.portable.rejects_first_layout.load(Ordering::Relaxed) {
+            return Err(Error::Conflict);
+        }
+    }
     let watched: Vec<Condition> = invocation.watched.iter().flat_map(|watched| watched.conditions(layout)).collect();
     if matches!(outcome, Outcome::Aborted { .. }) || changes.writes.is_empty() && watched.is_empty() {
         return Ok(outcome);
