@@ -58,10 +58,11 @@ pub fn requests_seeds() -> Vec<Vec<u8>> {
 pub fn script(data: &[u8]) {
     let library = [b"#!lua name=fuzz\n", data].concat();
     let load = request([b"FUNCTION", b"LOAD", &library]);
-    execute(&[request([b"EVAL", data, b"1", b"key", b"5"]), load, request([b"FCALL", b"f", b"0"])], SCRIPT_LIMITS);
     let probe = b"local n = 0 for _, t in pairs({_G, redis, string, cjson}) do for _ in pairs(t) do n = n + 1 end end \
         return cjson.encode({n, #KEYS, 1 / 3, ('a'):rep(2), redis.call('get', 'absent')})";
-    let expected = Reply::copy(r#"[82,0,0.33333333333333,"aa",false]"#);
+    let expected = evaluate(probe, b"");
+    assert!(matches!(expected, Reply::Bulk(_)), "the probe has failed: {expected:?}");
+    execute(&[request([b"EVAL", data, b"1", b"key", b"5"]), load, request([b"FCALL", b"f", b"0"])], SCRIPT_LIMITS);
     assert_eq!(evaluate(probe, b""), expected, "a script has changed the sandbox");
 }
 
