@@ -1,8 +1,8 @@
 //! The deprecated `Kv` and `Store` services.
 //!
-//! Nodes older than version 0.1.2 lack `KeyValueStore`. The client therefore uses it only for its call pipeline, and
-//! sends unary requests and watches to these services. That way it never has to detect a node's version or resend a
-//! unary request.
+//! Nodes older than version 0.1.2 lack `KeyValueStore`. The client therefore uses it only for its call pipeline and for
+//! range queries, and sends other unary requests and watches to these services. That way it never has to detect a
+//! node's version or resend a unary request.
 
 pub(crate) mod wire;
 

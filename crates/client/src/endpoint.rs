@@ -7,7 +7,7 @@ use std::{
 
 use coracle_level::{
     Error,
-    store::{Answer, Call},
+    store::{Answer, Call, ReadRequest},
 };
 use tonic::{service::interceptor::InterceptedService, transport::Channel};
 
@@ -98,6 +98,7 @@ impl Endpoint {
     stubs! {
         bootstrap: BootstrapClient,
         cluster: ClusterClient,
+        key_value_store: KeyValueStoreClient,
         kv: KvClient,
         maintenance: MaintenanceClient,
         metadata: MetadataClient,
@@ -121,7 +122,17 @@ impl Endpoint {
             },
         };
         // Boxed, so that the state of a unary request does not enlarge the future of every call.
-        Box::pin(compat::unary_call(self, call)).await
+        Box::pin(self.unary_call(call)).await
+    }
+
+    async fn unary_call(&self, call: Call) -> AttemptResult<Answer> {
+        if let Call::Lookup { lookup: ReadRequest::Range(_), .. } = call
+            && let ref request @ pb::pipeline_call::Request::Query(ref query) = wire::request_to_wire(call.clone())?
+        {
+            let response = self.key_value_store().query(query.clone()).await.map_err(explain_unsupported)?;
+            return Ok(wire::response_from_wire(request, pb::pipeline_reply::Response::Query(response.into_inner()))?);
+        }
+        compat::unary_call(self, call).await
     }
 
     /// Applies the client's size limit to a pipelined response, as tonic does to a unary one.
@@ -149,7 +160,10 @@ impl Endpoint {
 }
 
 /// Returns the endpoint for an address. It uses TLS if the options have certificates.
-fn address_endpoint(address: &str, options: &ClientOptions) -> Result<tonic::transport::Endpoint, ConnectError> {
+///
+/// # Errors
+/// Fails if the address or the certificates are invalid.
+pub fn address_endpoint(address: &str, options: &ClientOptions) -> Result<tonic::transport::Endpoint, ConnectError> {
     let from_uri =
         |uri: String| Channel::from_shared(uri).map_err(|error| ConnectError::address(address, error.to_string()));
     #[cfg(feature = "tls")]

@@ -92,7 +92,9 @@ impl Client {
     fn prepare(&self, call: Call) -> Result<Request> {
         let request = match call {
             // Pipelined calls cannot be cancelled, and a scan or count must not outlive its caller.
-            Call::Page { .. } | Call::Lookup { lookup: ReadRequest::Count(_), .. } => return Ok(Request::Unary(call)),
+            Call::Page { .. } | Call::Lookup { lookup: ReadRequest::Count(_) | ReadRequest::Range(_), .. } => {
+                return Ok(Request::Unary(call));
+            }
             Call::Snapshot { .. } | Call::OpenSession | Call::CloseSession(_) => return Ok(Request::Unary(call)),
             call => wire::request_to_wire(call)?,
         };

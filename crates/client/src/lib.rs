@@ -59,6 +59,8 @@ mod watch_connections;
 mod watch_many;
 pub mod wire;
 
+#[doc(hidden)]
+pub use crate::endpoint::address_endpoint;
 /// Messages and stubs generated from `proto/coracle/v1`.
 pub use coracle_proto::client as pb;
 use coracle_proto::codec;

@@ -37,6 +37,7 @@ pub fn code(error: &Error) -> &'static str {
         Error::Compacted { .. } => "LEVEL_COMPACTED",
         Error::Unauthenticated(_) => "LEVEL_UNAUTHENTICATED",
         Error::PermissionDenied(_) => "LEVEL_PERMISSION_DENIED",
+        Error::Rejected(_) => "LEVEL_REJECTED",
         _ => "LEVEL_REMOTE_ERROR",
     }
 }
@@ -116,6 +117,7 @@ pub fn from_wire(details: &pb::Error) -> Error {
         }
         ("LEVEL_UNAUTHENTICATED", Some(Detail::Reason(reason))) => Error::Unauthenticated(reason.clone()),
         ("LEVEL_PERMISSION_DENIED", Some(Detail::Reason(reason))) => Error::PermissionDenied(reason.clone()),
+        ("LEVEL_REJECTED", None) => Error::Rejected(details.message.clone()),
         (code, _) if code.starts_with("CLUSTER_") => Error::Protocol(format!("{code}: {}", details.message)),
         (code, None) if !needs_detail(code) => Error::Protocol(format!("{code}: {}", details.message)),
         (code, _) => Error::Protocol(format!("malformed {code} error: {}", details.message)),
@@ -150,6 +152,7 @@ fn grpc_code(error: &Error) -> Code {
         Error::NotAnInteger { .. } | Error::SessionExpired(_) | Error::SnapshotGone(_) | Error::LeaseExpired(_) => {
             Code::FailedPrecondition
         }
+        Error::Rejected(_) => Code::FailedPrecondition,
         Error::Unsupported(_) => Code::Unimplemented,
         Error::Compacted { .. } => Code::OutOfRange,
         Error::NotLeader { .. } | Error::Unavailable(_) | Error::Closed => Code::Unavailable,

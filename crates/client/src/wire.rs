@@ -3,6 +3,7 @@
 //! Either side may be newer than the other, so an unknown or empty oneof is an error, never a default.
 
 mod call;
+mod history;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transaction;
@@ -149,14 +150,17 @@ pub fn change_to_wire(change: Change) -> pb::Change {
 /// # Errors
 /// [`Error::Protocol`] if a change has an unknown type.
 pub fn changes_from_wire(changes: pb::Changes) -> Result<Changes> {
-    let change = |pb::Change { key, change }| match change {
+    let revision = Revision(changes.revision);
+    Ok(Changes { revision, changes: changes.changes.into_iter().map(change_from_wire).collect::<Result<_>>()? })
+}
+
+fn change_from_wire(pb::Change { key, change }: pb::Change) -> Result<Change> {
+    match change {
         Some(PbChange::Put(value)) => Ok(Change::Put { key, value: value_from_wire(value) }),
         Some(PbChange::Deleted(pb::Empty {})) => Ok(Change::Deleted { key }),
         Some(PbChange::Expired(pb::Empty {})) => Ok(Change::Expired { key }),
         _ => Err(Error::Protocol("unknown change type in a watch event".to_owned())),
-    };
-    let revision = Revision(changes.revision);
-    Ok(Changes { revision, changes: changes.changes.into_iter().map(change).collect::<Result<_>>()? })
+    }
 }
 
 pub(crate) fn range_to_wire(range: KeyRange) -> pb::KeyRange {

@@ -16,6 +16,7 @@ use coracle_core::RejectReason;
 use coracle_level::{
     Error, ReadAt, Result, Revision,
     auth::{UserId, Users},
+    internal::resuming_watch,
     machine::{BackupFeed, ChangeFeed, UserFeed},
     procedure::{Leadership, LocalReplica, ProcedureFeed, StateReader},
     store::{
@@ -326,8 +327,12 @@ impl Backend for LocalKv {
                 "watches are disabled; enable them with LocalKv::with_changes".to_owned(),
             ));
         };
-        let node = self.node.clone();
-        let begin = move || changes.watch_with_leader(spec, move || node.raft_status().leader.is_some());
+        let (node, kv) = (self.node.clone(), Arc::new(self.clone()));
+        let open = move |spec| {
+            let node = node.clone();
+            changes.watch_with_leader(spec, move || node.raft_status().leader.is_some())
+        };
+        let begin = move || resuming_watch(kv, spec, open);
         if self.has_updates.load(Ordering::Relaxed) {
             return begin();
         }

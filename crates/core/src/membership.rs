@@ -105,7 +105,9 @@ const VERSION: u8 = 1;
 /// Format 6 adds the messages for hibernation and leader priorities, and replicas that rejoin after a deletion.
 ///
 /// Format 7 adds procedures to the key-value store, and collections whose elements it garbage-collects.
-pub const FORMAT_MAX: u32 = 7;
+///
+/// Format 8 adds MVCC history, range queries, comparisons and chosen lease IDs to the key-value store.
+pub const FORMAT_MAX: u32 = 8;
 
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them
 /// continues after this ID.

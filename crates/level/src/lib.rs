@@ -78,6 +78,11 @@ pub mod handle {
     };
 }
 
+/// MVCC history, range queries and comparisons. They require cluster format 8.
+pub mod history {
+    pub use crate::api::history::*;
+}
+
 pub mod store {
     //! The low-level interface under [`Level`](crate::Level), without retries.
     //!
@@ -124,7 +129,7 @@ pub mod procedure {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
-        api::{Backoff, RankedScan, index_range},
+        api::{Backoff, RankedScan, index_range, resume::{read_revisions, resuming_watch}},
         machine::{
             backup::BackupRequest,
             comparison::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace},

@@ -34,6 +34,24 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
+/// Counts a transaction's conditions (field 1) and steps (fields 2 and 3), including those in each step's field
+/// `nested`.
+#[cfg(any(feature = "client", feature = "etcd"))]
+pub(crate) fn count_nested(transaction: &[u8], nested: u64, depth: usize) -> Result<usize, Malformed> {
+    // prost's recursion limit rejects anything deeper.
+    const DEPTH_MAX: usize = 64;
+    let mut found = 0;
+    for field in Fields(transaction) {
+        let (number, content) = field?;
+        found += usize::from(matches!(number, 1..=3));
+        for field in Fields(if matches!(number, 2 | 3) && depth < DEPTH_MAX { content } else { &[] }) {
+            let (number, content) = field?;
+            found += if number == nested { count_nested(content, nested, depth + 1)? } else { 0 };
+        }
+    }
+    Ok(found)
+}
+
 /// Reads a field's number, and its content if it has a length.
 fn read_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Option<&'a [u8]>)> {
     let key = read_varint(bytes)?;

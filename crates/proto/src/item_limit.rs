@@ -9,7 +9,7 @@ use tonic::Status;
 
 use crate::{
     client::{self, error::Detail},
-    fields::{Fields, Malformed},
+    fields::{Fields, Malformed, count_nested},
 };
 
 /// Maximum number of items in a request: `Limits::CEILING` of `coracle-level`, the most that a node can be configured
@@ -27,6 +27,11 @@ struct Repeated {
     limit: &'static str,
 }
 
+/// Ends a path at a transaction, whose conditions and steps count, including the nested ones.
+const NESTING: u64 = 0;
+/// Number of the field of a step that holds a nested transaction.
+const NESTED_STEP: u64 = 7;
+
 const OPERATIONS: Repeated = Repeated { paths: &[&[1]], limit: "operations per request" };
 const KEYS: Repeated = Repeated { paths: &[&[2]], limit: "keys per request" };
 /// The calls of a message, the keys in their `get_many` and `contains_many`, and the operations in their `commit`.
@@ -35,18 +40,18 @@ const CALLS: Repeated = Repeated {
     limit: "calls, operations and keys per message of calls",
 };
 /// The conditions and the steps of a transaction. Leases to renew take no more memory than they have bytes.
-const STEPS: Repeated = Repeated { paths: &[&[2, 1], &[2, 2], &[2, 3]], limit: "conditions and steps per request" };
+const STEPS: Repeated = Repeated { paths: &[&[2, NESTING]], limit: "conditions and steps per request" };
 const KEYS_OF_LOOKUP: Repeated = Repeated { paths: &[&[3, 1]], limit: KEYS.limit };
 /// The calls of a message, the conditions and steps in their `update`, and the keys in their `lookup`.
 const STORE_CALLS: Repeated = Repeated {
-    paths: &[&[1], &[1, 2, 2, 1], &[1, 2, 2, 2], &[1, 2, 2, 3], &[1, 3, 3, 1]],
+    paths: &[&[1], &[1, 2, 2, NESTING], &[1, 3, 3, 1]],
     limit: "calls, conditions, steps and keys per message of calls",
 };
 /// The conditions and steps of a `TransactRequest`.
-const TRANSACTION: Repeated = Repeated { paths: &[&[1, 1], &[1, 2], &[1, 3]], limit: STEPS.limit };
+const TRANSACTION: Repeated = Repeated { paths: &[&[1, NESTING]], limit: STEPS.limit };
 /// The calls of a message, the keys in their reads, and the conditions and steps in their transactions.
 const PIPELINE: Repeated = Repeated {
-    paths: &[&[1], &[1, 2, 2], &[1, 3, 2], &[1, 6, 2], &[1, 7, 1, 1], &[1, 7, 1, 2], &[1, 7, 1, 3]],
+    paths: &[&[1], &[1, 2, 2], &[1, 3, 2], &[1, 6, 2], &[1, 7, 1, NESTING]],
     limit: "calls, conditions, steps and keys per message",
 };
 /// The watches to open. Numbers of watches to close take no more memory than they have bytes.
@@ -91,7 +96,11 @@ fn count(bytes: &[u8], paths: &[&[u64]]) -> Result<usize, Malformed> {
     for field in Fields(bytes) {
         let (number, content) = field?;
         for path in paths.iter().filter(|path| path.first() == Some(&number)) {
-            found += if path.len() == 1 { 1 } else { count(content, &[&path[1..]])? };
+            found += match &path[1..] {
+                [] => 1,
+                [NESTING] => count_nested(content, NESTED_STEP, 0)?,
+                rest => count(content, &[rest])?,
+            };
         }
     }
     Ok(found)
@@ -235,6 +244,17 @@ mod tests {
         assert_eq!(count(&client::PipelineRequest { calls }.encode_to_vec(), PIPELINE.paths), Ok(4 + 12 + 6 + 7 + 8));
         let too_many = Some((PIPELINE.limit.to_owned(), ITEMS_MAX + 1));
         assert_eq!(refused::<client::PipelineRequest>(items(1, ITEMS_MAX + 1)), too_many);
+    }
+
+    #[test]
+    fn nested_transactions_count() {
+        let inner = client::Transaction { conditions: vec![client::Condition::default(); 3], ..Default::default() };
+        let nest = |inner| {
+            let step = client::Step { step: Some(client::step::Step::Nested(inner)) };
+            client::Transaction { otherwise: vec![step; 2], ..Default::default() }
+        };
+        let request = client::TransactRequest { transaction: Some(nest(nest(inner))), ..Default::default() };
+        assert_eq!(count(&request.encode_to_vec(), TRANSACTION.paths), Ok(2 + 4 + 4 * 3));
     }
 
     /// Returns whether a message, or another one in it, has a repeated field.

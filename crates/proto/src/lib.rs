@@ -5,6 +5,7 @@
 //! | Module and feature | Services |
 //! |---|---|
 //! | `client` | `KeyValueStore`, `Cluster` and the other services for applications and operators |
+//! | `etcd` | The messages of etcd's v3 API, from `proto/etcd` |
 //! | `peer` | `Peer`, which carries Raft messages between nodes |
 //!
 //! The generated code is committed, so building needs no `protoc`. `cargo xtask proto` regenerates it.
@@ -12,7 +13,7 @@
 
 #[cfg(any(feature = "client", feature = "peer"))]
 pub mod codec;
-#[cfg(any(feature = "client", feature = "peer"))]
+#[cfg(any(feature = "client", feature = "etcd", feature = "peer"))]
 mod fields;
 #[cfg(feature = "client")]
 mod item_limit;
@@ -32,6 +33,27 @@ pub mod client {
 
     /// An encoded `google.protobuf.FileDescriptorSet` without comments, for gRPC reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("pb/client.binpb");
+}
+
+/// The messages of etcd's v3 API, by package.
+#[cfg(feature = "etcd")]
+pub mod etcd {
+    #![allow(missing_docs, unreachable_pub, reason = "generated")]
+    #![allow(clippy::all, clippy::unwrap_used, clippy::allow_attributes_without_reason, reason = "generated")]
+    include!("pb/etcd.rs");
+
+    /// An encoded `google.protobuf.FileDescriptorSet` without comments, from which the JSON form is derived.
+    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("pb/etcd.binpb");
+
+    /// Counts the comparisons and operations in an encoded `TxnRequest`, including the nested ones, without decoding
+    /// it.
+    ///
+    /// # Errors
+    /// Fails if the message is malformed.
+    pub fn count_operations(request: &[u8]) -> Result<usize, tonic::Status> {
+        const REQUEST_TXN: u64 = 4;
+        Ok(crate::fields::count_nested(request, REQUEST_TXN, 0)?)
+    }
 }
 
 /// The service between nodes, generated from `raft.proto`.

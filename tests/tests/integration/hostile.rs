@@ -277,7 +277,7 @@ async fn h45_writes_over_a_limit_are_rejected_before_replication() {
         let before = write_and_settle(&cluster, node).await;
         let limit = |name: &str, max, got| Error::LimitExceeded { limit: name.to_owned(), max, got };
         assert_eq!(put_error(&client, 4097, 1).await, limit("key_bytes_max", 4096, 4097));
-        assert_eq!(put_error(&client, 1, (1 << 20) + 1).await, limit("value_bytes_max", 1 << 20, (1 << 20) + 1));
+        assert_eq!(put_error(&client, 1, (3 << 19) + 1).await, limit("value_bytes_max", 3 << 19, (3 << 19) + 1));
         let mut options = ClientOptions::default();
         options.message_bytes_max = 64 << 20;
         let unlimited = Client::connect_lazy(client.endpoints(), options).unwrap();
@@ -291,8 +291,8 @@ async fn h45_writes_over_a_limit_are_rejected_before_replication() {
 fn command_reports_the_exceeded_limit() {
     let cluster = Cluster::with_nodes(1, &[]);
     let endpoint = cluster.endpoints();
-    let value = vec![b'v'; (1 << 20) + 1];
+    let value = vec![b'v'; (3 << 19) + 1];
     let output = coracle_tests::cli::coracle_with(["--endpoints", &endpoint, "put", "key", "-"], &value);
-    output.expect(77).stderr_has(&["bytes, maximum 1048576", "1048577"]);
+    output.expect(77).stderr_has(&["bytes, maximum 1572864", "1572865"]);
     cluster.cli(&["get", "key"]).expect(1);
 }

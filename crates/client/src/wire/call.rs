@@ -12,7 +12,7 @@ use coracle_level::{
 };
 
 use super::{
-    contained_to_wire, lease_from_wire, lease_to_wire, range_from_wire, range_to_wire, read_at_from_wire,
+    contained_to_wire, history, lease_from_wire, lease_to_wire, range_from_wire, range_to_wire, read_at_from_wire,
     read_at_to_wire,
     transaction::{results_from_wire, results_to_wire, transaction_from_wire, transaction_to_wire},
     ttl_ms, ttls_from_wire, ttls_to_wire, unknown, unsupported_call, values_from_wire, values_to_wire, whole_ms,
@@ -44,6 +44,14 @@ pub fn request_to_wire(call: Call) -> Result<Request> {
             ReadRequest::TimesToLive(keys) => Request::GetTtl(pb::GetTtlRequest { at, keys, log_time: false }),
             ReadRequest::Deadlines(keys) => Request::GetTtl(pb::GetTtlRequest { at, keys, log_time: true }),
             ReadRequest::Lease(LeaseId(lease)) => Request::GetLease(pb::GetLeaseRequest { at, lease }),
+            ReadRequest::Leases { from, limit } => {
+                Request::ListLeases(pb::ListLeasesRequest { at, from: from.0, limit: Some(limit) })
+            }
+            ReadRequest::Range(query) => {
+                Request::Query(pb::QueryRequest { at, query: Some(history::query_to_wire(*query)) })
+            }
+            ReadRequest::Events(query) => Request::ListEvents(history::event_query_to_wire(at, query)),
+            ReadRequest::History => Request::GetHistory(pb::GetHistoryRequest { at }),
             _ => return Err(unsupported_call()),
         },
         Call::Commit { txn, once } => {
@@ -61,7 +69,14 @@ fn write_to_wire(write: WriteRequest, idempotency_key: Option<pb::IdempotencyKey
             let transaction = Some(transaction_to_wire(transaction));
             Request::Transact(pb::TransactRequest { transaction, idempotency_key, blind: false })
         }
-        WriteRequest::Grant(ttl) => Request::GrantLease(pb::GrantLeaseRequest { ttl_ms: ttl_ms(ttl), idempotency_key }),
+        WriteRequest::Grant(ttl) => write_to_wire(WriteRequest::GrantWithId(LeaseId(0), ttl), idempotency_key)?,
+        WriteRequest::GrantWithId(LeaseId(lease), ttl) => {
+            Request::GrantLease(pb::GrantLeaseRequest { ttl_ms: ttl_ms(ttl), idempotency_key, lease })
+        }
+        WriteRequest::History(command) => {
+            let change = Some(history::command_to_wire(command)?);
+            Request::ChangeHistory(pb::ChangeHistoryRequest { change, idempotency_key })
+        }
         WriteRequest::KeepAlive(leases) => {
             let leases = leases.into_iter().map(|lease| lease.0).collect();
             Request::RenewLeases(pb::RenewLeasesRequest { leases, idempotency_key })
@@ -93,6 +108,17 @@ pub fn request_from_wire(request: Request) -> Result<Call> {
         Request::GetTtl(get) if get.log_time => read(get.at, ReadRequest::Deadlines(get.keys)),
         Request::GetTtl(get) => read(get.at, ReadRequest::TimesToLive(get.keys)),
         Request::GetLease(get) => read(get.at, ReadRequest::Lease(LeaseId(get.lease))),
+        Request::ListLeases(list) => {
+            read(list.at, ReadRequest::Leases { from: LeaseId(list.from), limit: list.limit.unwrap_or(u32::MAX) })
+        }
+        Request::Query(get) => {
+            read(get.at, ReadRequest::Range(history::query_from_wire(get.query.unwrap_or_default())?))
+        }
+        Request::ListEvents(list) => read(list.at, ReadRequest::Events(history::event_query_from_wire(list))),
+        Request::GetHistory(get) => read(get.at, ReadRequest::History),
+        Request::ChangeHistory(request) => {
+            write(WriteRequest::History(history::command_from_wire(request.change)?), request.idempotency_key)
+        }
         Request::Transact(pb::TransactRequest { transaction, idempotency_key, blind }) => {
             let transaction = transaction_from_wire(transaction.unwrap_or_default())?;
             if blind {
@@ -100,8 +126,11 @@ pub fn request_from_wire(request: Request) -> Result<Call> {
             }
             write(WriteRequest::Transaction(transaction), idempotency_key)
         }
-        Request::GrantLease(grant) => {
-            write(WriteRequest::Grant(Duration::from_millis(grant.ttl_ms)), grant.idempotency_key)
+        Request::GrantLease(pb::GrantLeaseRequest { ttl_ms, idempotency_key, lease }) => {
+            let ttl = Duration::from_millis(ttl_ms);
+            let grant =
+                if lease == 0 { WriteRequest::Grant(ttl) } else { WriteRequest::GrantWithId(LeaseId(lease), ttl) };
+            write(grant, idempotency_key)
         }
         Request::RenewLeases(renew) => {
             write(WriteRequest::KeepAlive(renew.leases.into_iter().map(LeaseId).collect()), renew.idempotency_key)
@@ -167,6 +196,20 @@ pub fn response_to_wire(answer: Answer) -> Result<Response> {
             ReadResponse::Lease(lease) => {
                 Response::GetLease(pb::GetLeaseResponse { lease: lease.map(lease_to_wire), revision })
             }
+            ReadResponse::Leases(leases) => {
+                let listed = |(LeaseId(lease), status)| pb::ListedLease { lease, status: Some(lease_to_wire(status)) };
+                Response::ListLeases(pb::ListLeasesResponse {
+                    leases: leases.into_iter().map(listed).collect(),
+                    revision,
+                })
+            }
+            ReadResponse::Range(page) => {
+                Response::Query(pb::QueryResponse { page: Some(history::page_to_wire(page)), revision })
+            }
+            ReadResponse::Events(page) => Response::ListEvents(history::events_to_wire(page, revision)),
+            ReadResponse::History(status) => {
+                Response::GetHistory(pb::GetHistoryResponse { history: status.map(history::status_to_wire), revision })
+            }
             _ => return Err(unexpected()),
         },
         Answer::Committed(Committed { revision, integers }) => {
@@ -181,6 +224,9 @@ pub fn response_to_wire(answer: Answer) -> Result<Response> {
             WriteResponse::Revoked(deleted) => Response::RevokeLease(pb::RevokeLeaseResponse { deleted }),
             WriteResponse::Pinned(Revision(revision)) => Response::PinRevision(pb::PinRevisionResponse { revision }),
             WriteResponse::Unpinned => Response::UnpinRevision(pb::UnpinRevisionResponse {}),
+            WriteResponse::History(status) => {
+                Response::ChangeHistory(pb::ChangeHistoryResponse { history: status.map(history::status_to_wire) })
+            }
             _ => return Err(unexpected()),
         },
         _ => return Err(unexpected()),
@@ -213,6 +259,22 @@ pub fn response_from_wire(request: &Request, response: Response) -> Result<Answe
         }
         Response::GetTtl(read) => found(ReadResponse::TimesToLive(ttls_from_wire(read.ttls)), read.revision),
         Response::GetLease(read) => found(ReadResponse::Lease(read.lease.map(lease_from_wire)), read.revision),
+        Response::ListLeases(read) => {
+            let listed = |it: pb::ListedLease| (LeaseId(it.lease), lease_from_wire(it.status.unwrap_or_default()));
+            found(ReadResponse::Leases(read.leases.into_iter().map(listed).collect()), read.revision)
+        }
+        Response::Query(read) => {
+            found(ReadResponse::Range(history::page_from_wire(read.page.unwrap_or_default())), read.revision)
+        }
+        Response::ListEvents(read @ pb::ListEventsResponse { revision, .. }) => {
+            found(ReadResponse::Events(history::events_from_wire(read)?), revision)
+        }
+        Response::GetHistory(read) => {
+            found(ReadResponse::History(read.history.map(history::status_from_wire)), read.revision)
+        }
+        Response::ChangeHistory(changed) => {
+            Answer::Updated(WriteResponse::History(changed.history.map(history::status_from_wire)))
+        }
         Response::Transact(pb::TransactResponse { revision, succeeded, results }) => {
             let outcome =
                 Outcome { revision: Revision(revision), held: succeeded, results: results_from_wire(results)? };

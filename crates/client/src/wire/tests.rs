@@ -5,6 +5,7 @@ use coracle_level::{
     Condition, Expiry, LeaseId, Outcome, Step, StepResult, Transaction,
     auth::UserId,
     handle::Committed,
+    history::*,
     procedure::{Effect, Effects},
     store::{
         Answer, Call, IdempotencyKey, ReadRequest, ReadResponse, ScanPage, ScanSpec, SessionId, WriteRequest,
@@ -280,5 +281,63 @@ fn blind_write_accepts_only_plain_steps() {
         let transaction = Some(transaction::transaction_to_wire(invalid));
         let request = Request::Transact(pb::TransactRequest { transaction, idempotency_key: None, blind: true });
         assert!(matches!(request_from_wire(request), Err(Error::Protocol(why)) if why.contains("blind")));
+    }
+}
+
+#[test]
+fn history_requests_survive_conversion() {
+    let (created, modified) = ((Revision(1), Revision(2)), (Revision(3), Revision(4)));
+    let query = RangeQuery {
+        revision: Some(Revision(9)),
+        limit: 0,
+        count: true,
+        created,
+        modified,
+        ..RangeQuery::new("a".."b")
+    };
+    let sorted = RangeQuery { sort_by: SortBy::Modified, descending: true, values: false, ..RangeQuery::new(..) };
+    let from = Position { revision: Revision(5), index: 6 };
+    for lookup in [
+        ReadRequest::Range(Box::new(query.clone())),
+        ReadRequest::Range(Box::new(sorted)),
+        ReadRequest::Events(EventQuery { range: KeyRange::key("a"), from, values: false, previous: true }),
+        ReadRequest::History,
+        ReadRequest::Leases { from: LeaseId(3), limit: 0 },
+    ] {
+        assert_call_survives(Call::Lookup { at: ReadAt::Stale, lookup });
+    }
+    let conditions = vec![Condition::Compare(KeyRange::all(), Relation::Less, Operand::Lease(LeaseId(2)))];
+    let inner = Transaction { conditions, then: vec![Step::Range(Box::new(query))], ..transaction() };
+    let middle = Transaction { otherwise: inner.into_steps().chain([Step::get("z")]).collect(), ..transaction() };
+    for update in [
+        WriteRequest::Transaction(Transaction { then: middle.into_steps().collect(), ..transaction() }),
+        WriteRequest::GrantWithId(LeaseId(u64::MAX), Duration::from_secs(1)),
+        WriteRequest::History(HistoryCommand::Enable(Retention::default())),
+        WriteRequest::History(HistoryCommand::Disable),
+        WriteRequest::History(HistoryCommand::Compact(Revision(8))),
+    ] {
+        assert_call_survives(Call::Update { update, once: None });
+    }
+}
+
+#[test]
+fn history_responses_survive_conversion() {
+    let (latest, lease) = (Revision(7), Some(LeaseId(4)));
+    let record = Record { key: key("a"), value: value(), lease };
+    let change = Change::Put { key: key("a"), value: value() };
+    let events = vec![Event { revision: Revision(2), change, lease, previous: Some(record.clone()) }];
+    for value in [
+        ReadResponse::Range(RangePage { records: vec![record], more: true, count: 5, latest }),
+        ReadResponse::Events(EventPage { events, next: Position::after(latest), more: true, latest }),
+        ReadResponse::History(Some(HistoryStatus {
+            oldest: Revision(1),
+            latest,
+            bytes: 3,
+            retention: Retention::default(),
+        })),
+        ReadResponse::History(None),
+    ] {
+        let call = Call::Lookup { at: ReadAt::Stale, lookup: ReadRequest::History };
+        assert_answer_survives(call, Answer::Found(Versioned { value, revision: Revision(8) }));
     }
 }

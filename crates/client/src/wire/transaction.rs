@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_level::{Condition, Expiry, LeaseId, Result, Revision, Step, StepResult, Transaction};
 
-use super::{range_from_wire, range_to_wire, ttl_ms, unknown, unknown_result, value_from_wire, value_to_wire};
+use super::{history, range_from_wire, range_to_wire, ttl_ms, unknown, unknown_result, value_from_wire, value_to_wire};
 use crate::pb::{
     self, condition::Condition as PbCondition, put_step::Expiry as PbExpiry, step::Step as PbStep,
     step_result::StepResult as PbStepResult,
@@ -12,18 +12,42 @@ use crate::pb::{
 
 pub(crate) fn transaction_to_wire(transaction: Transaction) -> pb::Transaction {
     let Transaction { conditions, then, otherwise } = transaction;
-    let steps = |steps: Vec<Step>| steps.into_iter().map(|step| pb::Step { step: step_to_wire(step) }).collect();
-    let conditions = conditions.into_iter().map(|it| pb::Condition { condition: condition_to_wire(it) });
-    pb::Transaction { conditions: conditions.collect(), then: steps(then), otherwise: steps(otherwise) }
+    let conditions = conditions.into_iter().map(|it| pb::Condition { condition: condition_to_wire(it) }).collect();
+    pb::Transaction { conditions, then: steps_to_wire(then), otherwise: steps_to_wire(otherwise) }
 }
 
 pub(crate) fn transaction_from_wire(transaction: pb::Transaction) -> Result<Transaction> {
-    let steps = |steps: Vec<pb::Step>| steps.into_iter().map(step_from_wire).collect::<Result<_>>();
     Ok(Transaction {
         conditions: transaction.conditions.into_iter().map(condition_from_wire).collect::<Result<_>>()?,
-        then: steps(transaction.then)?,
-        otherwise: steps(transaction.otherwise)?,
+        then: steps_from_wire(transaction.then)?,
+        otherwise: steps_from_wire(transaction.otherwise)?,
     })
+}
+
+fn steps_to_wire(steps: Vec<Step>) -> Vec<pb::Step> {
+    let (mut converted, mut steps) = (Vec::with_capacity(steps.len()), steps.into_iter());
+    while let Some(step) = steps.next() {
+        let step = match step {
+            Step::If { conditions, then, otherwise } => {
+                let [then, otherwise] = [then, otherwise].map(|len| steps.by_ref().take(len as usize).collect());
+                Some(PbStep::Nested(transaction_to_wire(Transaction { conditions, then, otherwise })))
+            }
+            step => step_to_wire(step),
+        };
+        converted.push(pb::Step { step });
+    }
+    converted
+}
+
+fn steps_from_wire(steps: Vec<pb::Step>) -> Result<Vec<Step>> {
+    let mut converted = Vec::with_capacity(steps.len());
+    for pb::Step { step } in steps {
+        match step {
+            Some(PbStep::Nested(nested)) => converted.extend(transaction_from_wire(nested)?.into_steps()),
+            step => converted.push(step_from_wire(step)?),
+        }
+    }
+    Ok(converted)
 }
 
 fn condition_to_wire(condition: Condition) -> Option<PbCondition> {
@@ -34,6 +58,9 @@ fn condition_to_wire(condition: Condition) -> Option<PbCondition> {
         Condition::ValueIs(key, value) => PbCondition::ValueIs(pb::KeyValue { key, value }),
         Condition::Unchanged(range, revision) => {
             PbCondition::Unchanged(pb::RangeRevision { range: Some(range_to_wire(range)), revision: revision.0 })
+        }
+        Condition::Compare(range, relation, operand) => {
+            PbCondition::Compare(history::compare_to_wire(range, relation, operand))
         }
         _ => return None,
     })
@@ -48,6 +75,7 @@ fn condition_from_wire(condition: pb::Condition) -> Result<Condition> {
         Some(PbCondition::Unchanged(since)) => {
             Condition::Unchanged(range_from_wire(since.range), Revision(since.revision))
         }
+        Some(PbCondition::Compare(compare)) => history::compare_from_wire(compare)?,
         _ => return Err(unknown("condition")),
     })
 }
@@ -70,12 +98,13 @@ fn step_to_wire(step: Step) -> Option<PbStep> {
         Step::Clear { range, limit, reverse } => {
             PbStep::Clear(pb::ClearStep { range: Some(range_to_wire(range)), limit, reverse })
         }
+        Step::Range(query) => PbStep::Range(history::query_to_wire(*query)),
         _ => return None,
     })
 }
 
-fn step_from_wire(step: pb::Step) -> Result<Step> {
-    Ok(match step.step {
+fn step_from_wire(step: Option<PbStep>) -> Result<Step> {
+    Ok(match step {
         Some(PbStep::Get(key)) => Step::Get(key),
         Some(PbStep::Put(pb::PutStep { key, value, expiry })) => {
             let expiry = match expiry {
@@ -91,6 +120,7 @@ fn step_from_wire(step: pb::Step) -> Result<Step> {
         Some(PbStep::Clear(pb::ClearStep { range, limit, reverse })) => {
             Step::Clear { range: range_from_wire(range), limit, reverse }
         }
+        Some(PbStep::Range(query)) => Step::Range(history::query_from_wire(query)?),
         _ => return Err(unknown("step")),
     })
 }
@@ -101,6 +131,8 @@ pub(crate) fn results_to_wire(results: impl IntoIterator<Item = StepResult>) -> 
         StepResult::Value(value) => Some(PbStepResult::Value(pb::MaybeValue { value: value.map(value_to_wire) })),
         StepResult::Removed(keys) => Some(PbStepResult::Removed(keys)),
         StepResult::Integer(sum) => Some(PbStepResult::Integer(sum)),
+        StepResult::Range(page) => Some(PbStepResult::Range(history::page_to_wire(page))),
+        StepResult::Branch(held) => Some(PbStepResult::Branch(held)),
         _ => None,
     };
     results.into_iter().map(|result| pb::StepResult { step_result: convert(result) }).collect()
@@ -112,6 +144,8 @@ pub(crate) fn results_from_wire(results: Vec<pb::StepResult>) -> Result<Vec<Step
         Some(PbStepResult::Value(value)) => Ok(StepResult::Value(value.value.map(value_from_wire))),
         Some(PbStepResult::Removed(keys)) => Ok(StepResult::Removed(keys)),
         Some(PbStepResult::Integer(sum)) => Ok(StepResult::Integer(sum)),
+        Some(PbStepResult::Range(page)) => Ok(StepResult::Range(history::page_from_wire(page))),
+        Some(PbStepResult::Branch(held)) => Ok(StepResult::Branch(held)),
         _ => Err(unknown_result()),
     };
     results.into_iter().map(convert).collect()

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crate::api::{
     Committed, Error, IdempotencyKey, LeaseId, LeaseStatus, Outcome, ReadAt, ReadRequest, ReadResponse, Result,
     Revision, ScanPage, ScanSpec, SessionId, Step, Transaction, Txn, Value, Versioned, WriteRequest, WriteResponse,
+    history::{EventPage, HistoryStatus, RangePage},
 };
 
 /// A request to a store, for [`Kv::call`](crate::store::Kv::call) or a [`Pipeline`](crate::store::Pipeline).
@@ -187,6 +188,10 @@ payloads!(ReadResponse, Error::Protocol {
     Vec<Option<Option<Duration>>>: ReadResponse::TimesToLive(ttls) => ttls;
     Option<LeaseStatus>: ReadResponse::Lease(status) => status;
     ScanPage: ReadResponse::Opened(page) => page;
+    RangePage: ReadResponse::Range(page) => page;
+    EventPage: ReadResponse::Events(page) => page;
+    Option<HistoryStatus>: ReadResponse::History(status) => status;
+    Vec<(LeaseId, LeaseStatus)>: ReadResponse::Leases(leases) => leases;
 });
 
 // A write that received the wrong response may still have been applied, so its outcome is unknown.
@@ -203,6 +208,7 @@ payloads!(WriteResponse, Error::Unknown {
     Vec<bool>: WriteResponse::KeptAlive(renewed) => renewed;
     u64: WriteResponse::Revoked(keys) => keys;
     Revision: WriteResponse::Pinned(revision) => revision;
+    Option<HistoryStatus>: WriteResponse::History(status) => status;
 });
 
 #[cfg(test)]

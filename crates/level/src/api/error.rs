@@ -102,7 +102,7 @@ pub enum Error {
     /// A sublevel name contains an invalid character. Use ASCII characters from `#` to `~`.
     #[error("invalid sublevel name \"{}\"; use ASCII characters from # to ~", .0.escape_debug())]
     InvalidName(String),
-    /// A hook or transaction closure rejected the write, for the given reason.
+    /// A hook, a transaction closure or the store rejected the write, for the given reason.
     #[error("{}", reword(.0))]
     Rejected(String),
     /// Every attempt at a transaction conflicted with another write until the deadline. Retry later, or read fewer

@@ -53,7 +53,8 @@ pub enum ReadAt {
     Bounded(Duration),
     /// Reads the serving node's local state, which may be stale.
     Stale,
-    /// Reads at a revision returned by [`Kv::snapshot`] or [`WriteRequest::Pin`]. A lagging node catches up first.
+    /// Reads at a revision returned by [`Kv::snapshot`] or [`WriteRequest::Pin`], or at any revision in the
+    /// [history](crate::history). A lagging node catches up first.
     Revision(Revision),
 }
 

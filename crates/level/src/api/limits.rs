@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::{
     Call, Condition, Effect, Effects, Error, Expiry, KeyRange, Result, Step, Transaction, WriteRequest,
     collection::{ELEMENTS, is_client_key},
+    history::Operand,
     packed::KEY_BYTES_MAX,
 };
 
@@ -33,7 +34,7 @@ pub(crate) const SESSION_PENDING_BYTES: &str = "session_pending_bytes_max";
 pub struct Limits {
     /// Maximum key size. Default: 4 KiB. The elements of Redis collections are limited only by the ceiling.
     pub key_bytes_max: usize,
-    /// Maximum value size. Default: 1 MiB.
+    /// Maximum value size. Default: 1.5 MiB.
     pub value_bytes_max: usize,
     /// Maximum total size of the keys and values in a transaction. Default: 4 MiB.
     pub batch_bytes_max: usize,
@@ -51,7 +52,7 @@ impl Default for Limits {
     fn default() -> Limits {
         Limits {
             key_bytes_max: 4 << 10,
-            value_bytes_max: 1 << 20,
+            value_bytes_max: 3 << 19,
             batch_bytes_max: 4 << 20,
             batch_ops_max: 10_000,
             page_bytes_max: 1 << 20,
@@ -108,11 +109,13 @@ impl Limits {
     pub fn check_update(&self, update: &WriteRequest) -> Result<()> {
         match update {
             WriteRequest::Transaction(transaction) => self.check_transaction(transaction),
-            WriteRequest::Grant(ttl) => check_duration("ttl", *ttl, TTL_MAX),
+            WriteRequest::Grant(ttl) | WriteRequest::GrantWithId(_, ttl) => check_duration("ttl", *ttl, TTL_MAX),
             WriteRequest::KeepAlive(leases) => within("batch_ops_max", self.batch_ops_max, leases.len()),
             WriteRequest::Pin { hold, .. } => check_duration("pin", *hold, PIN_MAX),
             WriteRequest::Effects(effects) => self.check_effects(effects),
-            WriteRequest::Revoke(_) | WriteRequest::Unpin(_) | WriteRequest::Signal(_) => Ok(()),
+            WriteRequest::Revoke(_) | WriteRequest::Unpin(_) | WriteRequest::Signal(_) | WriteRequest::History(_) => {
+                Ok(())
+            }
         }
     }
 
@@ -141,8 +144,9 @@ impl Limits {
     }
 
     fn check_transaction(&self, transaction: &Transaction) -> Result<()> {
-        let Transaction { conditions, then, otherwise } = transaction;
-        within("batch_ops_max", self.batch_ops_max, conditions.len() + then.len() + otherwise.len())?;
+        let steps = transaction.then.len() + transaction.otherwise.len();
+        within("batch_ops_max", self.batch_ops_max, transaction.all_conditions().count() + steps)?;
+        [&transaction.then, &transaction.otherwise].into_iter().try_for_each(|steps| check_nesting(steps, 0))?;
         self.check_fields(fields(transaction).flatten())?;
         expiries(transaction).try_for_each(|expiry| match expiry {
             Expiry::After(ttl) => check_duration("ttl", ttl, TTL_MAX),
@@ -230,10 +234,14 @@ pub(crate) fn fields(transaction: &Transaction) -> impl Iterator<Item = [Field<'
     fn one(key: &[u8], suffix: usize, value: usize) -> [Field<'_>; 3] {
         [(key, key.len() + suffix, value), NO_FIELD, NO_FIELD]
     }
-    let conditions = transaction.conditions.iter().map(|condition| match condition {
+    let conditions = transaction.all_conditions().map(|condition| match condition {
         Condition::Exists(key) | Condition::Absent(key) | Condition::RevisionIs(key, _) => one(key, 0, 0),
         Condition::ValueIs(key, value) => one(key, 0, value.len()),
         Condition::Unchanged(range, _) => range_fields(range),
+        Condition::Compare(range, _, operand) => {
+            let [_, from, to] = range_fields(range);
+            [(&[][..], 0, if let Operand::Value(value) = operand { value.len() } else { 0 }), from, to]
+        }
     });
     let steps = transaction.then.iter().chain(&transaction.otherwise).map(|step| match step {
         Step::Get(key)
@@ -243,6 +251,9 @@ pub(crate) fn fields(transaction: &Transaction) -> impl Iterator<Item = [Field<'
         | Step::Expire { key, .. } => one(key, 0, 0),
         Step::Put { key, value, .. } => one(key, 0, value.len()),
         Step::Clear { range, .. } => range_fields(range),
+        Step::Range(query) => range_fields(&query.range),
+        Step::Rewrite { key, value, .. } => one(key, 0, value.as_ref().map_or(0, Bytes::len)),
+        Step::If { .. } => [NO_FIELD; 3],
         Step::Create { key, value, elements } | Step::DeleteEmpty { key, value, elements } => {
             let [_, from, to] = range_fields(elements);
             [(&key[..], key.len(), value.len()), from, to]
@@ -253,6 +264,21 @@ pub(crate) fn fields(transaction: &Transaction) -> impl Iterator<Item = [Field<'
         Step::Trim { list: prefix, .. } | Step::Unrank { ranking: prefix, .. } => one(prefix, 0, 0),
     });
     conditions.chain(steps)
+}
+
+/// Checks that nested transactions lie within their parents' branches.
+fn check_nesting(mut steps: &[Step], depth: usize) -> Result<()> {
+    const DEPTH_MAX: usize = 32;
+    within("nesting_depth_max", DEPTH_MAX, depth)?;
+    while let Some(first) = steps.split_off_first() {
+        if let Step::If { then, otherwise, .. } = first {
+            for len in [then, otherwise] {
+                let invalid = || Error::Protocol("a nested transaction extends beyond its parent".to_owned());
+                check_nesting(steps.split_off(..*len as usize).ok_or_else(invalid)?, depth + 1)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn range_fields(range: &KeyRange) -> [Field<'_>; 3] {
@@ -267,7 +293,7 @@ fn range_fields(range: &KeyRange) -> [Field<'_>; 3] {
 pub(crate) fn expiries(transaction: &Transaction) -> impl Iterator<Item = Expiry> {
     let steps = transaction.then.iter().chain(&transaction.otherwise);
     steps.filter_map(|step| match step {
-        Step::Put { expiry, .. } | Step::Expire { expiry, .. } => Some(*expiry),
+        Step::Put { expiry, .. } | Step::Expire { expiry, .. } | Step::Rewrite { expiry, .. } => Some(*expiry),
         _ => None,
     })
 }
@@ -308,7 +334,7 @@ mod tests {
     #[test]
     fn transactions_at_the_limits_are_accepted() {
         let limits = Limits::default();
-        let exact = Txn { ops: vec![put(4096, 1 << 20)] };
+        let exact = Txn { ops: vec![put(4096, 3 << 19)] };
         assert_eq!(limits.check(&exact), Ok(()));
         assert_eq!(limits.check(&Txn { ops: vec![put(1, 0); 10_000] }), Ok(()));
         assert_eq!(limits.check(&Txn::default()), Ok(()));
@@ -319,7 +345,7 @@ mod tests {
         assert_eq!(exceeded(vec![put(4097, 0)]), "key_bytes_max");
         assert_eq!(exceeded(vec![Op::Delete { key: vec![0; 4097].into() }]), "key_bytes_max");
         assert_eq!(exceeded(vec![Op::Increment { key: vec![0; 4097].into(), by: 1 }]), "key_bytes_max");
-        assert_eq!(exceeded(vec![put(1, (1 << 20) + 1)]), "value_bytes_max");
+        assert_eq!(exceeded(vec![put(1, (3 << 19) + 1)]), "value_bytes_max");
         assert_eq!(exceeded(vec![put(1, 1 << 20); 4]), "batch_bytes_max");
         assert_eq!(exceeded(vec![put(1, 0); 10_001]), "batch_ops_max");
     }

@@ -80,11 +80,12 @@ impl Step {
             | Step::Increment(key, _)
             | Step::TryIncrement(key, _)
             | Step::Expire { key, .. }
+            | Step::Rewrite { key, .. }
             | Step::Create { key, .. }
             | Step::DeleteEmpty { key, .. } => Some(key),
             Step::Push { list, .. } | Step::Trim { list, .. } => Some(list),
             Step::Rank { ranking, .. } | Step::Unrank { ranking, .. } => Some(ranking),
-            Step::Get(_) | Step::Clear { .. } => None,
+            Step::Get(_) | Step::Clear { .. } | Step::Range(_) | Step::If { .. } => None,
         }
     }
 }

@@ -7,9 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{Effects, KeyRange, Ranked, Revision, ScanPage, ScanSpec, Score, Value};
+use crate::api::{
+    Effects, KeyRange, Ranked, Revision, ScanPage, ScanSpec, Score, Value,
+    history::{EventPage, EventQuery, HistoryCommand, HistoryStatus, Operand, RangePage, RangeQuery, Relation},
+};
 
-/// Identifies a lease. The ID is the revision at which the lease was granted.
+/// Identifies a lease. Unless a client has chosen it, the ID is normally the revision at which the lease was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LeaseId(pub u64);
@@ -56,6 +59,10 @@ pub enum Condition {
     /// Replicas track only the last 10,000 deletions, so the condition fails if more have happened since the revision.
     /// It also fails for any revision from before a restore.
     Unchanged(KeyRange, Revision),
+    /// A field of every key in the range has this relation to the operand. Requires cluster format 8.
+    ///
+    /// A range without keys counts as one key whose numbers are all 0, and for which no comparison of values holds.
+    Compare(KeyRange, Relation, Operand),
 }
 
 /// One operation in a [`Transaction`].
@@ -168,6 +175,32 @@ pub enum Step {
     /// format 7 and a store in this process.
     #[doc(hidden)]
     TryIncrement(Bytes, i64),
+    /// Reads a key range, including the effects of earlier steps. Returns [`StepResult::Range`]. Put it before a write
+    /// to get the previous values.
+    ///
+    /// This step and those below require cluster format 8.
+    Range(Box<RangeQuery>),
+    /// Writes a key that must exist, and otherwise fails the transaction. Returns [`StepResult::Done`].
+    /// Requires a store in this process.
+    #[doc(hidden)]
+    Rewrite {
+        /// The key.
+        key: Bytes,
+        /// The new value, or `None` to keep the current one.
+        value: Option<Bytes>,
+        /// When the key expires.
+        expiry: Expiry,
+    },
+    /// Starts a nested transaction, whose two branches are the steps that follow. Build it with
+    /// [`Transaction::into_steps`]. Returns [`StepResult::Branch`], and the steps that it skips return nothing.
+    If {
+        /// Conditions that select the branch. They see the state before the outermost transaction.
+        conditions: Vec<Condition>,
+        /// Number of steps to run if all conditions hold.
+        then: u32,
+        /// Number of steps after those, to run if any condition fails.
+        otherwise: u32,
+    },
 }
 
 /// An if/then/else transaction, applied atomically as one log entry.
@@ -179,6 +212,25 @@ pub struct Transaction {
     pub then: Vec<Step>,
     /// Steps to run if any condition fails.
     pub otherwise: Vec<Step>,
+}
+
+impl Transaction {
+    /// Converts the transaction to steps that nest it within another.
+    pub fn into_steps(self) -> impl Iterator<Item = Step> {
+        let Transaction { conditions, then, otherwise } = self;
+        let len = |steps: &[Step]| u32::try_from(steps.len()).unwrap_or(u32::MAX);
+        let start = Step::If { conditions, then: len(&then), otherwise: len(&otherwise) };
+        [start].into_iter().chain(then).chain(otherwise)
+    }
+
+    /// Returns the conditions, including the nested ones.
+    pub(crate) fn all_conditions(&self) -> impl Iterator<Item = &Condition> {
+        let nested = self.then.iter().chain(&self.otherwise).flat_map(|step| match step {
+            Step::If { conditions, .. } => &conditions[..],
+            _ => &[],
+        });
+        self.conditions.iter().chain(nested)
+    }
 }
 
 /// The result of a [`Step`].
@@ -199,6 +251,10 @@ pub enum StepResult {
     Elements(Vec<Bytes>),
     /// The names and scores of the removed ranking members.
     Members(Vec<(Bytes, Score)>),
+    /// The records in a range.
+    Range(RangePage),
+    /// Whether a nested transaction's conditions held.
+    Branch(bool),
 }
 
 /// A write request for [`Kv::update`](crate::store::Kv::update).
@@ -231,6 +287,13 @@ pub enum WriteRequest {
     /// Delivers a message to every replica's subscribers, and changes nothing. Returns [`WriteResponse::Signaled`].
     #[doc(hidden)]
     Signal(Bytes),
+    /// Grants a lease with a chosen ID, or like [`WriteRequest::Grant`] if that is 0. Returns
+    /// [`WriteResponse::Granted`].
+    ///
+    /// This request and the one below require cluster format 8.
+    GrantWithId(LeaseId, Duration),
+    /// Enables, disables or compacts the history. Returns [`WriteResponse::History`].
+    History(HistoryCommand),
 }
 
 /// The response to a [`WriteRequest`].
@@ -260,6 +323,8 @@ pub enum WriteResponse {
     /// The signal was delivered.
     #[doc(hidden)]
     Signaled,
+    /// The history afterwards, if it is enabled.
+    History(Option<HistoryStatus>),
 }
 
 /// The result of a [`Transaction`].
@@ -300,6 +365,19 @@ pub enum ReadRequest {
     },
     /// Reads the log time at which each key expires. Returns [`ReadResponse::Deadlines`].
     Deadlines(Vec<Bytes>),
+    /// Reads a key range with its metadata. Returns [`ReadResponse::Range`].
+    Range(Box<RangeQuery>),
+    /// Reads past changes. Returns [`ReadResponse::Events`].
+    Events(EventQuery),
+    /// Reads the extent of the history. Returns [`ReadResponse::History`].
+    History,
+    /// Lists the leases in the order of their IDs. Returns [`ReadResponse::Leases`].
+    Leases {
+        /// The lowest ID to return.
+        from: LeaseId,
+        /// Maximum number of leases. The node's limit on a page also applies.
+        limit: u32,
+    },
 }
 
 /// The response to a [`ReadRequest`].
@@ -322,6 +400,14 @@ pub enum ReadResponse {
         /// For each key: `None` if it does not exist, `Some(None)` if it never expires, and its deadline otherwise.
         keys: Vec<Option<Option<Duration>>>,
     },
+    /// The records in a range.
+    Range(RangePage),
+    /// Past changes.
+    Events(EventPage),
+    /// The history, if it is enabled.
+    History(Option<HistoryStatus>),
+    /// Leases, whose statuses list no keys.
+    Leases(Vec<(LeaseId, LeaseStatus)>),
 }
 
 /// The current state of a lease.

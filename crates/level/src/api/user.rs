@@ -221,20 +221,24 @@ impl User {
     pub fn check_update(&self, update: &WriteRequest) -> Result<()> {
         let transaction = match update {
             WriteRequest::Transaction(transaction) => transaction,
-            WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Revoke(_) | WriteRequest::Signal(_) => {
+            WriteRequest::Grant(_) | WriteRequest::GrantWithId(..) | WriteRequest::KeepAlive(_) | WriteRequest::Revoke(_) | WriteRequest::Signal(_) => {
                 return self.check_writer();
             }
             WriteRequest::Pin { .. } | WriteRequest::Unpin(_) => return self.check_reader(),
             WriteRequest::Effects(effects) => return self.check_effects(effects),
+            WriteRequest::History(_) => return self.check_keys_between(&KeyRange::all(), true),
         };
-        self.check_conditions(&transaction.conditions)?;
+        self.check_conditions(transaction.all_conditions())?;
         transaction.then.iter().chain(&transaction.otherwise).try_for_each(|step| match step {
             Step::Get(key) => self.check_key(key, false),
             Step::Put { key, .. }
             | Step::Delete(key)
             | Step::Increment(key, _)
             | Step::TryIncrement(key, _)
+            | Step::Rewrite { key, .. }
             | Step::Expire { key, .. } => self.check_key(key, true),
+            Step::Range(query) => self.check_range(&query.range),
+            Step::If { .. } => Ok(()),
             Step::Clear { range, .. } => self.check_keys_between(range, true),
             Step::Create { key, elements, .. } | Step::DeleteEmpty { key, elements, .. } => {
                 self.check_key(key, true).and_then(|()| self.check_keys_between(elements, true))
@@ -246,13 +250,13 @@ impl User {
         })
     }
 
-    fn check_conditions(&self, conditions: &[Condition]) -> Result<()> {
-        conditions.iter().try_for_each(|condition| match condition {
+    fn check_conditions<'a>(&self, conditions: impl IntoIterator<Item = &'a Condition>) -> Result<()> {
+        conditions.into_iter().try_for_each(|condition| match condition {
             Condition::Exists(key)
             | Condition::Absent(key)
             | Condition::RevisionIs(key, _)
             | Condition::ValueIs(key, _) => self.check_key(key, false),
-            Condition::Unchanged(range, _) => self.check_keys_between(range, false),
+            Condition::Unchanged(range, _) | Condition::Compare(range, ..) => self.check_keys_between(range, false),
         })
     }
 
@@ -283,7 +287,9 @@ impl User {
         match lookup {
             ReadRequest::Count(range) => self.check_range(range),
             ReadRequest::TimesToLive(keys) | ReadRequest::Deadlines(keys) => self.check_keys(keys),
-            ReadRequest::Lease(_) => self.check_reader(),
+            ReadRequest::Lease(_) | ReadRequest::Leases { .. } | ReadRequest::History => self.check_reader(),
+            ReadRequest::Range(query) => self.check_range(&query.range),
+            ReadRequest::Events(query) => self.check_range(&query.range),
             ReadRequest::Open { scan, .. } => self.check_scan(scan),
         }
     }

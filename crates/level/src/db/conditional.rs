@@ -5,7 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Level, WriteBatch};
-use crate::api::{Committed, Condition, Expiry, Outcome, ReadRequest, Result, Revision, Step, Transaction, copy};
+use crate::api::{
+    Committed, Condition, Error, Expiry, Outcome, ReadRequest, Result, Revision, Step, Transaction, copy,
+};
 
 impl Level {
     /// Sets a key with a TTL (a [`Duration`]) or a [`Lease`](crate::Lease). A later put without an expiry makes the key
@@ -83,9 +85,16 @@ impl Level {
     /// keys, so no sublevel's hooks run; use [`Level::write_if`] with [`WriteBatch::sublevel`] for those.
     ///
     /// # Errors
-    /// Same as [`Level::write`].
+    /// [`Error::Unsupported`] if the transaction is nested and the handle has hooks. Otherwise the same as
+    /// [`Level::write`].
     pub async fn transact(&self, transaction: Transaction) -> Result<Outcome> {
         let Transaction { conditions, then, otherwise } = transaction;
+        // Hooks would also run for the steps that a nested transaction skips.
+        if !self.hooks.is_empty()
+            && then.iter().chain(&otherwise).any(|step| matches!(step, Step::If { .. } | Step::Rewrite { .. }))
+        {
+            return Err(Error::Unsupported("a handle with hooks cannot run nested transactions".to_owned()));
+        }
         let (then, otherwise) = (WriteBatch::from_steps(then), WriteBatch::from_steps(otherwise));
         self.store().transact(&self.hooks, conditions, then, otherwise).await
     }

@@ -72,9 +72,36 @@ impl Level {
     /// # Errors
     /// Same as [`Level::write`].
     pub async fn grant(&self, ttl: Duration) -> Result<Lease> {
+        self.send_grant(WriteRequest::Grant(ttl), ttl).await
+    }
+
+    /// Like [`Level::grant`], but with a chosen ID.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if the ID is taken. Otherwise the same as [`Level::write`].
+    pub async fn grant_with_id(&self, id: LeaseId, ttl: Duration) -> Result<Lease> {
+        self.send_grant(WriteRequest::GrantWithId(id, ttl), ttl).await
+    }
+
+    async fn send_grant(&self, request: WriteRequest, ttl: Duration) -> Result<Lease> {
         let sent = Instant::now();
-        let id = self.store().update(WriteRequest::Grant(ttl)).await?.try_into()?;
+        let id = self.store().update(request).await?.try_into()?;
         Ok(Lease::new(self.store().clone(), id, ttl, after(sent, ttl)))
+    }
+
+    /// Lists the leases in the order of their IDs, without their keys. A long list is read at several revisions.
+    ///
+    /// # Errors
+    /// Same as [`Level::get`].
+    pub async fn leases(&self) -> Result<Vec<(LeaseId, LeaseStatus)>> {
+        let (mut all, mut next) = (Vec::new(), Some(LeaseId(0)));
+        while let Some(from) = next {
+            let page = self.store().lookup(self.reader.at, ReadRequest::Leases { from, limit: u32::MAX }).await?;
+            let page: Vec<(LeaseId, LeaseStatus)> = page.try_into()?;
+            next = page.last().and_then(|(last, _)| last.0.checked_add(1)).map(LeaseId);
+            all.extend(page);
+        }
+        Ok(all)
     }
 
     /// Returns a handle to an existing lease, or `None` if it has expired.

@@ -4,6 +4,7 @@ mod batch;
 mod clear;
 pub(crate) mod codec;
 mod conditional;
+mod history;
 mod hooks;
 mod keeper;
 mod lease;

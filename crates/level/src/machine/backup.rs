@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use super::{
     compare, deletions, expiry, format,
     head::{KeyExpiry, StoredValue},
-    layout, leases, snapshot, users,
+    history, layout, leases, snapshot, users,
 };
 use crate::api::{LeaseId, Revision};
 
@@ -180,7 +180,7 @@ impl BackupSummary {
 
 /// Converts a backup into the first snapshot of a new cluster, at a later revision.
 ///
-/// Keys, leases and users keep their revisions and IDs. The deletion history is dropped: the old cluster may have
+/// Keys, leases and users keep their revisions and IDs. The history of changes is dropped: the old cluster may have
 /// made changes that the backup lacks, so [`Condition::Unchanged`](crate::Condition::Unchanged) must fail for any
 /// revision from before the restore.
 pub struct BackupCopy<'a, 'b> {
@@ -223,6 +223,7 @@ impl<'a, 'b> BackupCopy<'a, 'b> {
         while let Some(mut rows) = next {
             summary.add(&rows, |_| Ok(()))?;
             deletions::restart_at(revision.0, &mut rows);
+            history::restart_at(revision.0, &mut rows)?;
             // The new cluster has other members, and starts its own comparisons.
             rows.retain(|(row, _)| row[..] != [compare::COMPARISON]);
             writer.write_rows(&rows, &mut out);

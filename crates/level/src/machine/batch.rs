@@ -65,6 +65,11 @@ impl Batch {
         self.bytes == 0
     }
 
+    /// Returns the number of changed rows.
+    pub(super) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
     /// Returns whether the batch changes a key, apart from its staged puts.
     pub(super) fn has_data(&self) -> bool {
         self.has_data

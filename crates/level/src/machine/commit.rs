@@ -54,9 +54,12 @@ impl LevelMachine {
             }
             let expiry = |head: Option<ValueHead>| head.map_or(KeyExpiry::Never, |head| head.expiry);
             self.expiry.set_key(key, expiry(change.before), expiry(head), &mut self.batch);
+            let has_expired = change.before.is_some_and(|head| head.is_expired(self.expiry.expired_at()));
+            let cause = if has_expired && after.is_none() && cause != Cause::Garbage { Cause::Expiry } else { cause };
+            if self.history.is_enabled() {
+                self.journal(index, key, change.before, after.is_some(), cause);
+            }
             if self.changes.is_on() && cause != Cause::Garbage {
-                let has_expired = change.before.is_some_and(|head| head.is_expired(self.expiry.expired_at()));
-                let cause = if has_expired && after.is_none() { Cause::Expiry } else { cause };
                 match &after {
                     Some((head, _)) if cause == Cause::Put => self.changes.put(head.created, head.version),
                     _ => seen.push(seen_change(&row, after.as_ref(), cause)),
@@ -86,7 +89,7 @@ impl LevelMachine {
         self.is_any_pinned && self.pins.is_needed(modified.0, index)
     }
 
-    /// Keeps the replaced values that pinned revisions show.
+    /// Keeps the replaced values that pinned revisions or the history show.
     ///
     /// The history of a cleared range may be large. It is written in several batches before the entry's own batch.
     /// Readers ignore such a row as long as the current value exists, and an entry that is executed again after a crash
@@ -101,7 +104,9 @@ impl LevelMachine {
             }
             let history = layout::history_key(layout::user_key(row), index);
             let before = transaction::current(&*self.kv, &self.batch, row, |it| it.map(Bytes::copy_from_slice))?;
-            self.sweep.row_added();
+            if !self.history.is_enabled() {
+                self.sweep.row_added();
+            }
             match before {
                 Some(before) if is_split => {
                     bytes += history.len() + before.len();

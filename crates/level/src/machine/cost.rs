@@ -61,7 +61,13 @@ impl Estimate<'_> {
                     self.charge(READ * keys.len())
                 }
                 Ok((_, ReadRequest::Lease(lease))) => self.lease(lease),
-                Ok((None, ReadRequest::Open { .. })) | Err(_) => Some(()),
+                Ok((_, ReadRequest::Range(query))) => (query.range.is_empty() || query.range.single_key().is_some()).then_some(()),
+                Ok((_, ReadRequest::Events(query))) => {
+                    let behind = self.machine.applied.0.saturating_sub(query.from.revision.0);
+                    self.machine.history.span().and_then(|_| self.reads(behind))
+                }
+                Ok((_, ReadRequest::Leases { limit, .. })) => self.charge(limit as usize),
+                Ok((None, ReadRequest::Open { .. }) | (_, ReadRequest::History)) | Err(_) => Some(()),
             };
         }
         match decode_query(query) {
@@ -119,7 +125,7 @@ impl Estimate<'_> {
 
     fn conditions(&mut self, conditions: &[Condition]) -> Option<()> {
         conditions.iter().try_for_each(|condition| match condition {
-            Condition::Unchanged(range, _) if range.single_key().is_none() => self.range(range),
+            Condition::Unchanged(range, _) | Condition::Compare(range, ..) if range.single_key().is_none() => self.range(range),
             _ => Some(()),
         })
     }
@@ -140,6 +146,10 @@ impl Estimate<'_> {
             Step::Get(_) | Step::Expire { .. } | Step::Push { .. } | Step::Rank { .. } | Step::DeleteEmpty { .. } => {
                 self.charge(READ)
             }
+            Step::Rewrite { .. } => self.charge(READ),
+            Step::If { conditions, .. } => self.conditions(conditions),
+            Step::Range(query) if query.range.is_empty() || query.range.single_key().is_some() => self.charge(READ),
+            Step::Range(query) => self.range(&query.range).filter(|()| query.revision.is_none()),
             Step::Clear { limit: Some(limit), .. } if *limit as usize <= RANGE_ROWS_MAX => self.reads(*limit),
             Step::Clear { range, .. } => self.range(range),
             // The step clears leftover elements only if the collection is absent.

@@ -107,6 +107,11 @@ impl Deletions {
     }
 }
 
+/// Returns the only row of a state whose deletions are tracked after `revision`.
+pub(super) fn first_row(revision: u64) -> (Bytes, Bytes) {
+    (Bytes::from_static(&[DELETION]), number_row(revision))
+}
+
 /// Rewrites snapshot rows so that deletions are tracked only after `revision`.
 pub(super) fn restart_at(revision: u64, rows: &mut Page) {
     rows.retain_mut(|(row, value)| match row[..] {

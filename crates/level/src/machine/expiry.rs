@@ -60,6 +60,11 @@ pub(super) struct Summary {
 }
 
 impl Summary {
+    /// Returns the summary of a state without a backlog, unless it needs no row.
+    pub(super) fn of_keys(keys: usize) -> Option<Summary> {
+        (keys > 0).then_some(Summary { keys: keys as u64, backlog: None })
+    }
+
     pub(super) fn row(self) -> (Bytes, Bytes) {
         let mut value = vec![VERSION];
         [self.keys].into_iter().chain(self.backlog).for_each(|number| value.put_u64(number));

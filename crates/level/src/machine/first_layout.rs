@@ -23,12 +23,12 @@ pub(super) fn check_transaction(transaction: &Transaction) -> Result<()> {
     let (mut writes_element, mut puts_head) = (false, false);
     for step in transaction.then.iter().chain(&transaction.otherwise) {
         match step {
-            Step::Get(_) | Step::Expire { .. } => {}
+            Step::Get(_) | Step::Expire { .. } | Step::Range(_) | Step::If { .. } => {}
             Step::Put { key, value, .. } => {
                 writes_element |= is_first_layout(key);
                 puts_head |= CollectionHead::parse(value).is_some();
             }
-            Step::Delete(key) | Step::Increment(key, _) | Step::TryIncrement(key, _) => {
+            Step::Delete(key) | Step::Increment(key, _) | Step::TryIncrement(key, _) | Step::Rewrite { key, .. } => {
                 writes_element |= is_first_layout(key);
             }
             Step::Clear { range, .. } => writes_element |= is_within_collection(range),

@@ -8,7 +8,7 @@ use coracle_core::{Index, Membership};
 use coracle_storage::{KvStore, Result};
 
 use super::{LevelMachine, layout, size};
-use crate::api::{Error, Expiry, Step, WriteRequest};
+use crate::api::{Condition, Error, Expiry, Step, WriteRequest};
 
 /// First format with conditional updates, expiry, leases, replicated pins and watches.
 pub(super) const UPDATES: u32 = 2;
@@ -28,6 +28,8 @@ const CHECKSUMS: u32 = 5;
 pub(super) const MASS_EXPIRY: u32 = 5;
 /// First format with procedures, and with collections whose elements the state machine garbage-collects.
 pub(super) const PROCEDURES: u32 = 7;
+/// First format with MVCC history, range steps, comparisons and chosen lease IDs.
+pub(super) const HISTORY: u32 = 8;
 /// Key of the row, and its kind.
 pub(super) const ROW: u8 = b'f';
 
@@ -68,6 +70,17 @@ pub(super) fn needs_procedures(update: &WriteRequest) -> bool {
             transaction.then.iter().chain(&transaction.otherwise).any(|step| matches!(step, Step::TryIncrement(..)))
         }
         update => matches!(update, WriteRequest::Effects(_) | WriteRequest::Signal(_)),
+    }
+}
+
+/// Returns whether replicas of format 7 cannot decode an update.
+pub(super) fn needs_history(update: &WriteRequest) -> bool {
+    let compares = |conditions: &[Condition]| conditions.iter().any(|it| matches!(it, Condition::Compare(..)));
+    let is_new = |step: &Step| matches!(step, Step::Range(_) | Step::Rewrite { .. } | Step::If { .. });
+    match update {
+        WriteRequest::Transaction(it) => compares(&it.conditions) || it.then.iter().chain(&it.otherwise).any(is_new),
+        WriteRequest::Effects(effects) => compares(&effects.conditions),
+        update => matches!(update, WriteRequest::GrantWithId(..) | WriteRequest::History(_)),
     }
 }
 

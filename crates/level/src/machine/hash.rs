@@ -5,6 +5,7 @@ use coracle_storage::{Result, SnapshotSource};
 use super::{
     LevelMachine, expiry,
     head::ValueHead,
+    history,
     layout::{self, RowScan},
     leases,
     snapshot::Source,
@@ -39,8 +40,8 @@ impl Fnv {
 }
 
 /// Returns the hash of all state that the log alone determines: the tables, the current values with their expiry, the
-/// garbage queue, and the history of replicated pins. Other history is excluded, because it depends on the clients and
-/// snapshots of each replica.
+/// garbage queue, the MVCC history, and the values that replicated pins show. Other replaced values are excluded,
+/// because they depend on the clients and snapshots of each replica.
 pub(super) fn state(machine: &LevelMachine) -> Result<u64> {
     let mut hash = Fnv(0xcbf2_9ce4_8422_2325);
     let mut add = |row: &[u8], bytes: &[u8]| {
@@ -49,7 +50,9 @@ pub(super) fn state(machine: &LevelMachine) -> Result<u64> {
     };
     machine.table_rows().for_each(|(row, bytes)| add(&row, &bytes));
     let ranges = [layout::DATA, expiry::EXPIRING_KEY, leases::LEASED_KEY].map(layout::all);
-    for range in ranges.into_iter().chain(machine.garbage.queued_rows().map(|rows| rows.range)) {
+    let floor = machine.history.span().map(|(floor, _)| floor);
+    let changes = floor.map(|floor| history::rows_from(floor, machine.applied.0));
+    for range in ranges.into_iter().chain(changes).chain(machine.garbage.queued_rows().map(|rows| rows.range)) {
         for row in RowScan::new(&*machine.kv, range) {
             let (row, bytes) = row?;
             add(&row, &bytes);
@@ -59,7 +62,8 @@ pub(super) fn state(machine: &LevelMachine) -> Result<u64> {
         let (row, bytes) = row?;
         let (_, replaced) = layout::parse_history(&row)?;
         let (head, _) = ValueHead::decode(&row, &bytes)?;
-        if replaced <= machine.applied.0 && machine.pins.is_replicated_history(head.modified.0, replaced) {
+        let is_kept = floor.is_some_and(|floor| replaced >= floor);
+        if replaced <= machine.applied.0 && (is_kept || machine.pins.is_replicated_history(head.modified.0, replaced)) {
             add(&row, &bytes);
         }
     }

@@ -9,7 +9,7 @@
 //! | cluster format | `f` | version byte, format |
 //!
 //! The modules `expiry`, `leases`, `pins` and `deletions` have the rows that format 2 adds, and `users` and `owners`
-//! those of format 3. `garbage` and `key_counts` have those of format 7.
+//! those of format 3. `garbage` and `key_counts` have those of format 7, and `history` those of format 8.
 //!
 //! Integers are big-endian, so that rows sort by number. The header of a value has variable-length integers, see
 //! `head`. In an escaped key, each 0 byte is followed by 255, and two 0 bytes mark the end. Escaped keys therefore sort
@@ -26,7 +26,7 @@ use crate::api::KeyRange;
 
 /// Kind of the rows of current values.
 pub(super) const DATA: u8 = b'd';
-/// Kind of the rows of replaced and deleted values that a pinned revision shows.
+/// Kind of the rows of replaced and deleted values that a pinned revision or the history shows.
 pub(super) const HISTORY: u8 = b'h';
 /// Kind of the rows of sessions.
 pub(super) const SESSION: u8 = b's';
@@ -188,6 +188,11 @@ impl<'a> RowScan<'a> {
     /// Sets whether the values are complete, as for [`scan_rows`].
     pub(super) fn with_values(self, values: bool) -> RowScan<'a> {
         RowScan { values, ..self }
+    }
+
+    /// Returns the number of rows that need no further request.
+    pub(super) fn buffered(&self) -> usize {
+        self.page.len()
     }
 
     fn read_page(&mut self) -> Result<()> {

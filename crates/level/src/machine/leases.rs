@@ -3,6 +3,7 @@
 //! | Row | Key | Value |
 //! |---|---|---|
 //! | lease | `l`, ID | version byte, time to live in ms, deadline, and from format 5 on the number of keys unless it is 0 |
+//! | owner of a lease whose ID is not its revision, from format 8 on | `m`, ID | version byte, ID of the user |
 //! | key of a lease | `k`, ID, key | version byte |
 
 use std::{
@@ -20,10 +21,12 @@ use super::{
     layout::{self, RowScan, VERSION, after_version, damaged, numbered_key, parse_numbered},
     owners::{self, Actor},
 };
-use crate::api::UserId;
+use crate::api::{KeyRange, UserId};
 
 /// Kind of the rows of leases.
 pub(super) const LEASE: u8 = b'l';
+/// Kind of the rows of the owners of leases with a chosen ID, which a session or a pin may have too.
+pub(super) const LEASE_OWNER: u8 = b'm';
 /// Kind of the rows of the keys that leases own.
 pub(super) const LEASED_KEY: u8 = b'k';
 /// Maximum number of leases, without the reserve for admins.
@@ -51,6 +54,8 @@ pub(super) struct Lease {
     /// Number of keys that the lease owns.
     pub(super) keys: usize,
     pub(super) owner: Option<UserId>,
+    /// Kind of the owner's row.
+    owner_kind: u8,
     /// Whether the owner may write all of the keys, or `None` if unknown.
     ///
     /// This cache saves reading the keys for each renewal. It is not replicated, so it must be cleared whenever the
@@ -70,6 +75,12 @@ impl Leases {
             leases.table.insert(id, lease);
             leases.by_deadline.insert((lease.deadline, id));
         }
+        for row in RowScan::new(kv, layout::all(LEASE_OWNER)) {
+            let (row, bytes) = row?;
+            let (id, owner) = owners::parse(&row, &bytes)?;
+            leases.table.get_mut(&id).ok_or_else(|| damaged(&row, "its lease is missing"))?.owner_kind = LEASE_OWNER;
+            leases.set_owner(id, owner);
+        }
         Ok(leases)
     }
 
@@ -84,7 +95,7 @@ impl Leases {
     /// Adds a lease. At a limit, returns the error for the client.
     pub(super) fn add(
         &mut self,
-        id: u64,
+        (id, is_chosen): (u64, bool),
         ttl: Duration,
         deadline: LogTime,
         actor: Actor,
@@ -92,14 +103,17 @@ impl Leases {
     ) -> crate::api::Result<()> {
         let held = |user| self.counts.get(&user).copied().unwrap_or(0);
         actor.check_quota("leases_max", LEASES_MAX, self.table.len(), held)?;
-        let lease = Lease { owner: actor.owner(), is_writable: Some(true), ..Lease::new(ttl, deadline) };
+        let owner_kind = if is_chosen { LEASE_OWNER } else { owners::OWNER };
+        let lease = Lease { owner: actor.owner(), owner_kind, is_writable: Some(true), ..Lease::new(ttl, deadline) };
         self.table.insert(id, lease);
         self.by_deadline.insert((deadline, id));
         if let Some(owner) = lease.owner {
             *self.counts.entry(owner).or_default() += 1;
         }
         batch.set_table(|| (row_key(id), Some(lease.encode(self.stores_keys))));
-        owners::write_row(id, lease.owner, batch);
+        if let Some((row, value)) = lease.owner_row(id) {
+            batch.set_table(|| (row, Some(value)));
+        }
         Ok(())
     }
 
@@ -133,6 +147,11 @@ impl Leases {
         self.table.get(&id).filter(|lease| lease.deadline > now)
     }
 
+    /// Returns the leases that have not expired at `now`, in order from an ID on.
+    pub(super) fn live_from(&self, first: u64, now: LogTime) -> impl Iterator<Item = (u64, &Lease)> {
+        self.table.range(first..).map(|(id, lease)| (*id, lease)).filter(move |(_, lease)| lease.deadline > now)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.table.len()
     }
@@ -157,7 +176,9 @@ impl Leases {
         if let Some(lease) = self.table.remove(&id) {
             self.by_deadline.remove(&(lease.deadline, id));
             batch.set_table(|| (row_key(id), None));
-            owners::delete_row(id, lease.owner, batch);
+            if let Some((row, _)) = lease.owner_row(id) {
+                batch.set_table(|| (row, None));
+            }
             if let Some(Entry::Occupied(mut count)) = lease.owner.map(|owner| self.counts.entry(owner)) {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {
@@ -197,15 +218,19 @@ impl Leases {
         let leases: Vec<(u64, Lease)> = self.table.iter().map(|(id, lease)| (*id, *lease)).collect();
         let stores_keys = self.stores_keys;
         leases.into_iter().flat_map(move |(id, lease)| {
-            iter::once((row_key(id), lease.encode(stores_keys))).chain(lease.owner.map(|owner| owners::row(id, owner)))
+            iter::once((row_key(id), lease.encode(stores_keys))).chain(lease.owner_row(id))
         })
     }
 }
 
 impl Lease {
     /// Returns a lease without keys or an owner.
-    fn new(ttl: Duration, deadline: LogTime) -> Lease {
-        Lease { ttl, deadline, keys: 0, owner: None, is_writable: None }
+    pub(super) fn new(ttl: Duration, deadline: LogTime) -> Lease {
+        Lease { ttl, deadline, keys: 0, owner: None, owner_kind: owners::OWNER, is_writable: None }
+    }
+
+    fn owner_row(&self, id: u64) -> Option<(Bytes, Bytes)> {
+        self.owner.map(|owner| (numbered_key(self.owner_kind, id, &[]), owners::row(id, owner).1))
     }
 
     pub(super) fn encode(&self, with_keys: bool) -> Bytes {
@@ -252,8 +277,8 @@ pub(super) fn keys_from<'a>(
     id: u64,
     first: &[u8],
 ) -> impl Iterator<Item = Result<Bytes>> + use<'a> {
-    let (from, to) = (leased_key(id, first), leased_key(id + 1, &[]));
-    let rows = ScanRange { from: std::ops::Bound::Included(from), to: std::ops::Bound::Excluded(to), reverse: false };
+    let to = KeyRange::prefix(leased_key(id, &[])).to;
+    let rows = ScanRange { from: std::ops::Bound::Included(leased_key(id, first)), to, reverse: false };
     RowScan::new(kv, rows).map(|row| Ok(Bytes::copy_from_slice(parse_numbered(&row?.0)?.1)))
 }
 
@@ -278,7 +303,8 @@ mod tests {
     fn leases_count_against_their_owner_until_they_end() {
         let (mut leases, mut batch) = (Leases::default(), Batch::new(false));
         let (bob, eve) = (Actor::Limited(UserId(1)), Actor::Writer(UserId(2)));
-        let mut add = |leases: &mut Leases, id, actor| leases.add(id, Duration::ZERO, LogTime::ZERO, actor, &mut batch);
+        let mut add =
+            |leases: &mut Leases, id, actor| leases.add((id, false), Duration::ZERO, LogTime::ZERO, actor, &mut batch);
         add(&mut leases, 1, bob).unwrap();
         assert_eq!(leases.counts, [(UserId(1), 1)].into());
         // The quota depends on the count alone, so half a million real leases would only make the test slow.
@@ -295,7 +321,7 @@ mod tests {
         let (mut leases, mut batch) = (Leases::default(), Batch::new(true));
         let at = LogTime::from_millis;
         for (id, deadline) in [(1, 30), (2, 10), (3, 20)] {
-            leases.add(id, Duration::from_millis(5), at(deadline), Actor::Anyone, &mut batch).unwrap();
+            leases.add((id, false), Duration::from_millis(5), at(deadline), Actor::Anyone, &mut batch).unwrap();
         }
         leases.count_key(3, true, &mut batch);
         leases.renew(2, at(40), &mut batch);

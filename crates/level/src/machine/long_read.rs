@@ -11,13 +11,14 @@ use coracle_storage::{KvStore, Queried, QueryJob, Result};
 
 use super::{
     LevelMachine,
+    history::RangeRead,
     owners::Actor,
     pins::{Pins, SnapshotPin},
     read::{Budget, PageLimits, Pager, PinnedRevision, View},
     transaction::{Failure, separate},
 };
 use crate::{
-    api::{Error, KeyRange, ReadResponse, Revision, ScanPage, UserId, Value, Versioned, limits::within},
+    api::{Error, KeyRange, ReadResponse, Revision, ScanPage, UserId, Value, Versioned, history::RangePage, limits::within},
     machine::command::{QueryReply, encode_answer, encode_found},
 };
 
@@ -52,6 +53,8 @@ pub(super) enum Task {
         pager: Pager,
         count: usize,
     },
+    /// A range query, and the response that carries its page.
+    Range(Box<RangeRead>, fn(RangePage) -> ReadResponse),
 }
 
 impl Task {
@@ -62,7 +65,7 @@ impl Task {
 
     fn encode_error(&self, error: Error) -> Bytes {
         match self {
-            Task::Open { .. } | Task::Count { .. } => encode_found(&Err(error)),
+            Task::Open { .. } | Task::Count { .. } | Task::Range(..) => encode_found(&Err(error)),
             Task::Values { .. } | Task::Contains { .. } | Task::Page(_) => encode_answer(&Err(error)),
         }
     }
@@ -89,7 +92,8 @@ impl LevelMachine {
         if let Some(answer) = read.run(FIRST_STEP)? {
             return Ok(Queried::Answer(answer));
         }
-        read.pin = Some(self.pins.pin_for_read(revision.0));
+        let changes = if let Task::Range(range, _) = &read.task { range.needed_changes() } else { None };
+        read.pin = Some(self.pins.pin_for_read(revision.0).retaining(changes));
         Ok(Queried::Job(Box::new(read)))
     }
 }
@@ -147,6 +151,7 @@ impl LongRead {
                 }
                 found(ReadResponse::Opened(page))
             }
+            Task::Range(read, respond) => read.advance(view, budget)?.and_then(|page| found(respond(page))),
             Task::Count { pager, count } => {
                 let more = pager.advance(view, budget)?;
                 *count += pager.take_entries().len();
@@ -165,7 +170,9 @@ impl QueryJob for LongRead {
         }
         // The step may have seen a store in the middle of its replacement, so even a storage error means nothing.
         let replaced = || Error::Unavailable("the node installed a snapshot during the read".to_owned());
-        Ok(Some(self.task.encode_error(self.at.map_or_else(replaced, Error::SnapshotGone))))
+        // The new state has its own history.
+        let lost = self.at.filter(|_| !matches!(self.task, Task::Range(..)));
+        Ok(Some(self.task.encode_error(lost.map_or_else(replaced, Error::SnapshotGone))))
     }
 }
 

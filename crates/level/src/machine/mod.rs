@@ -3,6 +3,7 @@
 //! A node runs [`LevelMachine`] for you. Use this module to assemble a node from parts, or to read backups.
 
 pub(crate) mod backup;
+mod backup_writer;
 mod batch;
 mod changes;
 mod collections;
@@ -14,6 +15,7 @@ mod cost;
 pub(crate) mod deadlines;
 mod deletions;
 mod effects;
+mod execute;
 mod expiry;
 mod first_layout;
 mod format;
@@ -23,6 +25,7 @@ pub mod fuzzing;
 mod garbage;
 mod hash;
 mod head;
+mod history;
 mod key_counts;
 mod layout;
 mod leases;
@@ -63,6 +66,7 @@ use coracle_storage::{
 
 pub use self::{
     backup::{BackupCopy, BackupExpiry, BackupFeed, BackupKey, BackupLease, BackupSummary, read_backup},
+    backup_writer::BackupWriter,
     changes::ChangeFeed,
     comparison::{ComparedReplica, Comparison, Standing, StateHash, Verdict},
     size::DataSize,
@@ -71,26 +75,24 @@ pub use self::{
 use self::{
     batch::Batch,
     changes::ChangeRecorder,
-    command::{CommandRef, CommandReply, OpRef, encode_reply, read_command, read_put},
-    commit::Cause,
     compare::Comparisons,
     deletions::Deletions,
     expiry::Expiry,
     garbage::Garbage,
+    history::{Blocks, History, Trim},
     key_counts::KeyCounts,
     owners::Actor,
     pins::Pins,
     procedure_feed::ProcedurePublisher,
-    sessions::{Admission, Sessions},
+    sessions::Sessions,
     size::{Size, SizeFeed},
     sweep::Sweep,
-    transaction::{Transaction, separate},
     users::Users,
 };
-use crate::api::{Committed, Error, IdempotencyKey, Limits, Revision, SessionId, UserId};
+use crate::api::{Limits, UserId};
 
 /// Kinds of the rows of tables that are also in memory.
-const TABLES: [u8; 13] = [
+const TABLES: [u8; 16] = [
     compare::COMPARISON,
     layout::SESSION,
     layout::REPLY,
@@ -104,6 +106,9 @@ const TABLES: [u8; 13] = [
     size::SIZE,
     garbage::QUEUE,
     key_counts::KEY_COUNTS,
+    history::EXTENT,
+    history::BLOCK,
+    leases::LEASE_OWNER,
 ];
 /// Number of rows that find expiring keys, after which an installation writes them.
 const INDEX_ROWS: usize = 65_536;
@@ -150,6 +155,9 @@ pub struct LevelMachine {
     size_feed: SizeFeed,
     key_counts: KeyCounts,
     garbage: Garbage,
+    history: History,
+    blocks: Blocks,
+    trim: Trim,
     /// Sender of the command that is being executed.
     actor: Actor,
     /// User named by the command that is being executed.
@@ -183,7 +191,6 @@ impl LevelMachine {
         let flushed = kv.flush()?;
         let pins = Arc::new(Pins::default());
         pins.load(&*kv)?;
-        let sweep = Sweep::open(&*kv, &pins, flushed)?;
         layout::check_version(&*kv)?;
         let mut machine = LevelMachine {
             sessions: Sessions::load(&*kv)?,
@@ -194,6 +201,9 @@ impl LevelMachine {
             size_feed: SizeFeed::default(),
             key_counts: KeyCounts::load(&*kv)?,
             garbage: Garbage::load(&*kv)?,
+            history: History::default(),
+            blocks: Blocks::default(),
+            trim: Trim::default(),
             actor: Actor::Anyone,
             author: UserId::ANYONE,
             changes: ChangeRecorder::new(flushed.0),
@@ -207,11 +217,13 @@ impl LevelMachine {
             applied: flushed,
             flushed,
             batch: Batch::new(kv.is_durable()),
-            sweep,
+            sweep: Sweep::default(),
             row: Vec::new(),
             is_any_pinned: false,
             kv,
         };
+        machine.load_history()?;
+        machine.sweep = Sweep::open(&*machine.kv, &machine.pins, flushed)?;
         machine.comparisons.load(&*machine.kv)?;
         machine.restore_format(format::load(&*machine.kv)?, flushed.0);
         Ok(machine)
@@ -234,128 +246,8 @@ impl LevelMachine {
 
     /// Returns a snapshot of the present state.
     fn source(&self) -> snapshot::Source {
-        let pin = self.pins.pin_for_snapshot(self.applied.0);
+        let pin = self.pins.pin_for_snapshot(self.applied.0).retaining(self.history.span().map(|(floor, _)| floor));
         snapshot::Source::new(self.kv.clone(), pin, self.format, self.table_rows(), self.garbage.queued_rows())
-    }
-
-    /// Executes the command in the entry at `index`. Returns the encoded reply.
-    fn execute(&mut self, index: Index, data: &[u8]) -> Result<Bytes> {
-        if let Some(reply) = self.execute_comparison(index.0, data)? {
-            return Ok(reply);
-        }
-        if self.format >= format::QUOTA && command::is_quota(data) {
-            return Ok(self.execute_quota(data));
-        }
-        let (previous, data) = if self.format >= format::ORDER { command::split_previous(data) } else { (None, data) };
-        let (user, command) = command::split_user(data);
-        if user.is_none() && command::is_user_command(command) {
-            return Ok(self.execute_user_command(index.0, command));
-        }
-        let order = previous.map_or(Ok(()), |(session, previous)| self.sessions.check_previous(session, previous));
-        let update = command::is_update(command).then(|| command::decode_update(command));
-        match (order.and_then(|()| self.admit(index.0, user, command, update.as_ref())), update) {
-            (Ok(()), None) => self.execute_command(index.0, command),
-            (Ok(()), Some(update)) => self.execute_update(index.0, update),
-            (Err(error), _) => Ok(command::encode_failure(command, error)),
-        }
-    }
-
-    /// Executes a plain transaction, or a command on sessions.
-    fn execute_command(&mut self, index: u64, data: &[u8]) -> Result<Bytes> {
-        if let Some((key, value, once)) = read_put(data) {
-            return self.execute_ops(index, &[OpRef::Put { key, value }], once);
-        }
-        let reply = match read_command(data) {
-            Ok(CommandRef::Txn { ops, once }) => return self.execute_ops(index, &ops, once),
-            Ok(CommandRef::OpenSession { limits }) => {
-                self.sessions.open(index, limits, self.actor.owner(), &mut self.batch);
-                Ok(CommandReply::SessionOpened(SessionId(index)))
-            }
-            Ok(CommandRef::CloseSession { session }) => {
-                self.close_session(session.0).map(|()| CommandReply::SessionClosed)
-            }
-            Err(error) => Err(error),
-        };
-        Ok(encode_reply(&reply))
-    }
-
-    fn execute_ops(&mut self, index: u64, ops: &[OpRef<'_>], once: Option<IdempotencyKey>) -> Result<Bytes> {
-        let execute =
-            |machine: &mut LevelMachine| Ok(encode_reply(&machine.transact(index, ops)?.map(CommandReply::Committed)));
-        match once {
-            Some(once) => self.execute_once(index, once, reply_bytes(ops), execute, |error| encode_reply(&Err(error))),
-            None => execute(self),
-        }
-    }
-
-    /// Executes a command once. The session keeps its reply, also if that is an error, for repeated attempts.
-    fn execute_once(
-        &mut self,
-        index: u64,
-        once: IdempotencyKey,
-        reply_bytes: usize,
-        execute: impl FnOnce(&mut LevelMachine) -> Result<Bytes>,
-        encode_error: impl FnOnce(Error) -> Bytes,
-    ) -> Result<Bytes> {
-        self.execute_in_session(index, once, reply_bytes, |machine| Ok((execute(machine)?, true)), encode_error)
-    }
-
-    /// Executes a command unless its session has a reply. `execute` also returns whether the session keeps its reply.
-    fn execute_in_session(
-        &mut self,
-        index: u64,
-        once: IdempotencyKey,
-        reply_bytes: usize,
-        execute: impl FnOnce(&mut LevelMachine) -> Result<(Bytes, bool)>,
-        encode_error: impl FnOnce(Error) -> Bytes,
-    ) -> Result<Bytes> {
-        // Another user's session would reveal that user's replies, and could suppress its writes.
-        if !self.actor.may_use(|| self.sessions.owner(once.session.0)) {
-            return Ok(encode_error(Error::SessionExpired(once.session)));
-        }
-        match self.sessions.admit(index, once, reply_bytes, &mut self.batch) {
-            Admission::Repeated(reply) => Ok(reply),
-            Admission::Rejected(error) => Ok(encode_error(error)),
-            Admission::Execute => {
-                let (reply, is_final) = execute(self)?;
-                if is_final {
-                    self.sessions.keep_reply(index, once, &reply, &mut self.batch);
-                }
-                if let Actor::Writer(user) | Actor::Limited(user) = self.actor {
-                    self.sessions.enforce_budget(user, &mut self.batch);
-                }
-                Ok(reply)
-            }
-        }
-    }
-
-    /// Executes a transaction. The outer error is the store's, the inner one the transaction's.
-    fn transact(&mut self, index: u64, ops: &[OpRef<'_>]) -> Result<crate::api::Result<Committed>> {
-        if let Err(error) = Limits::CEILING.check_lengths(ops.iter().map(OpRef::field)) {
-            return Ok(Err(error));
-        }
-        if self.format >= format::PROCEDURES
-            && let Err(error) = first_layout::check_ops(ops)
-        {
-            return Ok(Err(error));
-        }
-        if let [OpRef::Put { key, value }] = ops
-            && self.put_directly(index, key, value)?
-        {
-            return Ok(Ok(Committed { revision: Revision(index), integers: Vec::new() }));
-        }
-        let mut transaction = Transaction::new(&*self.kv, &self.batch, Revision(index), self.expiry.expired_at());
-        let integers = match separate(transaction.run(ops))? {
-            Ok(integers) => integers,
-            Err(error) => return Ok(Err(error)),
-        };
-        let cause = if let [OpRef::Put { .. }] = ops { Cause::Put } else { Cause::Steps };
-        let changes = transaction.into_changes();
-        if let Err(error) = self.size.check(&changes) {
-            return Ok(Err(error));
-        }
-        self.commit(index, changes, cause)?;
-        Ok(Ok(Committed { revision: Revision(index), integers }))
     }
 
     /// Writes the collected changes to the store, with the index of the last executed entry.
@@ -366,8 +258,13 @@ impl LevelMachine {
         self.garbage.write(&mut self.batch);
         self.deletions.write(&mut self.batch);
         self.expiry.write(&mut self.batch);
+        self.history.write(&mut self.batch);
+        self.blocks.write(&mut self.batch);
         let batch = self.batch.take();
         let _guard = self.pins.lock_write();
+        if let span @ Some(_) = self.history.span() {
+            self.pins.set_history(span);
+        }
         self.kv.write(batch, self.applied)?;
         self.publish_totals();
         Ok(())
@@ -381,7 +278,8 @@ impl LevelMachine {
 
     /// Returns the rows of all tables in memory, for a snapshot or a hash.
     fn table_rows(&self) -> impl Iterator<Item = (Bytes, Bytes)> + Send + use<> {
-        let tables = [self.sessions.rows(), self.pins.rows(), self.deletions.rows(), self.users.rows()];
+        let tables =
+            [self.sessions.rows(), self.pins.rows(), self.deletions.rows(), self.users.rows(), self.history.rows()];
         let size = (self.format >= format::QUOTA).then(|| self.size.row());
         let single = format::row(self.format).into_iter().chain(size).chain(self.comparisons.row());
         let counts = (self.format >= format::PROCEDURES).then(|| self.key_counts.row());
@@ -397,6 +295,7 @@ impl StateMachine for LevelMachine {
 
     fn apply(&mut self, entries: &[EntryBatch], replies: &mut Vec<Bytes>) -> Result<()> {
         self.is_any_pinned = self.pins.is_any_pinned();
+        let written = self.applied.0;
         for entry_batch in entries {
             if entry_batch.first() != self.applied.next() {
                 let (first, last) = (entry_batch.first(), self.applied);
@@ -424,7 +323,9 @@ impl StateMachine for LevelMachine {
             self.changes.end_run(entry_batch, self.expiry.time());
         }
         self.sweep.step(&*self.kv, &self.pins, &mut self.batch)?;
+        self.trim_history(written)?;
         self.write()?;
+        self.blocks.split(&*self.kv)?;
         // A watch checks the users before it returns changes.
         self.users.publish();
         self.publish_size();
@@ -467,6 +368,7 @@ impl StateMachine for LevelMachine {
     }
 
     fn flush(&mut self) -> Result<Index> {
+        self.write_tail()?;
         self.flushed = self.kv.flush()?;
         Ok(self.flushed)
     }
@@ -502,6 +404,7 @@ impl StateMachine for LevelMachine {
         self.kv.replace_add(expiring)?;
         self.kv.replace_end(index)?;
         self.pins.load(&*self.kv)?;
+        self.load_history()?;
         self.sweep = Sweep::open(&*self.kv, &self.pins, index)?;
         self.sessions = Sessions::load(&*self.kv)?;
         self.expiry = Expiry::load(&*self.kv)?;
@@ -568,10 +471,4 @@ impl StateMachine for LevelMachine {
     fn is_quick_apply(&self, entries: &[EntryBatch]) -> bool {
         cost::Estimate::new(self).entries(entries).is_some()
     }
-}
-
-/// Returns the maximum length of the reply to a transaction: its integers, and room for the other fields or an error.
-fn reply_bytes(ops: &[OpRef<'_>]) -> usize {
-    let integers = ops.iter().filter(|op| matches!(op, OpRef::Increment { .. })).count();
-    512 + 8 * integers
 }

@@ -22,6 +22,7 @@ use super::{
 };
 use crate::api::{
     Error, Expiry, LeaseId, UserId, WriteRequest,
+    history::HistoryCommand,
     limits::{expiries, within},
 };
 
@@ -97,8 +98,9 @@ impl LevelMachine {
     pub(super) fn adopt_owners(&mut self) {
         for (id, owner) in self.users.take_owners() {
             let exists = self.sessions.set_owner(id, owner)
-                || self.expiry.leases.set_owner(id, owner)
-                || self.pins.set_owner(id, owner);
+                || self.pins.set_owner(id, owner)
+                // Last, because a client may have chosen the ID of a session or a pin for its lease.
+                || self.expiry.leases.set_owner(id, owner);
             if !exists {
                 delete_row(id, Some(owner), &mut self.batch);
             } else if self.users.is_removed(owner) {
@@ -158,6 +160,14 @@ impl LevelMachine {
             // Effects cannot attach a key to a lease.
             WriteRequest::Effects(_) => {}
             WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } | WriteRequest::Signal(_) => {}
+            WriteRequest::GrantWithId(..) | WriteRequest::History(HistoryCommand::Compact(_)) => {}
+            WriteRequest::History(_) => {
+                if let Actor::Writer(_) | Actor::Limited(_) = self.actor {
+                    return Err(
+                        Error::PermissionDenied("only an admin can enable or disable history".to_owned()).into()
+                    );
+                }
+            }
         }
         Ok(())
     }

@@ -42,6 +42,10 @@ struct PinTable {
     expired_at: BTreeMap<u64, LogTime>,
     /// Pins of snapshot readers and long reads, separate from `clients` so that no client can release them.
     snapshots: BTreeMap<u64, u32>,
+    /// The history's floor, and a revision after which the store has no changes, while history is enabled.
+    history: Option<(u64, u64)>,
+    /// Revisions from which readers need all history, even if it is compacted meanwhile.
+    retained: BTreeMap<u64, u32>,
     /// Deadlines of replicated pins.
     replicated: BTreeMap<u64, LogTime>,
     /// Owners of the replicated pins that have one.
@@ -53,6 +57,10 @@ struct PinTable {
 }
 
 impl PinTable {
+    fn retained_from(&self) -> Option<u64> {
+        self.history.map(|(floor, _)| floor).into_iter().chain(self.retained.keys().next().copied()).min()
+    }
+
     /// Adds a pin for a client of `user`, within the actor's share of `max` revisions.
     fn pin_for_client(&mut self, revision: u64, user: UserId, actor: Actor, max: usize) -> crate::api::Result<()> {
         let held = self.by_user.get(&user);
@@ -100,6 +108,20 @@ impl Pins {
         owned.into_iter().for_each(|revision| self.unpin(revision, batch));
     }
 
+    /// Publishes the history's floor and the revision of its last change, before that change is written.
+    pub(super) fn set_history(&self, span: Option<(u64, u64)>) {
+        self.table().history = span;
+    }
+
+    pub(super) fn history(&self) -> Option<(u64, u64)> {
+        self.table().history
+    }
+
+    /// Returns the revision from which all changes and their replaced values must be kept.
+    pub(super) fn retained_from(&self) -> Option<u64> {
+        self.table().retained_from()
+    }
+
     /// Returns whether clients can read the revision.
     pub(super) fn is_readable(&self, revision: u64) -> bool {
         let table = self.table();
@@ -114,14 +136,20 @@ impl Pins {
         for pinned in replicated.iter().chain([&revision]) {
             *table.snapshots.entry(*pinned).or_default() += 1;
         }
-        SnapshotPin { pins: self.clone(), revision, replicated, generation: table.generation }
+        SnapshotPin { pins: self.clone(), revision, replicated, retained: None, generation: table.generation }
     }
 
     /// Pins a revision for a read, until the pin is dropped. The revision must be the newest one, or be pinned already.
     pub(super) fn pin_for_read(self: &Arc<Pins>, revision: u64) -> SnapshotPin {
         let mut table = self.table();
         *table.snapshots.entry(revision).or_default() += 1;
-        SnapshotPin { pins: self.clone(), revision, replicated: Vec::new(), generation: table.generation }
+        SnapshotPin {
+            pins: self.clone(),
+            revision,
+            replicated: Vec::new(),
+            retained: None,
+            generation: table.generation,
+        }
     }
 
     /// Returns the time up to which keys count as expired at a pinned revision.
@@ -132,13 +160,18 @@ impl Pins {
     /// Returns whether any revision is pinned.
     pub(super) fn is_any_pinned(&self) -> bool {
         let table = self.table();
-        !table.clients.is_empty() || !table.snapshots.is_empty() || !table.replicated.is_empty()
+        !table.clients.is_empty()
+            || !table.snapshots.is_empty()
+            || !table.replicated.is_empty()
+            || table.history.is_some()
     }
 
-    /// Returns whether a pinned revision shows a value that revision `modified` wrote and revision `replaced` replaced.
+    /// Returns whether the history or a pin needs a value that revision `modified` wrote and revision `replaced`
+    /// replaced.
     pub(super) fn is_needed(&self, modified: u64, replaced: u64) -> bool {
         let table = self.table();
-        shows(&table.clients, modified, replaced)
+        table.retained_from().is_some_and(|from| replaced >= from)
+            || shows(&table.clients, modified, replaced)
             || shows(&table.snapshots, modified, replaced)
             || shows(&table.replicated, modified, replaced)
     }
@@ -287,10 +320,21 @@ pub(super) struct SnapshotPin {
     pub(super) revision: u64,
     /// Revisions of the replicated pins, which the snapshot contains.
     replicated: Vec<u64>,
+    /// The revision from which the reader needs all history.
+    pub(super) retained: Option<u64>,
     generation: u64,
 }
 
 impl SnapshotPin {
+    /// Also keeps the history from a revision on, which must not be compacted yet.
+    pub(super) fn retaining(mut self, from: Option<u64>) -> SnapshotPin {
+        if let Some(from) = from {
+            *self.pins.table().retained.entry(from).or_default() += 1;
+        }
+        self.retained = from;
+        self
+    }
+
     /// Returns whether the store still has the pinned state. Everything read before such a check is of that state.
     pub(super) fn is_valid(&self) -> bool {
         self.pins.table().generation == self.generation
@@ -318,13 +362,14 @@ impl SnapshotPin {
 
     /// Returns whether the snapshot has any history.
     pub(super) fn has_history(&self) -> bool {
-        !self.replicated.is_empty()
+        !self.replicated.is_empty() || self.retained.is_some()
     }
 
     /// Returns whether the snapshot contains the value that revision `modified` wrote and revision `replaced` replaced.
     pub(super) fn contains(&self, modified: u64, replaced: u64) -> bool {
         let first = self.replicated.partition_point(|pinned| *pinned < modified);
-        replaced <= self.revision && self.replicated.get(first).is_some_and(|pinned| *pinned < replaced)
+        let is_pinned = self.replicated.get(first).is_some_and(|pinned| *pinned < replaced);
+        replaced <= self.revision && (is_pinned || self.retained.is_some_and(|from| replaced >= from))
     }
 }
 
@@ -335,6 +380,7 @@ impl Drop for SnapshotPin {
             for pinned in self.replicated.iter().chain([&self.revision]) {
                 table.released |= decrement(&mut table.snapshots, *pinned);
             }
+            table.released |= self.retained.is_some_and(|from| decrement(&mut table.retained, from));
         }
     }
 }

@@ -17,13 +17,14 @@ impl LevelMachine {
     /// If there are unwritten changes, such as a session's or the data size, the put is staged, so that it becomes
     /// durable together with them (C7, C22). These cases need the batch:
     ///
+    /// - History is enabled.
     /// - The batch already changes the key.
     /// - A pinned revision needs the old value, which then becomes history.
     /// - The key expires or holds a collection, so that other rows change with it.
     /// - The put exceeds the quota, and needs an error.
     /// - Procedures are reading, and would see the put before the batch's earlier changes.
     pub(super) fn put_directly(&mut self, index: u64, key: &[u8], value: &[u8]) -> Result<bool> {
-        if self.batch.has_data() && self.procedures.is_used() {
+        if self.history.is_enabled() || self.batch.has_data() && self.procedures.is_used() {
             return Ok(false);
         }
         let stores_size = self.format >= format::QUOTA && self.batch.keeps_tables();

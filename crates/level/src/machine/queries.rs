@@ -17,6 +17,7 @@ use super::{
 use crate::{
     api::{
         Error, KeyRange, LeaseId, LeaseStatus, ReadRequest, ReadResponse, Revision, ScanSpec, UserId, Versioned,
+        history::{RangePage, RangeQuery},
         limits::within,
     },
     machine::command::{self, Query, QueryReply, ValueRef, decode_query, encode_answer},
@@ -98,11 +99,12 @@ impl LevelMachine {
         Ok(self.begin_read(at, task)?)
     }
 
-    /// Returns the revision that a read at `at` shows, or `SnapshotGone` if that revision is not pinned.
+    /// Returns the revision that a read at `at` shows, or `SnapshotGone` if neither a pin nor the history has it.
     fn read_revision(&self, at: Option<Revision>) -> crate::api::Result<Revision> {
         match at {
             None => Ok(Revision(self.applied.0)),
             Some(revision) if self.pins.is_readable(revision.0) => Ok(revision),
+            Some(revision) if self.history.span().is_some_and(|(floor, _)| (floor..=self.applied.0).contains(&revision.0)) => Ok(revision),
             Some(revision) => Err(Error::SnapshotGone(revision)),
         }
     }
@@ -130,7 +132,28 @@ impl LevelMachine {
         }
         let revision = self.read_revision(at)?;
         let value = match lookup {
+            ReadRequest::Count(range) if self.history.is_enabled() => {
+                let query = RangeQuery { revision: at, limit: 0, values: false, count: true, ..RangeQuery::new(range) };
+                let answer = |page: RangePage| ReadResponse::Count(page.count);
+                return Ok(self.begin_read(at, Task::Range(Box::new(self.range_read(query)?), answer))?);
+            }
             ReadRequest::Count(range) => return Ok(self.begin_read(at, Task::count(range))?),
+            ReadRequest::Range(mut query) => {
+                query.revision.map_or(Ok(()), |revision| self.history.check(revision, self.applied.0))?;
+                query.revision = query.revision.or(at);
+                let (at, read) = (query.revision, Box::new(self.range_read(*query)?));
+                return Ok(self.begin_read(at, Task::Range(read, ReadResponse::Range))?);
+            }
+            ReadRequest::Events(query) => ReadResponse::Events(self.events(&query)?),
+            ReadRequest::History => ReadResponse::History(self.history.status()),
+            ReadRequest::Leases { from, limit } => {
+                let leases = self.expiry.leases.live_from(from.0, self.expiry.time());
+                let status = |(id, lease): (u64, &leases::Lease)| {
+                    let remaining = lease.deadline.since(self.expiry.probable_time());
+                    (LeaseId(id), LeaseStatus { ttl: lease.ttl, remaining, keys: Vec::new() })
+                };
+                ReadResponse::Leases(leases.take(self.options.limits.page_entries_max.min(limit as usize)).map(status).collect())
+            }
             ReadRequest::TimesToLive(keys) => {
                 ReadResponse::TimesToLive(self.times_to_live(at, &keys, self.expiry.probable_time())?)
             }

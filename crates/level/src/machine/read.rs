@@ -1,6 +1,6 @@
 //! Reads of the newest state, and of the state at a pinned revision.
 
-use std::{cmp::Ordering, iter::Peekable, ops::Bound};
+use std::{cell::OnceCell, cmp::Ordering, iter::Peekable, ops::Bound};
 
 use bytes::Bytes;
 use coracle_core::LogTime;
@@ -18,6 +18,12 @@ const WORK_BYTES: usize = 16 << 20;
 
 /// Number of historical values that a step collects even if its budget is spent.
 const HISTORY_ROWS_MIN: usize = 256;
+
+/// Number of one key's versions after which a scan seeks past the rest.
+const VERSIONS_SCANNED_MAX: usize = 8;
+
+/// Number of rows of history without a match after which a scan pauses.
+const UNMATCHED_ROWS_MAX: usize = if cfg!(test) { 16 } else { 4096 };
 
 /// Pinned revision, for readers that run while batches are written.
 #[derive(Clone, Copy)]
@@ -60,14 +66,7 @@ impl View<'_> {
             return Ok(current);
         }
         drop(pins.lock_write());
-        // The value at the revision, if there was one, is in the first row of history that was replaced after the
-        // revision.
-        let one = KeyRange { from: Bound::Unbounded, to: Bound::Included(Bytes::copy_from_slice(key)) };
-        let from = Bound::Included(layout::history_key(key, revision + 1));
-        let rows = layout::scan(self.kv, &ScanRange { from, ..one.history(false) }, 1, SCAN_BYTES)?;
-        let Some((row, bytes)) = rows.into_iter().next() else { return Ok(None) };
-        let value = StoredValue::decode(&row, bytes)?;
-        Ok((value.head.modified.0 <= revision).then_some(value))
+        past_value(self.kv, key, revision)
     }
 }
 
@@ -202,13 +201,33 @@ impl Pager {
         // The first read may have seen a part of a batch. A store guarantees to show the whole batch only once it is
         // written, so wait for that.
         drop(pinned.pins.lock_write());
-        let rows = RowScan::new(view.kv, covered.history(self.reverse)).with_values(self.out.limits.values);
-        let mut history = history(rows, pinned.revision).filter(|row| !is_expired(row, view)).peekable();
+        let span = pinned.pins.history();
+        let covered = if span.is_some_and(|(_, last)| last <= pinned.revision) { &KeyRange::NONE } else { covered };
+        let (kv, reverse, paused_at) = (view.kv, self.reverse, &OnceCell::new());
+        let history = PastValues {
+            kv,
+            range: covered.clone(),
+            reverse,
+            values: self.out.limits.values,
+            revision: pinned.revision,
+            rows: history_rows(kv, covered, reverse),
+            run: (Bytes::new(), Some(0)),
+            paused_at,
+        };
+        let mut history = history.filter(|row| !is_expired(row, view)).peekable();
         let is_later = |value: &StoredValue| value.head.modified.0 > pinned.revision;
         let mut current = current.filter(|row| !matches!(row, Ok((_, value)) if is_later(value))).peekable();
         let mut historical = 0;
         while !self.out.is_full {
-            match next_source(&mut current, &mut history, self.reverse) {
+            let source = next_source(&mut current, &mut history, reverse);
+            if let Some(last) = paused_at.get() {
+                let is_after = |key: &Bytes| if reverse { key < last } else { key > last };
+                if current.peek().is_none_or(|row| row.as_ref().is_ok_and(|(key, _)| is_after(key))) {
+                    budget.spend(UNMATCHED_ROWS_MAX, 0);
+                    return Ok(Some(last.clone()));
+                }
+            }
+            match source {
                 None => break,
                 Some(MergeSource::Current) => self.out.extend(current.next())?,
                 Some(MergeSource::History) => {
@@ -261,14 +280,73 @@ where
     })
 }
 
-/// Returns the historical values that a revision shows, in order. There is at most one for each key.
-fn history(rows: RowScan<'_>, revision: u64) -> impl Iterator<Item = Result<(Bytes, StoredValue)>> + use<'_> {
-    let shown = move |(row, bytes): (Bytes, Bytes)| {
-        let (key, replaced) = layout::parse_history(&row)?;
-        let value = StoredValue::decode(&row, bytes)?;
-        Ok((value.head.modified.0 <= revision && revision < replaced).then_some((key, value)))
-    };
-    rows.filter_map(move |row| row.and_then(shown).transpose())
+/// The historical values that a revision shows, in order. There is at most one for each key.
+struct PastValues<'a> {
+    kv: &'a dyn KvStore,
+    range: KeyRange,
+    reverse: bool,
+    values: bool,
+    revision: u64,
+    /// Most rows are of other revisions, so this reads only their headers.
+    rows: RowScan<'a>,
+    /// The key of the last row, and the number of its rows so far. It is `None` once its value is found.
+    run: (Bytes, Option<usize>),
+    /// The last key that was examined, if the iterator has ended early.
+    paused_at: &'a OnceCell<Bytes>,
+}
+
+fn history_rows<'a>(kv: &'a dyn KvStore, range: &KeyRange, reverse: bool) -> RowScan<'a> {
+    RowScan::new(kv, range.history(reverse)).with_values(false)
+}
+
+impl PastValues<'_> {
+    fn find(&mut self) -> Result<Option<(Bytes, StoredValue)>> {
+        let mut unmatched = 0;
+        while let Some((row, bytes)) = self.rows.next().transpose()? {
+            let (key, replaced) = layout::parse_history(&row)?;
+            if unmatched >= UNMATCHED_ROWS_MAX && self.run.0 != key {
+                self.paused_at.get_or_init(|| self.run.0.clone());
+                return Ok(None);
+            }
+            unmatched += 1;
+            let seen = if self.run.0 == key { self.run.1 } else { Some(0) };
+            let mut found = StoredValue::decode(&row, bytes).map(Some)?;
+            if seen.is_none_or(|seen| seen >= VERSIONS_SCANNED_MAX) && self.rows.buffered() == 0 {
+                self.range = self.range.split(&key, self.reverse).1;
+                (self.rows, self.run) = (history_rows(self.kv, &self.range, self.reverse), (key.clone(), None));
+                found = if seen.is_some() { past_value(self.kv, &key, self.revision)? } else { None };
+            } else {
+                found.take_if(|value| value.head.modified.0 > self.revision || replaced <= self.revision);
+                self.run = (key.clone(), seen.filter(|_| found.is_none()).map(|seen| seen + 1));
+                if found.is_some() && self.values {
+                    found = self.kv.get(&row)?.map(|bytes| StoredValue::decode(&row, bytes)).transpose()?;
+                }
+            }
+            if let Some(value) = found {
+                return Ok(Some((key, value)));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Iterator for PastValues<'_> {
+    type Item = Result<(Bytes, StoredValue)>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.find().transpose()
+    }
+}
+
+/// Returns the value that a revision shows for a key, if a later revision has replaced it.
+fn past_value(kv: &dyn KvStore, key: &[u8], revision: u64) -> Result<Option<StoredValue>> {
+    // It can only be in the first row that was replaced after the revision.
+    let one = KeyRange { from: Bound::Unbounded, to: Bound::Included(Bytes::copy_from_slice(key)) };
+    let from = Bound::Included(layout::history_key(key, revision + 1));
+    let rows = layout::scan(kv, &ScanRange { from, ..one.history(false) }, 1, SCAN_BYTES)?;
+    let Some((row, bytes)) = rows.into_iter().next() else { return Ok(None) };
+    let value = StoredValue::decode(&row, bytes)?;
+    Ok((value.head.modified.0 <= revision).then_some(value))
 }
 
 /// Collects entries until the page is full.

@@ -59,7 +59,10 @@ impl SnapshotSource for Backup {
 impl LevelMachine {
     /// Returns a backup of the present state.
     pub(super) fn backup(&self) -> Box<dyn SnapshotSource> {
-        Box::new(Backup { source: Some(self.source()), damage: self.health.damage.clone() })
+        // It lacks the history, because a restored cluster starts a new one.
+        let (pin, tables) = (self.pins.pin_for_snapshot(self.applied.0), self.table_rows());
+        let source = snapshot::Source::new(self.kv.clone(), pin, self.format, tables, self.garbage.queued_rows());
+        Box::new(Backup { source: Some(source), damage: self.health.damage.clone() })
     }
 
     pub(super) fn find_damage(&self) -> Result<()> {

@@ -4,8 +4,8 @@
 //! Integers are big-endian.
 //!
 //! - Frames of kind 1 hold rows of the store, each as `key length u32, key, value length u32, value`. Current values
-//!   come first, then the history of replicated pins, the garbage queue, the cluster format if it is above 1, and the
-//!   other tables.
+//!   come first, then replaced values, the changes in the history, the garbage queue, the cluster format if it is above
+//!   1, and the other tables.
 //! - The last frame has kind 2, and holds the number of rows (u64).
 //!
 //! The version is 2 in a cluster of format 1, and 3 in later ones. Version 2 has current values, sessions and replies
@@ -24,7 +24,7 @@ use super::{
     compare, deletions, expiry, format,
     garbage::{self, QueuedRows},
     head::{EXPIRING, StoredValue, ValueHead},
-    key_counts,
+    history, key_counts,
     layout::{self, SCAN_BYTES, SCAN_ROWS},
     leases, owners,
     pins::{self, SnapshotPin},
@@ -37,7 +37,7 @@ pub(super) const MAGIC: &[u8; 4] = b"CLVL";
 /// Version of the snapshots in a cluster of format 1.
 pub(super) const FIRST_VERSION: u8 = 2;
 /// Version of the snapshots in clusters of later formats.
-const VERSION: u8 = 3;
+pub(super) const VERSION: u8 = 3;
 const ROWS: u8 = 1;
 const END: u8 = 2;
 /// Length of a frame without its payload: kind, length and checksum.
@@ -73,8 +73,10 @@ pub(super) struct Source {
 enum Rest {
     /// Current values in a range of keys.
     Values(KeyRange),
-    /// History of replicated pins, in a range of rows.
+    /// Replaced values, in a range of rows.
     History(ScanRange),
+    /// Changes in the history, in a range of rows.
+    Changes(ScanRange),
     Garbage(QueuedRows),
     Tables,
 }
@@ -147,7 +149,7 @@ impl Source {
         Ok(left)
     }
 
-    /// Appends a frame with the next history of replicated pins. Returns the range of the remaining rows.
+    /// Appends a frame with the next replaced values. Returns the range of the remaining rows.
     fn write_history(&mut self, rest: ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
         let rows = layout::scan(&*self.kv, &rest, SCAN_ROWS, SCAN_BYTES)?;
         self.check_pin()?;
@@ -163,6 +165,14 @@ impl Source {
         Ok(left)
     }
 
+    /// Appends a frame with the next rows of a range. Returns the range of the remaining rows.
+    fn write_range(&mut self, rest: &ScanRange, out: &mut BytesMut) -> Result<Option<ScanRange>> {
+        let rows = layout::scan(&*self.kv, rest, SCAN_ROWS, SCAN_BYTES)?;
+        self.check_pin()?;
+        self.writer.write_rows(&rows, out);
+        Ok(rows.last().map(|(last, _)| ScanRange { from: Bound::Excluded(last.clone()), ..rest.clone() }))
+    }
+
     /// Returns the part that follows the history.
     fn after_history(&mut self) -> Rest {
         self.garbage.take().map_or(Rest::Tables, Rest::Garbage)
@@ -170,11 +180,8 @@ impl Source {
 
     /// Appends a frame with the next rows of the garbage queue. Returns the part that comes next.
     fn write_garbage(&mut self, mut rest: QueuedRows, out: &mut BytesMut) -> Result<Rest> {
-        let rows = layout::scan(&*self.kv, &rest.range, SCAN_ROWS, SCAN_BYTES)?;
-        self.check_pin()?;
-        self.writer.write_rows(&rows, out);
-        let Some((last, _)) = rows.last() else { return Ok(Rest::Tables) };
-        rest.range.from = Bound::Excluded(last.clone());
+        let Some(range) = self.write_range(&rest.range, out)? else { return Ok(Rest::Tables) };
+        rest.range = range;
         Ok(Rest::Garbage(rest))
     }
 
@@ -260,8 +267,13 @@ impl SnapshotSource for Source {
                 _ if self.pin.has_history() => Rest::History(layout::all(layout::HISTORY)),
                 _ => self.after_history(),
             },
-            Rest::History(rows) => {
-                self.write_history(rows, &mut out)?.map_or_else(|| self.after_history(), Rest::History)
+            Rest::History(rows) => match (self.write_history(rows, &mut out)?, self.pin.retained) {
+                (Some(rest), _) => Rest::History(rest),
+                (None, Some(floor)) => Rest::Changes(history::rows_from(floor, self.pin.revision)),
+                (None, None) => self.after_history(),
+            },
+            Rest::Changes(rows) => {
+                self.write_range(&rows, &mut out)?.map_or_else(|| self.after_history(), Rest::Changes)
             }
             Rest::Garbage(rows) => self.write_garbage(rows, &mut out)?,
             Rest::Tables => {
@@ -355,7 +367,7 @@ impl<'a, 'b> Reader<'a, 'b> {
             if self.version == FIRST_VERSION && !is_in_first_version(&key, &value) {
                 return Err(layout::damaged(&key, "row type not allowed in a version 2 snapshot"));
             }
-            check_row(&key, &value, self.revision)?;
+            check_row(&key, &value, self.revision, self.format)?;
             self.check_order(&key)?;
             self.check_format(&key, &value)?;
             page.push((key, value));
@@ -370,6 +382,7 @@ impl<'a, 'b> Reader<'a, 'b> {
             [format::ROW] => return format::decode(value).map(|format| self.format = format),
             [size::SIZE | expiry::SUMMARY | compare::COMPARISON] => format::QUOTA,
             [garbage::QUEUE | key_counts::KEY_COUNTS] => format::PROCEDURES,
+            [history::EXTENT | leases::LEASE_OWNER, ..] => format::HISTORY,
             _ => return Ok(()),
         };
         if self.format < required {
@@ -435,7 +448,7 @@ fn is_in_first_version(key: &[u8], value: &[u8]) -> bool {
 }
 
 /// Checks that the state at `revision` can have such a row.
-fn check_row(key: &Bytes, value: &Bytes, revision: u64) -> Result<()> {
+fn check_row(key: &Bytes, value: &Bytes, revision: u64, format: u32) -> Result<()> {
     let is_value = |replaced: u64| {
         let (head, _) = ValueHead::decode(key, value)?;
         Ok::<_, StorageError>(head.created <= head.modified && head.modified.0 < replaced)
@@ -456,7 +469,10 @@ fn check_row(key: &Bytes, value: &Bytes, revision: u64) -> Result<()> {
             layout::ReplyRow::decode(key, value.clone())?.index <= revision
         }
         Some(&pins::PIN) => pins::parse(key, value)?.0 <= revision,
-        Some(&leases::LEASE) => leases::parse(key, value)?.0 <= revision,
+        Some(&leases::LEASE) => leases::parse(key, value)?.0 <= revision || format >= format::HISTORY,
+        Some(&leases::LEASE_OWNER) => owners::parse(key, value).map(|_| true)?,
+        Some(&history::CHANGE) => history::parse_change(key, value)?.0.revision.0 <= revision,
+        Some(&history::EXTENT) => history::is_possible(key, value, revision)?,
         Some(&deletions::DELETION) => deletions::revision_in(key, value)? <= revision,
         Some(&users::USER) => users::parse_user(key, value)?.1.id.0 <= revision,
         Some(&owners::OWNER) => owners::parse(key, value)?.0 <= revision,
@@ -500,10 +516,10 @@ mod tests {
         };
         let reply = |index| (layout::reply_key(1, 2), layout::ReplyRow { index, reply: Bytes::new() }.encode());
         for (key, row) in [value(1, 7), value(7, 7), session(1, 7), session(7, 7), reply(7)] {
-            assert!(check_row(&key, &row, 7).is_ok(), "{key:?}");
-            assert!(check_row(&key, &row, 6).is_err(), "{key:?}");
+            assert!(check_row(&key, &row, 7, format::PROCEDURES).is_ok(), "{key:?}");
+            assert!(check_row(&key, &row, 6, format::PROCEDURES).is_err(), "{key:?}");
         }
-        assert!(check_row(&value(7, 6).0, &value(7, 6).1, 7).is_err());
-        assert!(check_row(&session(7, 6).0, &session(7, 6).1, 7).is_err());
+        assert!(check_row(&value(7, 6).0, &value(7, 6).1, 7, format::PROCEDURES).is_err());
+        assert!(check_row(&session(7, 6).0, &session(7, 6).1, 7, format::PROCEDURES).is_err());
     }
 }

@@ -1,4 +1,6 @@
 //! Deletion of history that no pinned revision needs, a little with each batch.
+//!
+//! This concerns only the rows below the floor of the [MVCC history](super::history), which deletes its own.
 
 use std::ops::Bound;
 
@@ -20,10 +22,12 @@ const IDLE_STEPS_MAX: usize = 32;
 const DELETED_ROWS: usize = 4096;
 
 /// Progress of the deletion.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Sweep {
-    /// Number of rows of history, or `None` if there were too many to count at the start.
+    /// Number of rows of history, or `None` until a pass has counted them.
     rows: Option<usize>,
+    /// Upper bound for the rows that this pass has kept so far.
+    kept: usize,
     /// Start of the next step while a pass over all history is in progress.
     next: Option<Bound<Bytes>>,
     /// Whether a revision was unpinned since this pass began, so that another one has to follow.
@@ -37,24 +41,29 @@ impl Sweep {
     /// A long history is left to the following steps, so that it does not delay the start.
     pub(super) fn open(kv: &dyn KvStore, pins: &Pins, applied: Index) -> Result<Sweep> {
         let (mut rows, mut from) = (0, layout::all(layout::HISTORY).from);
-        for _ in 0..OPEN_STEPS_MAX {
+        for _ in 0..if pins.history().is_some() { 0 } else { OPEN_STEPS_MAX } {
             let mut deleted = Vec::new();
-            let (checked, next) = check_rows(kv, pins, from, |row| deleted.push(KvOp::Delete(row)))?;
-            rows += checked - deleted.len();
+            let (kept, next) = check_rows(kv, pins, from, |row| deleted.push(KvOp::Delete(row)))?;
+            rows += kept;
             if !deleted.is_empty() {
                 kv.write(deleted, applied)?;
             }
             match next {
                 Some(next) => from = next,
-                None => return Ok(Sweep { rows: Some(rows), next: None, is_pass_needed: false }),
+                None => return Ok(Sweep { rows: Some(rows), ..Sweep::default() }),
             }
         }
-        Ok(Sweep { rows: None, next: Some(from), is_pass_needed: false })
+        Ok(Sweep { rows: None, kept: rows, next: Some(from), is_pass_needed: false })
     }
 
-    /// Counts a row of history that was added to the batch.
+    /// Counts a row of history that was added to the batch, or that is now below the floor.
     pub(super) fn row_added(&mut self) {
-        self.rows = self.rows.map(|rows| rows + 1);
+        (self.rows, self.kept) = (self.rows.map(|rows| rows + 1), self.kept + 1);
+    }
+
+    /// Schedules a pass that counts the rows again.
+    pub(super) fn recount(&mut self) {
+        *self = Sweep { is_pass_needed: true, ..Sweep::default() };
     }
 
     /// Returns the number of rows of history.
@@ -74,14 +83,22 @@ impl Sweep {
                 from
             }
             None if std::mem::replace(&mut self.is_pass_needed, is_next_pass_needed) && self.rows != Some(0) => {
+                // The rows that this pass deletes may not have been counted.
+                self.rows = self.rows.filter(|_| pins.history().is_none());
+                // The pass does not see the rows in the batch.
+                self.kept = if pins.history().is_none() { batch.len() } else { 0 };
                 all.from
             }
             None => return Ok(()),
         };
-        (_, self.next) = check_rows(kv, pins, from, |row| {
+        let (kept, next) = check_rows(kv, pins, from, |row| {
             batch.set(row, None);
             self.rows = self.rows.map(|rows| rows.saturating_sub(1));
         })?;
+        (self.kept, self.next) = (self.kept + kept, next);
+        if self.next.is_none() {
+            self.rows.get_or_insert(self.kept);
+        }
         if self.rows == Some(0) {
             // The rest of the range has only deleted rows, which a store may be slow to skip.
             self.next = None;
@@ -100,13 +117,20 @@ impl LevelMachine {
                 break;
             }
         }
+        for _ in 0..IDLE_STEPS_MAX {
+            let has_blocks = self.blocks.split(&*self.kv)?;
+            if !self.trim_history(self.applied.0)? && !has_blocks {
+                break;
+            }
+        }
+        self.blocks.write(&mut self.batch);
         self.garbage.trim(&*self.kv, DELETED_ROWS as u64, &mut self.batch)?;
         self.write_pending()
     }
 }
 
 /// Checks the next rows of history, and passes those that no pinned revision needs to `delete`.
-/// Returns the number of checked rows, and where to continue unless there were none.
+/// Returns the number of other rows below the floor, and where to continue unless there were none.
 fn check_rows(
     kv: &dyn KvStore,
     pins: &Pins,
@@ -115,20 +139,17 @@ fn check_rows(
 ) -> Result<(usize, Option<Bound<Bytes>>)> {
     let rows = ScanRange { from, ..layout::all(layout::HISTORY) };
     let (page, _) = layout::scan_rows(kv, &rows, STEP_ROWS, STEP_BYTES, false)?;
-    let progress = (page.len(), page.last().map(|(row, _)| Bound::Excluded(row.clone())));
+    let (mut kept, next) = (0, page.last().map(|(row, _)| Bound::Excluded(row.clone())));
+    let floor = pins.history().map_or(u64::MAX, |(floor, _)| floor);
     for (row, bytes) in page {
-        if !is_needed(pins, &row, &bytes)? {
+        let ((_, replaced), (head, _)) = (layout::parse_history(&row)?, ValueHead::decode(&row, &bytes)?);
+        if pins.is_needed(head.modified.0, replaced) {
+            kept += usize::from(replaced < floor);
+        } else {
             delete(row);
         }
     }
-    Ok(progress)
-}
-
-/// Returns whether a pinned revision shows the value in a row of history.
-fn is_needed(pins: &Pins, row: &[u8], bytes: &[u8]) -> Result<bool> {
-    let (_, replaced) = layout::parse_history(row)?;
-    let (head, _) = ValueHead::decode(row, bytes)?;
-    Ok(pins.is_needed(head.modified.0, replaced))
+    Ok((kept, next))
 }
 
 /// Deletes all rows of a kind.

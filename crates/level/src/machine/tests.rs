@@ -1,6 +1,7 @@
 //! Tests of the whole state machine.
 
 mod backup;
+mod history;
 mod limits;
 mod long_reads;
 mod mass_expiry;
@@ -21,9 +22,15 @@ use coracle_storage::KvOp;
 use self::support::{Recording, install, key, put, read_all, scan_all, txn};
 use super::*;
 use crate::{
-    api::{Op, ScanPage, ScanSpec, SessionLimits, Txn, Value, Versioned},
+    api::{
+        Committed, Error, IdempotencyKey, Op, Revision, ScanPage, ScanSpec, SessionId, SessionLimits, Txn, Value,
+        Versioned,
+    },
     machine::{
-        command::{Command, Query, QueryReply, decode_answer, decode_reply, encode_command, encode_query},
+        command::{
+            Command, CommandReply, Query, QueryReply, decode_answer, decode_reply, encode_command, encode_query,
+            encode_reply,
+        },
         map_store::MapStore,
     },
 };

@@ -89,6 +89,11 @@ impl<'a> Transaction<'a> {
         Transaction { kv, batch, revision, expired_at, changes: Changes::default() }
     }
 
+    /// Returns whether the steps so far have changed a key.
+    pub(super) fn has_changes(&self) -> bool {
+        self.changes.iter().any(|(_, it)| it.after.as_ref().is_some_and(|after| after.is_some() || it.before.is_some()))
+    }
+
     pub(super) fn into_changes(self) -> Changes {
         self.changes
     }

@@ -17,13 +17,16 @@ use super::{
 use crate::{
     api::{
         Condition, Error, IdempotencyKey, KeyRange, LeaseId, Limits, Outcome, Revision, Step, StepResult, WriteRequest,
-        WriteResponse, limits::within, procedure::Notice,
+        WriteResponse,
+        history::{KEY_NOT_FOUND, LEASE_EXISTS},
+        limits::within,
+        procedure::Notice,
     },
     machine::command,
 };
 
 /// Maximum number of keys that the conditions of a transaction read in ranges.
-const CHECKED_KEYS_MAX: usize = 100_000;
+pub(super) const CHECKED_KEYS_MAX: usize = 100_000;
 /// Maximum number of keys that a transaction clears.
 pub(super) const CLEARED_KEYS_MAX: usize = 100_000;
 
@@ -35,9 +38,29 @@ pub(super) type DecodedUpdate = crate::api::Result<(WriteRequest, Option<Idempot
 pub(super) struct Totals {
     cleared_keys: usize,
     returned_bytes: usize,
+    /// The keys that range steps and nested conditions have read.
+    checked: Checked,
+    past_ranges: usize,
 }
 
 impl Totals {
+    /// Counts a range step at a past revision. It also scans the range's history, whose size differs between replicas.
+    pub(super) fn add_past_range(&mut self) -> crate::api::Result<()> {
+        const PAST_RANGES_MAX: usize = 16;
+        self.past_ranges += 1;
+        within("past_ranges_max", PAST_RANGES_MAX, self.past_ranges)
+    }
+
+    /// Returns how many more keys the steps may read in ranges.
+    pub(super) fn check_room(&self) -> usize {
+        CHECKED_KEYS_MAX.saturating_sub(self.checked.keys)
+    }
+
+    pub(super) fn add_checked(&mut self, keys: usize) -> crate::api::Result<()> {
+        self.checked.keys += keys;
+        within("checked_keys_max", CHECKED_KEYS_MAX, self.checked.keys)
+    }
+
     /// Returns how many more keys the transaction may clear.
     pub(super) fn clear_room(&self) -> usize {
         CLEARED_KEYS_MAX - self.cleared_keys
@@ -94,6 +117,10 @@ impl LevelMachine {
                 let why = format!("procedures require cluster format {}; upgrade all members", format::PROCEDURES);
                 return Ok(command::encode_updated(&Err(Error::Unsupported(why))));
             }
+            Ok((update, _)) if self.format < format::HISTORY && format::needs_history(&update) => {
+                let why = format!("the request requires cluster format {}; upgrade all members", format::HISTORY);
+                return Ok(command::encode_updated(&Err(Error::Unsupported(why))));
+            }
             Ok(decoded) => decoded,
             Err(error) => return Ok(command::encode_updated(&Err(error))),
         };
@@ -122,10 +149,11 @@ impl LevelMachine {
             WriteRequest::Transaction(transaction) => {
                 WriteResponse::Transaction(self.transact_conditionally(index, transaction)?)
             }
-            WriteRequest::Grant(ttl) => {
-                let deadline = self.expiry.deadline(*ttl);
-                self.expiry.leases.add(index, *ttl, deadline, self.actor, &mut self.batch)?;
-                WriteResponse::Granted(LeaseId(index))
+            WriteRequest::Grant(ttl) | WriteRequest::GrantWithId(LeaseId(0), ttl) => self.grant(index, None, *ttl)?,
+            WriteRequest::GrantWithId(id, ttl) => self.grant(index, Some(id.0), *ttl)?,
+            WriteRequest::History(command) => {
+                self.change_history(index, *command)?;
+                WriteResponse::History(self.history.status())
             }
             WriteRequest::KeepAlive(leases) => {
                 WriteResponse::KeptAlive(leases.iter().map(|lease| self.keep_alive(*lease)).collect::<Result<_>>()?)
@@ -144,6 +172,16 @@ impl LevelMachine {
                 WriteResponse::Signaled
             }
         })
+    }
+
+    fn grant(&mut self, index: u64, chosen: Option<u64>, ttl: Duration) -> crate::api::Result<WriteResponse> {
+        let (deadline, leases) = (self.expiry.deadline(ttl), &mut self.expiry.leases);
+        // If a client has chosen this index, the next IDs belong to later entries.
+        let mut candidates = (0..128).map(|attempt| index ^ (attempt << 56));
+        let id = chosen.or_else(|| candidates.find(|id| !leases.contains(*id))).filter(|id| !leases.contains(*id));
+        let id = id.ok_or_else(|| Error::Rejected(LEASE_EXISTS.to_owned()))?;
+        leases.add((id, id != index), ttl, deadline, self.actor, &mut self.batch)?;
+        Ok(WriteResponse::Granted(LeaseId(id)))
     }
 
     fn pin_replicated(
@@ -209,6 +247,9 @@ impl LevelMachine {
             Condition::ValueIs(key, value) => {
                 self.current(key, |found| found.is_some_and(|(_, it)| it == &value[..]))?
             }
+            Condition::Compare(range, relation, operand) => {
+                self.compare_keys((range, *relation, operand), &mut checked.keys)?
+            }
             Condition::Unchanged(range, revision) => {
                 self.deletions.is_none_after(revision.0, range)
                     && match range.single_key() {
@@ -264,12 +305,26 @@ impl LevelMachine {
         let mut totals = Totals::default();
         // Elements that belong to no collection, because the last `Create` found a different value.
         let mut protected: Option<&KeyRange> = None;
-        for step in steps {
+        // For each nested transaction whose first branch is running: the end of that branch, and of the second one.
+        let (mut next, mut branches) = (0, Vec::new());
+        loop {
+            while let Some((_, end)) = branches.pop_if(|(middle, _)| next >= *middle) {
+                next = next.max(end);
+            }
+            let Some(step) = steps.get(next) else { break };
+            next += 1;
             if protected.is_some_and(|elements| step.written_key().is_some_and(|key| elements.contains(key))) {
                 results.push(StepResult::Done);
                 continue;
             }
-            let result = self.run_step(&mut transaction, step, &mut totals)?;
+            let result = self.run_step(index, &mut transaction, step, &mut totals)?;
+            if let Step::If { then, otherwise, .. } = step {
+                let middle = next.saturating_add(*then as usize);
+                match result {
+                    StepResult::Branch(true) => branches.push((middle, middle.saturating_add(*otherwise as usize))),
+                    _ => next = middle,
+                }
+            }
             if let (Step::Create { value, elements, .. }, StepResult::Value(before)) = (step, &result) {
                 protected = before.as_ref().filter(|before| before.value != *value).map(|_| elements);
             }
@@ -295,6 +350,7 @@ impl LevelMachine {
 
     fn run_step(
         &self,
+        index: u64,
         transaction: &mut Transaction<'_>,
         step: &Step,
         totals: &mut Totals,
@@ -334,6 +390,17 @@ impl LevelMachine {
                 StepResult::Value(transaction.rank(ranking, name, *score)?.map(Into::into))
             }
             Step::Unrank { ranking, members, values } => transaction.unrank(ranking, *members, *values, totals)?,
+            Step::Range(query) => StepResult::Range(self.range_step(index, transaction, query, totals)?),
+            Step::Rewrite { key, value, expiry } => {
+                let found = transaction.get(key)?.ok_or_else(|| Error::Rejected(KEY_NOT_FOUND.to_owned()))?;
+                let expiry = self.expiry.key_expiry(*expiry, || Ok(found.head.expiry))?;
+                transaction.put(key, value.as_ref().unwrap_or(&found.value), expiry)?;
+                StepResult::Done
+            }
+            Step::If { conditions, .. } => {
+                let holds = |held: bool, it| Ok::<_, Failure>(held && self.holds(it, &mut totals.checked)?);
+                StepResult::Branch(conditions.iter().try_fold(true, holds)? && totals.checked.expired.is_empty())
+            }
         })
     }
 }
@@ -344,10 +411,13 @@ fn reads_ranges(update: &WriteRequest) -> bool {
         WriteRequest::Transaction(transaction) => {
             let mut steps = transaction.then.iter().chain(&transaction.otherwise);
             let is_range = |step: &Step| {
+                if let Step::Range(query) = step {
+                    return !query.range.is_empty() && (query.revision.is_some() || query.range.single_key().is_none());
+                }
                 let is_of_collection = matches!(step, Step::Create { .. } | Step::DeleteEmpty { .. });
                 is_of_collection || matches!(step, Step::Clear { .. } | Step::Trim { .. } | Step::Unrank { .. })
             };
-            steps.any(is_range) || transaction.conditions.iter().any(reads_range)
+            steps.any(is_range) || transaction.all_conditions().any(reads_range)
         }
         WriteRequest::Effects(effects) => effects.conditions.iter().any(reads_range),
         update => matches!(update, WriteRequest::Revoke(_)),
@@ -355,5 +425,5 @@ fn reads_ranges(update: &WriteRequest) -> bool {
 }
 
 fn reads_range(condition: &Condition) -> bool {
-    matches!(condition, Condition::Unchanged(range, _) if range.single_key().is_none())
+    matches!(condition, Condition::Unchanged(range, _) | Condition::Compare(range, ..) if range.single_key().is_none())
 }

@@ -299,6 +299,8 @@ impl LevelMachine {
             }
             WriteRequest::Grant(_) | WriteRequest::Pin { revision: None, .. } => return Ok(true),
             WriteRequest::Effects(_) | WriteRequest::Signal(_) => {}
+            // Their format records owners during execution.
+            WriteRequest::GrantWithId(..) | WriteRequest::History(_) => {}
         }
         Ok(false)
     }

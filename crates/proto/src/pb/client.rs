@@ -154,6 +154,94 @@ pub struct ScanResponse {
     pub revision: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueryRequest {
+    /// The state to read.
+    #[prost(message, optional, tag = "1")]
+    pub at: ::core::option::Option<ReadAt>,
+    /// The query.
+    #[prost(message, optional, tag = "2")]
+    pub query: ::core::option::Option<RangeQuery>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueryResponse {
+    /// The result.
+    #[prost(message, optional, tag = "1")]
+    pub page: ::core::option::Option<RangePage>,
+    /// The revision that was read.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+}
+/// Reads a key range: first filters it, then sorts it, then applies the limit.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RangeQuery {
+    /// The keys to read.
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// A revision in the MVCC history to read at.
+    #[prost(uint64, optional, tag = "2")]
+    pub revision: ::core::option::Option<u64>,
+    /// Maximum number of records. Unlimited if unset.
+    #[prost(uint64, optional, tag = "3")]
+    pub limit: ::core::option::Option<u64>,
+    /// Whether to omit the values' bytes.
+    #[prost(bool, tag = "4")]
+    pub keys_only: bool,
+    /// Whether to count the keys in the range.
+    #[prost(bool, tag = "5")]
+    pub count: bool,
+    /// The sort order. Ties are in ascending key order.
+    #[prost(enumeration = "SortBy", tag = "6")]
+    pub sort_by: i32,
+    /// Whether to sort in descending order.
+    #[prost(bool, tag = "7")]
+    pub descending: bool,
+    /// The creation revisions of the records to return.
+    #[prost(message, optional, tag = "8")]
+    pub created: ::core::option::Option<RevisionRange>,
+    /// The modification revisions of the records to return.
+    #[prost(message, optional, tag = "9")]
+    pub modified: ::core::option::Option<RevisionRange>,
+}
+/// An inclusive range of revisions. An unset range covers all revisions.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevisionRange {
+    /// The lowest revision.
+    #[prost(uint64, tag = "1")]
+    pub min: u64,
+    /// The highest revision. Unlimited if unset.
+    #[prost(uint64, optional, tag = "2")]
+    pub max: ::core::option::Option<u64>,
+}
+/// The result of a `RangeQuery`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RangePage {
+    /// The records, in the query's order.
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<Record>,
+    /// Whether more records may match.
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+    /// If requested, the number of keys in the range, regardless of the filters and the limit.
+    #[prost(uint64, tag = "3")]
+    pub count: u64,
+    /// The revision of the store's last change, also for a past read.
+    #[prost(uint64, tag = "4")]
+    pub latest: u64,
+}
+/// A key with its value and metadata.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Record {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The value.
+    #[prost(message, optional, tag = "2")]
+    pub value: ::core::option::Option<Value>,
+    /// The lease that owns the key.
+    #[prost(uint64, optional, tag = "3")]
+    pub lease: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CountRequest {
     /// The state to read.
     #[prost(message, optional, tag = "1")]
@@ -310,7 +398,7 @@ pub struct Transaction {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
     /// What to check.
-    #[prost(oneof = "condition::Condition", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "condition::Condition", tags = "1, 2, 3, 4, 5, 6")]
     pub condition: ::core::option::Option<condition::Condition>,
 }
 /// Nested message and enum types in `Condition`.
@@ -334,6 +422,46 @@ pub mod condition {
         /// No key in the range has been written or deleted since this revision.
         #[prost(message, tag = "5")]
         Unchanged(super::RangeRevision),
+        /// A comparison holds for every key in a range. Requires cluster format 8.
+        #[prost(message, tag = "6")]
+        Compare(super::Compare),
+    }
+}
+/// Compares one field of every key in a range with an operand.
+/// A range without keys counts as one key whose numbers are all 0, and for which no comparison of values holds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Compare {
+    /// The keys.
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The operator.
+    #[prost(enumeration = "Relation", tag = "2")]
+    pub relation: i32,
+    /// The right-hand side, which also selects the field.
+    #[prost(oneof = "compare::Operand", tags = "3, 4, 5, 6, 7")]
+    pub operand: ::core::option::Option<compare::Operand>,
+}
+/// Nested message and enum types in `Compare`.
+pub mod compare {
+    /// The right-hand side, which also selects the field.
+    #[non_exhaustive]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Operand {
+        /// `Value.version`.
+        #[prost(uint64, tag = "3")]
+        Version(u64),
+        /// `Value.created`.
+        #[prost(uint64, tag = "4")]
+        Created(u64),
+        /// `Value.modified`.
+        #[prost(uint64, tag = "5")]
+        Modified(u64),
+        /// The key's lease, or 0 if it has none.
+        #[prost(uint64, tag = "6")]
+        Lease(u64),
+        /// The value's bytes.
+        #[prost(bytes, tag = "7")]
+        Value(::prost::bytes::Bytes),
     }
 }
 /// A key and a revision.
@@ -357,17 +485,17 @@ pub struct RangeRevision {
     pub revision: u64,
 }
 /// An operation in a transaction.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Step {
     /// What to do.
-    #[prost(oneof = "step::Step", tags = "1, 2, 3, 4, 5")]
+    #[prost(oneof = "step::Step", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub step: ::core::option::Option<step::Step>,
 }
 /// Nested message and enum types in `Step`.
 pub mod step {
     /// What to do.
     #[non_exhaustive]
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Step {
         /// Reads this key, including the changes made by earlier steps.
         #[prost(bytes, tag = "1")]
@@ -384,6 +512,12 @@ pub mod step {
         /// Deletes a key range.
         #[prost(message, tag = "5")]
         Clear(super::ClearStep),
+        /// Reads a key range. Put it before a write to get the previous values. Requires cluster format 8.
+        #[prost(message, tag = "6")]
+        Range(super::RangeQuery),
+        /// Runs a nested transaction, whose conditions see the state before the outermost one. Requires cluster format 8.
+        #[prost(message, tag = "7")]
+        Nested(super::Transaction),
     }
 }
 /// Writes a key.
@@ -437,17 +571,17 @@ pub struct ClearStep {
     pub reverse: bool,
 }
 /// The result of a step.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StepResult {
     /// The variant depends on the step.
-    #[prost(oneof = "step_result::StepResult", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "step_result::StepResult", tags = "1, 2, 3, 4, 5, 6")]
     pub step_result: ::core::option::Option<step_result::StepResult>,
 }
 /// Nested message and enum types in `StepResult`.
 pub mod step_result {
     /// The variant depends on the step.
     #[non_exhaustive]
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum StepResult {
         /// For `put`.
         #[prost(message, tag = "1")]
@@ -461,6 +595,12 @@ pub mod step_result {
         /// For `increment`: the new value.
         #[prost(sint64, tag = "4")]
         Integer(i64),
+        /// For `range`.
+        #[prost(message, tag = "5")]
+        Range(super::RangePage),
+        /// For `nested`: whether its conditions were true. The results of its steps follow this one.
+        #[prost(bool, tag = "6")]
+        Branch(bool),
     }
 }
 /// A oneof variant without data.
@@ -474,6 +614,9 @@ pub struct GrantLeaseRequest {
     /// Without it, a retry may create a second lease.
     #[prost(message, optional, tag = "2")]
     pub idempotency_key: ::core::option::Option<IdempotencyKey>,
+    /// The ID for the new lease, or 0 to let the cluster choose one. Requires cluster format 8.
+    #[prost(uint64, tag = "3")]
+    pub lease: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantLeaseResponse {
@@ -541,6 +684,172 @@ pub struct LeaseStatus {
     /// The keys attached to the lease.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLeasesRequest {
+    /// The state to read.
+    #[prost(message, optional, tag = "1")]
+    pub at: ::core::option::Option<ReadAt>,
+    /// The lowest ID to return.
+    #[prost(uint64, tag = "2")]
+    pub from: u64,
+    /// Maximum number of leases to return, capped by the server's page size. A full page if unset.
+    #[prost(uint32, optional, tag = "3")]
+    pub limit: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLeasesResponse {
+    /// The leases. The list is complete once a page is empty.
+    #[prost(message, repeated, tag = "1")]
+    pub leases: ::prost::alloc::vec::Vec<ListedLease>,
+    /// The revision that was read.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+}
+/// A lease in a list.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListedLease {
+    /// The lease ID.
+    #[prost(uint64, tag = "1")]
+    pub lease: u64,
+    /// Its state, without its keys.
+    #[prost(message, optional, tag = "2")]
+    pub status: ::core::option::Option<LeaseStatus>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetHistoryRequest {
+    /// The state to read.
+    #[prost(message, optional, tag = "1")]
+    pub at: ::core::option::Option<ReadAt>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetHistoryResponse {
+    /// Unset if history is disabled.
+    #[prost(message, optional, tag = "1")]
+    pub history: ::core::option::Option<HistoryStatus>,
+    /// The revision that was read.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeHistoryRequest {
+    /// Without it, a retried compaction may fail with `LEVEL_COMPACTED`.
+    #[prost(message, optional, tag = "4")]
+    pub idempotency_key: ::core::option::Option<IdempotencyKey>,
+    /// The change.
+    #[prost(oneof = "change_history_request::Change", tags = "1, 2, 3")]
+    pub change: ::core::option::Option<change_history_request::Change>,
+}
+/// Nested message and enum types in `ChangeHistoryRequest`.
+pub mod change_history_request {
+    /// The change.
+    #[non_exhaustive]
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        /// Starts keeping history, or changes the retention.
+        #[prost(message, tag = "1")]
+        Enable(super::Retention),
+        /// Stops keeping history, and deletes it.
+        #[prost(message, tag = "2")]
+        Disable(super::Empty),
+        /// Discards the revisions before this one.
+        #[prost(uint64, tag = "3")]
+        Compact(u64),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeHistoryResponse {
+    /// Unset if history is now disabled.
+    #[prost(message, optional, tag = "1")]
+    pub history: ::core::option::Option<HistoryStatus>,
+}
+/// How much history a cluster keeps. Writes compact whatever exceeds either limit.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Retention {
+    /// Maximum age in milliseconds, or 0 for one hour.
+    #[prost(uint64, tag = "1")]
+    pub age_ms: u64,
+    /// Maximum total size of the changed keys and their replaced values, or 0 for 1 GiB.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+/// The history that a cluster keeps.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryStatus {
+    /// The oldest revision that can be read, and whose changes can be watched.
+    #[prost(uint64, tag = "1")]
+    pub oldest: u64,
+    /// The revision of the last change to a key.
+    #[prost(uint64, tag = "2")]
+    pub latest: u64,
+    /// Approximate size.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// The limits for automatic compaction.
+    #[prost(message, optional, tag = "4")]
+    pub retention: ::core::option::Option<Retention>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEventsRequest {
+    /// The state to read.
+    #[prost(message, optional, tag = "1")]
+    pub at: ::core::option::Option<ReadAt>,
+    /// The keys whose changes to return.
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// Where to start.
+    #[prost(message, optional, tag = "3")]
+    pub from: ::core::option::Option<Position>,
+    /// Whether to omit the new values' bytes.
+    #[prost(bool, tag = "4")]
+    pub keys_only: bool,
+    /// Whether to return the previous values.
+    #[prost(bool, tag = "5")]
+    pub previous: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListEventsResponse {
+    /// The changes, in order. A large revision can span several pages.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<PastEvent>,
+    /// Where to continue.
+    #[prost(message, optional, tag = "2")]
+    pub next: ::core::option::Option<Position>,
+    /// Whether the node may already have later changes.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+    /// The revision of the store's last change.
+    #[prost(uint64, tag = "4")]
+    pub latest: u64,
+    /// The revision that was read.
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
+}
+/// A place in the history.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Position {
+    /// The revision.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// Number of the revision's changes that come before this place.
+    #[prost(uint32, tag = "2")]
+    pub index: u32,
+}
+/// A past change to one key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PastEvent {
+    /// The revision of the change.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// The change.
+    #[prost(message, optional, tag = "2")]
+    pub change: ::core::option::Option<Change>,
+    /// The lease that owns the key afterwards.
+    #[prost(uint64, optional, tag = "3")]
+    pub lease: ::core::option::Option<u64>,
+    /// If requested, the key as it was before, unless it did not exist.
+    #[prost(message, optional, tag = "4")]
+    pub previous: ::core::option::Option<Record>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenSessionRequest {}
@@ -731,7 +1040,7 @@ pub struct PipelineCall {
     /// Use `get_many` in place of `Get`, and `transact` in place of `Put` and `Delete`.
     #[prost(
         oneof = "pipeline_call::Request",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19"
     )]
     pub request: ::core::option::Option<pipeline_call::Request>,
 }
@@ -765,6 +1074,16 @@ pub mod pipeline_call {
         PinRevision(super::PinRevisionRequest),
         #[prost(message, tag = "13")]
         UnpinRevision(super::UnpinRevisionRequest),
+        #[prost(message, tag = "14")]
+        Query(super::QueryRequest),
+        #[prost(message, tag = "16")]
+        ListLeases(super::ListLeasesRequest),
+        #[prost(message, tag = "17")]
+        GetHistory(super::GetHistoryRequest),
+        #[prost(message, tag = "18")]
+        ChangeHistory(super::ChangeHistoryRequest),
+        #[prost(message, tag = "19")]
+        ListEvents(super::ListEventsRequest),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -782,7 +1101,7 @@ pub struct PipelineReply {
     /// The variant that matches the request, or `error`.
     #[prost(
         oneof = "pipeline_reply::Response",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 15"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 17, 18, 19, 15"
     )]
     pub response: ::core::option::Option<pipeline_reply::Response>,
 }
@@ -816,6 +1135,16 @@ pub mod pipeline_reply {
         PinRevision(super::PinRevisionResponse),
         #[prost(message, tag = "13")]
         UnpinRevision(super::UnpinRevisionResponse),
+        #[prost(message, tag = "14")]
+        Query(super::QueryResponse),
+        #[prost(message, tag = "16")]
+        ListLeases(super::ListLeasesResponse),
+        #[prost(message, tag = "17")]
+        GetHistory(super::GetHistoryResponse),
+        #[prost(message, tag = "18")]
+        ChangeHistory(super::ChangeHistoryResponse),
+        #[prost(message, tag = "19")]
+        ListEvents(super::ListEventsResponse),
         #[prost(message, tag = "15")]
         Error(super::Error),
     }
@@ -1066,6 +1395,88 @@ impl Consistency {
         }
     }
 }
+/// What a query sorts by.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SortBy {
+    /// The key.
+    Unspecified = 0,
+    /// `Value.version`.
+    Version = 1,
+    /// `Value.created`.
+    Created = 2,
+    /// `Value.modified`.
+    Modified = 3,
+    /// The value's bytes.
+    Value = 4,
+}
+impl SortBy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SORT_BY_UNSPECIFIED",
+            Self::Version => "SORT_BY_VERSION",
+            Self::Created => "SORT_BY_CREATED",
+            Self::Modified => "SORT_BY_MODIFIED",
+            Self::Value => "SORT_BY_VALUE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SORT_BY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SORT_BY_VERSION" => Some(Self::Version),
+            "SORT_BY_CREATED" => Some(Self::Created),
+            "SORT_BY_MODIFIED" => Some(Self::Modified),
+            "SORT_BY_VALUE" => Some(Self::Value),
+            _ => None,
+        }
+    }
+}
+/// The operator of a comparison.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Relation {
+    /// Invalid.
+    Unspecified = 0,
+    /// The field equals the operand.
+    Equal = 1,
+    /// The field differs from the operand.
+    NotEqual = 2,
+    /// The field is less than the operand.
+    Less = 3,
+    /// The field is greater than the operand.
+    Greater = 4,
+}
+impl Relation {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RELATION_UNSPECIFIED",
+            Self::Equal => "RELATION_EQUAL",
+            Self::NotEqual => "RELATION_NOT_EQUAL",
+            Self::Less => "RELATION_LESS",
+            Self::Greater => "RELATION_GREATER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RELATION_UNSPECIFIED" => Some(Self::Unspecified),
+            "RELATION_EQUAL" => Some(Self::Equal),
+            "RELATION_NOT_EQUAL" => Some(Self::NotEqual),
+            "RELATION_LESS" => Some(Self::Less),
+            "RELATION_GREATER" => Some(Self::Greater),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 pub mod key_value_store_client {
     #![allow(
@@ -1299,6 +1710,28 @@ pub mod key_value_store_client {
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "Count"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reads a key range with each key's revisions and lease, optionally filtered, sorted and counted.
+        pub async fn query(
+            &mut self,
+            request: impl tonic::IntoRequest<super::QueryRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueryResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.KeyValueStore/Query",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "Query"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the remaining time to live (TTL) of keys.
         pub async fn get_ttl(
             &mut self,
@@ -1488,6 +1921,107 @@ pub mod key_value_store_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "GetLease"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns one page of the leases, in the order of their IDs.
+        pub async fn list_leases(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLeasesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.KeyValueStore/ListLeases",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "ListLeases"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the extent of the MVCC history.
+        pub async fn get_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.KeyValueStore/GetHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "GetHistory"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Enables, disables or compacts the MVCC history. Requires cluster format 8.
+        /// Compaction requires write access to all keys, and the other changes require the admin role.
+        pub async fn change_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.KeyValueStore/ChangeHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "ChangeHistory"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns one page of past changes from the MVCC history, optionally with the previous values.
+        pub async fn list_events(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEventsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListEventsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::Bounded::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/coracle.v1.KeyValueStore/ListEvents",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("coracle.v1.KeyValueStore", "ListEvents"));
             self.inner.unary(req, path, codec).await
         }
         /// Opens a session, which an `IdempotencyKey` needs for exactly-once writes.
@@ -1767,6 +2301,11 @@ pub mod key_value_store_server {
             &self,
             request: tonic::Request<super::CountRequest>,
         ) -> std::result::Result<tonic::Response<super::CountResponse>, tonic::Status>;
+        /// Reads a key range with each key's revisions and lease, optionally filtered, sorted and counted.
+        async fn query(
+            &self,
+            request: tonic::Request<super::QueryRequest>,
+        ) -> std::result::Result<tonic::Response<super::QueryResponse>, tonic::Status>;
         /// Returns the remaining time to live (TTL) of keys.
         async fn get_ttl(
             &self,
@@ -1820,6 +2359,39 @@ pub mod key_value_store_server {
             request: tonic::Request<super::GetLeaseRequest>,
         ) -> std::result::Result<
             tonic::Response<super::GetLeaseResponse>,
+            tonic::Status,
+        >;
+        /// Returns one page of the leases, in the order of their IDs.
+        async fn list_leases(
+            &self,
+            request: tonic::Request<super::ListLeasesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLeasesResponse>,
+            tonic::Status,
+        >;
+        /// Returns the extent of the MVCC history.
+        async fn get_history(
+            &self,
+            request: tonic::Request<super::GetHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetHistoryResponse>,
+            tonic::Status,
+        >;
+        /// Enables, disables or compacts the MVCC history. Requires cluster format 8.
+        /// Compaction requires write access to all keys, and the other changes require the admin role.
+        async fn change_history(
+            &self,
+            request: tonic::Request<super::ChangeHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeHistoryResponse>,
+            tonic::Status,
+        >;
+        /// Returns one page of past changes from the MVCC history, optionally with the previous values.
+        async fn list_events(
+            &self,
+            request: tonic::Request<super::ListEventsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListEventsResponse>,
             tonic::Status,
         >;
         /// Opens a session, which an `IdempotencyKey` needs for exactly-once writes.
@@ -2233,6 +2805,50 @@ pub mod key_value_store_server {
                     };
                     Box::pin(fut)
                 }
+                "/coracle.v1.KeyValueStore/Query" => {
+                    #[allow(non_camel_case_types)]
+                    struct QuerySvc<T: KeyValueStore>(pub Arc<T>);
+                    impl<
+                        T: KeyValueStore,
+                    > tonic::server::UnaryService<super::QueryRequest> for QuerySvc<T> {
+                        type Response = super::QueryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::QueryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyValueStore>::query(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = QuerySvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/coracle.v1.KeyValueStore/GetTtl" => {
                     #[allow(non_camel_case_types)]
                     struct GetTtlSvc<T: KeyValueStore>(pub Arc<T>);
@@ -2576,6 +3192,186 @@ pub mod key_value_store_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetLeaseSvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.KeyValueStore/ListLeases" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListLeasesSvc<T: KeyValueStore>(pub Arc<T>);
+                    impl<
+                        T: KeyValueStore,
+                    > tonic::server::UnaryService<super::ListLeasesRequest>
+                    for ListLeasesSvc<T> {
+                        type Response = super::ListLeasesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLeasesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyValueStore>::list_leases(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListLeasesSvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.KeyValueStore/GetHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetHistorySvc<T: KeyValueStore>(pub Arc<T>);
+                    impl<
+                        T: KeyValueStore,
+                    > tonic::server::UnaryService<super::GetHistoryRequest>
+                    for GetHistorySvc<T> {
+                        type Response = super::GetHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyValueStore>::get_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetHistorySvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.KeyValueStore/ChangeHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeHistorySvc<T: KeyValueStore>(pub Arc<T>);
+                    impl<
+                        T: KeyValueStore,
+                    > tonic::server::UnaryService<super::ChangeHistoryRequest>
+                    for ChangeHistorySvc<T> {
+                        type Response = super::ChangeHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyValueStore>::change_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeHistorySvc(inner);
+                        let codec = crate::codec::Bounded::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/coracle.v1.KeyValueStore/ListEvents" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListEventsSvc<T: KeyValueStore>(pub Arc<T>);
+                    impl<
+                        T: KeyValueStore,
+                    > tonic::server::UnaryService<super::ListEventsRequest>
+                    for ListEventsSvc<T> {
+                        type Response = super::ListEventsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListEventsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyValueStore>::list_events(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListEventsSvc(inner);
                         let codec = crate::codec::Bounded::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

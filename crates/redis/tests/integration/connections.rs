@@ -46,13 +46,13 @@ async fn version_3_has_types_of_its_own() {
 #[tokio::test]
 async fn large_values_and_pipelines_arrive() {
     let mut client = new_client().await;
-    let value = "x".repeat(1 << 20);
+    let value = "x".repeat(3 << 19);
     let set = |value: &str| format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n${}\r\n{value}\r\n", value.len());
     client.send(set(&value)).await;
     assert_eq!(client.reply().await, "+OK");
     assert_eq!(client.ask("GET a").await, format!("\"{value}\""));
     client.send(set(&format!("{value}x"))).await;
-    assert_eq!(client.reply().await, "-ERR value too large: 1048577 bytes, maximum 1048576");
+    assert_eq!(client.reply().await, "-ERR value too large: 1572865 bytes, maximum 1572864");
 
     // The values of all reads together exceed the limit of one request to the store.
     client.send("GET a\r\n".repeat(20)).await;

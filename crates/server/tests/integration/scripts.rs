@@ -156,7 +156,7 @@ fn load_continues_if_nobody_reads_its_messages() {
 fn load_stores_valid_lines_and_names_the_others() {
     let (node, folder) = (start(), tempfile::tempdir().unwrap());
     let table =
-        format!("Customers;\r\nKey;Value\r\na;=1+1\r\nb\r\nc;{}\r\nd;\"x\r\ny\"\r\n", "x".repeat((1 << 20) + 1));
+        format!("Customers;\r\nKey;Value\r\na;=1+1\r\nb\r\nc;{}\r\nd;\"x\r\ny\"\r\n", "x".repeat((3 << 19) + 1));
     let path = folder.path().join("table.csv");
     // Windows programs save text like this.
     let utf16 = table.encode_utf16().flat_map(u16::to_le_bytes);

@@ -180,6 +180,26 @@ impl KeyValueStore for KvService {
         self.unary(request).await
     }
 
+    async fn query(&self, request: Request<pb::QueryRequest>) -> RpcResult<pb::QueryResponse> {
+        self.unary(request).await
+    }
+
+    async fn list_leases(&self, request: Request<pb::ListLeasesRequest>) -> RpcResult<pb::ListLeasesResponse> {
+        self.unary(request).await
+    }
+
+    async fn get_history(&self, request: Request<pb::GetHistoryRequest>) -> RpcResult<pb::GetHistoryResponse> {
+        self.unary(request).await
+    }
+
+    async fn change_history(&self, request: Request<pb::ChangeHistoryRequest>) -> RpcResult<pb::ChangeHistoryResponse> {
+        self.unary(request).await
+    }
+
+    async fn list_events(&self, request: Request<pb::ListEventsRequest>) -> RpcResult<pb::ListEventsResponse> {
+        self.unary(request).await
+    }
+
     async fn open_session(&self, request: Request<pb::OpenSessionRequest>) -> RpcResult<pb::OpenSessionResponse> {
         self.unary(request).await
     }
@@ -270,6 +290,11 @@ pipelined! {
     GetLease(GetLeaseRequest) -> GetLeaseResponse,
     PinRevision(PinRevisionRequest) -> PinRevisionResponse,
     UnpinRevision(UnpinRevisionRequest) -> UnpinRevisionResponse,
+    Query(QueryRequest) -> QueryResponse,
+    ListLeases(ListLeasesRequest) -> ListLeasesResponse,
+    GetHistory(GetHistoryRequest) -> GetHistoryResponse,
+    ChangeHistory(ChangeHistoryRequest) -> ChangeHistoryResponse,
+    ListEvents(ListEventsRequest) -> ListEventsResponse,
 }
 
 impl Rpc for pb::GetRequest {

@@ -77,7 +77,7 @@ async fn one_stub_reads_writes_and_swaps() {
 #[tokio::test]
 async fn keys_expire_with_a_ttl_or_a_lease() {
     let (_served, mut stub) = start().await;
-    let grant = pb::GrantLeaseRequest { ttl_ms: 600_000, idempotency_key: None };
+    let grant = pb::GrantLeaseRequest { ttl_ms: 600_000, idempotency_key: None, lease: 0 };
     let lease = stub.grant_lease(grant).await.unwrap().into_inner().lease;
     stub.put(pb::PutRequest { expiry: Some(Expiry::Lease(lease)), ..put("a", "") }).await.unwrap();
     stub.put(pb::PutRequest { expiry: Some(Expiry::TtlMs(600_000)), ..put("b", "") }).await.unwrap();

@@ -145,6 +145,10 @@ impl History {
         self.start
     }
 
+    pub(super) fn newest_first(&self) -> impl Iterator<Item = &Block> {
+        self.blocks.iter().rev()
+    }
+
     /// Adds a block. Moves the blocks that no longer fit to `removed`, so that the caller can free them without a lock.
     pub(super) fn push(&mut self, block: Block, removed: &mut Vec<Block>) {
         let now = block.time;

@@ -10,6 +10,7 @@ mod ticker;
 
 use std::{fmt, sync::Arc, task::Waker};
 
+use bytes::Bytes;
 use coracle_core::{EntryBatch, LogTime};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -19,6 +20,7 @@ use self::{
     stream::{Registration, Watch},
     ticker::Ticker,
 };
+use super::history::Tail;
 use crate::api::{Change, ChangeStream, Error, Revision, WatchSpec, ended_watch};
 
 /// The changes applied by a [`LevelMachine`](crate::machine::LevelMachine). Any thread can watch them while the machine
@@ -148,6 +150,29 @@ impl ChangeRecorder {
 
     pub(crate) fn feed(&self) -> ChangeFeed {
         self.feed.clone()
+    }
+
+    /// Returns the revision after which the feed has all changes.
+    pub(crate) fn oldest(&self) -> u64 {
+        self.feed.lock().history.start()
+    }
+
+    /// Returns the keys that have changed last, of about `bytes_max` in total, or `None` if the feed has never had a
+    /// watcher.
+    pub(crate) fn last_keys(&self, bytes_max: usize) -> Option<Tail> {
+        let state = Some(self.feed.lock()).filter(|state| self.is_on && state.watchers_added > 0)?;
+        let (mut after, mut keys, mut bytes) = (state.history.start(), Vec::new(), 0);
+        for block in state.history.newest_first() {
+            block.for_each_key(|revision, key| {
+                bytes += 16 + key.len();
+                keys.extend((bytes <= bytes_max).then(|| (revision, Bytes::copy_from_slice(key))));
+            });
+            if bytes > bytes_max {
+                after = block.last();
+                break;
+            }
+        }
+        Some(Tail { after, last: state.newest, keys })
     }
 
     /// Returns whether changes are recorded. That differs between replicas, so the effect of an entry must not depend

@@ -62,7 +62,7 @@ fn steps_may_grow(steps: &[Step]) -> bool {
     let (mut removals, mut short_puts) = (0, 0);
     for step in steps {
         match step {
-            Step::Get(_) | Step::Expire { .. } => {}
+            Step::Get(_) | Step::Expire { .. } | Step::Range(_) | Step::If { .. } => {}
             Step::Delete(_)
             | Step::Clear { .. }
             | Step::DeleteEmpty { .. }
@@ -73,6 +73,7 @@ fn steps_may_grow(steps: &[Step]) -> bool {
             Step::Put { .. }
             | Step::Increment(..)
             | Step::TryIncrement(..)
+            | Step::Rewrite { .. }
             | Step::Create { .. }
             | Step::Push { .. }
             | Step::Rank { .. } => {

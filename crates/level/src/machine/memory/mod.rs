@@ -18,6 +18,7 @@ use crate::{
         SessionLimits, UserCommand, UserId, UserTable, Users, WatchSpec, WriteRequest, backend,
         limits::expiries,
         procedure::{Leadership, StateReader},
+        resume::resuming_watch,
     },
     machine::{
         LevelMachine, LevelOptions, UserFeed,
@@ -152,7 +153,11 @@ impl backend::Backend for MemoryKv {
             }
             Call::Update { update, .. } if has_deadline(update) => inner.update_time()?,
             Call::Lookup {
-                lookup: ReadRequest::TimesToLive(_) | ReadRequest::Lease(_) | ReadRequest::Deadlines(_),
+                lookup:
+                    ReadRequest::TimesToLive(_)
+                    | ReadRequest::Lease(_)
+                    | ReadRequest::Leases { .. }
+                    | ReadRequest::Deadlines(_),
                 ..
             } if inner.machine.next_deadline().is_some() => inner.update_time()?,
             _ => {}
@@ -174,8 +179,15 @@ impl backend::Backend for MemoryKv {
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
-        let changes = self.lock().machine.changes().watch(spec);
-        Box::pin(ExpiringWatch::new(changes, &self.inner))
+        let open = |kv: &MemoryKv, spec| -> ChangeStream {
+            let changes = kv.lock().machine.changes().watch(spec);
+            Box::pin(ExpiringWatch::new(changes, &kv.inner))
+        };
+        if !self.lock().machine.history.is_enabled() {
+            return open(self, spec);
+        }
+        let kv = Arc::new(self.of_user(self.user));
+        resuming_watch(kv.clone(), spec, move |spec| open(&kv, spec))
     }
 
     async fn backup(&self) -> Result<Box<dyn SnapshotSource>> {
@@ -240,12 +252,15 @@ fn has_deadline(update: &WriteRequest) -> bool {
         WriteRequest::Transaction(transaction) => {
             expiries(transaction).any(|expiry| matches!(expiry, Expiry::After(_)))
         }
-        WriteRequest::Grant(_) | WriteRequest::KeepAlive(_) | WriteRequest::Pin { .. } => true,
+        WriteRequest::Grant(_)
+        | WriteRequest::GrantWithId(..)
+        | WriteRequest::KeepAlive(_)
+        | WriteRequest::Pin { .. } => true,
         WriteRequest::Effects(effects) => effects
             .writes
             .iter()
             .any(|(_, effect)| matches!(effect, Effect::Put(_, Expiry::After(_)) | Effect::Expire(Expiry::After(_)))),
-        WriteRequest::Revoke(_) | WriteRequest::Unpin(_) | WriteRequest::Signal(_) => false,
+        WriteRequest::Revoke(_) | WriteRequest::Unpin(_) | WriteRequest::Signal(_) | WriteRequest::History(_) => false,
     }
 }
 

@@ -143,6 +143,7 @@ impl Model {
     fn update(&mut self, index: u64, update: WriteRequest, state: &mut State) -> crate::api::Result<WriteResponse> {
         Ok(match update {
             WriteRequest::Effects(_) | WriteRequest::Signal(_) => unreachable!("the model runs no procedures"),
+            WriteRequest::GrantWithId(..) | WriteRequest::History(_) => unreachable!("history has its own model"),
             WriteRequest::Transaction(transaction) => {
                 WriteResponse::Transaction(self.transact(index, transaction, state)?)
             }
@@ -207,6 +208,7 @@ impl Model {
 
     fn holds(&self, condition: &Condition, state: &State) -> bool {
         match condition {
+            Condition::Compare(..) => unreachable!("history has its own model"),
             Condition::Exists(key) => state.contains_key(key),
             Condition::Absent(key) => !state.contains_key(key),
             Condition::RevisionIs(key, revision) => {
@@ -226,7 +228,9 @@ impl Model {
 
     fn step(&self, index: u64, step: Step, state: &mut State) -> crate::api::Result<StepResult> {
         Ok(match step {
-            Step::TryIncrement(..) => unreachable!("the model generates no such step"),
+            Step::TryIncrement(..) | Step::Range(_) | Step::Rewrite { .. } | Step::If { .. } => {
+                unreachable!("the model generates no such step")
+            }
             Step::Get(key) => StepResult::Value(state.get(&key).map(|(value, _)| value.clone())),
             Step::Put { key, value, expiry } => {
                 let ends = self.ends(expiry, &key, state)?;

@@ -1,0 +1,114 @@
+//! Continues a watch from the history on disk when the changes in memory do not reach back far enough.
+
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use futures_core::Stream;
+use futures_util::{FutureExt, future::BoxFuture};
+
+use crate::api::{
+    ChangeStream, Changes, Error, Kv, ReadAt, ReadRequest, Result, Revision, WatchSpec,
+    history::{Event, EventPage, EventQuery, Position},
+};
+
+/// Returns a watch that reads from `kv` whatever the streams from `open` no longer have.
+pub fn resuming_watch(
+    kv: Arc<dyn Kv>,
+    spec: WatchSpec,
+    open: impl Fn(WatchSpec) -> ChangeStream + Send + Unpin + 'static,
+) -> ChangeStream {
+    let state = State::Live(open(spec.clone()));
+    Box::pin(Resuming { kv, spec, open, state, queue: VecDeque::new(), has_started: false })
+}
+
+struct Resuming<F> {
+    kv: Arc<dyn Kv>,
+    spec: WatchSpec,
+    open: F,
+    state: State,
+    queue: VecDeque<Changes>,
+    has_started: bool,
+}
+
+enum State {
+    Live(ChangeStream),
+    /// Reads the changes after a revision.
+    Reading(Revision, BoxFuture<'static, Result<(VecDeque<Changes>, Revision)>>),
+    Ended,
+}
+
+/// Reads events from this node's history, in whole revisions.
+///
+/// # Errors
+/// As for [`EventQuery`].
+pub async fn read_revisions(kv: &dyn Kv, mut query: EventQuery) -> Result<EventPage> {
+    let (first, mut events) = (query.from.revision, Vec::new());
+    loop {
+        let page: EventPage = kv.lookup(ReadAt::Stale, ReadRequest::Events(query.clone())).await?.value.try_into()?;
+        events.extend(page.events);
+        if page.next.revision > first || !page.more {
+            events.retain(|event: &Event| event.revision < page.next.revision);
+            return Ok(EventPage { events, next: Position::before(page.next.revision), ..page });
+        }
+        query.from = page.next;
+    }
+}
+
+/// Returns the next changes, and the last revision read.
+async fn read(kv: Arc<dyn Kv>, spec: WatchSpec, after: Revision) -> Result<(VecDeque<Changes>, Revision)> {
+    let query = EventQuery { range: spec.range, from: Position::after(after), values: spec.values, previous: false };
+    let (page, mut all) = (read_revisions(&*kv, query).await?, VecDeque::<Changes>::new());
+    for event in page.events {
+        match all.back_mut().filter(|last| last.revision == event.revision) {
+            Some(last) => last.changes.push(event.change),
+            None => all.push_back(Changes { revision: event.revision, changes: vec![event.change] }),
+        }
+    }
+    Ok((all, Revision(page.next.revision.0 - 1)))
+}
+
+impl<F: Fn(WatchSpec) -> ChangeStream + Unpin> Stream for Resuming<F> {
+    type Item = Result<Changes>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Changes>>> {
+        let this = self.get_mut();
+        loop {
+            if let Some(changes) = this.queue.pop_front() {
+                return Poll::Ready(Some(Ok(changes)));
+            }
+            this.state = match &mut this.state {
+                State::Ended => return Poll::Ready(None),
+                State::Live(changes) => match ready!(changes.as_mut().poll_next(cx)) {
+                    Some(Err(compacted @ Error::Compacted { after, .. })) => {
+                        let reading = read(this.kv.clone(), this.spec.clone(), after).map(|read| match read {
+                            Err(Error::Unsupported(_)) => Err(compacted),
+                            read => read,
+                        });
+                        State::Reading(after, reading.boxed())
+                    }
+                    next => {
+                        this.has_started = true;
+                        return Poll::Ready(next);
+                    }
+                },
+                State::Reading(after, reading) => match ready!(reading.poll_unpin(cx)) {
+                    Ok((changes, last)) => {
+                        this.queue = changes;
+                        if !std::mem::replace(&mut this.has_started, true) {
+                            this.queue.push_front(Changes { revision: *after, changes: Vec::new() });
+                        }
+                        State::Live((this.open)(WatchSpec { after: Some(last), ..this.spec.clone() }))
+                    }
+                    Err(error) => {
+                        this.state = State::Ended;
+                        return Poll::Ready(Some(Err(error)));
+                    }
+                },
+            };
+        }
+    }
+}

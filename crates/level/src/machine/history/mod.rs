@@ -1,0 +1,336 @@
+//! MVCC history on disk, from cluster format 8 on.
+//!
+//! | Row | Key | Value |
+//! |---|---|---|
+//! | extent | `y` | version byte, [`Extent`] |
+//! | marks | `y`, `m` | version byte, list of [`Mark`]s |
+//! | change | `j`, revision, position (u32) | version byte, [`Kind`], key |
+//!
+//! While history is enabled, each change adds a `j` row, and keeps the value that it replaces in an `h` row. Compaction
+//! only raises the floor. Each replica then deletes the rows below it at its own pace, so no result may depend on them.
+
+mod blocks;
+mod events;
+mod range;
+mod tail;
+mod trim;
+
+use std::{collections::VecDeque, ops::Bound, time::Duration};
+
+use bytes::{BufMut, Bytes};
+use coracle_core::LogTime;
+use coracle_storage::{KvStore, Page, Result, ScanRange};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+pub(super) use self::{
+    blocks::{BLOCK, Blocks},
+    range::RangeRead,
+    tail::Tail,
+    trim::Trim,
+};
+use super::{
+    LevelMachine,
+    batch::Batch,
+    command,
+    commit::Cause,
+    head::ValueHead,
+    layout::{VERSION, after_version, damaged, numbered_key, parse_numbered},
+};
+use crate::api::{
+    Error, Revision,
+    history::{HISTORY_DISABLED, HistoryCommand, HistoryStatus, Position, Retention},
+};
+
+/// Kind of the rows of changes.
+pub(super) const CHANGE: u8 = b'j';
+/// Key of the extent's row, and its kind.
+pub(super) const EXTENT: u8 = b'y';
+const MARKS: &[u8] = &[EXTENT, b'm'];
+
+/// Number of steps in which automatic compaction passes through one retention.
+const MARKS_PER_RETENTION: u32 = 32;
+/// Approximate size of a change's rows, apart from its key and its replaced value.
+const CHANGE_BYTES: usize = 48;
+
+/// What a change did to its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Created,
+    Updated,
+    Deleted,
+    Expired,
+    /// Garbage-collected, which watchers do not see.
+    Collected,
+}
+
+impl Kind {
+    /// Returns the change in the number of keys.
+    fn growth(self) -> i64 {
+        match self {
+            Kind::Created => 1,
+            Kind::Updated => 0,
+            Kind::Deleted | Kind::Expired | Kind::Collected => -1,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Extent {
+    /// The oldest readable revision.
+    floor: u64,
+    /// The revision of the last change, and at least `floor`.
+    last: u64,
+    /// Size of all changes since history was enabled.
+    bytes: u64,
+    /// The part of `bytes` that has been compacted.
+    compacted_bytes: u64,
+    retention: Retention,
+}
+
+impl Extent {
+    fn new(floor: u64, retention: Retention) -> Extent {
+        Extent { floor, last: floor, bytes: 0, compacted_bytes: 0, retention }
+    }
+}
+
+/// A revision to which automatic compaction can raise the floor.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Mark {
+    revision: u64,
+    time: u64,
+    /// [`Extent::bytes`] before the revision.
+    bytes: u64,
+}
+
+/// The replicated state of the history, including changes that are not written to the store yet.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// `None` while history is disabled.
+    extent: Option<Extent>,
+    marks: VecDeque<Mark>,
+    /// Number of changes at the last revision.
+    changes: u32,
+    is_extent_dirty: bool,
+    are_marks_dirty: bool,
+}
+
+impl History {
+    pub(super) fn load(kv: &dyn KvStore) -> Result<History> {
+        let extent = kv.get(&[EXTENT])?.map(|value| decode(&[EXTENT], &value)).transpose()?;
+        let marks = kv.get(MARKS)?.map(|value| decode(MARKS, &value)).transpose()?;
+        Ok(History { extent, marks: marks.unwrap_or_default(), ..History::default() })
+    }
+
+    /// Returns the oldest readable revision and that of the last change, if history is enabled.
+    pub(super) fn span(&self) -> Option<(u64, u64)> {
+        self.extent.map(|extent| (extent.floor, extent.last))
+    }
+
+    pub(super) fn is_enabled(&self) -> bool {
+        self.extent.is_some()
+    }
+
+    pub(super) fn status(&self) -> Option<HistoryStatus> {
+        self.extent.map(|Extent { floor, last, bytes, compacted_bytes, retention }| HistoryStatus {
+            oldest: Revision(floor),
+            latest: Revision(last),
+            bytes: bytes.saturating_sub(compacted_bytes),
+            retention,
+        })
+    }
+
+    /// Returns the revision of the last change, given the current one.
+    pub(super) fn latest(&self, current: u64) -> Revision {
+        Revision(self.extent.map_or(current, |extent| extent.last))
+    }
+
+    /// Checks that a revision is within the history. Without history, only the `current` one is.
+    pub(super) fn check(&self, revision: Revision, current: u64) -> crate::api::Result<()> {
+        let (floor, last) = self.span().unwrap_or((current, current));
+        match revision.0 {
+            requested if requested < floor => Err(Error::Compacted { after: revision, oldest: Revision(floor) }),
+            requested if requested > last => Err(Error::SnapshotGone(revision)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Raises the floor.
+    fn compact(&mut self, floor: u64) {
+        let Some(extent) = &mut self.extent else { return };
+        (extent.floor, self.is_extent_dirty) = (extent.floor.max(floor), true);
+        while let Some(mark) = self.marks.front().filter(|mark| mark.revision <= floor) {
+            (extent.compacted_bytes, self.are_marks_dirty) = (mark.bytes, true);
+            self.marks.pop_front();
+        }
+    }
+
+    /// Starts a revision with changes, and compacts what exceeds the retention.
+    fn begin_revision(&mut self, revision: u64, time: LogTime) {
+        let Some(extent) = &mut self.extent else { return };
+        (extent.last, self.changes, self.is_extent_dirty) = (revision, 0, true);
+        let Extent { bytes, retention, .. } = *extent;
+        let age = |mark: &Mark| time.since(LogTime::from_millis(mark.time));
+        let is_recent = |mark: &Mark| {
+            age(mark) < (retention.age / MARKS_PER_RETENTION).max(Duration::from_millis(1))
+                && bytes.saturating_sub(mark.bytes) < retention.bytes / u64::from(MARKS_PER_RETENTION)
+        };
+        if !self.marks.back().is_some_and(is_recent) {
+            self.marks.push_back(Mark { revision, time: time.as_millis(), bytes });
+            self.are_marks_dirty = true;
+        }
+        while let Some(mark) = self.marks.front()
+            && (age(mark) >= retention.age || self.status().is_some_and(|status| status.bytes > retention.bytes))
+        {
+            self.compact(mark.revision);
+        }
+    }
+
+    /// Returns the rows for a snapshot or a hash.
+    pub(super) fn rows(&self) -> Page {
+        [self.extent_row(), self.marks_row()].into_iter().filter_map(|(row, value)| Some((row, value?))).collect()
+    }
+
+    fn extent_row(&self) -> (Bytes, Option<Bytes>) {
+        (Bytes::from_static(&[EXTENT]), self.extent.as_ref().map(encode))
+    }
+
+    fn marks_row(&self) -> (Bytes, Option<Bytes>) {
+        (Bytes::from_static(MARKS), (!self.marks.is_empty()).then(|| encode(&self.marks)))
+    }
+
+    /// Adds the rows that have changed to the batch.
+    pub(super) fn write(&mut self, batch: &mut Batch) {
+        if std::mem::take(&mut self.is_extent_dirty) {
+            batch.set_table(|| self.extent_row());
+        }
+        if std::mem::take(&mut self.are_marks_dirty) {
+            batch.set_table(|| self.marks_row());
+        }
+    }
+}
+
+impl LevelMachine {
+    /// Loads the history of a state that was opened or installed.
+    pub(super) fn load_history(&mut self) -> Result<()> {
+        self.history = History::load(&*self.kv)?;
+        self.blocks = Blocks::load(&*self.kv, self.history.is_enabled())?;
+        self.trim = Trim::default();
+        self.pins.set_history(self.history.span());
+        Ok(())
+    }
+
+    /// Executes the command in the entry at `index`.
+    pub(super) fn change_history(&mut self, index: u64, command: HistoryCommand) -> crate::api::Result<()> {
+        let history = &mut self.history;
+        match (command, &mut history.extent) {
+            (HistoryCommand::Enable(retention), Some(extent)) => extent.retention = retention,
+            (HistoryCommand::Enable(retention), extent @ None) => {
+                *extent = Some(Extent::new(index, retention));
+                self.blocks.start();
+                self.is_any_pinned = true;
+            }
+            (HistoryCommand::Disable, None) => {}
+            (HistoryCommand::Disable, Some(_)) => {
+                *history = History { are_marks_dirty: true, ..History::default() };
+                self.blocks.stop();
+                self.sweep.recount();
+            }
+            (HistoryCommand::Compact(_), None) => return Err(Error::Rejected(HISTORY_DISABLED.to_owned())),
+            (HistoryCommand::Compact(revision), Some(Extent { floor, .. })) => {
+                if revision.0 == *floor {
+                    return Err(Error::Compacted { after: revision, oldest: revision });
+                }
+                history.check(revision, index)?;
+                history.compact(revision.0);
+            }
+        }
+        history.is_extent_dirty = true;
+        history.write(&mut self.batch);
+        self.pins.set_history(history.span());
+        Ok(())
+    }
+
+    /// Adds a change by the entry at `index` to the history, which must be enabled.
+    pub(super) fn journal(&mut self, index: u64, key: &[u8], before: Option<ValueHead>, exists: bool, cause: Cause) {
+        let kind = match (before, exists, cause) {
+            (None, ..) => Kind::Created,
+            (_, true, _) => Kind::Updated,
+            (.., Cause::Garbage) => Kind::Collected,
+            (.., Cause::Expiry) => Kind::Expired,
+            _ => Kind::Deleted,
+        };
+        let history = &mut self.history;
+        if history.span().is_some_and(|(_, last)| last != index) {
+            history.begin_revision(index, self.expiry.time());
+        }
+        let Some(extent) = &mut history.extent else { return };
+        let bytes = CHANGE_BYTES + key.len() + before.map_or(0, |before| key.len() + before.value_len);
+        (extent.bytes, history.is_extent_dirty) = (extent.bytes.saturating_add(bytes as u64), true);
+        let mut value = Vec::with_capacity(2 + key.len());
+        value.put_slice(&[VERSION, kind as u8]);
+        value.put_slice(key);
+        self.batch.set(change_key(Position { revision: Revision(index), index: history.changes }), Some(value.into()));
+        history.changes += 1;
+        self.blocks.record(key, kind.growth());
+        self.trim.row_added();
+    }
+}
+
+fn encode(value: &impl Serialize) -> Bytes {
+    command::encode(VERSION, value, 64)
+}
+
+fn decode<T: DeserializeOwned>(row: &[u8], value: &[u8]) -> Result<T> {
+    command::decode(VERSION, "history", value).map_err(|error| damaged(row, &error.to_string()))
+}
+
+fn change_key(position: Position) -> Bytes {
+    numbered_key(CHANGE, position.revision.0, &position.index.to_be_bytes())
+}
+
+/// Returns the rows of the changes from a position up to and including a revision.
+pub(super) fn changes(from: Position, last: u64) -> ScanRange {
+    let to = change_key(Position::after(Revision(last)));
+    ScanRange { from: Bound::Included(change_key(from)), to: Bound::Excluded(to), reverse: false }
+}
+
+/// Decodes the row of a change: its position, its kind and its key.
+pub(super) fn parse_change<'a>(row: &[u8], value: &'a [u8]) -> Result<(Position, Kind, &'a [u8])> {
+    const KINDS: [Kind; 5] = [Kind::Created, Kind::Updated, Kind::Deleted, Kind::Expired, Kind::Collected];
+    let ((revision, index), value) = (parse_numbered(row)?, after_version(row, value, 1)?);
+    match (index.try_into().map(u32::from_be_bytes), KINDS.get(usize::from(value[0]))) {
+        (Ok(index), Some(kind)) => Ok((Position { revision: Revision(revision), index }, *kind, &value[1..])),
+        _ => Err(damaged(row, "it is not a change")),
+    }
+}
+
+/// Returns whether the state at `revision` can have this row of the kind [`EXTENT`].
+pub(super) fn is_possible(row: &[u8], value: &[u8], revision: u64) -> Result<bool> {
+    Ok(match row {
+        [EXTENT] => {
+            decode(row, value).map(|Extent { floor, last, .. }| 0 < floor && floor <= last && last <= revision)?
+        }
+        MARKS => decode::<Vec<Mark>>(row, value)?.iter().all(|mark| mark.revision <= revision),
+        _ => false,
+    })
+}
+
+/// Returns the only row of a history that starts at `revision`.
+pub(super) fn first_row(revision: u64) -> (Bytes, Bytes) {
+    (Bytes::from_static(&[EXTENT]), encode(&Extent::new(revision, Retention::default())))
+}
+
+/// Rewrites snapshot rows so that the history, if there is one, starts at `revision`.
+pub(super) fn restart_at(revision: u64, rows: &mut Page) -> Result<()> {
+    rows.retain(|(row, _)| row.first() != Some(&CHANGE) && row != MARKS);
+    for (row, value) in rows.iter_mut().filter(|(row, _)| row[..] == [EXTENT]) {
+        let Extent { retention, .. } = decode(row, value)?;
+        *value = encode(&Extent::new(revision, retention));
+    }
+    Ok(())
+}
+
+/// Returns the rows of the changes in `floor..=last`.
+pub(super) fn rows_from(floor: u64, last: u64) -> ScanRange {
+    changes(Position::before(Revision(floor)), last)
+}

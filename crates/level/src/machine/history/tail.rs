@@ -1,0 +1,50 @@
+//! The keys of the last changes before a restart, which let watches resume without history.
+//!
+//! | Row | Key | Value |
+//! |---|---|---|
+//! | tail | `i` | version byte, [`Tail`] |
+//!
+//! The row is local, and is written when a replica that has had watchers is flushed, as it is when it stops.
+
+use bytes::Bytes;
+use coracle_storage::{KvOp, Result};
+use serde::{Deserialize, Serialize};
+
+use super::{decode, encode};
+use crate::{
+    api::KeyRange,
+    machine::{LevelMachine, format},
+};
+
+const TAIL: &[u8] = b"i";
+/// Approximate maximum size of the row.
+const BYTES_MAX: usize = 256 << 10;
+
+/// All changed keys after `after`, up to and including `last`.
+#[derive(Serialize, Deserialize)]
+pub(in crate::machine) struct Tail {
+    pub(in crate::machine) after: u64,
+    pub(in crate::machine) last: u64,
+    pub(in crate::machine) keys: Vec<(u64, Bytes)>,
+}
+
+impl LevelMachine {
+    pub(in crate::machine) fn write_tail(&self) -> Result<()> {
+        if self.format < format::HISTORY || self.history.is_enabled() || !self.kv.is_durable() {
+            return Ok(());
+        }
+        let Some(tail) = self.changes.last_keys(BYTES_MAX) else { return Ok(()) };
+        let row = KvOp::Put(Bytes::from_static(TAIL), encode(&tail));
+        let _guard = self.pins.lock_write();
+        self.kv.write(vec![row], self.applied)
+    }
+
+    /// Returns a later revision up to which the range is known not to have changed after `revision`.
+    pub(super) fn unchanged_in_tail(&self, range: &KeyRange, revision: u64) -> Result<Option<u64>> {
+        let Some(Tail { after, last, keys }) = self.kv.get(TAIL)?.map(|value| decode(TAIL, &value)).transpose()? else {
+            return Ok(None);
+        };
+        let has_changed = keys.iter().any(|(changed, key)| *changed > revision && range.contains(key));
+        Ok(((after..last).contains(&revision) && !has_changed).then_some(last))
+    }
+}
