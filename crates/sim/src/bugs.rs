@@ -55,6 +55,12 @@ pub enum Bug {
     RejoinForgetsVote,
     /// A deleted replica rejoins in its last term, so that its delayed acknowledgements still count.
     RejoinInOldTerm,
+    /// Compaction also deletes the first change that it must keep.
+    CompactionGoesTooFar,
+    /// A query at a past revision counts the keys of the newest state.
+    CountIgnoresRevision,
+    /// A watch reports progress up to a revision before it delivers that revision's changes.
+    ProgressOvertakesChanges,
 }
 
 /// An injectable bug and its name.
@@ -145,6 +151,9 @@ const ALL: &[KnownBug] = &[
     own("clock-readings-ahead", Bug::ClockReadingsAhead),
     own("rejoin-forgets-vote", Bug::RejoinForgetsVote),
     own("rejoin-in-old-term", Bug::RejoinInOldTerm),
+    own("compaction-goes-too-far", Bug::CompactionGoesTooFar),
+    own("count-ignores-revision", Bug::CountIgnoresRevision),
+    own("progress-overtakes-changes", Bug::ProgressOvertakesChanges),
     own("canary", Bug::Canary),
 ];
 

@@ -6,6 +6,7 @@
 
 mod audit;
 mod cells;
+mod history;
 mod judge;
 mod model;
 mod record;
@@ -33,6 +34,7 @@ use parking_lot::Mutex;
 use self::{
     audit::Audit,
     cells::Cells,
+    history::History,
     judge::{Judge, Seen},
     record::{Record, written},
     updates::Updates,
@@ -145,7 +147,9 @@ impl LevelWorkload {
         let drawn = 1 + rng.below(5) as usize;
         let count = options.clients_max.map_or(drawn, |max| drawn.min(max.max(1)));
         let window = 1 + rng.below(4) as usize;
-        let watchers = Watchers::new(Rng::new(rng.next_u64()), options.bug);
+        let seed = rng.next_u64();
+        let (watchers, history) =
+            (Watchers::new(Rng::new(seed), options.bug), History::new(Rng::new(!seed), options.bug));
         LevelWorkload {
             bug: options.bug,
             clients: (0..count).map(|_| Client { window, ..Client::default() }).collect(),
@@ -155,7 +159,7 @@ impl LevelWorkload {
             record: Record::default(),
             cells: Cells::default(),
             updates: Updates::default(),
-            audit: Arc::new(Mutex::new(Audit::new(watchers))),
+            audit: Arc::new(Mutex::new(Audit::new(watchers, history))),
             verify: Verify::NotBegun,
             history_only: options.history_only,
         }
@@ -205,6 +209,7 @@ impl LevelWorkload {
             return self.add(client, What::GetPinned(revision));
         }
         let update = self.updates.draw(&self.audit.lock().model, rng);
+        let update = self.audit.lock().vary(update);
         let sequence = self.clients[client].next_sequence();
         self.add(client, What::Update { sequence, update })
     }

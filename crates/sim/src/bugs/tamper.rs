@@ -1,6 +1,7 @@
 //! Bugs in the state machine, in the store below it, and in the watches on it.
 
 use std::{
+    ops::Bound,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -14,7 +15,7 @@ use coracle_level::{
     wire::{Query, QueryReply, decode_answer, decode_update, encode_query, encode_update},
 };
 use coracle_storage::{
-    Applied, KvBatch, KvStore, Page, Rebuild, Result, ScanRange, SnapshotReader, SnapshotSource, StateMachine,
+    Applied, KvBatch, KvOp, KvStore, Page, Rebuild, Result, ScanRange, SnapshotReader, SnapshotSource, StateMachine,
 };
 use futures_core::Stream;
 
@@ -178,7 +179,32 @@ struct LossyWatch {
 
 /// Wraps a watch for bugs between a replica and its watcher.
 pub(crate) fn wrap_watch(stream: ChangeStream, bug: Option<Bug>) -> ChangeStream {
-    if bug == Some(Bug::WatchLosesChanges) { Box::pin(LossyWatch { stream, has_lost: false }) } else { stream }
+    match bug {
+        Some(Bug::WatchLosesChanges) => Box::pin(LossyWatch { stream, has_lost: false }),
+        Some(Bug::ProgressOvertakesChanges) => Box::pin(EarlyProgress { stream, delayed: None }),
+        _ => stream,
+    }
+}
+
+/// Stream that precedes changes with a progress notification for their revision.
+struct EarlyProgress {
+    stream: ChangeStream,
+    delayed: Option<Changes>,
+}
+
+impl Stream for EarlyProgress {
+    type Item = coracle_level::Result<Changes>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(changes) = self.delayed.take() {
+            return Poll::Ready(Some(Ok(changes)));
+        }
+        self.stream.as_mut().poll_next(context).map_ok(|changes| {
+            let progress = Changes { revision: changes.revision, changes: Vec::new() };
+            self.delayed = Some(changes);
+            progress
+        })
+    }
 }
 
 impl Stream for LossyWatch {
@@ -200,6 +226,8 @@ impl Stream for LossyWatch {
 const SESSION_ROWS: &[u8] = b"sr";
 /// First byte of the rows of its pins.
 const PIN_ROWS: &[u8] = b"p";
+/// First byte of the rows of the changes in its history.
+const CHANGE_ROWS: &[u8] = b"j";
 
 /// Store with a bug.
 struct Faulty {
@@ -210,9 +238,9 @@ struct Faulty {
 /// Wraps a store for bugs below the state machine.
 pub(crate) fn wrap_store(kv: Arc<dyn KvStore>, bug: Option<Bug>) -> Arc<dyn KvStore> {
     match bug {
-        Some(bug @ (Bug::ApplyTwice | Bug::SessionsNotInSnapshot | Bug::PinsNotInSnapshot)) => {
-            Arc::new(Faulty { kv, bug })
-        }
+        Some(
+            bug @ (Bug::ApplyTwice | Bug::SessionsNotInSnapshot | Bug::PinsNotInSnapshot | Bug::CompactionGoesTooFar),
+        ) => Arc::new(Faulty { kv, bug }),
         _ => kv,
     }
 }
@@ -222,7 +250,18 @@ impl KvStore for Faulty {
         self.kv.applied()
     }
 
-    fn write(&self, batch: KvBatch, applied: Index) -> Result<()> {
+    fn write(&self, mut batch: KvBatch, applied: Index) -> Result<()> {
+        let deleted = |op: &KvOp| match op {
+            KvOp::Delete(row) if row.starts_with(CHANGE_ROWS) => Some(row.clone()),
+            _ => None,
+        };
+        if self.bug == Bug::CompactionGoesTooFar
+            && let Some(last) = batch.iter().filter_map(deleted).max()
+        {
+            let later = ScanRange { from: Bound::Excluded(last), to: Bound::Unbounded, reverse: false };
+            let next = self.kv.scan(&later, 1, usize::MAX)?.into_iter().filter(|(row, _)| row.starts_with(CHANGE_ROWS));
+            batch.extend(next.map(|(row, _)| KvOp::Delete(row)));
+        }
         if self.bug == Bug::ApplyTwice
             && let Some(before) = self.kv.applied()?
         {

@@ -7,7 +7,7 @@ use coracle_core::{EntryBatch, EntryKind, Index, LogTime};
 use coracle_level::{
     internal::ComparisonFeed,
     machine::{ChangeFeed, LevelMachine, LevelOptions},
-    store::ScanSpec,
+    store::{ScanSpec, WriteRequest},
     wire::{Query, decode_answer, encode_query},
 };
 use coracle_replica::Reply;
@@ -15,6 +15,7 @@ use coracle_storage::{Applied, FlushJob, KvStore, Rebuild, Result, SnapshotReade
 use parking_lot::Mutex;
 
 use super::{
+    history::History,
     model::{Model, compare},
     watchers::Watchers,
 };
@@ -24,6 +25,7 @@ use crate::{Bug, Counts, bugs};
 pub(super) struct Audit {
     pub(super) model: Model,
     watchers: Watchers,
+    history: History,
     /// Number of state machines that were opened.
     opened: u64,
     /// Comparisons of the last of them.
@@ -51,8 +53,8 @@ struct Audited {
 }
 
 impl Audit {
-    pub(super) fn new(watchers: Watchers) -> Audit {
-        Audit { model: Model::default(), watchers, opened: 0, comparisons: None, difference: None }
+    pub(super) fn new(watchers: Watchers, history: History) -> Audit {
+        Audit { model: Model::default(), watchers, history, opened: 0, comparisons: None, difference: None }
     }
 
     /// Returns the description of the first difference.
@@ -63,6 +65,11 @@ impl Audit {
     /// Returns the situations that the watchers have reached.
     pub(super) fn milestones(&self) -> &Counts {
         &self.watchers.milestones
+    }
+
+    /// Returns the update, or another one that uses the history.
+    pub(super) fn vary(&mut self, update: WriteRequest) -> WriteRequest {
+        self.history.vary(&self.model, update)
     }
 
     fn note(&mut self, result: std::result::Result<(), String>) {
@@ -143,10 +150,14 @@ impl StateMachine for Audited {
         self.audit.lock().replay(entries);
         let before = replies.len();
         self.machine.apply(entries, replies)?;
-        let mut audit = self.audit.lock();
+        let (audit, applied) = (&mut *self.audit.lock(), self.machine.applied().applied);
         audit.check_replies(entries, &replies[before..]);
-        if self.machine.applied().applied >= self.required {
-            audit.read_watches(&self.replica, self.machine.applied().applied);
+        if applied >= self.required {
+            audit.read_watches(&self.replica, applied);
+            if let Some(probe) = audit.history.draw(&audit.model, applied.0) {
+                let checked = audit.history.check(&audit.model, &mut *self.machine, &probe)?;
+                audit.note(checked);
+            }
         }
         Ok(())
     }

@@ -1,10 +1,11 @@
 //! Simple model of the key-value store. It replays the committed log by the rules of `docs/guides/key-value.md` and of
 //! C22 and C27, and remembers every version of every key.
 
+mod history;
 mod procedures;
 
 use std::{
-    collections::{BTreeMap, btree_map},
+    collections::{BTreeMap, BTreeSet, btree_map},
     fmt,
     time::Duration,
 };
@@ -15,6 +16,7 @@ use coracle_level::{
     Change, Condition, Error, Expiry, KeyRange, LeaseId, Outcome, Result, Revision, Step, StepResult, Transaction,
     Value, Versioned,
     handle::Committed,
+    history::LEASE_EXISTS,
     machine::LevelMachine,
     store::{IdempotencyKey, ScanPage, ScanSpec, SessionId, WriteRequest, WriteResponse},
     wire::{
@@ -23,10 +25,13 @@ use coracle_level::{
     },
 };
 
+use self::history::without_estimates;
 use crate::linearizability::integer;
 
 /// First cluster format with updates, expiry, pins and watches.
 const UPDATES: u32 = 2;
+/// First cluster format with history.
+const HISTORY: u32 = 8;
 /// Number of later deletions up to which `Condition::Unchanged` can hold.
 const DELETIONS_MAX: usize = 10_000;
 
@@ -43,15 +48,20 @@ pub(super) struct Model {
     log: Vec<Replayed>,
     /// Index from which on the cluster has a format with updates.
     updates_since: Option<u64>,
+    format: u32,
     leases: BTreeMap<LeaseId, Deadline>,
     pins: BTreeMap<u64, Pin>,
     sessions: BTreeMap<SessionId, Session>,
     /// Rows and versions of the heads that were removed since the last time entry.
     ended: Vec<(Bytes, u64)>,
+    /// The oldest readable revision from each index on, or `None` while history is disabled.
+    floors: BTreeMap<u64, Option<u64>>,
+    /// Revisions that changed a key, including garbage collection.
+    revisions: BTreeSet<u64>,
 }
 
 #[derive(Clone, Debug)]
-struct Stored {
+pub(super) struct Stored {
     value: Value,
     ends: Ends,
 }
@@ -112,7 +122,7 @@ enum Expected {
 }
 
 /// New values of the keys that an entry changes, or `None` for a deleted key.
-type Draft = BTreeMap<Bytes, Option<Stored>>;
+pub(super) type Draft = BTreeMap<Bytes, Option<Stored>>;
 
 impl Model {
     /// Returns the last index of the log.
@@ -129,6 +139,11 @@ impl Model {
     /// Returns the index from which on the cluster has updates and watches.
     pub(super) fn updates_since(&self) -> Option<u64> {
         self.updates_since
+    }
+
+    /// Returns whether the cluster format has history, comparisons and range steps.
+    pub(super) fn supports_history(&self) -> bool {
+        self.format >= HISTORY
     }
 
     /// Returns the newest value of a key.
@@ -159,8 +174,8 @@ impl Model {
         match entry.kind {
             EntryKind::Command => replayed.reply = Some(self.command(index, &entry.data)),
             EntryKind::Membership => {
-                let format = Membership::decode(entry.data.clone()).map_or(1, |membership| membership.format());
-                if format >= UPDATES {
+                self.format = Membership::decode(entry.data.clone()).map_or(1, |membership| membership.format());
+                if self.format >= UPDATES {
                     self.updates_since.get_or_insert(index);
                 }
             }
@@ -218,6 +233,7 @@ impl Model {
         let is_changed = !changes.is_empty();
         if is_changed {
             self.changes.insert(index, changes);
+            self.revisions.insert(index);
         }
         is_changed
     }
@@ -282,6 +298,14 @@ impl Model {
                 self.leases.insert(LeaseId(index), Deadline { ttl, at: deadline(now, ttl) });
                 WriteResponse::Granted(LeaseId(index))
             }
+            WriteRequest::GrantWithId(lease, _) if self.leases.contains_key(&lease) => {
+                return Err(Error::Rejected(LEASE_EXISTS.to_owned()));
+            }
+            WriteRequest::GrantWithId(lease, ttl) => {
+                self.leases.insert(lease, Deadline { ttl, at: deadline(now, ttl) });
+                WriteResponse::Granted(lease)
+            }
+            WriteRequest::History(command) => self.change_history(index, command)?,
             WriteRequest::KeepAlive(leases) => {
                 let mut renewed = Vec::new();
                 for lease in leases {
@@ -321,15 +345,30 @@ impl Model {
     }
 
     fn transact(&mut self, index: u64, transaction: Transaction) -> Result<Outcome> {
-        let mut held = true;
-        for condition in &transaction.conditions {
-            held = held && self.holds(condition)?;
-        }
-        let steps = if held { transaction.then } else { transaction.otherwise };
-        let mut draft = Draft::new();
-        let results = steps.into_iter().map(|step| self.step(index, step, &mut draft)).collect::<Result<_>>()?;
+        let (mut draft, mut results) = (Draft::new(), Vec::new());
+        let held = self.all_hold(&transaction.conditions)?;
+        self.run(index, if held { transaction.then } else { transaction.otherwise }, &mut draft, &mut results)?;
         let is_changed = self.commit(index, draft, false);
         Ok(Outcome { revision: Revision(if is_changed { index } else { index - 1 }), held, results })
+    }
+
+    fn run(&self, index: u64, steps: Vec<Step>, draft: &mut Draft, results: &mut Vec<StepResult>) -> Result<()> {
+        let mut steps = steps.into_iter();
+        while let Some(step) = steps.next() {
+            let Step::If { conditions, then, otherwise } = step else {
+                results.push(self.step(index, step, draft)?);
+                continue;
+            };
+            let [then, otherwise] = [then, otherwise].map(|len| steps.by_ref().take(len as usize).collect());
+            let held = self.all_hold(&conditions)?;
+            results.push(StepResult::Branch(held));
+            self.run(index, if held { then } else { otherwise }, draft, results)?;
+        }
+        Ok(())
+    }
+
+    fn all_hold(&self, conditions: &[Condition]) -> Result<bool> {
+        conditions.iter().try_fold(true, |held, condition| Ok(held && self.holds(condition)?))
     }
 
     fn holds(&self, condition: &Condition) -> Result<bool> {
@@ -345,6 +384,7 @@ impl Model {
                     && self.updates_since.is_some_and(|since| since <= revision.0)
                     && self.next_changes(range, revision.0, u64::MAX).is_none()
             }
+            Condition::Compare(range, relation, operand) => self.compare_keys(range, *relation, operand),
             other => return Err(missing(other)),
         })
     }
@@ -389,6 +429,7 @@ impl Model {
                 draft.extend(keys.into_iter().map(|key| (key, None)));
                 StepResult::Removed(count)
             }
+            Step::Range(query) => StepResult::Range(self.range(index - 1, draft, &query)?),
             other => return Err(missing(&other)),
         })
     }
@@ -419,7 +460,7 @@ impl Model {
         }
         let compared = match &reply.expected {
             Expected::Command(expected) => compare(expected, &decode_reply(bytes)),
-            Expected::Update(expected) => compare(expected, &decode_updated(bytes)),
+            Expected::Update(expected) => compare(expected, &decode_updated(bytes).map(without_estimates)),
             Expected::Comparison => Ok(()),
         };
         compared.map_err(|differs| format!("the reply to the command at {index} is {differs}"))?;
@@ -445,7 +486,8 @@ impl Model {
         // The judge checks reads of single keys at the newest revision, which are the most frequent ones.
         let (Query::GetMany { at: at @ Some(_), .. } | Query::Page { at, .. }) = &query else { return None };
         let revision = at.unwrap_or(Revision(applied));
-        if at.is_some() && !self.pinned(applied).any(|pinned| pinned == revision) {
+        let is_in_history = self.span(applied).is_some_and(|(floor, _)| (floor..=applied).contains(&revision.0));
+        if at.is_some() && !is_in_history && !self.pinned(applied).any(|pinned| pinned == revision) {
             return Some(Err(Error::SnapshotGone(revision)));
         }
         Some(Ok(match query {
@@ -459,9 +501,7 @@ impl Model {
     }
 
     fn at(&self, revision: Revision, key: &Bytes) -> Option<&Value> {
-        let versions = self.keys.get(key)?;
-        let later = versions.partition_point(|(at, _)| *at <= revision.0);
-        versions[..later].last()?.1.as_ref().map(|stored| &stored.value)
+        self.stored_at(revision.0, key).map(|stored| &stored.value)
     }
 
     fn page(&self, revision: Revision, scan: &ScanSpec) -> ScanPage {

@@ -152,7 +152,7 @@ fn some_key(rng: &mut Rng) -> Bytes {
     key(rng.below(KEYS))
 }
 
-fn range(rng: &mut Rng) -> KeyRange {
+pub(super) fn range(rng: &mut Rng) -> KeyRange {
     match rng.below(3) {
         0 => some_keys(),
         1 => KeyRange::key(some_key(rng)),

@@ -224,10 +224,20 @@ fn state_that_differs_from_the_others_is_found() {
 #[test]
 fn bugs_of_conditions_expiry_pins_and_watches_are_found() {
     for bug in [Bug::ConditionCheckedEarly, Bug::PinsNotInSnapshot, Bug::WatchLosesChanges] {
-        assert_eq!(caught(bug, 30), Invariant::Model, "{bug}");
+        assert_eq!(caught(bug, 100), Invariant::Model, "{bug}");
     }
     // The states of two replicas may differ before a key expires too early.
     let found = caught(Bug::ExpiryByOwnClock, 30);
+    assert!(matches!(found, Invariant::Model | Invariant::StateMachineSafety), "{found:?}");
+}
+
+#[test]
+fn bugs_of_compaction_counts_and_progress_are_found() {
+    for bug in [Bug::CountIgnoresRevision, Bug::ProgressOvertakesChanges] {
+        assert_eq!(caught(bug, 30), Invariant::Model, "{bug}");
+    }
+    // Replicas delete compacted rows at their own pace, so their states may differ before a read misses a change.
+    let found = caught(Bug::CompactionGoesTooFar, 30);
     assert!(matches!(found, Invariant::Model | Invariant::StateMachineSafety), "{found:?}");
 }
 

@@ -57,6 +57,7 @@ impl Model {
             }
             let prefix = elements_prefix(key, ended);
             for (_, versions) in self.keys.iter_mut().filter(|(element, _)| element.starts_with(&prefix)) {
+                self.revisions.extend(versions.last().is_some_and(|(_, stored)| stored.is_some()).then_some(index));
                 versions.push((index, None));
             }
         }
