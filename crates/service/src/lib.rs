@@ -1,4 +1,4 @@
-//! Serves gRPC, Redis, and HTTP metrics with a dashboard from an embedded [`coracle::Node`].
+//! Serves gRPC, etcd, Redis, and HTTP metrics with a dashboard from an embedded [`coracle::Node`].
 //!
 //! `coracle serve` is built on this crate, so the `coracle` CLI, `coracle-client`, Redis clients and Prometheus work
 //! the same against your application.

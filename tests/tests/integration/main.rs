@@ -16,6 +16,7 @@ mod discovery;
 mod failover;
 mod file_damage;
 mod full_disk;
+mod history;
 mod hostile;
 mod http;
 mod identity;

@@ -27,12 +27,13 @@ use crate::{
     commands::{
         bench::BenchArgs,
         demo::Demo,
+        history::HistoryArgs,
         keys::{ClearArgs, CountArgs, DelArgs, GetArgs, IncrArgs, PutArgs, TtlArgs},
         lease::Lease,
         members::{BootstrapArgs, JoinArgs, LeaveArgs, LogLevelArgs, SnapshotArgs, TransferArgs, WeakenArgs},
         presence::PresenceCommand,
         records::{DumpArgs, LoadArgs},
-        recovery::{BackupArgs, DoctorArgs, RecoverArgs, RestoreArgs},
+        recovery::{BackupArgs, DoctorArgs, ImportArgs, RecoverArgs, RestoreArgs},
         scan::ScanArgs,
         space::{DefragArgs, QuotaArgs},
         txn::TxnArgs,
@@ -121,8 +122,6 @@ pub(crate) enum Command {
     /// Export keys and values to NDJSON or CSV
     Dump(DumpArgs),
     /// Import keys and values from NDJSON or CSV
-    // `import` was a command for the output of `coracle scan --json` alone.
-    #[command(visible_alias = "import")]
     Load(LoadArgs),
     /// Delete a range of keys atomically
     ///
@@ -177,6 +176,8 @@ pub(crate) enum Command {
     Weaken(WeakenArgs),
     /// Take a snapshot and compact the log
     Snapshot(SnapshotArgs),
+    /// Show, enable or compact the history of past revisions
+    History(HistoryArgs),
     /// Show, set or remove the storage quota
     Quota(QuotaArgs),
     /// Reclaim unused disk space, one node at a time
@@ -187,6 +188,8 @@ pub(crate) enum Command {
     Backup(BackupArgs),
     /// Restore a backup into a new or running cluster
     Restore(RestoreArgs),
+    /// Create a new cluster from a running etcd, or import a file as `load` does
+    Import(ImportArgs),
     /// Rebuild a cluster from a surviving node after quorum loss
     Recover(RecoverArgs),
     /// Diagnose a stopped node's data directory

@@ -5,7 +5,7 @@ use super::{Cli, Command, config, manual};
 use crate::commands::certs;
 use crate::{
     commands::{
-        bench, demo, keys, lease, members, presence, records, recovery, scan, space, status, top, txn, user, verify,
+        bench, demo, history, keys, lease, members, presence, records, recovery, scan, space, status, top, txn, user, verify,
         watch,
     },
     common::exit::Outcome,
@@ -42,11 +42,13 @@ pub(crate) async fn run(cli: Cli) -> Outcome {
         Command::Transfer(args) => members::transfer(&cluster, args).await,
         Command::Weaken(args) => members::weaken(&cluster, args).await,
         Command::Snapshot(args) => members::snapshot(&cluster, args).await,
+        Command::History(args) => history::run(&cluster, args).await,
         Command::Quota(args) => space::quota(&cluster, args).await,
         Command::Defrag(args) => space::defrag(&cluster, args).await,
         Command::LogLevel(args) => members::log_level(&cluster, args).await,
         Command::Backup(args) => recovery::backup(&cluster, args).await,
         Command::Restore(args) => recovery::restore(&cluster, args).await,
+        Command::Import(args) => recovery::import(&cluster, args).await,
         Command::Recover(args) => recovery::recover(&cluster, args).await,
         Command::Doctor(args) => recovery::doctor(&cluster, &args),
         Command::Config => config::run(&cluster),

@@ -32,7 +32,12 @@ pub(crate) enum Lease {
         /// TTL, restarted by each renewal, such as 30s
         #[arg(value_name = "DURATION", value_parser = parse::ttl)]
         ttl: Duration,
+        /// ID for the new lease [default: chosen by the cluster]
+        #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+        id: Option<u64>,
     },
+    /// List the leases with their remaining TTLs
+    List,
     /// Keep leases alive until interrupted
     ///
     /// Each renewal restores the full TTL and is printed. Exits with code 1 if a lease has expired or been revoked.
@@ -58,9 +63,20 @@ pub(crate) enum Lease {
 
 pub(crate) async fn run(cluster: &ClusterArgs, command: Lease) -> Outcome {
     match command {
-        Lease::Grant { ttl } => {
-            let id = connect::with_level(cluster, async |level| level.grant(ttl).await).await?.id();
+        Lease::Grant { ttl, id } => {
+            let granted = connect::with_level(cluster, async |level| match id {
+                Some(id) => level.grant_with_id(LeaseId(id), ttl).await,
+                None => level.grant(ttl).await,
+            });
+            let id = granted.await?.id();
             out::result(cluster, json!({ "id": id.0, "ttl_ms": ttl.as_millis() }), id)
+        }
+        Lease::List => {
+            let leases = connect::with_level(cluster, async |level| level.leases().await).await?;
+            leases.into_iter().try_for_each(|(id, LeaseStatus { ttl, remaining, .. })| {
+                let json = json!({ "id": id.0, "ttl_ms": ttl.as_millis(), "remaining_ms": remaining.as_millis() });
+                out::result(cluster, json, format_args!("{id}\t{} of {} remaining", millis(remaining), millis(ttl)))
+            })
         }
         Lease::KeepAlive { once, ids } => {
             let client = connect::client(cluster)?;

@@ -7,6 +7,7 @@ pub(crate) mod certs;
 mod compat;
 pub(crate) mod demo;
 mod encoding;
+pub(crate) mod history;
 pub(crate) mod keys;
 mod latency;
 pub(crate) mod lease;

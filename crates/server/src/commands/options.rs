@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use clap::Args;
-use coracle::level::{KeyRange, ReadAt};
+use coracle::level::{KeyRange, ReadAt, Revision};
 
 use crate::common::{
     exit::{Code, Failure, Outcome},
@@ -48,12 +48,16 @@ pub(crate) struct ReadArgs {
     /// Shorthand for --consistency stale
     #[arg(long, conflicts_with = "consistency")]
     stale: bool,
+    /// Read at this past revision, which must be in the history (see `coracle history --help`) or pinned
+    #[arg(long, value_name = "REVISION", conflicts_with_all = ["consistency", "stale"])]
+    revision: Option<u64>,
 }
 
 impl ReadArgs {
     /// Returns the requested consistency.
     pub(crate) fn at(&self) -> ReadAt {
-        if self.stale { ReadAt::Stale } else { self.consistency }
+        let current = if self.stale { ReadAt::Stale } else { self.consistency };
+        self.revision.map_or(current, |revision| ReadAt::Revision(Revision(revision)))
     }
 }
 

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use clap::Args;
 use coracle::level::{
-    KeyRange, ReadAt,
+    KeyRange, ReadAt, Versioned,
     store::{Kv, ScanSpec},
 };
 use serde_json::json;
@@ -36,6 +36,9 @@ pub(crate) struct ScanArgs {
     /// Print keys only, without values
     #[arg(long)]
     pub(crate) keys: bool,
+    /// First print the revision that the scan reads, so that `coracle watch --after` can continue without a gap
+    #[arg(long)]
+    pub(crate) print_revision: bool,
 }
 
 pub(crate) async fn run(cluster: &ClusterArgs, args: ScanArgs) -> Outcome {
@@ -56,10 +59,13 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ScanArgs) -> Outcome {
 }
 
 async fn print_pages(cluster: &ClusterArgs, args: &ScanArgs, kv: &dyn Kv, at: ReadAt, mut spec: ScanSpec) -> Outcome {
-    let mut left = args.limit.unwrap_or(u64::MAX);
-    while left > 0 {
+    let (mut left, mut prints_revision) = (args.limit.unwrap_or(u64::MAX), args.print_revision);
+    while left > 0 || prints_revision {
         spec.limit = u32::try_from(left).unwrap_or(PAGE_KEYS).min(PAGE_KEYS);
-        let page = kv.page(at, spec.clone()).await?.value;
+        let Versioned { value: page, revision } = kv.page(at, spec.clone()).await?;
+        if std::mem::take(&mut prints_revision) {
+            out::result(cluster, json!({ "revision": revision.0 }), revision)?;
+        }
         for (key, value) in &page.entries {
             print(cluster.json, args.keys, key, value)?;
         }

@@ -7,7 +7,10 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use coracle::level::{Condition, Expiry, KeyRange, LeaseId, Revision, Step, StepResult, Transaction};
+use coracle::level::{
+    Condition, Expiry, KeyRange, LeaseId, Revision, Step, StepResult, Transaction, Value,
+    history::{Operand, RangeQuery, Record, Relation},
+};
 use serde::{Deserialize, Deserializer, de::Error as _};
 use serde_json::{Value as Json, json};
 
@@ -29,6 +32,8 @@ Conditions:
   {"revision_is": {"key": "KEY", "revision": N}}
   {"value_is": {"key": "KEY", "value": "VALUE"}}
   {"unchanged": {"prefix": "PREFIX", "after": N}}              No key was written or deleted after revision N
+  {"compare": {"key": "KEY", "op": "<", "version": N}}         Or a range; ops: = != < >
+                                                               Fields: version, created, modified, lease, value
 Steps:
   {"get": "KEY"}
   {"put": {"key": "KEY", "value": "VALUE", "ttl": "30s"}}      Or "lease": ID, or neither
@@ -36,6 +41,8 @@ Steps:
   {"increment": {"key": "KEY", "by": N}}
   {"clear": {"prefix": "PREFIX", "limit": N, "reverse": true}}
   {"clear": {"all": true}}                                     Delete every key
+  {"range": {"prefix": "PREFIX", "limit": N, "reverse": true}} Read keys; before a write, their previous values
+  {"txn": {"if": [], "then": [], "else": []}}                  Nested; its result is true or false, then its steps'
 A range is either a "prefix", or "from" and "to". If all are omitted, it covers every key.
 A "clear" with no range, or with an empty "prefix" or "from", runs but prints a warning.
 
@@ -77,7 +84,7 @@ fn parse_input(input: &[u8]) -> Outcome<(Transaction, Option<&'static str>)> {
     // Windows programs begin a text with a mark of its encoding.
     let input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
     let parsed = serde_json::from_slice(input).map_err(|error| error.to_string()).and_then(|input: Input| {
-        let warning = input.then.iter().chain(&input.otherwise).find_map(InputStep::warning);
+        let warning = input.warning();
         Ok((input.into_transaction()?, warning))
     });
     parsed.map_err(|error| {
@@ -88,16 +95,24 @@ fn parse_input(input: &[u8]) -> Outcome<(Transaction, Option<&'static str>)> {
 
 fn result(result: &StepResult) -> Json {
     match result {
-        StepResult::Value(Some(value)) => json!({
-            "value": text::json(&value.value),
-            "created": value.created.0,
-            "modified": value.modified.0,
-            "version": value.version,
-        }),
+        StepResult::Value(Some(value)) => value_json(value),
         StepResult::Removed(keys) => json!(keys),
         StepResult::Integer(sum) => json!(sum),
+        StepResult::Range(page) => {
+            let record = |Record { key, value, lease }: &Record| {
+                let mut json = value_json(value);
+                (json["key"], json["lease"]) = (json!(text::json(key)), json!(lease.map(|lease| lease.0)));
+                json
+            };
+            json!({ "records": page.records.iter().map(record).collect::<Vec<_>>(), "count": page.count })
+        }
+        StepResult::Branch(held) => json!(held),
         _ => Json::Null,
     }
+}
+
+fn value_json(Value { value, created, modified, version }: &Value) -> Json {
+    json!({ "value": text::json(value), "created": created.0, "modified": modified.0, "version": version })
 }
 
 #[derive(Deserialize)]
@@ -112,8 +127,15 @@ struct Input {
 }
 
 impl Input {
+    fn warning(&self) -> Option<&'static str> {
+        self.then.iter().chain(&self.otherwise).find_map(InputStep::warning)
+    }
+
     fn into_transaction(self) -> Result<Transaction, String> {
-        let steps = |steps: Vec<InputStep>| steps.into_iter().map(InputStep::into_step).collect::<Result<_, String>>();
+        let steps = |input: Vec<InputStep>| {
+            let mut steps = Vec::new();
+            input.into_iter().try_for_each(|step| step.add_to(&mut steps)).map(|()| steps)
+        };
         Ok(Transaction {
             conditions: self.conditions.into_iter().map(InputCondition::into_condition).collect::<Result<_, _>>()?,
             then: steps(self.then)?,
@@ -155,6 +177,52 @@ enum InputCondition {
     RevisionIs { key: Text, revision: u64 },
     ValueIs { key: Text, value: Text },
     Unchanged { prefix: Option<Text>, from: Option<Text>, to: Option<Text>, after: u64 },
+    Compare(Box<Comparison>),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Comparison {
+    key: Option<Text>,
+    prefix: Option<Text>,
+    from: Option<Text>,
+    to: Option<Text>,
+    op: String,
+    version: Option<u64>,
+    created: Option<Revision>,
+    modified: Option<Revision>,
+    lease: Option<LeaseId>,
+    value: Option<Text>,
+}
+
+impl Comparison {
+    fn into_condition(self) -> Result<Condition, String> {
+        let Comparison { key, prefix, from, to, op, version, created, modified, lease, value } = self;
+        let range = match (key, prefix.is_some() || from.is_some() || to.is_some()) {
+            (Some(Text(key)), false) => KeyRange::key(key),
+            (None, true) => range(prefix, from, to)?,
+            _ => return Err(r#"a comparison takes either "key" or a range"#.to_owned()),
+        };
+        let relation = match &*op {
+            "=" => Relation::Equal,
+            "!=" => Relation::NotEqual,
+            "<" => Relation::Less,
+            ">" => Relation::Greater,
+            _ => return Err(format!("invalid op {op:?}; use =, !=, < or >")),
+        };
+        let operands = [
+            version.map(Operand::Version),
+            created.map(Operand::Created),
+            modified.map(Operand::Modified),
+            lease.map(Operand::Lease),
+            value.map(|Text(value)| Operand::Value(value)),
+        ];
+        let mut operands = operands.into_iter().flatten();
+        match (operands.next(), operands.next()) {
+            (Some(operand), None) => Ok(Condition::Compare(range, relation, operand)),
+            _ => Err("a comparison takes exactly one of version, created, modified, lease and value".to_owned()),
+        }
+    }
 }
 
 impl InputCondition {
@@ -167,6 +235,7 @@ impl InputCondition {
             InputCondition::Unchanged { prefix, from, to, after } => {
                 Condition::unchanged(range(prefix, from, to)?, Revision(after))
             }
+            InputCondition::Compare(comparison) => comparison.into_condition()?,
         })
     }
 }
@@ -194,6 +263,14 @@ enum InputStep {
         limit: Option<u32>,
         reverse: Option<bool>,
     },
+    Range {
+        prefix: Option<Text>,
+        from: Option<Text>,
+        to: Option<Text>,
+        limit: Option<u64>,
+        reverse: Option<bool>,
+    },
+    Txn(Input),
 }
 
 /// Time to live, in the notation of `coracle put --ttl`.
@@ -208,6 +285,9 @@ impl<'de> Deserialize<'de> for Ttl {
 impl InputStep {
     /// Warns about an open-ended `clear`: an empty string often comes from a shell variable that is not set.
     fn warning(&self) -> Option<&'static str> {
+        if let InputStep::Txn(nested) = self {
+            return nested.warning();
+        }
         let InputStep::Clear { prefix, from, to, all: None | Some(false), .. } = self else { return None };
         match (prefix, from, to) {
             (Some(Text(prefix)), ..) if prefix.is_empty() => Some(
@@ -226,8 +306,8 @@ impl InputStep {
         }
     }
 
-    fn into_step(self) -> Result<Step, String> {
-        Ok(match self {
+    fn add_to(self, steps: &mut Vec<Step>) -> Result<(), String> {
+        let step = match self {
             InputStep::Get(key) => Step::get(key),
             InputStep::Put { key, value, ttl, lease } => {
                 let expiry = match (ttl, lease) {
@@ -246,7 +326,19 @@ impl InputStep {
                 }
                 Step::Clear { range: range(prefix, from, to)?, limit, reverse: reverse.unwrap_or_default() }
             }
-        })
+            InputStep::Range { prefix, from, to, limit, reverse } => {
+                let (limit, descending) = (limit.unwrap_or(u64::MAX), reverse.unwrap_or_default());
+                Step::Range(Box::new(RangeQuery {
+                    limit,
+                    descending,
+                    count: true,
+                    ..RangeQuery::new(range(prefix, from, to)?)
+                }))
+            }
+            InputStep::Txn(nested) => return nested.into_transaction().map(|nested| steps.extend(nested.into_steps())),
+        };
+        steps.push(step);
+        Ok(())
     }
 }
 

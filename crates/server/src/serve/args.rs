@@ -91,6 +91,12 @@ pub(crate) struct ServeArgs {
     /// Client address to advertise, if different from --api
     #[arg(long, value_name = "HOST:PORT", value_parser = parse::endpoint)]
     pub(crate) advertise_api: Option<String>,
+    /// Also serve etcd's v3 API on --api, and enable the cluster's history (see `coracle history --help`)
+    #[arg(long)]
+    pub(crate) etcd: bool,
+    /// Largest value that this node accepts from clients, up to 4MiB
+    #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1 << 10..=4 << 20), default_value = "1.5MiB")]
+    pub(crate) max_value_size: u64,
     /// Serve Redis clients on this address, such as 127.0.0.1. The port defaults to 9690. Disabled unless set
     #[arg(long, value_name = "IP[:PORT]", value_parser = parse::redis_socket)]
     pub(crate) redis: Option<SocketAddr>,

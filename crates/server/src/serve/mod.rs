@@ -14,7 +14,7 @@ pub(crate) mod written;
 
 use std::{net::SocketAddr, thread};
 
-use coracle::{BootstrapControl, Builder, JoinRole, Node, NodeStatus, storage::Durability, transport::Route};
+use coracle::{BootstrapControl, Builder, JoinRole, Node, NodeStatus, level::store::{Limits, SessionLimits}, storage::Durability, transport::Route};
 use coracle_discovery::Discovery;
 use coracle_service::{Port, Server};
 use serde_json::{Value as Json, json};
@@ -115,6 +115,7 @@ fn server(args: &ServeArgs) -> Outcome<coracle_service::Builder> {
     let ports = 1 + usize::from(args.redis.is_some()) + usize::from(args.http.is_some());
     let mut server = Server::builder()
         .grpc(args.api)
+        .etcd(args.etcd)
         .insecure(args.insecure)
         .connections_max(open_files::clients_max(args.addresses.len(), ports)?)
         .not_ready_message(not_ready_reason(args))
@@ -170,7 +171,11 @@ async fn start(
     control: &BootstrapControl,
     discovery: Option<&Discovery>,
 ) -> Outcome<Node> {
+    let value_bytes_max = usize::try_from(args.max_value_size).unwrap_or(usize::MAX);
+    // A transaction needs room for the key too.
+    let batch_bytes_max = Limits::default().batch_bytes_max.max(value_bytes_max + (64 << 10));
     let mut builder = builder
+        .limits(Limits { value_bytes_max, batch_bytes_max, ..Limits::default() }, SessionLimits::default())
         .runtime(tokio::runtime::Handle::current())
         .cluster(args.cluster.clone())
         .store_options(args.store_options())

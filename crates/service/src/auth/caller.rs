@@ -103,6 +103,10 @@ impl Caller {
         }
     }
 
+    pub(super) fn login(&self) -> &Login {
+        &self.0.login
+    }
+
     pub(super) fn name(&self) -> Option<&str> {
         if let Login::User { name, .. } = &self.0.login { Some(name) } else { None }
     }

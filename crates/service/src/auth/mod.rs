@@ -10,6 +10,7 @@ pub(crate) mod secret;
 mod store;
 #[cfg(test)]
 mod tests;
+mod ticket;
 
 use std::{io, path::Path, sync::Arc, time::Duration};
 

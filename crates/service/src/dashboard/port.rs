@@ -44,7 +44,7 @@ pub(super) struct Served {
 impl HttpPort {
     /// Starts accepting connections.
     pub(crate) fn open(listener: TcpListener, security: &PortSecurity, connections_max: usize) -> HttpPort {
-        let (served, security) = (Arc::new(OnceLock::new()), security.with_protocol(b"http/1.1"));
+        let (served, security) = (Arc::new(OnceLock::new()), security.with_protocols(&[b"http/1.1"]));
         // No minimum idle time: HTTP clients reconnect silently, whereas a failed probe restarts the node.
         let slots = Slots::new("HTTP", connections_max.min(CONNECTIONS_MAX), Duration::ZERO);
         let task = ServingTask::start(|stop| serve(listener, slots, security, Arc::clone(&served), stop));

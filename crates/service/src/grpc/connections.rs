@@ -1,4 +1,4 @@
-//! Serves HTTP/2 on each connection of a listener.
+//! Serves HTTP/2 on each connection of a listener, and HTTP/1.1 for etcd's JSON gateway.
 
 use std::{
     convert::Infallible,
@@ -13,15 +13,18 @@ use coracle_listener::Slots;
 use http_body::Body;
 use hyper::{
     body::Incoming,
-    server::conn::http2,
     service::{Service, service_fn},
 };
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
+};
 use tokio::{net::TcpListener, time::Instant};
 use tonic::codegen::http;
 
 use super::{
     ApiLimits,
+    authority::AuthorityFilter,
     client_stream::ClientStream,
     goaway, protocol,
     quota::{Activity, ByteBudget},
@@ -40,8 +43,8 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time for a surplus client to send a request, and to read the reason.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Protocol of the connections inside TLS.
-const HTTP2: &[u8] = b"h2";
+/// Protocols of the connections inside TLS. Only etcd's API needs the second one.
+const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// Serves each connection with a service of its own until `stop` is ready. Then waits until all requests in flight are
 /// complete; the caller limits this time.
@@ -61,7 +64,7 @@ pub(crate) async fn serve<S, B>(
     B: Body<Data = Bytes> + Default + Send + Unpin + 'static,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    let security = security.with_protocol(HTTP2);
+    let security = security.with_protocols(&PROTOCOLS[..1 + usize::from(limits.serves_etcd)]);
     let scheduler = Scheduler::default();
     let slots = Slots::new("gRPC", limits.connections_max, limits.idle_time_min);
     let confirmation_time_max = CONFIRMATION_TIMEOUT.min(limits.idle_time_max);
@@ -70,9 +73,10 @@ pub(crate) async fn serve<S, B>(
         let stream = ClientStream::new(stream, limits.handshake_time_max, limits.idle_time_max);
         let activity = stream.activity();
         let service = new_service(activity.clone(), peer);
-        let service = service_fn(move |request| protocol::respond(&service, request));
+        let service = service_fn(move |request| protocol::respond(&service, limits.serves_etcd, request));
         let http = http(&limits, scheduler.for_requests(&activity));
-        let connection = http.serve_connection(TokioIo::new(stream), service);
+        let stream = AuthorityFilter::new(stream, limits.serves_etcd);
+        let connection = http.serve_connection(TokioIo::new(stream), service).into_owned();
         let tracked = activity.for_listener();
         let task = Box::pin(async move {
             if let Err(error) = goaway::serve(connection, &activity, activity.draining(), confirmation_time_max).await {
@@ -101,16 +105,18 @@ async fn evict_slow_readers(slots: &Slots, budget: &ByteBudget) {
     }
 }
 
-fn http<E>(limits: &ApiLimits, executor: E) -> http2::Builder<E> {
-    let mut http = http2::Builder::new(executor);
-    http.timer(TokioTimer::new())
+fn http<E>(limits: &ApiLimits, executor: E) -> auto::Builder<E> {
+    let mut http = auto::Builder::new(executor);
+    http.http1().timer(TokioTimer::new()).header_read_timeout(limits.idle_time_max);
+    http.http2()
+        .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .max_concurrent_streams(u32::try_from(limits.requests_max).unwrap_or(u32::MAX))
         .max_pending_accept_reset_streams(limits.resets_max)
         .max_local_error_reset_streams(limits.resets_max)
         .auto_date_header(false);
-    http
+    if limits.serves_etcd { http } else { http.http2_only() }
 }
 
 /// Tells a client that the port is full, and closes its connection. The client then retries here or on another node.
@@ -123,8 +129,8 @@ async fn reject(socket: ClientSocket, limits: ApiLimits) {
     });
     let stream = ClientStream::new(socket, REJECTION_TIMEOUT, REJECTION_TIMEOUT);
     let activity = stream.activity();
-    let service = service_fn(move |request| protocol::respond(&service, request));
-    let connection = http(&limits, TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
+    let service = service_fn(move |request| protocol::respond(&service, false, request));
+    let connection = http(&limits, TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).into_owned();
     // The connection closes either way.
     let _ = goaway::serve(connection, &activity, pending(), REJECTION_TIMEOUT).await;
 }

@@ -4,6 +4,7 @@
 //! To add a service, give it a file here and a row in [`routes`].
 
 // From a connection to a call.
+mod authority;
 mod client_stream;
 mod connections;
 mod gate;
@@ -17,6 +18,7 @@ mod unary;
 // Services.
 mod cluster;
 mod compat;
+pub(crate) mod etcd;
 mod health;
 mod kv;
 mod maintenance;

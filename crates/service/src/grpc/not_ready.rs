@@ -71,6 +71,10 @@ pub(crate) async fn reject_requests(
                 // `Unavailable` means that the request had no effect, so that the client tries another node, or this
                 // one again.
                 path if Route::find(path).is_some() => status::from_error(&Error::Unavailable(reason.to_string())),
+                path if limits.serves_etcd && coracle_etcd::is_etcd_path(path) => {
+                    let response = coracle_etcd::refuse(path, Status::unavailable(reason.to_string()));
+                    return Box::pin(async move { Ok(response) });
+                }
                 path => unknown_path(path),
             };
             Box::pin(async move { Ok(rejection.into_http()) })

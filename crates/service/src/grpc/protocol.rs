@@ -21,7 +21,7 @@ use prost::Message;
 use tonic::{
     Code, Status,
     codegen::http::{
-        HeaderMap, HeaderName, Request, Response, StatusCode,
+        HeaderMap, HeaderName, Request, Response, StatusCode, Version,
         header::{CONTENT_TYPE, USER_AGENT},
     },
 };
@@ -69,8 +69,10 @@ pub(super) fn connection_closes() -> Status {
 }
 
 /// Rejects requests that are not gRPC, and converts the errors in the responses to the form that each client reads.
+/// Requests for etcd's API pass unchanged if the port serves it.
 pub(super) fn respond<S, B>(
     service: &S,
+    serves_etcd: bool,
     mut request: Request<Incoming>,
 ) -> impl Future<Output = Result<Response<ResponseBody<B>>, Infallible>> + Send + use<S, B>
 where
@@ -82,8 +84,10 @@ where
     if method_of(key_value_store_server::SERVICE_NAME, request.uri().path()).is_some() {
         request.headers_mut().remove(USER_AGENT);
     }
-    let is_old = is_old_client(request.headers());
-    let response = is_grpc(request.headers()).then(|| service.call(request));
+    let is_etcd = serves_etcd && coracle_etcd::is_etcd_path(request.uri().path());
+    let is_old = (!is_etcd).then(|| is_old_client(request.headers()));
+    let response =
+        (is_etcd || request.version() == Version::HTTP_2 && is_grpc(request.headers())).then(|| service.call(request));
     async move {
         let Some(response) = response else {
             let mut rejection = Response::new(ResponseBody { inner: B::default(), is_old });
@@ -105,10 +109,8 @@ fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Converts the error in the headers or trailers of a response, if there is one.
-fn convert_error(headers: &mut HeaderMap, is_old: bool) {
-    if headers.get(&STATUS).is_none_or(|code| code == "0") {
-        return;
-    }
+fn convert_error(headers: &mut HeaderMap, is_old: Option<bool>) {
+    let Some(is_old) = is_old.filter(|_| headers.get(&STATUS).is_some_and(|code| code != "0")) else { return };
     let Some(mut status) = Status::from_header_map(headers) else { return };
     // Only tonic uses this code without details, for a request that is too large.
     let is_too_large = status.code() == Code::OutOfRange && status.details().is_empty();
@@ -125,7 +127,8 @@ fn convert_error(headers: &mut HeaderMap, is_old: bool) {
 /// Body of a response, whose trailers may have an error.
 pub(super) struct ResponseBody<B> {
     inner: B,
-    is_old: bool,
+    /// `None` for an etcd client, whose errors are not converted.
+    is_old: Option<bool>,
 }
 
 impl<B: Body + Unpin> Body for ResponseBody<B> {

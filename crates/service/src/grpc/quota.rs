@@ -135,8 +135,13 @@ impl Reservation {
     /// Records that the answer is ready. From here on, the connection only counts as busy while the client reads the
     /// answer.
     pub(crate) fn mark_answered(&self) {
+        self.set_answered(true);
+    }
+
+    /// Records whether a message of a stream waits for its client.
+    pub(super) fn set_answered(&self, is_answered: bool) {
         if let Some(in_flight) = &self.in_flight {
-            in_flight.set_answered(true);
+            in_flight.set_answered(is_answered);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::{
     convert::Infallible,
-    future::{Future, ready},
+    future::{Future, pending, ready},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -24,6 +24,7 @@ use super::{
     NodeControl,
     cluster::ClusterService,
     connections,
+    etcd::EtcdClient,
     gate::{Claim, Gate},
     health::{self, StandardServices},
     kv::KvService,
@@ -33,7 +34,10 @@ use super::{
     unary,
     watch::Watches,
 };
-use crate::{auth::AccessControl, listener::PortSecurity};
+use crate::{
+    auth::AccessControl,
+    listener::{Peer, PortSecurity},
+};
 
 /// Limits for clients.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +71,8 @@ pub(crate) struct ApiLimits {
     /// Maximum number of bytes of requests and answers in flight, of all clients together. Further requests are
     /// rejected as busy.
     pub(crate) bytes_in_flight_max: usize,
+    /// Whether the port also serves etcd's API, and therefore HTTP/1.1.
+    pub(crate) serves_etcd: bool,
 }
 
 impl Default for ApiLimits {
@@ -84,6 +90,7 @@ impl Default for ApiLimits {
             handshake_time_max: Duration::from_secs(5),
             idle_time_max: Duration::from_secs(600),
             bytes_in_flight_max: 256 << 20,
+            serves_etcd: false,
         }
     }
 }
@@ -95,13 +102,15 @@ pub(crate) async fn serve(
     security: &PortSecurity,
     access: AccessControl,
     node: Arc<dyn NodeControl>,
+    etcd: Option<Arc<coracle_etcd::Server>>,
     limits: ApiLimits,
     stop: impl Future<Output = ()>,
 ) {
     let budget = Arc::new(ByteBudget::new(limits.bytes_in_flight_max));
     let (stop_sender, stopping) = watch::channel(false);
-    let stop = async move {
+    let stop = async {
         stop.await;
+        etcd.iter().for_each(|etcd| etcd.stop());
         stop_sender.send_replace(true);
     };
     let watches = Watches::new(limits.watches_max);
@@ -114,11 +123,20 @@ pub(crate) async fn serve(
         access,
         node,
     });
-    let new_service = |activity, peer| {
-        let gate = Arc::new(Gate::new(Arc::clone(&api), peer));
-        Connection { gate, activity }
+    let new_service = |activity, peer: Peer| {
+        let etcd = etcd.clone().map(|server| Arc::new(EtcdClient::new(server, api.access.clone(), peer.clone())));
+        Connection { gate: Arc::new(Gate::new(Arc::clone(&api), peer)), etcd, activity }
     };
-    connections::serve(listener, security, limits, &budget, new_service, stop).await;
+    let maintain = async {
+        if let Some(etcd) = &etcd {
+            etcd.maintain().await;
+        }
+        pending().await
+    };
+    tokio::select! {
+        () = connections::serve(listener, security, limits, &budget, new_service, stop) => {}
+        () = maintain => {}
+    }
 }
 
 /// Path of the status call, which is open to clients of all clusters.
@@ -144,6 +162,7 @@ pub(super) struct Api {
 /// Service for the requests on a connection.
 struct Connection {
     gate: Arc<Gate>,
+    etcd: Option<Arc<EtcdClient>>,
     activity: Activity,
 }
 
@@ -156,6 +175,10 @@ impl hyper::service::Service<http::Request<Incoming>> for Connection {
     type Future = ResponseFuture;
 
     fn call(&self, mut request: http::Request<Incoming>) -> ResponseFuture {
+        if let Some(etcd) = self.etcd.as_ref().filter(|_| coracle_etcd::is_etcd_path(request.uri().path())) {
+            let (etcd, api, activity) = (Arc::clone(etcd), Arc::clone(&self.gate.open), self.activity.clone());
+            return Box::pin(async move { Ok(etcd.respond(&api, request, activity).await) });
+        }
         // A client of another cluster has no login here. After this error, it tries another node.
         if let Some(rejection) = self.gate.open.check_cluster(&request) {
             return Box::pin(ready(Ok(rejection.into_http())));
@@ -258,7 +281,9 @@ pub(super) fn client_timeout(headers: &http::HeaderMap) -> Option<Duration> {
 
 /// Returns the status for a path that belongs to none of the services.
 pub(super) fn unknown_path(path: &str) -> Status {
-    Status::unimplemented(format!("unknown method {path}"))
+    let advice =
+        if coracle_etcd::is_etcd_path(path) { "; to serve etcd clients, start the node with --etcd" } else { "" };
+    Status::unimplemented(format!("unknown method {path}{advice}"))
 }
 
 /// Parses a client's timeout: at most eight digits and a unit (gRPC over HTTP/2, "Timeout").

@@ -152,7 +152,7 @@ pub(super) async fn start_with(kv: Arc<dyn Kv>, limits: ApiLimits) -> Served {
             let _ = stopped.await;
         };
         let access = AccessControl::new(kv, None).unwrap();
-        serve(listener, &PortSecurity::plaintext(false), access, control, limits, stop).await;
+        serve(listener, &PortSecurity::plaintext(false), access, control, None, limits, stop).await;
     });
     let client = Client::connect([&address], ClientOptions::default()).await.unwrap();
     Served { address, client, node, stop: Some(stop), serving }

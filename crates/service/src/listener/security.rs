@@ -46,26 +46,30 @@ impl PortSecurity {
         }
     }
 
-    /// Returns the security for a protocol that clients name during the TLS handshake (ALPN), as HTTP/2 requires it.
+    /// Returns the security for the protocols that clients name during the TLS handshake (ALPN), as HTTP/2 requires it.
     #[cfg(feature = "tls")]
-    pub(crate) fn with_protocol(&self, protocol: &[u8]) -> PortSecurity {
-        let tls = self.tls.as_ref().map(|tls| tls.speaking(protocol));
+    pub(crate) fn with_protocols(&self, protocols: &[&[u8]]) -> PortSecurity {
+        let tls = self.tls.as_ref().map(|tls| tls.speaking_any(protocols));
         PortSecurity { tls, trusts_network: self.trusts_network }
     }
 
     /// Returns the same, since there is no TLS.
     #[cfg(not(feature = "tls"))]
-    pub(crate) fn with_protocol(&self, _: &[u8]) -> PortSecurity {
+    pub(crate) fn with_protocols(&self, _: &[&[u8]]) -> PortSecurity {
         self.clone()
     }
 
-    /// Returns whether a port may listen on `address`. Plaintext beyond loopback needs a trusted network.
-    pub(crate) fn allows(&self, address: SocketAddr) -> bool {
+    pub(crate) fn has_tls(&self) -> bool {
         #[cfg(feature = "tls")]
         if self.tls.is_some() {
             return true;
         }
-        self.trusts_network || address.ip().is_loopback()
+        false
+    }
+
+    /// Returns whether a port may listen on `address`. Plaintext beyond loopback needs a trusted network.
+    pub(crate) fn allows(&self, address: SocketAddr) -> bool {
+        self.has_tls() || self.trusts_network || address.ip().is_loopback()
     }
 
     /// Takes an accepted connection. The TLS handshake happens when the returned socket is first used.

@@ -32,6 +32,7 @@ pub struct Builder {
     connections_max: Option<usize>,
     advertised: Option<String>,
     redis: RedisSettings,
+    serves_etcd: bool,
     not_ready_message: String,
     set_log_level: Option<SetLogLevel>,
 }
@@ -40,6 +41,12 @@ impl Builder {
     /// Serves the gRPC API on `address`, for the `coracle` CLI, `coracle-client` and other gRPC clients.
     pub fn grpc(self, address: impl ToString) -> Builder {
         self.port(Port::Grpc, &address)
+    }
+
+    /// Also serves etcd's v3 API on the gRPC port, and enables the cluster's [history](coracle::level::history). Off by
+    /// default.
+    pub fn etcd(self, is_enabled: bool) -> Builder {
+        Builder { serves_etcd: is_enabled, ..self }
     }
 
     /// Serves the Redis protocol on `address`.
@@ -194,7 +201,7 @@ impl GrpcPort {
         connections_max: usize,
         control: &BootstrapControl,
     ) -> io::Result<GrpcPort> {
-        let limits = ApiLimits { connections_max, ..ApiLimits::default() };
+        let limits = ApiLimits { connections_max, serves_etcd: builder.serves_etcd, ..ApiLimits::default() };
         let listener = listener.into_std()?;
         let (first, listener) = (TcpListener::from_std(listener.try_clone()?)?, TcpListener::from_std(listener)?);
         let (security, message, control) =
@@ -208,8 +215,10 @@ impl GrpcPort {
     async fn start(self, local: Arc<LocalNode>, access: AccessControl) -> ServingTask {
         let GrpcPort { not_ready, listener, security, limits } = self;
         not_ready.stop().await;
+        let scheme = if security.has_tls() { "https" } else { "http" };
+        let etcd = limits.serves_etcd.then(|| grpc::etcd::server(Arc::clone(&local), scheme));
         ServingTask::start(move |stop| async move {
-            grpc::serve(listener, &security, access, local, limits, stop).await;
+            grpc::serve(listener, &security, access, local, etcd, limits, stop).await;
         })
     }
 }
@@ -307,6 +316,7 @@ impl Server {
             connections_max: None,
             advertised: None,
             redis: RedisSettings::default(),
+            serves_etcd: false,
             not_ready_message: "this node is starting".to_owned(),
             set_log_level: None,
         }

@@ -81,6 +81,12 @@ impl Tls {
         self.with_protocols(&[protocol.to_vec()])
     }
 
+    /// Like [`Tls::speaking`], for several protocols in order of preference.
+    #[must_use]
+    pub fn speaking_any(&self, protocols: &[&[u8]]) -> Tls {
+        self.with_protocols(&protocols.iter().map(|protocol| protocol.to_vec()).collect::<Vec<_>>())
+    }
+
     fn with_protocols(&self, protocols: &[Vec<u8>]) -> Tls {
         let (mut server, mut client) = (ServerConfig::clone(&self.server), ClientConfig::clone(&self.client));
         let mut clients = ServerConfig::clone(&self.clients);

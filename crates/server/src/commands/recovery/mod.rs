@@ -3,6 +3,7 @@
 mod backup;
 mod doctor;
 mod exchange;
+mod import;
 mod interrupted;
 mod load;
 mod recover;
@@ -28,6 +29,7 @@ use tokio::task;
 pub(crate) use self::{
     backup::{BackupArgs, backup},
     doctor::{DoctorArgs, doctor},
+    import::{ImportArgs, import},
     interrupted::check_start,
     recover::{RecoverArgs, recover},
     restore::{RestoreArgs, restore},
@@ -43,7 +45,7 @@ use crate::common::{
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Starting revision of a restored or recovered cluster.
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct RevisionArgs {
     /// Starting revision of the new cluster; should be higher than any that clients have seen. Default: the data's
     /// revision plus 10^9, or the Unix time in microseconds if that is larger

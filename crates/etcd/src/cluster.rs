@@ -1,0 +1,110 @@
+//! The node and its cluster, as etcd clients see them.
+
+use async_trait::async_trait;
+
+use crate::{error::Result, method, pb, store::Store};
+
+/// The etcd version whose behavior clients may assume.
+pub(crate) const VERSION: &str = "3.6.0";
+
+/// What each response says about the node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Identity {
+    /// The cluster's ID.
+    pub cluster: u64,
+    /// The node's ID.
+    pub member: u64,
+    /// The current Raft term.
+    pub term: u64,
+    /// Whether the node is the leader.
+    pub is_leader: bool,
+}
+
+/// A member of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Member {
+    /// The node's ID.
+    pub id: u64,
+    /// The addresses at which other nodes reach it.
+    pub peer_addresses: Vec<String>,
+    /// The URL at which clients reach it, if it has one.
+    pub client_url: Option<String>,
+    /// Whether it does not vote.
+    pub is_learner: bool,
+}
+
+/// A node's view of its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeState {
+    /// The leader's ID, if there is one.
+    pub leader: Option<u64>,
+    /// The index of the last committed entry.
+    pub commit_index: u64,
+    /// The index of the last applied entry.
+    pub applied_index: u64,
+    /// The size of the data.
+    pub bytes: u64,
+    /// The members.
+    pub members: Vec<Member>,
+}
+
+/// Describes the cluster behind a store.
+#[async_trait]
+pub trait Cluster: Send + Sync {
+    /// Returns the node's identity. Every request calls this.
+    fn identity(&self) -> Identity;
+
+    /// Returns the node's view of its cluster, also without a leader.
+    async fn state(&self) -> NodeState;
+}
+
+/// A cluster of one member without addresses, for a store such as [`MemoryKv`](coracle_level::MemoryKv).
+#[derive(Clone, Copy, Debug)]
+pub struct SingleNode;
+
+#[async_trait]
+impl Cluster for SingleNode {
+    fn identity(&self) -> Identity {
+        Identity { cluster: 1, member: 1, term: 1, is_leader: true }
+    }
+
+    async fn state(&self) -> NodeState {
+        NodeState { leader: Some(1), members: vec![Member { id: 1, ..Member::default() }], ..NodeState::default() }
+    }
+}
+
+pub(crate) async fn member_list(store: &Store, _: pb::MemberListRequest) -> Result<pb::MemberListResponse> {
+    let member = |Member { id, peer_addresses, client_url, is_learner }| pb::Member {
+        id,
+        name: format!("{id:016x}"),
+        peer_ur_ls: peer_addresses,
+        client_ur_ls: client_url.into_iter().collect(),
+        is_learner,
+    };
+    let members = store.cluster.state().await.members.into_iter().map(member).collect();
+    Ok(pb::MemberListResponse { header: store.header(Default::default()), members })
+}
+
+pub(crate) async fn status(store: &Store, _: pb::StatusRequest) -> Result<pb::StatusResponse> {
+    let (state, Identity { member, term, .. }) = (store.cluster.state().await, store.cluster.identity());
+    let bytes = i64::try_from(state.bytes).unwrap_or(i64::MAX);
+    Ok(pb::StatusResponse {
+        header: store.current_header().await?,
+        version: VERSION.to_owned(),
+        db_size: bytes,
+        db_size_in_use: bytes,
+        leader: state.leader.unwrap_or(0),
+        raft_index: state.commit_index,
+        raft_term: term,
+        raft_applied_index: state.applied_index,
+        errors: state.leader.is_none().then(|| "etcdserver: no leader".to_owned()).into_iter().collect(),
+        is_learner: state.members.iter().any(|it| it.id == member && it.is_learner),
+    })
+}
+
+pub(crate) async fn alarm(store: &Store, request: pb::AlarmRequest) -> Result<pb::AlarmResponse> {
+    if request.action() == pb::alarm_request::AlarmAction::Activate {
+        return Err(method::unimplemented("raising an alarm"));
+    }
+    Ok(pb::AlarmResponse { header: store.current_header().await? })
+}

@@ -1,0 +1,293 @@
+//! Authenticates each request, and passes it to its method.
+
+use std::{collections::HashMap, fmt, future::ready, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use coracle_level::{
+    Error, HandleOptions, ReadAt,
+    auth::UserId,
+    handle::Sessions,
+    history::{HistoryCommand, HistoryStatus, Retention},
+    store::{Kv, ReadRequest, WriteRequest},
+};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
+use prost::Message;
+use serde_json::json;
+use tokio::{
+    sync::{OnceCell, Semaphore, watch},
+    time::{sleep, timeout},
+};
+use tonic::{
+    Code, Status,
+    body::Body,
+    codegen::http::{
+        self, HeaderMap, Request, Response, StatusCode,
+        header::{AUTHORIZATION, ORIGIN},
+    },
+};
+
+use crate::{
+    Cluster, cluster,
+    error::{self, Result, status},
+    grpc::{self, Messages},
+    json, kv, lease, lock,
+    method::{self, Method},
+    pb,
+    store::Store,
+    txn,
+};
+
+/// Maximum size of a request. The store's limits apply too.
+const REQUEST_BYTES_MAX: usize = 8 << 20;
+/// Maximum size of each request on a stream, which has room for two of the largest keys.
+const STREAM_REQUEST_BYTES_MAX: usize = 132 << 10;
+/// Maximum number of watchers. One with long keys counts as several.
+const WATCHERS_MAX: usize = 100_000;
+/// Maximum number of one stream's lease renewals in flight.
+const RENEWALS_MAX: usize = 256;
+/// Time within which a healthy node completes a linearizable read.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between checks that history is enabled.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Authenticates the client of one connection.
+#[async_trait]
+pub trait Login: Send + Sync {
+    /// Returns a request's user, and the store with that user's rights. Without a token, the connection itself may
+    /// identify the user.
+    async fn log_in(&self, token: Option<&str>) -> coracle_level::Result<(UserId, Arc<dyn Kv>)>;
+
+    /// Checks a password. Returns a token that all nodes accept, or `None` if the store has no users.
+    async fn authenticate(&self, name: &str, password: &str) -> coracle_level::Result<Option<String>>;
+}
+
+/// Answers the requests of etcd clients. It enables the store's [history](coracle_level::history) if necessary.
+pub struct Server {
+    /// The store with all rights.
+    root: Store,
+    sessions: Mutex<HashMap<UserId, Sessions>>,
+    has_history: OnceCell<()>,
+    watchers: Arc<Semaphore>,
+    is_stopped: watch::Sender<bool>,
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").finish_non_exhaustive()
+    }
+}
+
+/// Returns the response for a request that cannot be served, in the form that its path calls for.
+pub fn refuse(path: &str, status: Status) -> Response<Body> {
+    if method::is_grpc(path) { status.into_http() } else { json::failure(&status) }
+}
+
+impl Server {
+    /// Creates a server for a store that runs in this process.
+    pub fn new(kv: Arc<dyn Kv>, cluster: Arc<dyn Cluster>) -> Server {
+        Server {
+            root: Store { sessions: Sessions::new(kv.clone()), kv, cluster },
+            sessions: Mutex::default(),
+            has_history: OnceCell::new(),
+            watchers: Arc::new(Semaphore::new(WATCHERS_MAX)),
+            is_stopped: watch::Sender::new(false),
+        }
+    }
+
+    /// Enables history, which needs a leader and cluster format 8, and enables it again whenever it is disabled. Never
+    /// returns. Without this, the first request enables history.
+    pub async fn maintain(&self) {
+        let mut has_warned = false;
+        loop {
+            let enabled = self.enable_history().await;
+            if matches!(enabled, Err(Error::Unsupported(_))) && !std::mem::replace(&mut has_warned, true) {
+                tracing::info!("the etcd API is waiting for cluster format 8, which all members must support");
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Ends all streams, so that their clients move to another node.
+    pub fn stop(&self) {
+        self.is_stopped.send_replace(true);
+    }
+
+    async fn enable_history(&self) -> coracle_level::Result<()> {
+        let status = |at| self.root.read::<Option<HistoryStatus>>(at, ReadRequest::History);
+        if status(ReadAt::Stale).await?.is_none() && status(ReadAt::Linearizable).await?.is_none() {
+            let enable = WriteRequest::History(HistoryCommand::Enable(Retention::default()));
+            Sessions::retry(&HandleOptions::default(), || self.root.kv.update(enable.clone(), None)).await?;
+            tracing::info!("enabled history, which the etcd API requires");
+        }
+        Ok(())
+    }
+
+    async fn require_history(&self) -> coracle_level::Result<()> {
+        self.has_history.get_or_try_init(|| self.enable_history()).await.copied()
+    }
+
+    /// Responds to a request whose path satisfies [`is_etcd_path`](crate::is_etcd_path). Without `login`, the client
+    /// has all rights.
+    pub async fn respond(&self, request: Request<Body>, login: Option<&dyn Login>) -> Response<Body> {
+        let (http::request::Parts { method: verb, uri, headers, .. }, body) = request.into_parts();
+        let respond = async {
+            // Any web page could otherwise write to a node on localhost.
+            if headers.contains_key(ORIGIN) {
+                return Err(Status::permission_denied("requests with an Origin header are not allowed"));
+            }
+            let bytes_max =
+                |method: Method| if method.is_stream() { STREAM_REQUEST_BYTES_MAX } else { REQUEST_BYTES_MAX };
+            if method::is_grpc(uri.path()) {
+                let method = Method::find(uri.path())?;
+                let requests = grpc::requests(body, bytes_max(method));
+                return Ok(grpc::respond(self.call(method, &headers, requests, login).await));
+            }
+            let method = match uri.path() {
+                "/health" => return Ok(self.health().await),
+                "/version" => {
+                    let versions = json!({ "etcdserver": cluster::VERSION, "etcdcluster": cluster::VERSION });
+                    return Ok(json::response(StatusCode::OK, versions.to_string()));
+                }
+                _ if verb != http::Method::POST => return Err(Status::unimplemented("the JSON gateway requires POST")),
+                path => Method::find(path)?,
+            };
+            // The body is parsed only once the client is authenticated.
+            let requests = stream::once(json::requests(method, body, bytes_max(method))).try_flatten().boxed();
+            json::respond(method, self.call(method, &headers, requests, login).await?).await
+        };
+        respond.await.unwrap_or_else(|status| refuse(uri.path(), status))
+    }
+
+    async fn health(&self) -> Response<Body> {
+        let read = async {
+            self.require_history().await.and(self.root.kv.contains_many(ReadAt::Linearizable, Vec::new()).await)
+        };
+        let (status, reason) = match timeout(HEALTH_TIMEOUT, read).await {
+            Ok(Ok(_)) => (StatusCode::OK, String::new()),
+            Ok(Err(error)) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            Err(_) => (StatusCode::SERVICE_UNAVAILABLE, "RAFT NO LEADER".to_owned()),
+        };
+        json::response(status, json!({ "health": reason.is_empty().to_string(), "reason": reason }).to_string())
+    }
+
+    /// Returns the store with the rights of a request's user.
+    async fn store(&self, headers: &HeaderMap, login: Option<&dyn Login>) -> Result<Store> {
+        let Some(login) = login else { return Ok(self.root.clone()) };
+        let token = headers.get("token").or_else(|| headers.get(AUTHORIZATION)).and_then(|token| token.to_str().ok());
+        let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token)).filter(|token| !token.is_empty());
+        let (user, kv) = login.log_in(token).await.map_err(|error| match error {
+            Error::Unauthenticated(_) if token.is_none() => error::invalid("user name is empty"),
+            error => status(error),
+        })?;
+        let mut pools = self.sessions.lock();
+        if !pools.contains_key(&user)
+            && let Some(table) = self.root.kv.users().map(|users| users.table())
+        {
+            pools.retain(|id, _| table.values().any(|user| user.id == *id));
+        }
+        let sessions = pools.entry(user).or_insert_with(|| Sessions::new(self.root.kv.clone())).clone();
+        Ok(Store { kv, sessions, cluster: self.root.cluster.clone() })
+    }
+
+    async fn call(
+        &self,
+        method: Method,
+        headers: &HeaderMap,
+        mut requests: Messages,
+        login: Option<&dyn Login>,
+    ) -> Result<Messages> {
+        self.require_history().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        // Clients call these before they authenticate.
+        let is_open = matches!(method, Method::Authenticate | Method::AuthStatus | Method::MemberList);
+        let store = self.store(headers, login.filter(|_| !is_open)).await?;
+        match method {
+            Method::Watch => {
+                let requires_leader = headers.get("hasleader").is_some_and(|value| value == "true");
+                let requests = requests.map(|request| request.and_then(grpc::decode)).boxed();
+                return Ok(self.stream(crate::watch::watch(store, requests, requires_leader, self.watchers.clone())));
+            }
+            Method::KeepAlive => {
+                let renew = move |request: Result<_>| {
+                    let store = store.clone();
+                    async move { lease::keep_alive(&store, grpc::decode(request?)?).await }
+                };
+                return Ok(self.stream(requests.map(renew).buffered(RENEWALS_MAX)));
+            }
+            _ => {}
+        }
+        let request = requests.next().await.ok_or_else(|| Status::internal("missing request message"))??;
+        // A boxed future per method keeps this one small.
+        macro_rules! unary {
+            ($handler:expr) => {
+                grpc::frame(&Box::pin($handler(&store, grpc::decode(request)?)).await?)
+            };
+        }
+        let response = match method {
+            Method::Range => unary!(kv::range),
+            Method::Put => unary!(kv::put),
+            Method::DeleteRange => unary!(kv::delete_range),
+            Method::Txn => {
+                txn::check_size(&request)?;
+                unary!(txn::txn)
+            }
+            Method::Compact => unary!(kv::compact),
+            Method::Grant => unary!(lease::grant),
+            Method::Revoke => unary!(lease::revoke),
+            Method::TimeToLive => unary!(lease::time_to_live),
+            Method::Leases => unary!(lease::leases),
+            Method::MemberList => unary!(cluster::member_list),
+            Method::Alarm => unary!(cluster::alarm),
+            Method::Status => unary!(cluster::status),
+            Method::Authenticate => unary!(|store, request| authenticate(store, request, login)),
+            Method::AuthStatus => unary!(auth_status),
+            Method::Lock => self.until_stopped(async { unary!(lock::lock) }).await,
+            Method::Unlock => unary!(lock::unlock),
+            Method::Campaign => self.until_stopped(async { unary!(lock::campaign) }).await,
+            Method::Proclaim => unary!(lock::proclaim),
+            Method::Leader => unary!(lock::leader),
+            Method::Resign => unary!(lock::resign),
+            Method::Observe => return Ok(self.stream(lock::observe(store, grpc::decode(request)?))),
+            Method::Watch | Method::KeepAlive => Err(error::unexpected()),
+        };
+        Ok(stream::once(ready(response)).boxed())
+    }
+
+    /// Ends a call that may wait indefinitely when the server stops.
+    async fn until_stopped<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut is_stopped = self.is_stopped.subscribe();
+        tokio::select! {
+            response = call => response,
+            _ = is_stopped.wait_for(|is_stopped| *is_stopped) => Err(status(Error::Closed)),
+        }
+    }
+
+    /// Encodes a stream's responses, and ends it when the server stops.
+    fn stream<T: Message>(&self, responses: impl Stream<Item = Result<T>> + Send + 'static) -> Messages {
+        let (mut is_stopped, was_stopped) = (self.is_stopped.subscribe(), self.is_stopped.subscribe());
+        let stopped = async move { is_stopped.wait_for(|is_stopped| *is_stopped).await.is_ok() };
+        let end = stream::once(ready(Err(status(Error::Closed))));
+        let end = end.filter(move |_| ready(*was_stopped.borrow() || was_stopped.has_changed().is_err()));
+        responses.map(|response| grpc::frame(&response?)).take_until(stopped).chain(end).boxed()
+    }
+}
+
+async fn authenticate(
+    store: &Store,
+    request: pb::AuthenticateRequest,
+    login: Option<&dyn Login>,
+) -> Result<pb::AuthenticateResponse> {
+    let token =
+        if let Some(login) = login { login.authenticate(&request.name, &request.password).await } else { Ok(None) };
+    match token {
+        Ok(Some(token)) => Ok(pb::AuthenticateResponse { header: store.current_header().await?, token }),
+        Ok(None) => Err(error::etcd(Code::FailedPrecondition, "authentication is not enabled")),
+        Err(Error::Unauthenticated(_)) => Err(error::invalid("authentication failed, invalid user ID or password")),
+        Err(error) => Err(status(error)),
+    }
+}
+
+async fn auth_status(store: &Store, _: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse> {
+    let enabled = store.kv.users().is_some_and(|users| !users.table().is_empty());
+    Ok(pb::AuthStatusResponse { header: store.current_header().await?, enabled })
+}

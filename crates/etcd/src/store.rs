@@ -1,0 +1,88 @@
+//! One client's access to the store, with retries across elections.
+
+use std::sync::Arc;
+
+use coracle_level::{
+    Error, HandleOptions, KeyRange, ReadAt, Revision,
+    handle::Sessions,
+    history::{EventPage, EventQuery, RangePage, RangeQuery},
+    internal::read_revisions,
+    store::{Kv, ReadRequest, ReadResponse, WriteRequest, WriteResponse},
+};
+
+use crate::{
+    Cluster, Identity,
+    convert::signed,
+    error::{Result, status},
+    pb,
+};
+
+#[derive(Clone)]
+pub(crate) struct Store {
+    /// The store with the client's rights.
+    pub(crate) kv: Arc<dyn Kv>,
+    /// The sessions of the client's user.
+    pub(crate) sessions: Sessions,
+    pub(crate) cluster: Arc<dyn Cluster>,
+}
+
+/// Returns a query that reads nothing but the revision of the last change.
+pub(crate) fn latest_query() -> RangeQuery {
+    RangeQuery::new(KeyRange::new(""..""))
+}
+
+impl Store {
+    pub(crate) fn header(&self, revision: Revision) -> Option<pb::ResponseHeader> {
+        let Identity { cluster, member, term, .. } = self.cluster.identity();
+        Some(pb::ResponseHeader {
+            cluster_id: cluster,
+            member_id: member,
+            revision: signed(revision.0),
+            raft_term: term,
+        })
+    }
+
+    /// Returns the revision of the last change that this node has applied.
+    pub(crate) async fn latest(&self) -> Result<Revision> {
+        Ok(self.range(ReadAt::Stale, latest_query()).await.map_err(status)?.latest)
+    }
+
+    pub(crate) async fn current_header(&self) -> Result<Option<pb::ResponseHeader>> {
+        Ok(self.header(self.latest().await?))
+    }
+
+    pub(crate) async fn read<T>(&self, at: ReadAt, request: ReadRequest) -> coracle_level::Result<T>
+    where
+        T: TryFrom<ReadResponse, Error = Error>,
+    {
+        Sessions::retry(&HandleOptions::default(), || self.kv.lookup(at, request.clone())).await?.value.try_into()
+    }
+
+    pub(crate) async fn range(&self, at: ReadAt, query: RangeQuery) -> coracle_level::Result<RangePage> {
+        self.read(at, ReadRequest::Range(Box::new(query))).await
+    }
+
+    /// Reads this node's events, in whole revisions.
+    pub(crate) async fn revisions(&self, query: &EventQuery) -> coracle_level::Result<EventPage> {
+        Sessions::retry(&HandleOptions::default(), || read_revisions(&*self.kv, query.clone())).await
+    }
+
+    /// Applies a write exactly once, and waits until this node has applied it too.
+    pub(crate) async fn write<T: TryFrom<WriteResponse, Error = Error>>(&self, request: WriteRequest) -> Result<T> {
+        let (options, attempt) = (HandleOptions::default(), |once| self.kv.update(request.clone(), Some(once)));
+        let before = self.cluster.identity();
+        let response = self.sessions.send(&*self.kv, &options, attempt).await.map_err(status)?;
+        // A follower gets the response from the leader. With etcd, a client's serializable reads and new watches
+        // follow its own writes. The write stands even if this read fails.
+        if !before.is_leader || self.cluster.identity() != before {
+            let _ = self.kv.lookup(ReadAt::Linearizable, ReadRequest::History).await;
+        }
+        response.try_into().map_err(status)
+    }
+
+    /// Applies a request that is harmless to retry. It needs no session, which a read-only user could not open.
+    pub(crate) async fn retry<T: TryFrom<WriteResponse, Error = Error>>(&self, request: WriteRequest) -> Result<T> {
+        let (options, attempt) = (HandleOptions::default(), || self.kv.update(request.clone(), None));
+        Sessions::retry(&options, attempt).await.and_then(T::try_from).map_err(status)
+    }
+}

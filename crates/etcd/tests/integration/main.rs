@@ -1,0 +1,10 @@
+//! Tests of the etcd API on real connections.
+#![allow(clippy::unwrap_used, reason = "a test that cannot continue fails")]
+
+mod common;
+mod differential;
+mod faults;
+mod gateway;
+mod locks;
+mod users;
+mod watch;

@@ -1,0 +1,96 @@
+//! `coracle history`: shows and manages the MVCC history.
+
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use clap::{Args, Subcommand};
+use coracle::level::{
+    Error, Revision,
+    history::{HistoryCommand, HistoryStatus, Retention},
+};
+use serde_json::json;
+
+use crate::common::{
+    connect::{self, ClusterArgs},
+    exit::{Code, Failure, Outcome},
+    out, parse,
+};
+
+const HELP: &str = "\
+With history, reads work at any recent revision, and watches resume across restarts. Writes compact it automatically.
+
+Examples:
+  coracle history                          Show the oldest and the latest revision
+  coracle history enable --max-age 24h
+  coracle get greeting --revision 42
+  coracle history compact 42";
+
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(crate) struct HistoryArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Show the history's extent and retention (default)
+    Show,
+    /// Start keeping history, or change its retention
+    Enable {
+        /// Compact revisions that are older than this
+        #[arg(long, value_name = "DURATION", value_parser = parse::duration, default_value = "1h")]
+        max_age: Duration,
+        /// Compact the oldest revisions when the history is larger than this
+        #[arg(long, value_name = "SIZE", value_parser = parse::size_in(1 << 20..=u64::MAX), default_value = "1GiB")]
+        max_size: u64,
+    },
+    /// Stop keeping history, and delete it. A node with --etcd enables it again
+    Disable,
+    /// Discard the revisions before REVISION
+    Compact {
+        /// The oldest revision to keep
+        revision: u64,
+    },
+}
+
+pub(crate) async fn run(cluster: &ClusterArgs, args: HistoryArgs) -> Outcome {
+    let command = match args.action {
+        None | Some(Action::Show) => None,
+        Some(Action::Enable { max_age, max_size }) => {
+            Some(HistoryCommand::Enable(Retention { age: max_age, bytes: max_size }))
+        }
+        Some(Action::Disable) => Some(HistoryCommand::Disable),
+        Some(Action::Compact { revision }) => Some(HistoryCommand::Compact(Revision(revision))),
+    };
+    let status = connect::with_level(cluster, async |level| {
+        let Some(command) = command else { return level.history().await.map(Ok) };
+        match level.change_history(command).await {
+            Err(Error::Compacted { .. }) => level.history().await.map(Ok),
+            Err(Error::SnapshotGone(revision)) => Ok(Err(revision)),
+            status => status.map(Ok),
+        }
+    });
+    let status = status.await?.map_err(|revision| {
+        Failure::new(Code::Usage, format!("revision {revision} is after the last change"))
+            .hint("`coracle history` shows the latest revision.")
+    })?;
+    let Some(HistoryStatus { oldest, latest, bytes, retention }) = status else {
+        return out::result(cluster, json!({ "enabled": false }), "History is disabled");
+    };
+    let json = json!({
+        "enabled": true,
+        "oldest_revision": oldest.0,
+        "latest_revision": latest.0,
+        "bytes": bytes,
+        "max_age_ms": u64::try_from(retention.age.as_millis()).unwrap_or(u64::MAX),
+        "max_bytes": retention.bytes,
+    });
+    let (size, max_age, max_size) =
+        (ByteSize(bytes), humantime::format_duration(retention.age), ByteSize(retention.bytes));
+    out::result(
+        cluster,
+        json,
+        format!("Revisions {oldest} to {latest}, about {size}; kept for {max_age} or up to {max_size}"),
+    )
+}

@@ -1,0 +1,176 @@
+//! `coracle import etcd`: copies a running etcd into the directory of a new cluster.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use coracle::{
+    StorageUrl,
+    client::{Credentials, address_endpoint},
+    level::{LeaseId, Revision, Value, history::Record, machine::BackupWriter},
+};
+use coracle_etcd::{Client, Code as StatusCode, Status, pb};
+use tempfile::NamedTempFile;
+
+use super::{RestoreArgs, RevisionArgs, restore};
+use crate::{
+    commands::{
+        progress,
+        records::{self, LoadArgs},
+    },
+    common::{
+        connect::{self, ClusterArgs},
+        exit::{Code, Failure, Outcome},
+        out, parse,
+    },
+};
+
+/// Number of keys per request. etcd counts the rest of the range for each one.
+const PAGE_KEYS: i64 = 2000;
+/// Time within which etcd must answer each request, unless `--timeout` is set.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+const HTTPS: &str = "https://";
+
+const HELP: &str = "\
+Stop etcd's writers first: the command copies one revision, and later writes are not included.
+Keys keep their revisions, versions and leases, and each lease starts with its full TTL. Users, roles and past revisions are not copied.
+--credentials and the TLS options apply to etcd.
+
+Example:
+  coracle import etcd 10.0.0.1:2379,10.0.0.2:2379 --storage file:/var/lib/coracle/coracle-data";
+
+#[derive(Debug, Args)]
+#[command(disable_help_subcommand = true)]
+pub(crate) struct ImportArgs {
+    #[command(subcommand)]
+    source: Option<Source>,
+    #[command(flatten)]
+    file: LoadArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum Source {
+    /// Copy the keys and leases of a running etcd
+    #[command(after_help = HELP)]
+    Etcd {
+        /// etcd's client addresses. The first one that responds is used
+        #[arg(value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address, required = true, num_args = 1)]
+        addresses: Vec<String>,
+        /// Storage for the new cluster's first node, as in `coracle serve`. Default: ./coracle-data
+        #[arg(long, value_name = "URL")]
+        storage: Option<StorageUrl>,
+        /// Name of the new cluster
+        #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
+        cluster: String,
+    },
+}
+
+/// Accepts the URLs that etcd's own tools take, too.
+fn address(text: &str) -> Result<String, String> {
+    let address = parse::endpoint(text.trim_start_matches("http://").trim_start_matches(HTTPS).trim_end_matches('/'))?;
+    Ok(if text.starts_with(HTTPS) { format!("{HTTPS}{address}") } else { address })
+}
+
+pub(crate) async fn import(args: &ClusterArgs, import: ImportArgs) -> Outcome {
+    let Some(Source::Etcd { addresses, storage, cluster }) = import.source else {
+        return records::load(args, import.file).await;
+    };
+    let mut failures = Vec::new();
+    for address in &addresses {
+        match open(args, address).await {
+            Ok((client, first)) => {
+                let backup = copy(&client, first).await?;
+                let (backup, start) = (backup.path().display().to_string(), RevisionArgs::default());
+                restore(args, RestoreArgs { backup, storage, cluster, start, prefix: None }).await?;
+                out::message(format_args!("Add --etcd to every node's command to serve etcd clients."));
+                return Ok(());
+            }
+            Err(failure) if failure.code != Code::Unavailable => return Err(failure),
+            Err(failure) => failures.push(format!("{address}: {}", failure.message)),
+        }
+    }
+    Err(Failure::new(Code::Unavailable, format!("cannot read from etcd: {}", failures.join("; "))))
+}
+
+fn failed(status: Status) -> Failure {
+    let is_refused = matches!(
+        status.code(),
+        StatusCode::InvalidArgument | StatusCode::PermissionDenied | StatusCode::Unauthenticated
+    );
+    Failure::new(
+        if is_refused { Code::Refused } else { Code::Unavailable },
+        status.message().escape_debug().to_string(),
+    )
+}
+
+fn page(from: Bytes, revision: i64) -> pb::RangeRequest {
+    pb::RangeRequest {
+        key: from,
+        range_end: Bytes::from_static(b"\0"),
+        limit: PAGE_KEYS,
+        revision,
+        ..Default::default()
+    }
+}
+
+/// Connects to a member, and reads the first page.
+async fn open(args: &ClusterArgs, address: &str) -> Outcome<(Client, pb::RangeResponse)> {
+    let timeout = args.timeout_or(REQUEST_TIMEOUT);
+    let options = connect::options(args, timeout)?;
+    if address.starts_with(HTTPS) && options.tls.is_none() {
+        return Err(Failure::new(Code::Usage, "an https:// address requires --tls-ca"));
+    }
+    if let Some(Credentials::Token(_)) = options.credentials {
+        return Err(Failure::new(Code::Usage, "etcd requires credentials in the form USER:PASSWORD"));
+    }
+    let address = address.trim_start_matches(HTTPS);
+    let endpoint =
+        address_endpoint(address, &options).map_err(|error| Failure::new(Code::Configuration, error.to_string()))?;
+    let mut client = Client::new(endpoint.connect_timeout(options.connect).timeout(timeout).connect_lazy());
+    if let Some(Credentials::Password { user, password }) = options.credentials {
+        client.authenticate(user, password).await.map_err(failed)?;
+    }
+    let first = client.call("kv/range", page(Bytes::from_static(b"\0"), 0)).await.map_err(failed)?;
+    Ok((client, first))
+}
+
+/// Writes the revision of the first page to a temporary backup.
+async fn copy(client: &Client, mut response: pb::RangeResponse) -> Outcome<NamedTempFile> {
+    let cannot_write = |error| Failure::io("cannot write a temporary file", &error);
+    let revision = response.header.map_or(0, |header| header.revision);
+    let (mut file, mut leases) = (NamedTempFile::new().map_err(cannot_write)?, BTreeSet::new());
+    let (mut backup, bar) =
+        (BackupWriter::new(Revision(revision.unsigned_abs())), progress::bar("{bar:30} {pos}/{len} keys, {eta} left"));
+    bar.set_length(response.count.unsigned_abs());
+    loop {
+        let next =
+            response.kvs.last().filter(|_| response.more).map(|last| Bytes::from([&last.key[..], b"\0"].concat()));
+        for pb::KeyValue { key, create_revision, mod_revision, version, value, lease } in response.kvs {
+            let lease = Some(LeaseId(lease.cast_unsigned())).filter(|_| lease != 0);
+            leases.extend(lease);
+            let [created, modified] = [create_revision, mod_revision].map(|it| Revision(it.unsigned_abs()));
+            let value = Value { value, created, modified, version: version.unsigned_abs() };
+            file.write_all(&backup.add(&Record { key, value, lease })).map_err(cannot_write)?;
+            bar.inc(1);
+        }
+        let Some(next) = next else { break };
+        response = client.call("kv/range", page(next, revision)).await.map_err(failed)?;
+    }
+    let listed: pb::LeaseLeasesResponse =
+        client.call("lease/leases", pb::LeaseLeasesRequest {}).await.map_err(failed)?;
+    leases.extend(listed.leases.iter().map(|lease| LeaseId(lease.id.cast_unsigned())));
+    let mut ttls = BTreeMap::new();
+    for id in leases {
+        let request = pb::LeaseTimeToLiveRequest { id: id.0.cast_signed(), keys: false };
+        let lease: pb::LeaseTimeToLiveResponse = client.call("lease/timetolive", request).await.map_err(failed)?;
+        // A lease that has expired since the copied revision takes its keys with it a second after the start.
+        ttls.insert(id, Duration::from_secs(lease.granted_ttl.max(1).unsigned_abs()));
+    }
+    bar.finish_and_clear();
+    file.write_all(&backup.finish(&ttls)).map_err(cannot_write)?;
+    Ok(file)
+}

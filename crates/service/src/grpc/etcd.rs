@@ -1,0 +1,146 @@
+//! Serves etcd's API beside Coracle's own services.
+
+use std::{pin::Pin, sync::Arc};
+
+use coracle::{
+    core::MemberRole,
+    level::{Result, auth::UserId, store::Kv},
+};
+use coracle_etcd::{Cluster, Identity, Login, Member, NodeState, Server, refuse};
+use futures_util::stream;
+use http_body::Body as _;
+use http_body_util::StreamBody;
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use tonic::{Status, body::Body, codegen::http::Request};
+
+use super::{
+    quota::{Activity, BodyKind, MeteredBody, Reservation, StreamSlot},
+    service::{Api, HttpResponse, ResponseBody},
+};
+use crate::{
+    admin::LocalNode,
+    auth::{AccessControl, Caller},
+    listener::Peer,
+};
+
+/// Creates the etcd server of a node whose clients use `scheme`.
+pub(crate) fn server(local: Arc<LocalNode>, scheme: &'static str) -> Arc<Server> {
+    let cluster = local.node.status().cluster.map_or(0, |cluster| cluster.0);
+    Arc::new(Server::new(local.node.kv(), Arc::new(Members { local, cluster, scheme })))
+}
+
+struct Members {
+    local: Arc<LocalNode>,
+    cluster: u64,
+    scheme: &'static str,
+}
+
+#[tonic::async_trait]
+impl Cluster for Members {
+    fn identity(&self) -> Identity {
+        let status = self.local.node.raft_status();
+        Identity {
+            cluster: self.cluster,
+            member: status.id.0,
+            term: status.term.0,
+            is_leader: status.leader == Some(status.id),
+        }
+    }
+
+    async fn state(&self) -> NodeState {
+        let status = self.local.node.status();
+        let member = |member: coracle::MemberStatus| Member {
+            id: member.id.0,
+            is_learner: matches!(member.role(), Some(MemberRole::Learner | MemberRole::Promotable)),
+            client_url: (!member.client_address.is_empty())
+                .then(|| format!("{}://{}", self.scheme, member.client_address)),
+            peer_addresses: member.addresses,
+        };
+        NodeState {
+            leader: status.leader.map(|leader| leader.0),
+            commit_index: status.commit_index.0,
+            applied_index: status.applied_index.0,
+            bytes: self.local.node.data_size().map_or(0, |size| size.bytes),
+            members: status.members.into_iter().map(member).collect(),
+        }
+    }
+}
+
+/// The etcd client on one connection.
+pub(super) struct EtcdClient {
+    server: Arc<Server>,
+    access: AccessControl,
+    peer: Peer,
+    latest: Mutex<Option<LoggedIn>>,
+}
+
+struct LoggedIn {
+    token: Option<String>,
+    caller: Caller,
+    kv: Arc<dyn Kv>,
+}
+
+impl EtcdClient {
+    pub(super) fn new(server: Arc<Server>, access: AccessControl, peer: Peer) -> EtcdClient {
+        EtcdClient { server, access, peer, latest: Mutex::default() }
+    }
+
+    /// Responds to a request within the port's limits.
+    pub(super) async fn respond(&self, api: &Api, mut request: Request<Incoming>, activity: Activity) -> HttpResponse {
+        let (uri, limits) = (request.uri().clone(), &api.kv.limits);
+        let is_stream = coracle_etcd::is_stream(uri.path());
+        let reservation = Reservation::new(&api.kv.budget, Some(&activity));
+        let response = async {
+            if uri.path() != "/health" {
+                self.peer.check_tls().map_err(|error| Status::unauthenticated(error.to_string()))?;
+            }
+            request.extensions_mut().insert(activity);
+            let slot = if is_stream { StreamSlot::open(request.extensions(), limits.streams_max) } else { Ok(None) };
+            let slot = slot.map_err(|error| Status::resource_exhausted(error.to_string()))?;
+            let request = request.map(|body| match coracle_etcd::has_request_stream(uri.path()) {
+                true => Body::new(body),
+                false => {
+                    let body = MeteredBody::new(body, BodyKind::Request, reservation.clone());
+                    Body::new(body.arriving_within(Some(limits.request_time_max)))
+                }
+            });
+            let response = self.server.respond(request, Some(self)).await;
+            Ok(if is_stream { response.map(|body| streamed(body, slot, reservation.clone())) } else { response })
+        };
+        let response = response.await.unwrap_or_else(|status: Status| refuse(uri.path(), status));
+        if !is_stream {
+            reservation.mark_answered();
+        }
+        let kind = if is_stream { BodyKind::Watch } else { BodyKind::Response };
+        response.map(|body| ResponseBody::Metered(MeteredBody::new(body, kind, reservation)))
+    }
+}
+
+/// Wraps a stream's body. A quiet stream keeps its connection busy, but one whose client has stopped reading does not.
+fn streamed(mut body: Body, slot: Option<StreamSlot>, reservation: Arc<Reservation>) -> Body {
+    Body::new(StreamBody::new(stream::poll_fn(move |cx| {
+        let (frame, _) = (Pin::new(&mut body).poll_frame(cx), &slot);
+        reservation.set_answered(frame.is_ready());
+        frame
+    })))
+}
+
+#[tonic::async_trait]
+impl Login for EtcdClient {
+    async fn log_in(&self, token: Option<&str>) -> Result<(UserId, Arc<dyn Kv>)> {
+        if let Some(LoggedIn { caller, kv, .. }) = self.latest.lock().as_ref().filter(|it| it.token.as_deref() == token)
+            && let Ok(user) = caller.user()
+        {
+            return Ok((user.id, kv.clone()));
+        }
+        let caller = self.access.log_in_with_ticket(&self.peer, token).await?;
+        let (user, kv) = (caller.user()?.id, caller.kv());
+        *self.latest.lock() = Some(LoggedIn { token: token.map(str::to_owned), caller, kv: kv.clone() });
+        Ok((user, kv))
+    }
+
+    async fn authenticate(&self, name: &str, password: &str) -> Result<Option<String>> {
+        self.access.issue_ticket(&self.peer, name, password).await
+    }
+}
