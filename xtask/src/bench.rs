@@ -18,7 +18,7 @@ use crate::{
 const DEFAULT: &str = "core";
 
 /// Benchmarks that start server processes. They do not need the other benchmarks' dependencies.
-const PROCESS_BENCHMARKS: [&str; 5] = [CLUSTER, "connections", "expiry", "growth", REDIS];
+const PROCESS_BENCHMARKS: [&str; 6] = [CLUSTER, "connections", "etcd", "expiry", "growth", REDIS];
 /// Benchmark that compares with etcd by default.
 const CLUSTER: &str = "cluster";
 /// Benchmark that always compares with etcd and Redis.
@@ -51,7 +51,7 @@ pub(crate) fn run(args: Vec<OsString>) -> Result<ExitCode> {
                 Err(error) => eprintln!("warning: running without etcd: {error:#}"),
             }
         }
-        let is_needed = |peer: &str| name == REDIS || peers(&args).contains(&peer);
+        let is_needed = |peer: &str| name == REDIS || name == peer || peers(&args).contains(&peer);
         if is_needed("etcd") {
             command.env("CORACLE_BENCH_ETCD", etcd()?);
         }
@@ -92,7 +92,7 @@ fn peers(args: &[OsString]) -> Vec<&str> {
 }
 
 /// Returns the path of the installed etcd if it is recent enough, and downloads one otherwise.
-fn etcd() -> Result<PathBuf> {
+pub(crate) fn etcd() -> Result<PathBuf> {
     let (minimum @ (major, minor), release) = ETCD_MIN;
     let version = |path: &PathBuf| etcd_version(&stdout_of(Command::new(path).arg("--version")).ok()?);
     if let Some(installed) = debian::installed("etcd").filter(|path| version(path) >= Some(minimum)) {

@@ -52,9 +52,10 @@ enum Task {
     ///
     /// Run this after changing the protocol, a store or a public API. For decoders, use `cargo xtask fuzz`.
     Soak(soak::Options),
-    /// Run applications that were written for Redis, such as BullMQ, Sidekiq and Celery, on three nodes
+    /// Run applications that were written for Redis or etcd, such as BullMQ, Sidekiq and Kubernetes, on three nodes
     ///
-    /// Needs Node.js, Python and Sidekiq. The libraries for the first two are installed in target/applications.
+    /// Redis needs Node.js, Python and Sidekiq. The libraries for the first two are installed in target/applications.
+    /// etcd needs Python, and etcd, etcdctl, kube-apiserver, coredns, patroni and PostgreSQL on the PATH.
     /// The applications whose names end in `failover` lose a node every five seconds. Logs are in target/compat.
     Compat(compat::Options),
     /// Check the public API against every release with cargo-semver-checks

@@ -12,6 +12,8 @@ pub mod counting;
 #[cfg(feature = "durable")]
 pub mod durable;
 #[cfg(feature = "cluster")]
+pub mod etcd;
+#[cfg(feature = "cluster")]
 pub mod expiry;
 #[cfg(feature = "flush")]
 pub mod flush;

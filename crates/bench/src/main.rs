@@ -4,7 +4,7 @@ use std::{io, process::ExitCode};
 
 use clap::Parser;
 #[cfg(feature = "cluster")]
-use coracle_bench::{cluster, connections, expiry, growth, redis};
+use coracle_bench::{cluster, connections, etcd, expiry, growth, redis};
 use coracle_bench::{counting::Counting, process, protocol};
 
 #[global_allocator]
@@ -22,6 +22,8 @@ enum Benchmark {
     Growth(growth::Options),
     #[cfg(feature = "cluster")]
     Redis(redis::Options),
+    #[cfg(feature = "cluster")]
+    Etcd(etcd::Options),
     #[cfg(feature = "cluster")]
     Connections(connections::Options),
     #[cfg(feature = "cluster")]
@@ -64,6 +66,8 @@ fn run(benchmark: Benchmark) -> io::Result<()> {
         Benchmark::Growth(options) => growth::run(options),
         #[cfg(feature = "cluster")]
         Benchmark::Redis(options) => redis::run(options),
+        #[cfg(feature = "cluster")]
+        Benchmark::Etcd(options) => etcd::run(options),
         #[cfg(feature = "cluster")]
         Benchmark::Connections(options) => connections::run(options),
         #[cfg(feature = "cluster")]

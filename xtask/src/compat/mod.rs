@@ -1,4 +1,4 @@
-//! `cargo xtask compat redis`: runs applications that were written for Redis on three nodes.
+//! `cargo xtask compat`: runs applications that were written for Redis or etcd on three nodes.
 //!
 //! Each file in `tests/applications` is an application, unless its name starts with an underscore. It gets new servers
 //! and an empty working directory, and exits with 0 if it works. These environment variables configure it:
@@ -6,6 +6,10 @@
 //! - `REDIS_PORTS`, `SENTINEL_PORTS` and `CLUSTER_PORTS`: three loopback ports each, for the three kinds of clients
 //! - `MASTER_NAME`: the name to ask a Sentinel for
 //! - `JOBS`: the number of jobs for a queue
+//! - `ETCD_PORTS`: three loopback ports for etcd clients
+//! - `CORACLE`: the server binary
+//!
+//! The etcd applications take their programs, such as `kube-apiserver`, from `PATH`.
 //!
 //! Once an application prints the line `underway`, a node is killed every five seconds, and each kill is announced on
 //! the application's standard input. A line that starts with `result: ` appears in the report.
@@ -31,8 +35,9 @@ use crate::{
     redis,
 };
 
-/// The applications that CI runs. They need only Node.js, and take a few seconds each.
-const SHORT: [&str; 6] = [
+/// The applications that CI runs. They need only Node.js or Python, and take a few seconds each.
+const SHORT: [&str; 7] = [
+    "etcd/rules",
     "node/bullmq",
     "node/express_session",
     "node/ioredis_sentinel_failover",
@@ -70,9 +75,10 @@ pub(crate) struct Options {
     control: bool,
 }
 
-#[derive(Clone, Copy, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
 enum Protocol {
     Redis,
+    Etcd,
 }
 
 struct Application {
@@ -82,8 +88,10 @@ struct Application {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let Protocol::Redis = options.protocol;
+    let is_etcd = options.protocol == Protocol::Etcd;
+    ensure!(!(is_etcd && options.control), "--control is only available for redis");
     let mut applications = applications()?;
+    applications.retain(|application| application.name.starts_with("etcd/") == is_etcd);
     let names = applications.iter().map(|application| &*application.name).collect::<Vec<_>>().join(", ");
     applications.retain(|Application { name, .. }| {
         let is_chosen = options.only.is_empty() || options.only.iter().any(|word| name.contains(word));
@@ -116,7 +124,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 
 fn applications() -> Result<Vec<Application>> {
     let mut found = Vec::new();
-    for (language, extension) in [("node", ".js"), ("python", ".py"), ("ruby", ".rb")] {
+    for (language, extension) in [("node", ".js"), ("python", ".py"), ("ruby", ".rb"), ("etcd", ".py")] {
         for entry in fs::read_dir(root().join("tests/applications").join(language))? {
             let entry = entry?;
             let file_name = entry.file_name().to_string_lossy().into_owned();
@@ -142,6 +150,9 @@ impl Application {
             command = Command::new("python3");
             command.env("PYTHONPATH", std::env::join_paths(folders)?);
             command.env("PYTHONPYCACHEPREFIX", root().join("target/applications/pycache"));
+        } else if self.name.starts_with("etcd/") {
+            command = Command::new("python3");
+            command.arg("-B");
         } else {
             let advice = "install version 6 (Debian 12: `apt-get install ruby-sidekiq`), or use `--only node,python`";
             ensure!(debian::installed("sidekiq").is_some(), "Sidekiq is missing; {advice}");
@@ -167,9 +178,13 @@ impl Drop for Process {
 fn run_application(mut command: Command, binary: &Path, folder: &Path, options: &Options) -> Result<String> {
     remove_dir(folder)?;
     fs::create_dir_all(folder)?;
-    let mut servers = if options.control { Servers::redis(binary, folder)? } else { Servers::coracle(binary, folder)? };
+    let mut servers = if options.control {
+        Servers::redis(binary, folder)?
+    } else {
+        Servers::coracle(binary, folder, options.protocol)?
+    };
     let (output, errors) = (folder.join("stdout.log"), folder.join("stderr.log"));
-    command.current_dir(folder).envs(servers.variables()).env("JOBS", options.jobs.to_string());
+    command.current_dir(folder).envs(servers.variables()).env("JOBS", options.jobs.to_string()).env("CORACLE", binary);
     command.stdin(Stdio::piped()).stdout(File::create(&output)?).stderr(File::create(&errors)?);
     let mut application = Process(command.spawn().context("could not start the interpreter")?);
     let mut input = application.0.stdin.take().context("the application has no standard input")?;

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::{POLL_INTERVAL, Process};
+use super::{POLL_INTERVAL, Process, Protocol};
 use crate::process::tail;
 
 /// The default name under which the nodes answer as Sentinels.
@@ -52,23 +52,26 @@ impl Server {
 
 pub(super) struct Servers {
     servers: Vec<Server>,
-    /// The ports for plain, Sentinel and Cluster clients.
-    ports: [[u16; 3]; 3],
+    /// The ports for plain, Sentinel and Cluster clients, and for etcd clients.
+    ports: Vec<[u16; 3]>,
 }
 
 impl Servers {
     /// Starts three nodes with default settings, and waits until each accepts writes.
-    pub(super) fn coracle(binary: &Path, folder: &Path) -> Result<Servers> {
+    pub(super) fn coracle(binary: &Path, folder: &Path, protocol: Protocol) -> Result<Servers> {
         let ports = free_ports(9)?;
         let redis = [ports[0], ports[1], ports[2]];
         let peers: Vec<String> = ports[3..6].iter().map(|port| format!("/ip4/127.0.0.1/tcp/{port}")).collect();
-        let mut servers = Servers { servers: Vec::new(), ports: [redis; 3] };
+        let mut servers =
+            Servers { servers: Vec::new(), ports: vec![redis, redis, redis, [ports[6], ports[7], ports[8]]] };
         for (node, peer) in peers.iter().enumerate() {
             let mut command = Command::new(binary);
             command.args(["serve", peer, "--peers", &peers.join(","), "--exit-with-stdin"]);
             command
                 .args([format!("--api=127.0.0.1:{}", ports[6 + node]), format!("--redis=127.0.0.1:{}", redis[node])]);
-            command.arg(format!("--storage=file:data/node-{node}"));
+            command
+                .arg(format!("--storage=file:data/node-{node}"))
+                .args((protocol == Protocol::Etcd).then_some("--etcd"));
             servers.add(command, redis[node], folder)?;
         }
         for node in 0..3 {
@@ -87,7 +90,7 @@ impl Servers {
             format!("sentinel monitor {MASTER_NAME} 127.0.0.1 {} 1", ports[0]),
             format!("cluster-enabled yes\ncluster-announce-ip 127.0.0.1\ncluster-port {}", ports[3]),
         ];
-        let mut servers = Servers { servers: Vec::new(), ports: [0, 1, 2].map(|kind| [ports[kind]; 3]) };
+        let mut servers = Servers { servers: Vec::new(), ports: [0, 1, 2].map(|kind| [ports[kind]; 3]).into() };
         for (port, settings) in ports.into_iter().zip(settings) {
             let file = folder.join(format!("{port}.conf"));
             fs::write(&file, format!("bind 127.0.0.1\nport {port}\nsave \"\"\n{settings}\n"))?;
@@ -125,8 +128,8 @@ impl Servers {
 
     /// Returns the environment variables with which an application finds the servers.
     pub(super) fn variables(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let lists = self.ports.map(|ports| ports.map(|port| port.to_string()).join(","));
-        let lists = ["REDIS_PORTS", "SENTINEL_PORTS", "CLUSTER_PORTS"].into_iter().zip(lists);
+        let lists = self.ports.iter().map(|ports| ports.map(|port| port.to_string()).join(","));
+        let lists = ["REDIS_PORTS", "SENTINEL_PORTS", "CLUSTER_PORTS", "ETCD_PORTS"].into_iter().zip(lists);
         lists.chain([("MASTER_NAME", MASTER_NAME.to_owned())])
     }
 

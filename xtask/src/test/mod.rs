@@ -48,7 +48,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     let server = redis::server()?;
     println!("== CORACLE_BIN={}\n== {}={}", built.binary.display(), redis::SERVER_VARIABLE, server.display());
-    let variables = [("CORACLE_BIN", built.binary), (redis::SERVER_VARIABLE, server)];
+    let etcd = crate::bench::etcd().inspect_err(|error| println!("note: skipping the comparison with etcd: {error:#}"));
+    let mut variables = vec![("CORACLE_BIN", built.binary), (redis::SERVER_VARIABLE, server)];
+    variables.extend(etcd.map(|etcd| ("CORACLE_TEST_ETCD", etcd)));
     if !options.args.is_empty() {
         let mut command = cargo();
         command.args(["test", "--workspace", "--no-fail-fast"]).args(&options.args).envs(variables);

@@ -230,7 +230,7 @@ impl System {
         Ok(coracle::Client::new(self.connect(node).await?))
     }
 
-    async fn connect(&self, node: usize) -> Result<Channel, Failure> {
+    pub(crate) async fn connect(&self, node: usize) -> Result<Channel, Failure> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.endpoints[node]))?;
         Ok(endpoint.tcp_nodelay(true).connect().await?)
     }

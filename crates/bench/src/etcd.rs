@@ -1,0 +1,160 @@
+//! `cargo xtask bench etcd`: Kubernetes's access pattern through the etcd API, on Coracle and on etcd.
+
+use std::{
+    io::{self, Write},
+    path::PathBuf,
+    time::Instant,
+};
+
+use bytes::Bytes;
+use clap::value_parser;
+use coracle_etcd::{
+    Client,
+    pb::{self, compare::TargetUnion, request_op::Request, watch_request::RequestUnion},
+};
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt;
+
+use crate::{
+    cluster::{self, Failure, Kind, System},
+    machine,
+};
+
+const NODES: usize = 3;
+const WRITERS: u64 = 64;
+const VALUE_BYTES: usize = 2000;
+/// Number of keys per page, as in `kubectl get`.
+const PAGE_KEYS: i64 = 500;
+const PREFIX: (&str, &str) = ("/registry/objects/", "/registry/objects0");
+
+/// Conditional puts of 2 KB with a watcher, and paginated lists, through the etcd API of Coracle and of etcd.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Number of keys. Each is created, updated once, and listed.
+    #[arg(long, value_name = "NUMBER", default_value_t = 100_000, value_parser = value_parser!(u64).range(1..))]
+    keys: u64,
+    /// Number of lists of all keys.
+    #[arg(long, value_name = "NUMBER", default_value_t = 5, value_parser = value_parser!(u64).range(1..))]
+    lists: u64,
+    /// Coracle's `--memory-budget` [default: the server's].
+    #[arg(long, value_name = "SIZE")]
+    memory_budget: Option<String>,
+    /// Data directory [default: the system temp directory].
+    #[arg(long, value_name = "DIRECTORY", default_value_os_t = std::env::temp_dir(), hide_default_value = true)]
+    dir: PathBuf,
+}
+
+/// Runs the benchmark and prints a table. On Ctrl-C, it stops all processes that it started.
+///
+/// # Errors
+/// If a node fails, or the output cannot be written.
+pub fn run(options: Options) -> io::Result<()> {
+    cluster::until_interrupted(measure(options))
+}
+
+async fn measure(Options { keys, lists, memory_budget, dir }: Options) -> Result<(), Failure> {
+    let mut out = io::stdout();
+    writeln!(
+        out,
+        "{NODES} nodes on loopback, {keys} keys, and {}.\n{}.\n",
+        Kind::Etcd.version()?,
+        machine::describe()
+    )?;
+    writeln!(out, "| Workload | System | Keys/s | Keys per CPU second | Largest node (MiB) |\n|---|---|---|---|---|")?;
+    let budget = memory_budget.into_iter().flat_map(|size| ["--memory-budget".to_owned(), size]);
+    let coracle =
+        (Kind::Coracle { storage: cluster::STORAGE.to_owned() }, budget.chain(["--etcd".to_owned()]).collect());
+    for (kind, options) in [coracle, (Kind::Etcd, Vec::new())] {
+        let system = System::start_with(&kind, NODES, &options, &dir).await?;
+        let client = Client::new(system.connect(system.leader().await?).await?);
+        row(&system, "Conditional puts with a watcher", 2 * keys, write(&client, keys)).await?;
+        row(&system, "Paginated lists", lists * keys, list(&client, keys, lists)).await?;
+    }
+    Ok(())
+}
+
+/// Runs `work`, which handles this many keys, and prints a row.
+async fn row(
+    system: &System,
+    name: &str,
+    keys: u64,
+    work: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    let (before, started) = (system.usage()?, Instant::now());
+    work.await?;
+    let [rate, per_cpu] =
+        [started.elapsed(), system.usage()?.since(before).cpu].map(|time| keys as f64 / time.as_secs_f64());
+    let memory = system.memory(0)?.into_iter().max().unwrap_or_default();
+    Ok(writeln!(io::stdout(), "| {name} | {} | {rate:.0} | {per_cpu:.0} | {} |", system.kind.name(), memory >> 20)?)
+}
+
+/// Creates each key and then updates it, while one watcher receives all events with their previous values.
+async fn write(client: &Client, keys: u64) -> Result<(), Failure> {
+    let create = pb::WatchCreateRequest {
+        key: PREFIX.0.into(),
+        range_end: PREFIX.1.into(),
+        prev_kv: true,
+        ..Default::default()
+    };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let requests = tokio_stream::once(request).chain(tokio_stream::pending());
+    let mut watch = client.stream::<_, pb::WatchResponse>("watch", requests).await?;
+    watch.message().await?;
+    let mut tasks = JoinSet::<Result<(), Failure>>::new();
+    tasks.spawn_local(async move {
+        let mut events = 0;
+        while events < 2 * keys {
+            events +=
+                watch.message().await?.filter(|it| !it.canceled).ok_or("the watch has ended")?.events.len() as u64;
+        }
+        Ok(())
+    });
+    for writer in 0..WRITERS {
+        let client = client.clone();
+        tasks.spawn_local(async move {
+            let mut revisions: Vec<(u64, i64)> =
+                (writer..keys).step_by(WRITERS as usize).map(|number| (number, 0)).collect();
+            for _ in 0..2 {
+                for (number, revision) in &mut revisions {
+                    *revision = put_if(&client, *number, *revision).await?;
+                }
+            }
+            Ok(())
+        });
+    }
+    while let Some(result) = tasks.join_next().await {
+        result??;
+    }
+    Ok(())
+}
+
+/// Writes a key that was last modified at `revision`, as Kubernetes does. Returns the new revision.
+async fn put_if(client: &Client, number: u64, revision: i64) -> Result<i64, Failure> {
+    // The factor is odd, so each number has its own key, and the keys arrive in a random order.
+    let key = Bytes::from(format!("{}{:016x}", PREFIX.0, number.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
+    let (target, target_union) = (pb::compare::CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(revision)));
+    let put =
+        pb::PutRequest { key: key.clone(), value: Bytes::from_static(&[b'x'; VALUE_BYTES]), ..Default::default() };
+    let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+    let [success, failure] =
+        [Request::RequestPut(put), Request::RequestRange(get)].map(|it| vec![pb::RequestOp { request: Some(it) }]);
+    let compare = vec![pb::Compare { key, target, target_union, ..Default::default() }];
+    let response: pb::TxnResponse = client.call("kv/txn", pb::TxnRequest { compare, success, failure }).await?;
+    Ok(response.header.filter(|_| response.succeeded).ok_or("a conditional put has failed")?.revision)
+}
+
+async fn list(client: &Client, keys: u64, lists: u64) -> Result<(), Failure> {
+    for _ in 0..lists {
+        let (mut key, mut revision, mut remaining) = (Bytes::from(PREFIX.0), 0, keys);
+        while remaining > 0 {
+            let request =
+                pb::RangeRequest { key, range_end: PREFIX.1.into(), limit: PAGE_KEYS, revision, ..Default::default() };
+            let page: pb::RangeResponse = client.call("kv/range", request).await?;
+            let last =
+                page.kvs.last().filter(|_| page.count.unsigned_abs() == remaining).ok_or("a page has a wrong count")?;
+            (key, revision) = ([&last.key[..], b"\0"].concat().into(), page.header.unwrap_or_default().revision);
+            remaining -= page.kvs.len() as u64;
+        }
+    }
+    Ok(())
+}
