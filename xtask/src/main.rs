@@ -8,6 +8,7 @@ mod clients;
 mod cluster;
 mod compat;
 mod debian;
+mod dist;
 mod examples;
 mod fuzz;
 mod lint;
@@ -58,6 +59,11 @@ enum Task {
     /// etcd needs Python, and etcd, etcdctl, kube-apiserver, coredns, patroni and PostgreSQL on the PATH.
     /// The applications whose names end in `failover` lose a node every five seconds. Logs are in target/compat.
     Compat(compat::Options),
+    /// Build a tarball, a Debian package and their checksums in target/artifacts
+    ///
+    /// Both contain the server for this machine's architecture, its systemd unit, man pages and shell completions.
+    /// Needs GNU tar and strip, and dpkg-dev for the Debian package.
+    Dist(dist::Options),
     /// Check the public API against every release with cargo-semver-checks
     ///
     /// Needs the full git history. The first run builds cargo-semver-checks in target/tools if it is not installed.
@@ -132,6 +138,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Test(options) => test::run(&options)?,
         Task::Soak(options) => soak::run(&options)?,
         Task::Compat(options) => compat::run(&options)?,
+        Task::Dist(options) => dist::run(&options)?,
         Task::CheckAlone(options) => alone::run(&options)?,
         Task::Redis => redis::run()?,
         Task::Released { version } => println!("{}", version.binary()?.display()),

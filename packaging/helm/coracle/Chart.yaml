@@ -1,0 +1,8 @@
+apiVersion: v2
+name: coracle
+description: A replicated key-value store for gRPC, etcd and Redis clients
+type: application
+version: 0.1.2
+appVersion: 0.1.2
+kubeVersion: ">=1.25.0-0"
+keywords: [raft, key-value, etcd, redis]
