@@ -106,13 +106,12 @@ fn unit_for_systemd_is_valid() {
 /// The script of the pods runs with a program in place of `coracle` that adds an invalid option, so that no node
 /// starts.
 #[test]
-fn options_in_the_manifest_for_kubernetes_are_valid() {
-    let manifest = fs::read_to_string(root().join("packaging/kubernetes/coracle.yaml")).unwrap();
-    let (_, script) = manifest.split_once("            - |\n").expect("the manifest has a script");
-    let (script, _) = script.split_once("          ports:\n").expect("the ports follow the script");
+fn options_in_the_helm_chart_are_valid() {
+    let script = fs::read_to_string(root().join("packaging/helm/coracle/files/start.sh")).unwrap();
+    let script = format!("name=coracle namespace=default tls=''\n{script}");
     let folder = tempfile::tempdir().unwrap();
     let program = folder.path().join("coracle");
-    let status = "if [ \"$1\" = status ]; then exit \"$STATUS\"; fi";
+    let status = "if [ \"$1\" != serve ]; then exit \"$STATUS\"; fi";
     let call = format!("#!/bin/sh\n{status}\necho \"$@\"\nexec '{}' \"$@\" --log-level a=b=c\n", binary().display());
     fs::write(&program, call).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
@@ -126,7 +125,8 @@ fn options_in_the_manifest_for_kubernetes_are_valid() {
         ("coracle-1", "77", "--join"),
     ] {
         let mut command = Command::new("sh");
-        command.arg("-c").arg(script).env("HOSTNAME", pod).env("STATUS", status).env("PATH", &path);
+        command.arg("-c").arg(&script).current_dir(&folder);
+        command.env("HOSTNAME", pod).env("STATUS", status).env("PATH", &path);
         let output = command.output().unwrap();
         let (arguments, error) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.code() == Some(2) && error.contains("invalid filter \"a=b=c\""), "{pod}: {error}");

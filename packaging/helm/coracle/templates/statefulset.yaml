@@ -1,0 +1,136 @@
+{{- $name := include "coracle.name" . -}}
+# Values that depend on the replica count. They are not in the pod template, so that scaling restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}
+  labels: {{- include "coracle.labels" (list . "node") | nindent 4 }}
+data:
+  REPLICAS: {{ int .Values.replicas | quote }}
+  CORACLE_ENDPOINTS: {{ include "coracle.endpoints" . | quote }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "coracle.labels" (list . "node") | nindent 4 }}
+spec:
+  serviceName: {{ $name }}-nodes
+  replicas: {{ int .Values.replicas }}
+  # Bootstrapping needs all nodes to start at once.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "coracle.labels" (list . "node") | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "coracle.labels" (list . "node") | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- include "coracle.pod" . | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          {{- $labels := include "coracle.labels" (list . "node") | fromYaml }}
+          {{- $term := dict "topologyKey" .Values.antiAffinity.topologyKey "labelSelector" (dict "matchLabels" $labels) }}
+          {{- if .Values.antiAffinity.required }}
+          requiredDuringSchedulingIgnoredDuringExecution: {{- list $term | toYaml | nindent 12 }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: {{- toYaml $term | nindent 16 }}
+          {{- end }}
+      containers:
+        - name: coracle
+          {{- include "coracle.container" . | nindent 10 }}
+          workingDir: /var/lib/coracle
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          envFrom:
+            - configMapRef:
+                name: {{ $name }}
+          env:
+            {{- if .Values.tls.enabled }}
+            - name: CORACLE_TLS_CA
+              value: /etc/coracle/node/ca.crt
+            - name: CORACLE_TLS_CERT
+              value: /etc/coracle/node/tls.crt
+            - name: CORACLE_TLS_KEY
+              value: /etc/coracle/node/tls.key
+            {{- include "coracle.adminEnv" . | nindent 12 }}
+            {{- end }}
+            {{- if .Values.redis.enabled }}
+            - name: CORACLE_REDIS
+              value: 0.0.0.0:9690
+            {{- end }}
+            {{- range $option, $value := .Values.options }}
+            - name: CORACLE_{{ $option | upper | replace "-" "_" }}
+              value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
+            {{- end }}
+          command:
+            - /bin/sh
+            - -c
+            - |
+              {{- if .Values.maintenance }}
+              trap 'exit 0' TERM
+              sleep infinity & wait
+              {{- else }}
+              name={{ $name }} namespace={{ .Release.Namespace }} tls={{ .Values.tls.enabled | ternary "/tls" "''" }}
+              {{- .Files.Get "files/start.sh" | trim | nindent 14 }}
+              {{- end }}
+          ports:
+            - name: peers
+              containerPort: 9490
+            - name: clients
+              containerPort: 9590
+            {{- if .Values.redis.enabled }}
+            - name: redis
+              containerPort: 9690
+            {{- end }}
+            - name: http
+              containerPort: 9790
+          # A node that is waiting for its peers is live but not ready. The probes need no authentication or TLS.
+          readinessProbe:
+            httpGet:
+              path: /health/ready
+              port: http
+            periodSeconds: 5
+          {{- if not .Values.maintenance }}
+          livenessProbe:
+            httpGet:
+              path: /health/live
+              port: http
+            periodSeconds: 10
+            failureThreshold: 6
+          # The port opens only after the start script has removed a former member.
+          startupProbe:
+            httpGet:
+              path: /health/live
+              port: http
+            periodSeconds: 2
+            failureThreshold: 150
+          {{- end }}
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/coracle
+            {{- if .Values.tls.enabled }}
+            - name: node
+              mountPath: /etc/coracle/node
+            - name: admin
+              mountPath: /etc/coracle/admin
+            {{- end }}
+      {{- if .Values.tls.enabled }}
+      volumes:
+        {{- include "coracle.secretVolume" (list . "node") | nindent 8 }}
+        {{- include "coracle.secretVolume" (list . "admin") | nindent 8 }}
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.storage.size }}

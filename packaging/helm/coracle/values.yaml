@@ -1,0 +1,63 @@
+# Number of voters. Change it with `helm upgrade`, which removes departing members before it deletes their pods.
+replicas: 3
+
+image:
+  repository: coracle
+  # Default: the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of image pull secrets.
+  pullSecrets: []
+
+tls:
+  # Use mutual TLS between nodes, and TLS on the client ports. Choose this before the first install.
+  enabled: true
+  # Secrets with the keys ca.crt, tls.crt and tls.key. Defaults: NAME-node, NAME-admin and NAME-prometheus.
+  nodeSecret: ""
+  adminSecret: ""
+  prometheusSecret: ""
+
+redis:
+  # Serve Redis clients on port 9690.
+  enabled: false
+
+# Other `coracle serve` options, named as in the config file. For example: {etcd: true, log-format: json}
+options: {}
+
+storage:
+  size: 10Gi
+  # Default: the cluster's default storage class.
+  className: ""
+
+# The page cache grows to an eighth of the memory limit, or of the machine's memory if there is no limit.
+resources:
+  requests:
+    cpu: 500m
+    memory: 1Gi
+
+antiAffinity:
+  # If false, pods may share a topology domain when there are too few, as in a single-machine test cluster.
+  required: true
+  topologyKey: kubernetes.io/hostname
+
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+
+serviceMonitor:
+  # Needs the Prometheus Operator.
+  enabled: false
+  interval: 15s
+  # Labels that your Prometheus selects ServiceMonitors by.
+  labels: {}
+
+backup:
+  # An existing PersistentVolumeClaim for the backup files. Setting it enables the CronJob.
+  claimName: ""
+  schedule: "0 3 * * *"
+  # Number of backups to keep.
+  keep: 7
+
+# Start the pods without their nodes, for `coracle restore`, `recover` and `doctor`. The cluster is down meanwhile.
+maintenance: false

@@ -1,0 +1,198 @@
+"""Runs the Helm chart's own commands through scaling, lost volumes, backup, recovery and restore.
+
+This script stands in for the StatefulSet controller and the kubelet. It needs root, helm, iproute2, curl and PyYAML:
+
+    sudo python3 -B tests/packaging/chart.py target/debug/coracle
+"""
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import yaml
+from _containers import PACKAGING, Container, Network, network, run, volume
+
+VALUES = "backup.claimName=backups,backup.keep=2,serviceMonitor.enabled=true,redis.enabled=true,options.etcd=true"
+
+
+def create_secrets() -> None:
+    pods = [f"coracle-{n}.coracle-nodes{domain}" for n in range(7) for domain in ["", ".default.svc"]]
+    hosts = ",".join(["coracle.default.svc", *pods])
+    run("root/opt/coracle", "certs", "--host", hosts, "--user", "admin", "--user", "prometheus")
+    for secret, owner in [("node", "coracle.default.svc"), ("admin", "admin"), ("prometheus", "prometheus")]:
+        for key, file in [("ca.crt", "ca.pem"), ("tls.crt", f"{owner}.pem"), ("tls.key", f"{owner}.key")]:
+            shutil.copyfile(Path("certs", file), volume(f"coracle-{secret}") / key)
+
+
+class Release:
+    def __init__(self, net: Network) -> None:
+        self.net, self.replicas = net, 0
+        self.objects: dict[str, Any] = {}
+        self.keys: list[str] = []
+
+    def container(self, name: str, pod: dict[str, Any]) -> Container:
+        spec = pod["containers"][0]
+        env = dict(self.objects["ConfigMap"]["data"]) if "envFrom" in spec else {}
+        env |= {variable["name"]: variable["value"] for variable in spec.get("env", [])}
+        sources = {"data": f"data-{name}"}
+        for source in pod["volumes"]:
+            is_secret = "secret" in source
+            claim = source["secret"]["secretName"] if is_secret else source["persistentVolumeClaim"]["claimName"]
+            sources[source["name"]] = claim
+        mounts = {mount["mountPath"]: volume(sources[mount["name"]]) for mount in spec["volumeMounts"]}
+        names = [name, f"{name}.coracle-nodes", f"{name}.coracle-nodes.default.svc"]
+        return self.net.add(Container(names, spec["command"], env, mounts))
+
+    def job(self, spec: dict[str, Any]) -> None:
+        container = self.container("job", spec["template"]["spec"])
+        try:
+            container.exec(*container.command)
+        finally:
+            self.net.remove("job")
+
+    def upgrade(self, replicas: int, maintenance: str = "false") -> None:
+        values = f"{VALUES},replicas={replicas},maintenance={maintenance}"
+        text = run("helm", "template", "coracle", PACKAGING / "helm/coracle", "--namespace=default", "--set", values)
+        objects = {item["kind"]: item for item in yaml.safe_load_all(text)}
+        if self.objects and "Job" in objects:
+            self.job(objects["Job"]["spec"])
+        self.objects, before, self.replicas = objects, self.replicas, replicas
+        self.delete(*range(replicas, before))
+        self.create(*range(before, replicas))
+
+    def template(self) -> dict[str, Any]:
+        return self.objects["StatefulSet"]["spec"]["template"]
+
+    def create(self, *numbers: int) -> None:
+        for number in numbers:
+            self.container(f"coracle-{number}", self.template()["spec"]).start()
+
+    def delete(self, *numbers: int, volumes: bool = False) -> None:
+        for number in numbers:
+            self.net.remove(f"coracle-{number}")
+            if volumes:
+                shutil.rmtree(f"data-coracle-{number}")
+
+    def recreate(self, *numbers: int, volumes: bool = False) -> None:
+        self.delete(*numbers, volumes=volumes)
+        self.create(*numbers)
+
+    def pod(self, number: int) -> Container:
+        return self.net.containers[f"coracle-{number}"]
+
+    def voters(self) -> list[str]:
+        members = json.loads(self.pod(0).exec("coracle", "members", "--json", "--timeout=2s"))["members"]
+        is_settled = all(member["role"] == "voter" and member["connected"] for member in members)
+        return [member["id"] for member in members if is_settled]
+
+    def check(self, step: str) -> None:
+        """Checks that the pods are ready and are the only voters, and that each one has every key written so far."""
+        pods = [self.pod(number) for number in range(self.replicas)]
+        probe = ["curl", "--silent", "--fail", "127.0.0.1:9790/health/ready"]
+        self.net.until(step, lambda: all(pod.exec(*probe) for pod in pods) and len(self.voters()) == len(pods))
+        self.keys.append(f"step/{len(self.keys):02}")
+        pods[0].exec("coracle", "put", self.keys[-1], step)
+        for pod in pods:
+            own = ["--endpoints", f"{pod.names[1]}:9590", "--no-member-refresh"]
+            assert int(pod.exec("coracle", "count", "--prefix", "step/", *own)) == len(self.keys), pod.names[0]
+        print(f"ok  {step}")
+
+
+def scrape(release: Release) -> None:
+    tls = release.objects["ServiceMonitor"]["spec"]["endpoints"][0]["tlsConfig"]
+    secret, host = "/etc/coracle/prometheus", tls["serverName"]
+    client = release.net.add(Container(["prometheus"], [], {}, {secret: volume(tls["keySecret"]["name"])}))
+    files = ["--cacert", f"{secret}/ca.crt", "--cert", f"{secret}/tls.crt", "--key", f"{secret}/tls.key"]
+    address = release.pod(1).address
+    # Prometheus connects to the pod's IP address, and verifies the certificate against `serverName`.
+    target = ["--resolve", f"{host}:9790:{address}", "-H", f"Host: {address}:9790", f"https://{host}:9790/metrics"]
+    assert "coracle_is_leader" in client.exec("curl", "--silent", "--show-error", "--fail", *files, *target)
+    release.net.remove("prometheus")
+
+
+def scaling(release: Release) -> None:
+    template = release.template()
+    for replicas in [5, 3, 5]:
+        release.upgrade(replicas)
+        release.check(f"scale to {replicas}")
+        assert release.template() == template, "scaling must not restart the other pods"
+
+
+def lost_volumes(release: Release) -> None:
+    for numbers in [(0,), (1, 4)]:
+        before = set(release.voters())
+        release.recreate(*numbers, volumes=True)
+        release.check(f"lose the volumes of pods {numbers}")
+        assert len(before - set(release.voters())) == len(numbers)
+
+    release.delete(0, 1, 3, 4)
+    release.recreate(2, volumes=True)
+    release.net.until("the empty pod starts", Path("data-coracle-2/coracle-data/identity").exists)
+    release.create(0, 1, 3, 4)
+    release.check("lose a volume while all pods are down")
+
+
+def set_maintenance(release: Release, value: str) -> None:
+    release.upgrade(release.replicas, maintenance=value)
+    release.delete(*range(release.replicas))
+    release.create(*range(release.replicas))
+
+
+def set_data_aside(release: Release, *numbers: int) -> None:
+    for number in numbers:
+        release.pod(number).exec("sh", "-c", '[ ! -d coracle-data ] || mv coracle-data "coracle-data.$(date +%s)"')
+
+
+def lost_majority(release: Release) -> None:
+    release.recreate(0, 1, 2, volumes=True)
+    try:
+        release.upgrade(3)
+    except subprocess.CalledProcessError:
+        print("ok  refuse to scale down without a quorum")
+    assert release.replicas == 5
+    set_maintenance(release, "true")
+    release.pod(3).exec("coracle", "doctor")
+    release.pod(3).exec("coracle", "recover", "--yes")
+    set_data_aside(release, 0, 1, 2, 4)
+    set_maintenance(release, "false")
+    release.check("recover from pod 3")
+
+
+def backup_and_restore(release: Release) -> None:
+    for name in ["coracle-20000101T000000Z.backup", "coracle-20000102T000000Z.backup", "other.backup"]:
+        (volume("backups") / name).touch()
+    release.job(release.objects["CronJob"]["spec"]["jobTemplate"]["spec"])
+    older, newest, other = sorted(Path("backups").iterdir())
+    assert (older.name, other.name) == ("coracle-20000102T000000Z.backup", "other.backup")
+    release.pod(0).exec("coracle", "clear", "--prefix", "step/")
+    set_maintenance(release, "true")
+    set_data_aside(release, *range(release.replicas))
+    release.pod(0).exec("coracle", "restore", "-", stdin=newest.read_bytes())
+    set_maintenance(release, "false")
+    release.check("restore a backup")
+
+
+def main(net: Network) -> None:
+    create_secrets()
+    release = Release(net)
+    release.upgrade(3)
+    release.check("install")
+    scrape(release)
+    for user, role in [("admin", "admin"), ("prometheus", "read:prometheus/")]:
+        release.pod(0).exec("coracle", "user", "add", user, "--role", role, "--certificate")
+    release.check("add users")
+    scrape(release)
+    scaling(release)
+    lost_volumes(release)
+    lost_majority(release)
+    for replicas in [1, 3]:
+        release.upgrade(replicas)
+        release.check(f"scale to {replicas}")
+    backup_and_restore(release)
+
+
+if __name__ == "__main__":
+    with network() as test_network:
+        main(test_network)
