@@ -94,7 +94,23 @@ jobs:
       - uses: actions/checkout@v6
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - run: cargo xtask clients --all
-      - run: cargo test --locked --package coracle-tests --test integration -- other_languages:: redis_clients::
+      - run: |
+          cargo test --locked --package coracle-tests --test integration -- other_languages:: redis_clients::
+
+  packaging:
+    name: Packages, Helm chart and Compose file
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - run: sudo apt-get update && sudo apt-get install --yes python3-yaml
+      - run: helm lint --strict packaging/helm/coracle
+      - run: docker compose --file packaging/compose/compose.yaml config --quiet
+      - run: cargo build --locked --package coracle-server
+      - run: cargo xtask dist --binary target/debug/coracle
+      - run: sudo python3 -B tests/packaging/compose.py target/debug/coracle
+      - run: sudo python3 -B tests/packaging/chart.py target/debug/coracle
 
   dependencies:
     name: cargo deny
