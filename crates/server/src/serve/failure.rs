@@ -7,7 +7,7 @@ use coracle::{
     core::{ConfigError, Fatal},
 };
 
-use super::next_steps::{self, Steps};
+use super::{next_steps::{self, Steps}, notify};
 use crate::{
     common::{
         exit::{Code, Failure, Outcome, start_code},
@@ -75,6 +75,8 @@ fn from_stop_reason(
     let code = match reason {
         StopReason::Shutdown => return Ok(()),
         StopReason::Storage(_) => Code::Io,
+        // systemd restarts a node after corruption, but one that has lost acknowledged writes must not vote again.
+        StopReason::Damaged(_) if matches!(fatal, Some(Fatal::LostLog { .. })) && notify::is_managed() => Code::Refused,
         StopReason::Damaged(_) => Code::Damaged,
         _ => Code::Internal,
     };

@@ -26,6 +26,11 @@ const CGROUPS: &str = "/proc/self/cgroup";
 #[derive(Clone)]
 pub(super) struct ServiceManager(Option<Arc<UnixDatagram>>);
 
+/// Returns whether a service manager runs this process.
+pub(super) fn is_managed() -> bool {
+    env::var_os("NOTIFY_SOCKET").is_some()
+}
+
 impl ServiceManager {
     /// Connects to the socket in `NOTIFY_SOCKET`. If the manager has a watchdog, resets it from now on.
     pub(super) fn connect() -> ServiceManager {
