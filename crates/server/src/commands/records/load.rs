@@ -1,6 +1,8 @@
 //! `coracle load`: stores the keys and values of a file.
 
 use std::{
+    collections::HashSet,
+    hash::{BuildHasher, RandomState},
     io::Read,
     mem,
     path::{Path, PathBuf},
@@ -71,6 +73,28 @@ const BATCH_RECORDS: usize = 1000;
 const BATCH_BYTES: usize = 1 << 20;
 /// Maximum number of rejected lines that are named. Further ones are only counted.
 const REJECTIONS_SHOWN: usize = 100;
+/// Maximum number of keys that are remembered to find repetitions.
+const REMEMBERED_KEYS_MAX: usize = 10_000_000;
+
+/// Counts the lines whose key an earlier line had.
+#[derive(Default)]
+struct Repeats {
+    hasher: RandomState,
+    seen: HashSet<u64>,
+    count: u64,
+    first_line: Option<u64>,
+}
+
+impl Repeats {
+    fn add(&mut self, line: u64, key: &[u8]) {
+        let hash = self.hasher.hash_one(key);
+        if self.seen.contains(&hash) {
+            (self.count, self.first_line) = (self.count + 1, self.first_line.or(Some(line)));
+        } else if self.seen.len() < REMEMBERED_KEYS_MAX {
+            self.seen.insert(hash);
+        }
+    }
+}
 
 /// Progress of a load that can be continued.
 #[derive(Debug, Default, Deserialize, Serialize)]
@@ -91,11 +115,19 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
     let progress: Progress = state.read()?.unwrap_or_default();
     let level = connect::level(cluster)?;
     let mut load =
-        Load { level, state, progress, spool: Spool::default(), rejections: Vec::new(), bar: progress::of_file(bytes) };
+        Load { level, state, progress, spool: Spool::default(), repeats: Repeats::default(), rejections: Vec::new(), bar: progress::of_file(bytes) };
     let loaded = load.store_all(&mut records, &name).await;
-    let Load { level, state, progress: Progress { stored, rejected, .. }, spool, rejections, bar } = load;
+    let Load { level, state, progress: Progress { stored, rejected, .. }, spool, repeats, rejections, bar } = load;
     bar.finish_and_clear();
     connect::close(level).await;
+    for (warning, line) in &records.warnings {
+        out::message(format_args!("warning: line {line}, and maybe others: {warning}"));
+    }
+    if let Some(line) = repeats.first_line {
+        let lines = text::count(repeats.count, "line repeats", "lines repeat");
+        out::message(format_args!("warning: {lines} an earlier key, first at line {line}; the last value wins"));
+    }
+    let stored = stored.saturating_sub(repeats.count);
     let stored_keys = text::count(stored, "key", "keys");
     if let Err(failure) = loaded {
         let next = match &state.0 {
@@ -127,6 +159,7 @@ struct Load {
     state: StateFile,
     progress: Progress,
     spool: Spool,
+    repeats: Repeats,
     rejections: Vec<Json>,
     bar: ProgressBar,
 }
@@ -198,8 +231,10 @@ impl Load {
             let line = records.next().map_err(|error| Failure::io(format_args!("could not read {name}"), &error))?;
             match line {
                 Some(line) if line.number < *last || is_last(&line) => {
-                    if let Ok(record) = line.record {
-                        self.spool.add(line.number, record)?;
+                    if let Ok(record) = line.record
+                        && let Some(record) = self.spool.add(line.number, record)?
+                    {
+                        self.repeats.add(line.number, &record.key);
                     }
                     if line.number == *last {
                         return Ok(());
@@ -221,7 +256,10 @@ impl Load {
         let mut waiting = vec![records];
         while let Some(mut records) = waiting.pop() {
             match self.level.write(batch(&records)).await {
-                Ok(_) => self.progress.stored += records.len() as u64,
+                Ok(_) => {
+                    self.progress.stored += records.len() as u64;
+                    records.iter().for_each(|(line, record)| self.repeats.add(*line, &record.key));
+                }
                 Err(error @ Error::LimitExceeded { .. }) if records.len() == 1 => {
                     self.reject(records[0].0, &Failure::from(error).to_string());
                 }

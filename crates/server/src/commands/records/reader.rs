@@ -1,12 +1,17 @@
 //! Reads records from NDJSON and CSV files, line by line.
 
 use std::{
+    collections::BTreeMap,
     io::{self, BufRead, Read},
     time::Duration,
 };
 
 use clap::Args;
-use serde::Deserialize;
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error as _, IgnoredAny},
+};
+use serde_json::value::RawValue;
 
 use super::{
     Format, LoadArgs, Record,
@@ -87,7 +92,12 @@ pub(super) struct Records<R> {
     source: Source<R>,
     /// Whether \xNN stands for these characters.
     is_literal: bool,
+    /// Doubts about the file's meaning, each with the first line that raised it.
+    pub(super) warnings: BTreeMap<&'static str, u64>,
 }
+
+const IGNORED_TTL: &str = "\"ttl\" is ignored, so these keys never expire; rename it to \"ttl_ms\", in milliseconds";
+const DECODED_ESCAPE: &str = "\\xNN was decoded as a byte; pass --literal if it is text, such as a Windows path";
 
 enum Source<R> {
     Ndjson { text: TextReader<R>, line: u64 },
@@ -111,7 +121,15 @@ impl<R: Read> Records<R> {
             Format::Ndjson => Source::Ndjson { text, line: 0 },
             Format::Csv if first.is_none() => {
                 // An empty file has no column names, and no rows that need them.
-                let layout = Layout { separator: b',', rows_above: 0, columns: None, key: 0, value: 1, ttl: None };
+                let layout = Layout {
+                    separator: b',',
+                    rows_above: 0,
+                    columns: None,
+                    key: 0,
+                    value: 1,
+                    ttl: None,
+                    other_ttl: None,
+                };
                 Source::Csv { rows: Rows::new(text, b',', false), layout, is_trimmed: false }
             }
             Format::Csv => {
@@ -123,7 +141,7 @@ impl<R: Read> Records<R> {
                 Source::Csv { rows, layout, is_trimmed: args.csv.trim }
             }
         };
-        Ok(Records { source, is_literal: args.literal })
+        Ok(Records { source, is_literal: args.literal, warnings: BTreeMap::new() })
     }
 
     /// Returns the number of bytes of the file that were read.
@@ -146,6 +164,13 @@ impl<R: Read> Records<R> {
             },
         };
         let is_literal = self.is_literal;
+        if let Some((number, Ok(fields))) = &line {
+            let is_escaped = !is_literal && [&fields.key, &fields.value].into_iter().any(|it| has_doubtful_escape(it));
+            let doubts = [(IGNORED_TTL, fields.has_other_ttl && fields.ttl_ms.is_none()), (DECODED_ESCAPE, is_escaped)];
+            for (warning, _) in doubts.into_iter().filter(|(_, applies)| *applies) {
+                self.warnings.entry(warning).or_insert(*number);
+            }
+        }
         Ok(line.map(|(number, fields)| Line { number, record: fields.map(|fields| fields.into_record(is_literal)) }))
     }
 }
@@ -155,12 +180,56 @@ fn has_object_below(head: &[u8]) -> bool {
     head.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"{\"") && !line.starts_with(b"{\"\""))
 }
 
+/// Returns whether a text has an escape that `coracle dump` probably did not write: one for a letter or digit, or one
+/// in a Windows path.
+fn has_doubtful_escape(text: &str) -> bool {
+    let escape = |rest: &str| u8::from_str_radix(rest.strip_prefix('x')?.get(..2)?, 16).ok();
+    let escapes = || text.split('\\').skip(1).map(escape);
+    let is_path = matches!(text.as_bytes(), [b'A'..=b'Z' | b'a'..=b'z', b':', b'\\', ..] | [b'\\', b'\\', ..])
+        && escapes().any(|byte| byte.is_none());
+    escapes().flatten().any(|byte| is_path || byte.is_ascii_alphanumeric())
+}
+
 /// Texts of a line.
 #[derive(Debug, Deserialize, PartialEq, Eq)]
 struct Fields {
+    #[serde(deserialize_with = "string_or_number")]
     key: String,
+    #[serde(deserialize_with = "string_or_number")]
     value: String,
+    #[serde(default, deserialize_with = "json_millis")]
     ttl_ms: Option<u64>,
+    /// Whether the line has a TTL in an unknown unit.
+    #[serde(default, rename = "ttl", deserialize_with = "is_present")]
+    has_other_ttl: bool,
+}
+
+/// Reads a string, or a number exactly as it is written.
+fn string_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let json = <&RawValue>::deserialize(deserializer)?.get();
+    match json.as_bytes().first() {
+        Some(b'-' | b'0'..=b'9') => Ok(json.to_owned()),
+        Some(b'"') => serde_json::from_str(json).map_err(|_| D::Error::custom("invalid escape in a string")),
+        _ => Err(D::Error::custom("invalid type: expected a string or a number")),
+    }
+}
+
+fn json_millis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    let json = Option::<&RawValue>::deserialize(deserializer)?;
+    json.map(|json| millis(json.get().trim_matches('"')).map_err(D::Error::custom)).transpose()
+}
+
+fn is_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    Ok(Option::<IgnoredAny>::deserialize(deserializer)?.is_some())
+}
+
+/// Parses a whole number, also in the forms `5000.0` and `3.6E+06`. In `5.000`, the point may separate thousands.
+fn millis(text: &str) -> Result<u64, String> {
+    let is_grouped =
+        text.split_once('.').is_some_and(|(_, rest)| rest.len() == 3 && rest.bytes().all(|it| it.is_ascii_digit()));
+    let whole = || text.parse::<f64>().ok().filter(|it| !is_grouped && it.fract() == 0.0 && (0.0..1e15).contains(it));
+    let number = text.parse().ok().or_else(|| whole().map(|number| number as u64));
+    number.ok_or_else(|| format!("invalid {TTL}: expected a number of milliseconds"))
 }
 
 impl Fields {
@@ -207,6 +276,8 @@ struct Layout {
     key: usize,
     value: usize,
     ttl: Option<usize>,
+    /// A column that seems to hold a TTL in an unknown unit.
+    other_ttl: Option<usize>,
 }
 
 impl Layout {
@@ -238,7 +309,7 @@ impl Layout {
                 match separators.iter().filter(fits).collect::<Vec<_>>()[..] {
                     [separator] => {
                         let (separator, key, value) = (*separator, *key, *value);
-                        Ok(Layout { separator, rows_above, columns: None, key, value, ttl: None })
+                        Ok(Layout { separator, rows_above, columns: None, key, value, ttl: None, other_ttl: None })
                     }
                     [] => Err(format!("the first row has no column {}; set the separator with --separator", last + 1)),
                     _ => Err("ambiguous column separator; choose one with --separator".to_owned()),
@@ -262,7 +333,16 @@ impl Layout {
                         // People and programs also write this name as words. Without its column, the keys would never
                         // expire.
                         let ttl = names.iter().position(|name| name.replace([' ', '-'], "_") == TTL);
-                        Ok(Some(Layout { separator, rows_above, columns: Some(names.len()), key, value, ttl }))
+                        let other_ttl = position("ttl").filter(|at| ![key, value].contains(at));
+                        Ok(Some(Layout {
+                            separator,
+                            rows_above,
+                            columns: Some(names.len()),
+                            key,
+                            value,
+                            ttl,
+                            other_ttl,
+                        }))
                     }
                 };
             }
@@ -299,19 +379,15 @@ impl Layout {
                 Err(format!("the {name} has leading or trailing spaces; put it in quotes, or pass --trim"))
             }
         };
-        let ttl_ms = self.ttl.and_then(|at| row.cells.get(at)).map(column_name).unwrap_or_default();
-        let ttl_ms = match &ttl_ms[..] {
-            "" => None,
-            number => {
-                Some(number.parse::<u64>().map_err(|_| format!("invalid {TTL}: expected a number of milliseconds"))?)
-            }
-        };
+        let cell = |at: Option<usize>| row.cells.get(at?).map(column_name).filter(|text| !text.is_empty());
+        let (ttl_ms, has_other_ttl) =
+            (cell(self.ttl).as_deref().map(millis).transpose()?, cell(self.other_ttl).is_some());
         let key = field(self.key, "key")?;
         // Spreadsheets have such rows for units and sums. They would replace each other.
         if key.is_empty() && !row.cells[self.key].is_quoted {
             return Err("the key is empty; write \"\" if that is intended".to_owned());
         }
-        Ok(Fields { key, value: field(self.value, "value")?, ttl_ms })
+        Ok(Fields { key, value: field(self.value, "value")?, ttl_ms, has_other_ttl })
     }
 }
 
