@@ -23,12 +23,13 @@ fn main() -> ExitCode {
     let cli = Cli::from_env().unwrap_or_else(|error| error.exit());
     serve::open_files::raise_limit();
     let threads = if let Command::Serve(args) = &cli.command { Some(serve::threads(args)) } else { None };
+    let is_json = cli.cluster.json;
     let outcome = match runtime::block_on(threads, cli::run(cli)) {
         Ok(outcome) => outcome,
         Err(error) => Err(Failure::io("could not start the runtime", &error)),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
+        Err(failure) => failure.report(is_json),
     }
 }

@@ -27,7 +27,7 @@ fn invalid_address_is_rejected_with_the_invalid_part() {
         ("/ip4/127.0.0.1/udp/1", "/udp/1"),
         ("/ip4/300.0.0.1/tcp/1", "300.0.0.1"),
         ("/ip4/127.0.0.1/tcp/70000", "70000"),
-        ("localhost:9490", "localhost:9490"),
+        ("localhost", "localhost"),
         ("", "expected"),
     ] {
         coracle(["serve", address]).expect(2).stderr_has(&["<ADDRESS>", part, "expected"]);

@@ -6,6 +6,7 @@ mod addresses;
 mod arguments;
 mod backup;
 mod catch_up;
+mod cli_programs;
 mod clock;
 mod cluster_format;
 mod commands;

@@ -264,7 +264,7 @@ async fn duplicates_and_wrong_options_are_rejected_on_the_command_line() {
     let owner = Presence::join(&store, owner).await.unwrap();
     let run = |arguments: &[&str]| coracle([&["presence"], arguments, &["--redis", url.as_str()]].concat());
     let duplicate = run(&["beat", "a", "--json", "--dead-after", "4s"]).expect(77);
-    duplicate.stderr_has(&["node ID \"a\" is already in use"]);
+    duplicate.stderr_has(&[r#"{"error":"node ID \"a\" is already in use"#]);
     run(&["beat", "b", "--dead-after", "10ms"]).expect(2).stderr_has(&["timeout is 10ms"]);
     let listed = run(&["list"]).expect(0).stdout;
     assert_eq!(listed, format!("up\ta\t{}\n", owner.node().incarnation));

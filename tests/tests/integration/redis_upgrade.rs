@@ -9,7 +9,7 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use coracle::level::procedure::CollectionHead;
@@ -59,10 +59,11 @@ fn start_client(address: String, node: usize, is_over: Arc<AtomicBool>) -> (Join
     let rounds = Arc::new(AtomicUsize::new(0));
     let completed = rounds.clone();
     let client = thread::spawn(move || {
-        let (mut journal, mut connection) = (Journal::default(), None);
+        let (mut journal, mut connection, mut last_round) = (Journal::default(), None, Duration::ZERO);
         for job in (node..).step_by(3).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-            // The old version's LMOVE starves beside clients that never pause.
-            thread::sleep(Duration::from_millis(10));
+            // Before format 7, LMOVE starves beside clients that pause for less than a round takes.
+            thread::sleep(Duration::from_millis(10) + 3 * last_round);
+            let started = Instant::now();
             let Ok(mut connected) = connection.take().map_or_else(|| connect(&address), Ok) else { continue };
             match journal.work(&mut connected, job) {
                 Ok(()) => connection = Some(connected),
@@ -72,6 +73,7 @@ fn start_client(address: String, node: usize, is_over: Arc<AtomicBool>) -> (Join
                     continue;
                 }
             }
+            last_round = started.elapsed().min(Duration::from_millis(500));
             completed.fetch_add(1, Ordering::Relaxed);
         }
         journal

@@ -3,6 +3,7 @@
 //! Each command defines its options next to its code.
 
 mod config;
+mod habits;
 mod manual;
 mod run;
 mod sources;
@@ -30,6 +31,7 @@ use crate::{
         history::HistoryArgs,
         keys::{ClearArgs, CountArgs, DelArgs, GetArgs, IncrArgs, PutArgs, TtlArgs},
         lease::Lease,
+        lock::{ElectArgs, LockArgs},
         members::{BootstrapArgs, JoinArgs, LeaveArgs, LogLevelArgs, SnapshotArgs, TransferArgs, WeakenArgs},
         presence::PresenceCommand,
         records::{DumpArgs, LoadArgs},
@@ -73,7 +75,7 @@ impl Cli {
     pub(crate) fn read(args: &[OsString], variables: Variables<'_>) -> Result<Cli, Error> {
         let parse = |args: &[OsString]| values::parse(args).and_then(|matches| Cli::from_matches(&matches));
         let Some(serve_at) = values::command_at(args).filter(|at| args[*at] == "serve") else {
-            return parse(args).map_err(|error| sources::hide_login(error, args));
+            return parse(args).map_err(|error| habits::explain(sources::hide_login(error, args), args));
         };
         let (before, after) = args.split_at(serve_at + 1);
         let sources = Sources::read(after, variables)?;
@@ -144,6 +146,10 @@ pub(crate) enum Command {
     /// Manage leases
     #[command(subcommand)]
     Lease(Lease),
+    /// Run a command while holding a distributed lock
+    Lock(LockArgs),
+    /// Campaign in a leader election, or observe one
+    Elect(ElectArgs),
     /// Track which application processes are alive
     #[command(subcommand)]
     Presence(PresenceCommand),
@@ -152,9 +158,13 @@ pub(crate) enum Command {
     User(User),
     /// Show the status of each node
     Status,
+    /// Check that the cluster has a quorum
+    ///
+    /// Exits with 0 if a linearizable read succeeds within --timeout, and with 69 otherwise.
+    Health,
     /// Live view of roles, log positions and throughput
     ///
-    /// Refreshes every second until you press Ctrl-C. If the output is not a terminal, prints once and exits.
+    /// Refreshes every second until you press q. If the output is not a terminal, prints once and exits.
     Top,
     /// Check that all replicas hold the same data
     ///

@@ -5,7 +5,7 @@ use super::{Cli, Command, config, manual};
 use crate::commands::certs;
 use crate::{
     commands::{
-        bench, demo, history, keys, lease, members, presence, records, recovery, scan, space, status, top, txn, user, verify,
+        bench, demo, health, history, keys, lease, lock, members, presence, records, recovery, scan, space, status, top, txn, user, verify,
         watch,
     },
     common::exit::Outcome,
@@ -14,7 +14,7 @@ use crate::{
 
 /// Runs the command that the user has typed.
 pub(crate) async fn run(cli: Cli) -> Outcome {
-    let cluster = cli.cluster;
+    let cluster = cli.cluster.without_https()?;
     match cli.command {
         Command::Serve(args) => serve::run(&cluster, *args, reload_log_level).await.map_err(serve::explain_service),
         Command::Put(args) => keys::put(&cluster, args).await,
@@ -30,6 +30,9 @@ pub(crate) async fn run(cli: Cli) -> Outcome {
         Command::Watch(args) => watch::run(&cluster, args).await,
         Command::Txn(args) => txn::run(&cluster, args).await,
         Command::Lease(command) => lease::run(&cluster, command).await,
+        Command::Lock(args) => lock::lock(&cluster, args).await,
+        Command::Elect(args) => lock::elect(&cluster, args).await,
+        Command::Health => health::run(&cluster).await,
         Command::Presence(command) => presence::run(&cluster, command).await,
         Command::User(command) => user::run(&cluster, command).await,
         Command::Status => status::run(&cluster).await,

@@ -2,7 +2,7 @@
 //!
 //! They become arguments of the command line, so that there is one definition of all options.
 
-use std::{ffi::OsString, fs, path::Path};
+use std::{ffi::OsString, fs, io, path::Path};
 
 use clap::{
     Arg, Command, CommandFactory, Error,
@@ -129,7 +129,8 @@ fn from_environment(options: &[Arg], variables: Variables<'_>) -> Result<Vec<(Se
 
 fn from_file(options: &[Arg], file: &Path) -> Result<Vec<(Setting, String)>, Error> {
     let place = file.display();
-    let text = fs::read_to_string(file).map_err(|error| invalid(format!("could not read {place}: {error}")))?;
+    let text = fs::read(file).and_then(|bytes| io::read_to_string(&crate::common::input::without_mark(bytes.into())[..]));
+    let text = text.map_err(|error| invalid(format!("could not read {place}: {error}")))?;
     let table = text
         .parse::<Table>()
         .map_err(|error| invalid(format!("{place} is not valid{}", syntax_error(&text, &error))))?;

@@ -29,6 +29,7 @@ impl Output {
     pub(crate) fn open(path: Option<&Path>, bytes: u64, mode: u32) -> Outcome<Output> {
         let Some(path) = path else { return Ok(Output::Standard) };
         check_destination(path)?;
+        let path = &through_links(path);
         let part = part_of(path);
         let name = part.display();
         let is_new = bytes == 0;
@@ -114,7 +115,15 @@ pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Returns the path of a file until it is complete.
 pub(crate) fn part_of(path: &Path) -> PathBuf {
-    with_suffix(path, ".part")
+    with_suffix(&through_links(path), ".part")
+}
+
+/// Returns the file that a symbolic link names, which need not exist. A rename would replace the link itself.
+fn through_links(path: &Path) -> PathBuf {
+    /// Linux's limit, which also ends a cycle.
+    const LINKS_MAX: usize = 40;
+    let targets = std::iter::successors(Some(path.to_owned()), |link| Some(parent(link).join(fs::read_link(link).ok()?)));
+    targets.take(LINKS_MAX).last().unwrap_or_default()
 }
 
 /// Returns the directory that contains `path`.

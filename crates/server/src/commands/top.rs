@@ -2,8 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    io::{self, IsTerminal, Stdout},
-    mem,
+    io::{self, IsTerminal, Read, Stdout},
+    mem, thread,
     time::{Duration, Instant},
 };
 
@@ -16,11 +16,12 @@ use crossterm::{
     cursor::{Hide, MoveTo, Show},
     execute, queue,
     style::Print,
-    terminal::{Clear, ClearType, DisableLineWrap, EnableLineWrap, EnterAlternateScreen, LeaveAlternateScreen},
+    terminal::{self, Clear, ClearType, DisableLineWrap, EnableLineWrap, EnterAlternateScreen, LeaveAlternateScreen},
 };
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
-use tokio::time::sleep;
+use tokio::{sync::Notify, time::sleep};
+use unicode_width::UnicodeWidthStr;
 
 use crate::common::{
     connect::{self, ClusterArgs},
@@ -39,6 +40,12 @@ const LOG_WIDTH: u64 = 24;
 const EVENTS_MAX: usize = 8;
 /// Number of digits of an ID that the table shows.
 const ID_DIGITS: usize = 4;
+/// The columns that a narrow terminal omits, in that order.
+const OPTIONAL: [&str; 10] =
+    ["VOTE", "SYNC P99", "ENTRIES/S", "DISK FREE", "MEMORY", "P50", "LOG", "TERM", "P99", "WRITES/S"];
+
+/// Notified when the user presses q or Ctrl-C.
+static QUIT: Notify = Notify::const_new();
 
 pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     // Messages of another client would disturb the screen.
@@ -51,10 +58,12 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     loop {
         tokio::select! {
             _ = shutdown.wait() => return Ok(()),
-            () = sleep(INTERVAL) => view.update(&client).await?,
+            () = QUIT.notified() => return Ok(()),
+            updated = async { sleep(INTERVAL).await; view.update(&client).await } => updated?,
         }
         if let Some(screen) = &mut screen {
-            screen.draw(&view.text()).map_err(out::failure)?;
+            let width = terminal::window_size().ok().map(|size| usize::from(size.columns)).filter(|width| *width > 0);
+            screen.draw(&view.text(width.unwrap_or(usize::MAX))).map_err(out::failure)?;
             continue;
         }
         if view.nodes.is_empty() {
@@ -67,7 +76,7 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
             node["rates"] = json!(rates);
             node
         });
-        return out::result(cluster, Json::Array(nodes.collect()), view.text());
+        return out::result(cluster, Json::Array(nodes.collect()), view.text(usize::MAX));
     }
 }
 
@@ -78,6 +87,16 @@ impl Screen {
     fn open() -> io::Result<Screen> {
         let mut screen = Screen(io::stdout());
         execute!(screen.0, EnterAlternateScreen, Hide, DisableLineWrap)?;
+        if io::stdin().is_terminal() {
+            terminal::enable_raw_mode()?;
+            // Nothing waits for this thread, since its read cannot be canceled.
+            thread::Builder::new().name("keys".to_owned()).spawn(|| {
+                const CTRL_C: u8 = 3;
+                if io::stdin().lock().bytes().map_while(Result::ok).any(|key| matches!(key, b'q' | b'Q' | CTRL_C)) {
+                    QUIT.notify_one();
+                }
+            })?;
+        }
         Ok(screen)
     }
 
@@ -95,7 +114,7 @@ impl Screen {
 impl Drop for Screen {
     fn drop(&mut self) {
         // The terminal may be closed.
-        let _ = execute!(self.0, EnableLineWrap, Show, LeaveAlternateScreen);
+        let _ = execute!(self.0, EnableLineWrap, Show, LeaveAlternateScreen).and(terminal::disable_raw_mode());
     }
 }
 
@@ -163,7 +182,8 @@ impl View {
         format!("{leader}, {up} of {} members up", self.members.len())
     }
 
-    fn text(&self) -> String {
+    /// Returns the screen, with as many columns as fit in `width`.
+    fn text(&self, width: usize) -> String {
         const HEAD: [&str; 13] = [
             "NODE",
             "ROLE",
@@ -192,10 +212,28 @@ impl View {
             self.statuses().filter_map(|status| Some(format!("{}: {}", short_id(status.node_id), problem(status)?)));
         let events = self.events.iter().map(|(at, text)| format!("{:>4} s ago  {text}", at.elapsed().as_secs()));
         let legend = "LOG: █ applied  ▓ committed  ▒ stored  ░ appended  · missing  - compacted";
-        let head = [self.summary(), String::new(), text::columns(&rows), String::new(), legend.to_owned()];
+        let head = [
+            self.summary(),
+            String::new(),
+            fit(rows.into_iter().map(Vec::from).collect(), width),
+            String::new(),
+            legend.to_owned(),
+        ];
         let lines = head.into_iter().chain(problems).chain([String::new()]).chain(events);
         lines.collect::<Vec<_>>().join("\n")
     }
+}
+
+/// Formats a table, without the optional columns that exceed `width`.
+fn fit(mut rows: Vec<Vec<String>>, width: usize) -> String {
+    for name in OPTIONAL {
+        if text::columns(&rows).lines().any(|line| line.width() > width)
+            && let Some(column) = rows[0].iter().position(|head| head == name)
+        {
+            rows.iter_mut().for_each(|row| _ = row.remove(column));
+        }
+    }
+    text::columns(&rows)
 }
 
 /// Returns the measurements of a node, or the status alone if it has a version without them.
@@ -288,10 +326,18 @@ mod tests {
             let measured = pb::Measurements { vote: Some(1 << 48), status: Some(status), ..Default::default() };
             view.nodes.insert(node_id(&measured), (measured, Rates::default()));
         }
-        let text = view.text();
+        let text = view.text(usize::MAX);
         assert!(text.starts_with("leader 0001 in term 7, 2 of 3 members up\n"), "{text}");
         let row = |id: &str| text.lines().skip(1).find(|line| line.starts_with(id)).unwrap().to_owned();
         assert!(row("0001").contains("leader") && row("0002").contains("follower"), "{text}");
         assert!(row("0003").contains("unreachable"), "{text}");
+    }
+
+    #[test]
+    fn narrow_terminal_omits_whole_columns() {
+        let rows = [["NODE", "VOTE", "MEMORY", "P99"], ["a1", "a1", "123.4 MiB", "12.5 ms"]];
+        let fitted = |width| fit(rows.map(|row| row.map(str::to_owned).into()).into(), width);
+        assert_eq!(fitted(24), "NODE  MEMORY     P99\na1    123.4 MiB  12.5 ms");
+        assert_eq!(fitted(23), "NODE  P99\na1    12.5 ms");
     }
 }

@@ -81,9 +81,8 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: TxnArgs) -> Outcome {
 
 /// Returns the transaction, and a warning if it may remove more keys than intended.
 fn parse_input(input: &[u8]) -> Outcome<(Transaction, Option<&'static str>)> {
-    // Windows programs begin a text with a mark of its encoding.
-    let input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
-    let parsed = serde_json::from_slice(input).map_err(|error| error.to_string()).and_then(|input: Input| {
+    let input = input::without_mark(Bytes::copy_from_slice(input));
+    let parsed = serde_json::from_slice(&input).map_err(|error| error.to_string()).and_then(|input: Input| {
         let warning = input.warning();
         Ok((input.into_transaction()?, warning))
     });

@@ -1,11 +1,13 @@
 //! `coracle watch`: prints the changes of keys as they are committed.
 
+use std::{ffi::OsString, io::Write, process::Stdio};
+
 use clap::Args;
 use coracle::level::{Change, KeyRange, Revision, handle::WatchEvent};
 use serde_json::{Value as Json, json};
 
 use crate::{
-    commands::options::{KEY_HELP, Notation},
+    commands::{options::{KEY_HELP, Notation}, program},
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -26,11 +28,23 @@ pub(crate) struct WatchArgs {
     /// Start after this revision, for example to resume an earlier watch
     #[arg(long, value_name = "REVISION")]
     after: Option<u64>,
+    /// Program to run for each change instead of printing it, with the value on its standard input, and CORACLE_KEY,
+    /// CORACLE_CHANGE and CORACLE_REVISION in its environment. One word without KEY or --prefix is the key
+    #[arg(last = true)]
+    command: Vec<OsString>,
 }
 
 impl WatchArgs {
+    /// Returns the key, which may follow `--`, and the command.
+    fn key_and_command(&self) -> (Option<&str>, &[OsString]) {
+        match (&self.key, &self.prefix, &self.command[..]) {
+            (None, None, [key]) if key.to_str().is_some() => (key.to_str(), &[]),
+            (key, _, command) => (key.as_deref(), command),
+        }
+    }
+
     pub(crate) fn range(&self) -> Outcome<KeyRange> {
-        Ok(match (&self.key, &self.prefix) {
+        Ok(match (self.key_and_command().0, &self.prefix) {
             (Some(key), _) => KeyRange::key(self.notation.bytes(key)?),
             (None, Some(prefix)) => KeyRange::prefix(self.notation.bytes(prefix)?),
             (None, None) => KeyRange::all(),
@@ -53,7 +67,10 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: WatchArgs) -> Outcome {
         match event? {
             WatchEvent::Changes(changes) => {
                 for change in &changes.changes {
-                    out::result(cluster, as_json(changes.revision, change), line(changes.revision, change))?;
+                    match program::command(args.key_and_command().1) {
+                        Some(command) => react(command, changes.revision, change).await?,
+                        None => out::result(cluster, as_json(changes.revision, change), line(changes.revision, change))?,
+                    }
                 }
             }
             WatchEvent::Disconnected(error) => {
@@ -64,6 +81,28 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: WatchArgs) -> Outcome {
         }
     }
     Err(Failure::new(Code::Unavailable, "watch closed"))
+}
+
+/// Runs a command for a change, and waits for it. A command that fails does not end the watch.
+async fn react(mut command: std::process::Command, revision: Revision, change: &Change) -> Outcome {
+    let (name, value) = match change {
+        Change::Put { value, .. } => ("put", value.value.clone()),
+        Change::Expired { .. } => ("expired", Default::default()),
+        _ => ("deleted", Default::default()),
+    };
+    command.env("CORACLE_KEY", text::line(change.key())).env("CORACLE_CHANGE", name);
+    let mut child = program::start(command.env("CORACLE_REVISION", revision.to_string()).stdin(Stdio::piped()))?;
+    let exited = tokio::task::spawn_blocking(move || {
+        // The command does not have to read the value.
+        let _ = child.stdin.take().map(|mut input| input.write_all(&value));
+        child.wait()
+    });
+    let status = exited.await.map_err(std::io::Error::other).flatten();
+    let status = status.map_err(|error| Failure::io("could not wait for the command", &error))?;
+    if !status.success() {
+        out::message(format_args!("warning: the command failed for revision {revision} ({status})"));
+    }
+    Ok(())
 }
 
 fn line(revision: Revision, change: &Change) -> String {

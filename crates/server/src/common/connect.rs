@@ -35,7 +35,7 @@ pub(crate) struct ClusterArgs {
         env = "CORACLE_ENDPOINTS",
         value_name = "HOST:PORT,…",
         value_delimiter = ',',
-        value_parser = parse::endpoint,
+        value_parser = parse::endpoint_or_url,
         default_value = "127.0.0.1:9590,127.0.0.1:9591,127.0.0.1:9592"
     )]
     pub(crate) endpoints: Vec<String>,
@@ -57,6 +57,22 @@ pub(crate) struct ClusterArgs {
 }
 
 impl ClusterArgs {
+    /// Converts `https://` endpoints to addresses, provided that the client will use TLS.
+    pub(crate) fn without_https(mut self) -> Outcome<ClusterArgs> {
+        #[cfg(feature = "tls")]
+        let has_ca = self.tls.tls_ca.is_some() || std::env::var_os(CA_VARIABLE).is_some_and(|file| !file.is_empty());
+        #[cfg(not(feature = "tls"))]
+        let has_ca = false;
+        for endpoint in &mut self.endpoints {
+            match endpoint.strip_prefix(parse::HTTPS) {
+                Some(address) if has_ca => *endpoint = address.to_owned(),
+                Some(_) => return Err(Failure::new(Code::Usage, "an https:// endpoint requires --tls-ca")),
+                None => {}
+            }
+        }
+        Ok(self)
+    }
+
     pub(crate) fn timeout(&self) -> Duration {
         self.timeout_or(Duration::from_secs(10))
     }
@@ -96,6 +112,9 @@ pub(crate) struct ClientTlsArgs {
 }
 
 #[cfg(feature = "tls")]
+const CA_VARIABLE: &str = "CORACLE_CLIENT_TLS_CA";
+
+#[cfg(feature = "tls")]
 impl ClientTlsArgs {
     const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -105,9 +124,9 @@ impl ClientTlsArgs {
         let read = |option: &Option<PathBuf>, variable: &str| {
             let variable = || std::env::var_os(variable).filter(|file| !file.is_empty()).map(PathBuf::from);
             let file = option.clone().or_else(variable);
-            file.map(|file| input::file(&file, ClientTlsArgs::FILE_BYTES_MAX)).transpose()
+            file.map(|file| input::file(&file, ClientTlsArgs::FILE_BYTES_MAX).map(input::without_mark)).transpose()
         };
-        let ca = read(&self.tls_ca, "CORACLE_CLIENT_TLS_CA")?;
+        let ca = read(&self.tls_ca, CA_VARIABLE)?;
         let certificate = read(&self.tls_cert, "CORACLE_CLIENT_TLS_CERT")?;
         let key = read(&self.tls_key, "CORACLE_CLIENT_TLS_KEY")?;
         match (ca, certificate, key) {

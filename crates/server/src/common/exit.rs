@@ -85,11 +85,14 @@ impl Failure {
         Failure { hint: Some(hint), ..self }
     }
 
-    /// Prints the message, if there is one, to standard error, and returns the exit code.
-    pub(crate) fn report(&self) -> ExitCode {
-        if !self.message.is_empty() {
-            let text = crate::common::secrets::hide_logins(&self.to_string(), std::env::args_os());
-            out::message(format_args!("error: {text}"));
+    /// Prints the message, if there is one, to standard error as text or JSON, and returns the exit code.
+    pub(crate) fn report(&self, is_json: bool) -> ExitCode {
+        let hide = |text: &str| crate::common::secrets::hide_logins(text, std::env::args_os());
+        if is_json && !self.message.is_empty() {
+            let (error, hint) = (hide(&self.message), self.hint.as_deref().map(hide));
+            out::message(serde_json::json!({ "error": error, "hint": hint, "exit_code": self.code as u8 }));
+        } else if !self.message.is_empty() {
+            out::message(format_args!("error: {}", hide(&self.to_string())));
         }
         ExitCode::from(self.code as u8)
     }
@@ -187,6 +190,7 @@ pub(crate) fn code(error: &Error) -> Code {
         | Error::QuotaExceeded { .. }
         | Error::LowSpace
         | Error::Unsupported(_)
+        | Error::Rejected(_)
         | Error::Unauthenticated(_)
         | Error::PermissionDenied(_) => Code::Refused,
         Error::LeaseExpired(_) | Error::Compacted { .. } => Code::NotFound,

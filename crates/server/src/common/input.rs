@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use encoding_rs::UTF_8;
+use encoding_rs::{Encoding, UTF_8};
 
 use super::exit::{Code, Failure, Outcome};
 
@@ -34,6 +34,19 @@ pub(crate) fn standard_input(bytes_max: u64) -> Outcome<Bytes> {
 /// Reads a file up to its end, or to `bytes_max`.
 pub(crate) fn file(path: &Path, bytes_max: u64) -> Outcome<Bytes> {
     read(open(path)?, bytes_max, path.display())
+}
+
+/// Converts a text that starts with a byte order mark, as Windows programs write it, to plain UTF-8. Invalid UTF-16 is
+/// returned unchanged, so that its reader rejects it.
+pub(crate) fn without_mark(bytes: Bytes) -> Bytes {
+    match Encoding::for_bom(&bytes) {
+        Some((encoding, len)) if encoding == UTF_8 => bytes.slice(len..),
+        Some((encoding, len)) => match encoding.decode_without_bom_handling_and_without_replacement(&bytes[len..]) {
+            Some(text) => text.into_owned().into(),
+            None => bytes,
+        },
+        None => bytes,
+    }
 }
 
 pub(crate) fn open(path: &Path) -> Outcome<File> {

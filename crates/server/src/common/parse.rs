@@ -147,10 +147,14 @@ pub(crate) fn duration_range(text: &str) -> Result<DurationRange, String> {
     }
 }
 
-/// Parses an address at which peers reach a node, such as `/ip4/10.0.0.1/tcp/9490`. Rejects `0.0.0.0` and `::`: a node
-/// can listen on these, but nobody can connect to them.
+/// Parses an address at which peers reach a node, such as `/ip4/10.0.0.1/tcp/9490` or `HOST:PORT`. Rejects `0.0.0.0`
+/// and `::`: a node can listen on these, but nobody can connect to them.
 pub(crate) fn address(text: &str) -> Result<Address, String> {
-    let address: Address = text.parse().map_err(|error: AddressError| error.to_string())?;
+    let address = match host_and_port(text) {
+        Ok((host, port)) if !text.contains('/') && !text.starts_with("custom:") => Address::tcp(&host, port),
+        _ => text.parse(),
+    };
+    let address = address.map_err(|error: AddressError| error.to_string())?;
     if let Route::Custom { .. } = address.route() {
         return Err(
             "custom addresses need an application-defined transport; expected an address such as /ip4/10.0.0.1/tcp/9490"
@@ -214,6 +218,15 @@ pub(crate) fn endpoint(text: &str) -> Result<String, String> {
         _ => Err(wrong(&format!("invalid port \"{port}\" (must be 1 to 65535)"))),
     }
 }
+
+/// Like [`endpoint`], but also accepts a URL. The result keeps the scheme only if that is [`HTTPS`].
+pub(crate) fn endpoint_or_url(text: &str) -> Result<String, String> {
+    let text = ["http://", "grpc://"].iter().find_map(|scheme| text.strip_prefix(scheme)).unwrap_or(text);
+    endpoint(text.trim_end_matches('/'))
+}
+
+/// Start of an endpoint that requires TLS.
+pub(crate) const HTTPS: &str = "https://";
 
 /// Parses a host name or IP address, and a port.
 pub(crate) fn host_and_port(text: &str) -> Result<(String, u16), String> {

@@ -34,13 +34,13 @@ pub(crate) fn count(number: u64, one: &str, several: &str) -> String {
 }
 
 /// Formats rows as lines. Each column is as wide as its widest cell.
-pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> String {
-    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(printable_field)).collect();
+pub(crate) fn columns(rows: &[impl AsRef<[String]>]) -> String {
+    let rows: Vec<Vec<_>> = rows.iter().map(|row| row.as_ref().iter().map(printable_field).collect()).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].width()).max().unwrap_or(0);
-    let widths: [usize; N] = std::array::from_fn(width);
-    let line = |row: &[String; N]| {
+    let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
+    let line = |row: &Vec<String>| {
         let pad = |(cell, width): (&String, usize)| cell.clone() + &" ".repeat(width - cell.width());
-        let cells: Vec<String> = row.iter().zip(widths).map(pad).collect();
+        let cells: Vec<String> = row.iter().zip(widths.iter().copied()).map(pad).collect();
         cells.join("  ").trim_end().to_owned()
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")

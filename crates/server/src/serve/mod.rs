@@ -12,7 +12,7 @@ pub(crate) mod open_files;
 mod tls;
 pub(crate) mod written;
 
-use std::{net::SocketAddr, thread};
+use std::{io::{self, IsTerminal}, net::SocketAddr, thread};
 
 use coracle::{BootstrapControl, Builder, JoinRole, Node, NodeStatus, level::store::{Limits, SessionLimits}, storage::Durability, transport::Route};
 use coracle_discovery::Discovery;
@@ -93,9 +93,9 @@ pub(crate) fn threads(args: &ServeArgs) -> usize {
 
 /// Reads the options again after each SIGHUP, and applies the log level.
 ///
-/// Without a file of options, SIGHUP ends the process as usual, for example when its terminal closes.
+/// A node that runs in a terminal without a config file still exits when that terminal closes.
 fn watch_log_level(args: &ServeArgs, reload: Reload) -> Outcome {
-    if args.config.is_none() {
+    if args.config.is_none() && io::stderr().is_terminal() {
         return Ok(());
     }
     let mut requests =

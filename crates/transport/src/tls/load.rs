@@ -183,7 +183,10 @@ fn read_file(file: &Path) -> Result<Vec<u8>, TlsFileError> {
                 format!("it is larger than {FILE_BYTES_MAX} bytes"),
             ));
         }
-        Ok(bytes)
+        if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "it is encoded in UTF-16; save it as UTF-8"));
+        }
+        Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
     };
     read().map_err(|source| TlsFileError::Unreadable { file: file.to_owned(), source })
 }

@@ -254,12 +254,15 @@ fn summary(args: &CertsArgs, is_new: bool) -> String {
             ca::KEY
         ));
     }
+    let addresses: Vec<String> = args.hosts.iter().map(Hosts::address).collect();
+    // Without --peers, each node would bootstrap a cluster of its own.
+    let peers = if addresses.len() > 1 { format!(" --peers {}", addresses.join(",")) } else { String::new() };
     let mut commands = Vec::new();
     for subject in subjects(args) {
         let TlsFiles { ca, certificate, key } = files_of(&args.dir, &subject.file_name());
         let (ca, certificate, key) = (ca.display(), certificate.display(), key.display());
         let (owner, command) = match subject {
-            Subject::Node(hosts) => (hosts.0.join(" and "), format!("coracle serve {}", hosts.address())),
+            Subject::Node(hosts) => (hosts.0.join(" and "), format!("coracle serve {}{peers}", hosts.address())),
             Subject::User(name) => {
                 let add = format!("coracle user add {name} --role ROLE --certificate");
                 (format!("user {name}"), format!("{add}\ncoracle status"))

@@ -79,7 +79,10 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
             })
             .await?
         }
-        None => copy(cluster, file.as_deref()).await?,
+        None => copy(cluster, file.as_deref()).await.map_err(|failure| match failure.code {
+            Code::Unavailable => failure.note("Without a quorum, stop a surviving node and run `coracle backup FILE --from DIRECTORY`."),
+            _ => failure,
+        })?,
     };
     let Some(file) = file else { return Ok(()) };
     out::result(cluster, as_json(&written), format_args!("wrote {}: {}", file.display(), describe(&written)))

@@ -25,7 +25,7 @@ use crate::{
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
-        out, parse,
+        out, parse::{self, HTTPS},
     },
 };
 
@@ -33,7 +33,6 @@ use crate::{
 const PAGE_KEYS: i64 = 2000;
 /// Time within which etcd must answer each request, unless `--timeout` is set.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-const HTTPS: &str = "https://";
 
 const HELP: &str = "\
 Stop etcd's writers first: the command copies one revision, and later writes are not included.
@@ -58,7 +57,7 @@ enum Source {
     #[command(after_help = HELP)]
     Etcd {
         /// etcd's client addresses. The first one that responds is used
-        #[arg(value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address, required = true, num_args = 1)]
+        #[arg(value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse::endpoint_or_url, required = true, num_args = 1)]
         addresses: Vec<String>,
         /// Storage for the new cluster's first node, as in `coracle serve`. Default: ./coracle-data
         #[arg(long, value_name = "URL")]
@@ -67,12 +66,6 @@ enum Source {
         #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
         cluster: String,
     },
-}
-
-/// Accepts the URLs that etcd's own tools take, too.
-fn address(text: &str) -> Result<String, String> {
-    let address = parse::endpoint(text.trim_start_matches("http://").trim_start_matches(HTTPS).trim_end_matches('/'))?;
-    Ok(if text.starts_with(HTTPS) { format!("{HTTPS}{address}") } else { address })
 }
 
 pub(crate) async fn import(args: &ClusterArgs, import: ImportArgs) -> Outcome {

@@ -1,0 +1,174 @@
+//! `coracle lock` and `coracle elect`: hold a distributed lock or a leadership, and run a command meanwhile.
+
+use std::{
+    ffi::OsString,
+    os::unix::process::ExitStatusExt,
+    process::{self, ExitStatus},
+    time::Duration,
+};
+
+use clap::Args;
+use coracle::level::{Election, Level, Lock, Revision};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+use tokio::{task::spawn_blocking, time::timeout};
+
+use super::program;
+use crate::common::{
+    connect::{self, ClusterArgs},
+    exit::{Code, Failure, Outcome},
+    out, parse,
+    shutdown::ShutdownRequest,
+    text,
+};
+
+/// Time between SIGTERM and SIGKILL for a command whose lock was lost.
+const GRACE: Duration = Duration::from_secs(2);
+
+const HELP: &str = "\
+COMMAND receives the fencing token in CORACLE_FENCING_TOKEN, and its exit code becomes this command's.
+If the lease is lost, COMMAND receives SIGTERM, and SIGKILL two seconds later; the exit code is then 3.
+Without a COMMAND, the token is printed, and the lock or leadership is held until you press Ctrl-C.
+
+Examples:
+  coracle lock nightly --no-wait -- ./backup.sh
+  coracle elect scheduler host-a -- ./scheduler
+  coracle elect scheduler                          Follow the leader's value";
+
+#[derive(Debug, Args)]
+struct HoldArgs {
+    /// Time after which the cluster releases it if this process stops responding
+    #[arg(long, value_name = "DURATION", value_parser = parse::ttl, default_value = "10s")]
+    ttl: Duration,
+    /// Program to run meanwhile, and its arguments
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = HELP)]
+pub(crate) struct LockArgs {
+    /// Name of the lock
+    name: String,
+    /// Exit with code 3 if the lock is held, instead of waiting
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    hold: HoldArgs,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = HELP, mut_arg("command", |command| command.requires("value")))]
+pub(crate) struct ElectArgs {
+    /// Name of the election
+    name: String,
+    /// Value to publish as the leader, such as an address. Without it, the command only observes
+    value: Option<String>,
+    #[command(flatten)]
+    hold: HoldArgs,
+}
+
+pub(crate) async fn lock(cluster: &ClusterArgs, LockArgs { name, no_wait, hold }: LockArgs) -> Outcome {
+    let status = connect::with_level(cluster, async |level| {
+        let (lock, mut shutdown) = (Lock::new(level, &name).with_ttl(hold.ttl), ShutdownRequest::watch(false)?);
+        let acquire = async { if no_wait { lock.try_lock().await } else { lock.lock().await.map(Some) } };
+        let guard = unless_stopped(acquire, &mut shutdown).await?;
+        let guard = guard.ok_or_else(|| Failure::new(Code::NotHeld, format!("lock {name:?} is held")))?;
+        let status = hold.run(cluster, guard.token(), guard.lost(), &mut shutdown).await;
+        warn_unless_released(guard.unlock().await);
+        status
+    });
+    exit_like(status.await?)
+}
+
+pub(crate) async fn elect(cluster: &ClusterArgs, ElectArgs { name, value, hold }: ElectArgs) -> Outcome {
+    let Some(value) = value else { return observe(cluster, &connect::level(cluster)?, &name).await };
+    let status = connect::with_level(cluster, async |level| {
+        let (election, mut shutdown) = (Election::new(level, &name).with_ttl(hold.ttl), ShutdownRequest::watch(false)?);
+        let leadership = unless_stopped(election.campaign(&value), &mut shutdown).await?;
+        let status = hold.run(cluster, leadership.token(), leadership.lost(), &mut shutdown).await;
+        warn_unless_released(leadership.resign().await);
+        status
+    });
+    exit_like(status.await?)
+}
+
+async fn observe(cluster: &ClusterArgs, level: &Level, name: &str) -> Outcome {
+    let mut leaders = Election::new(level, name).observe().await?;
+    while let Some(leader) = leaders.next().await {
+        match leader? {
+            Some(leader) => {
+                let json = json!({ "token": leader.token.0, "value": text::json(&leader.value) });
+                out::result(cluster, json, format_args!("{}\t{}", leader.token, text::line(&leader.value)))?;
+            }
+            None => out::result(cluster, json!({ "token": null, "value": null }), "no leader")?,
+        }
+    }
+    Err(Failure::new(Code::Unavailable, "watch closed"))
+}
+
+async fn unless_stopped<T>(
+    acquire: impl Future<Output = coracle::level::Result<T>>,
+    shutdown: &mut ShutdownRequest,
+) -> Outcome<T> {
+    tokio::select! {
+        acquired = acquire => Ok(acquired?),
+        source = shutdown.wait() => Err(Failure::new(Code::NotHeld, format!("stopped waiting after {source}"))),
+    }
+}
+
+fn warn_unless_released(released: coracle::level::Result<()>) {
+    if let Err(error) = released {
+        out::message(format_args!("warning: the release failed, so it will happen after --ttl: {error}"));
+    }
+}
+
+impl HoldArgs {
+    /// Runs the command, or waits for a signal if there is none. Fails once `lost` is ready.
+    async fn run(
+        &self,
+        cluster: &ClusterArgs,
+        token: Revision,
+        lost: impl Future<Output = ()>,
+        shutdown: &mut ShutdownRequest,
+    ) -> Outcome<ExitStatus> {
+        let failure = Failure::new(Code::NotHeld, "the lease was lost, so another client may have taken over");
+        let Some(mut command) = program::command(&self.command) else {
+            out::result(cluster, json!({ "token": token.0 }), token)?;
+            return tokio::select! {
+                () = lost => Err(failure),
+                _ = shutdown.wait() => Ok(ExitStatus::default()),
+            };
+        };
+        let mut child = program::start(command.env("CORACLE_FENCING_TOKEN", token.to_string()))?;
+        let pid = Pid::from_child(&child);
+        // An error means that the command has just exited.
+        let send = |signal| _ = kill_process(pid, signal);
+        let mut exited = spawn_blocking(move || child.wait());
+        tokio::pin!(lost);
+        loop {
+            tokio::select! {
+                status = &mut exited => {
+                    let status = status.map_err(std::io::Error::other).flatten();
+                    return status.map_err(|error| Failure::io("could not wait for the command", &error));
+                }
+                // The lock stays held until the command has exited.
+                _ = shutdown.wait() => send(Signal::TERM),
+                () = &mut lost => break,
+            }
+        }
+        send(Signal::TERM);
+        if timeout(GRACE, &mut exited).await.is_err() {
+            send(Signal::KILL);
+        }
+        Err(failure)
+    }
+}
+
+/// Exits with a command's code, or like a shell with 128 plus the signal that killed it.
+fn exit_like(status: ExitStatus) -> Outcome {
+    match status.code().or(status.signal().map(|signal| 128 + signal)) {
+        Some(0) | None => Ok(()),
+        Some(code) => process::exit(code),
+    }
+}

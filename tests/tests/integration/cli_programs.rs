@@ -1,0 +1,97 @@
+//! The commands that scripts build on: `lock`, `elect`, `watch -- COMMAND`, `health`, and `load` with foreign files.
+
+use std::{fs, os::unix::fs::symlink};
+
+use coracle_tests::{
+    binary::binary,
+    cli::{coracle, coracle_with},
+    cluster::Cluster,
+    wait::eventually,
+};
+use serde_json::Value;
+
+fn start() -> Cluster {
+    let cluster = Cluster::with_nodes(1, &[]);
+    eventually("the cluster has leases", || match cluster.cli(&["lease", "list"]) {
+        output if output.code == Some(0) => Ok(()),
+        output => Err(format!("{output:?}")),
+    });
+    cluster
+}
+
+/// Returns a shell command that runs the binary on the cluster.
+fn inner(cluster: &Cluster) -> String {
+    format!("'{}' --endpoints {}", binary().display(), cluster.endpoints())
+}
+
+#[test]
+fn lock_excludes_others_and_passes_on_the_exit_code() {
+    let cluster = start();
+    let script = format!("echo $CORACLE_FENCING_TOKEN; {} lock job --no-wait -- true; exit $((40 + $?))", inner(&cluster));
+    let token = |script: &str, code| cluster.cli(&["lock", "job", "--", "sh", "-c", script]).expect(code).stdout.trim().parse::<u64>().unwrap();
+    assert!(token(&script, 43) < token("echo $CORACLE_FENCING_TOKEN", 0));
+    cluster.cli(&["lock", "job", "--", "/no/such/program"]).expect(74).stderr_has(&["could not run"]);
+    assert_eq!(cluster.cli(&["count"]).expect(0).stdout, "0\n");
+}
+
+#[test]
+fn leader_that_loses_its_lease_is_stopped() {
+    let cluster = start();
+    let script = format!("{0} lease revoke $({0} lease list | cut -f 1); exec tail -f /dev/null", inner(&cluster));
+    cluster.cli(&["elect", "chair", "me", "--ttl", "3s", "--", "sh", "-c", &script]).expect(3).stderr_has(&["lost"]);
+}
+
+#[test]
+fn watch_passes_each_change_to_its_command() {
+    let cluster = start();
+    cluster.cli(&["history", "enable"]).expect(0);
+    let before = cluster.cli(&["history", "--json"]).expect(0).json()["latest_revision"].to_string();
+    cluster.cli(&["put", "a$(x)", "text"]).expect(0);
+    cluster.cli(&["del", "a$(x)"]).expect(0);
+    let script = r#"echo "$CORACLE_CHANGE $CORACLE_KEY $(cat)"; [ $CORACLE_CHANGE = put ] || kill $PPID"#;
+    let output = cluster.cli(&["watch", "--prefix", "a", "--after", &before, "--", "sh", "-c", script]);
+    assert_eq!(output.stdout, "put a$(x) text\ndeleted a$(x) \n");
+}
+
+#[test]
+fn health_fails_without_a_quorum() {
+    let mut cluster = Cluster::start(&[]);
+    let leader = cluster.leader();
+    let url = format!("http://{}/", cluster.nodes[leader].endpoint());
+    assert_eq!(coracle(["--endpoints", &url, "health", "--json"]).expect(0).json()["healthy"], true);
+    coracle(["--endpoints", &url.replace("http", "https"), "health"]).expect(2).stderr_has(&["--tls-ca"]);
+    cluster.others(leader).into_iter().for_each(|node| cluster.nodes[node].kill());
+    let output = coracle(["--endpoints", &url, "health", "--json", "--timeout", "1s"]).expect(69);
+    let error: Value = serde_json::from_str(output.stderr.lines().last().unwrap()).unwrap();
+    assert!(error["exit_code"] == 69 && error["error"].is_string(), "{error}");
+}
+
+#[test]
+fn load_warns_about_input_that_it_may_misread() {
+    let cluster = start();
+    let load = |input: &str| coracle_with(["--endpoints", &cluster.endpoints(), "load"], input.as_bytes());
+    let output = load("key,value,ttl\na,1,\nb,C:\\build\\x64,30\na,2,\n").expect(0);
+    assert_eq!(output.stderr_has(&["line 3", "--literal", "\"ttl\" is ignored", "first at line 4"]).stdout, "2 keys stored\n");
+    assert_eq!(load("{\"key\":7,\"value\":1.10,\"ttl_ms\":3.6e6}\n").expect(0).stderr, "");
+    assert_eq!(cluster.cli(&["get", "7"]).expect(0).stdout, "1.10");
+    load("key,value,ttl_ms\nc,1,500000.0\nd,1,5.000\n").expect(65).stderr_has(&["rejected line 3"]);
+    assert_ne!(cluster.cli(&["ttl", "c"]).expect(0).stdout, "never\n");
+}
+
+#[test]
+fn backup_writes_through_a_symbolic_link() {
+    let cluster = start();
+    let [link, target] = ["latest", "monday"].map(|name| cluster.folder().join(name));
+    symlink("monday", &link).unwrap();
+    cluster.cli(&["backup", link.to_str().unwrap()]).expect(0);
+    assert!(link.is_symlink() && fs::read(target).unwrap().starts_with(b"CLVL"));
+}
+
+#[test]
+fn transaction_may_be_utf_16() {
+    let cluster = start();
+    let text = "\u{feff}{\"then\": [{\"put\": {\"key\": \"k\", \"value\": \"ü\"}}]}";
+    let input: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    coracle_with(["--endpoints", &cluster.endpoints(), "txn"], &input).expect(0);
+    assert_eq!(cluster.cli(&["get", "k"]).expect(0).stdout, "ü");
+}
