@@ -3,10 +3,7 @@
 use futures_util::Stream;
 use prost::Message;
 use tonic::{
-    Request, Status, Streaming,
-    client::Grpc,
-    codegen::http::uri::PathAndQuery,
-    metadata::AsciiMetadataValue,
+    Request, Status, Streaming, client::Grpc, codegen::http::uri::PathAndQuery, metadata::AsciiMetadataValue,
     transport::Channel,
 };
 use tonic_prost::ProstCodec;

@@ -129,7 +129,10 @@ pub mod procedure {
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
-        api::{Backoff, RankedScan, index_range, resume::{read_revisions, resuming_watch}},
+        api::{
+            Backoff, RankedScan, index_range,
+            resume::{read_revisions, resuming_watch},
+        },
         machine::{
             backup::BackupRequest,
             comparison::{COMPARISON_FORMAT, Comparer, ComparerOptions, ComparisonFeed, Pace},

@@ -27,8 +27,11 @@ fn inner(cluster: &Cluster) -> String {
 #[test]
 fn lock_excludes_others_and_passes_on_the_exit_code() {
     let cluster = start();
-    let script = format!("echo $CORACLE_FENCING_TOKEN; {} lock job --no-wait -- true; exit $((40 + $?))", inner(&cluster));
-    let token = |script: &str, code| cluster.cli(&["lock", "job", "--", "sh", "-c", script]).expect(code).stdout.trim().parse::<u64>().unwrap();
+    let script =
+        format!("echo $CORACLE_FENCING_TOKEN; {} lock job --no-wait -- true; exit $((40 + $?))", inner(&cluster));
+    let token = |script: &str, code| {
+        cluster.cli(&["lock", "job", "--", "sh", "-c", script]).expect(code).stdout.trim().parse::<u64>().unwrap()
+    };
     assert!(token(&script, 43) < token("echo $CORACLE_FENCING_TOKEN", 0));
     cluster.cli(&["lock", "job", "--", "/no/such/program"]).expect(74).stderr_has(&["could not run"]);
     assert_eq!(cluster.cli(&["count"]).expect(0).stdout, "0\n");
@@ -71,7 +74,10 @@ fn load_warns_about_input_that_it_may_misread() {
     let cluster = start();
     let load = |input: &str| coracle_with(["--endpoints", &cluster.endpoints(), "load"], input.as_bytes());
     let output = load("key,value,ttl\na,1,\nb,C:\\build\\x64,30\na,2,\n").expect(0);
-    assert_eq!(output.stderr_has(&["line 3", "--literal", "\"ttl\" is ignored", "first at line 4"]).stdout, "2 keys stored\n");
+    assert_eq!(
+        output.stderr_has(&["line 3", "--literal", "\"ttl\" is ignored", "first at line 4"]).stdout,
+        "2 keys stored\n"
+    );
     assert_eq!(load("{\"key\":7,\"value\":1.10,\"ttl_ms\":3.6e6}\n").expect(0).stderr, "");
     assert_eq!(cluster.cli(&["get", "7"]).expect(0).stdout, "1.10");
     load("key,value,ttl_ms\nc,1,500000.0\nd,1,5.000\n").expect(65).stderr_has(&["rejected line 3"]);

@@ -221,7 +221,11 @@ impl User {
     pub fn check_update(&self, update: &WriteRequest) -> Result<()> {
         let transaction = match update {
             WriteRequest::Transaction(transaction) => transaction,
-            WriteRequest::Grant(_) | WriteRequest::GrantWithId(..) | WriteRequest::KeepAlive(_) | WriteRequest::Revoke(_) | WriteRequest::Signal(_) => {
+            WriteRequest::Grant(_)
+            | WriteRequest::GrantWithId(..)
+            | WriteRequest::KeepAlive(_)
+            | WriteRequest::Revoke(_)
+            | WriteRequest::Signal(_) => {
                 return self.check_writer();
             }
             WriteRequest::Pin { .. } | WriteRequest::Unpin(_) => return self.check_reader(),

@@ -61,7 +61,9 @@ impl Estimate<'_> {
                     self.charge(READ * keys.len())
                 }
                 Ok((_, ReadRequest::Lease(lease))) => self.lease(lease),
-                Ok((_, ReadRequest::Range(query))) => (query.range.is_empty() || query.range.single_key().is_some()).then_some(()),
+                Ok((_, ReadRequest::Range(query))) => {
+                    (query.range.is_empty() || query.range.single_key().is_some()).then_some(())
+                }
                 Ok((_, ReadRequest::Events(query))) => {
                     let behind = self.machine.applied.0.saturating_sub(query.from.revision.0);
                     self.machine.history.span().and_then(|_| self.reads(behind))
@@ -125,7 +127,9 @@ impl Estimate<'_> {
 
     fn conditions(&mut self, conditions: &[Condition]) -> Option<()> {
         conditions.iter().try_for_each(|condition| match condition {
-            Condition::Unchanged(range, _) | Condition::Compare(range, ..) if range.single_key().is_none() => self.range(range),
+            Condition::Unchanged(range, _) | Condition::Compare(range, ..) if range.single_key().is_none() => {
+                self.range(range)
+            }
             _ => Some(()),
         })
     }

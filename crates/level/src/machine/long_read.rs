@@ -18,7 +18,9 @@ use super::{
     transaction::{Failure, separate},
 };
 use crate::{
-    api::{Error, KeyRange, ReadResponse, Revision, ScanPage, UserId, Value, Versioned, history::RangePage, limits::within},
+    api::{
+        Error, KeyRange, ReadResponse, Revision, ScanPage, UserId, Value, Versioned, history::RangePage, limits::within,
+    },
     machine::command::{QueryReply, encode_answer, encode_found},
 };
 

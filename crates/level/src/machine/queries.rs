@@ -104,7 +104,11 @@ impl LevelMachine {
         match at {
             None => Ok(Revision(self.applied.0)),
             Some(revision) if self.pins.is_readable(revision.0) => Ok(revision),
-            Some(revision) if self.history.span().is_some_and(|(floor, _)| (floor..=self.applied.0).contains(&revision.0)) => Ok(revision),
+            Some(revision)
+                if self.history.span().is_some_and(|(floor, _)| (floor..=self.applied.0).contains(&revision.0)) =>
+            {
+                Ok(revision)
+            }
             Some(revision) => Err(Error::SnapshotGone(revision)),
         }
     }
@@ -152,7 +156,9 @@ impl LevelMachine {
                     let remaining = lease.deadline.since(self.expiry.probable_time());
                     (LeaseId(id), LeaseStatus { ttl: lease.ttl, remaining, keys: Vec::new() })
                 };
-                ReadResponse::Leases(leases.take(self.options.limits.page_entries_max.min(limit as usize)).map(status).collect())
+                ReadResponse::Leases(
+                    leases.take(self.options.limits.page_entries_max.min(limit as usize)).map(status).collect(),
+                )
             }
             ReadRequest::TimesToLive(keys) => {
                 ReadResponse::TimesToLive(self.times_to_live(at, &keys, self.expiry.probable_time())?)

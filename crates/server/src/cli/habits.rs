@@ -31,10 +31,12 @@ const HABITS: [(&str, &str, &str); 18] = [
 /// Replaces a usage error if the command line is another tool's way to do something.
 pub(super) fn explain(error: Error, args: &[OsString]) -> Error {
     let Some(at) = values::command_at(args).filter(|_| error.use_stderr()) else { return error };
-    let has = |word: &str| args[at + 1..].iter().any(|arg| arg.to_str().and_then(|arg| arg.split('=').next()) == Some(word));
+    let has =
+        |word: &str| args[at + 1..].iter().any(|arg| arg.to_str().and_then(|arg| arg.split('=').next()) == Some(word));
     let habit = HABITS.iter().find(|(name, word, _)| args[at] == **name && (word.is_empty() || has(word)));
     let Some((name, word, equivalent)) = habit else { return error };
-    let text = format!("`coracle {}` is not a command; use `coracle {equivalent}`", format!("{name} {word}").trim_end());
+    let text =
+        format!("`coracle {}` is not a command; use `coracle {equivalent}`", format!("{name} {word}").trim_end());
     Cli::command().error(ErrorKind::InvalidSubcommand, text)
 }
 

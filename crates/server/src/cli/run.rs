@@ -5,8 +5,8 @@ use super::{Cli, Command, config, manual};
 use crate::commands::certs;
 use crate::{
     commands::{
-        bench, demo, health, history, keys, lease, lock, members, presence, records, recovery, scan, space, status, top, txn, user, verify,
-        watch,
+        bench, demo, health, history, keys, lease, lock, members, presence, records, recovery, scan, space, status,
+        top, txn, user, verify, watch,
     },
     common::exit::Outcome,
     serve,

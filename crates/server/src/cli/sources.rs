@@ -129,7 +129,8 @@ fn from_environment(options: &[Arg], variables: Variables<'_>) -> Result<Vec<(Se
 
 fn from_file(options: &[Arg], file: &Path) -> Result<Vec<(Setting, String)>, Error> {
     let place = file.display();
-    let text = fs::read(file).and_then(|bytes| io::read_to_string(&crate::common::input::without_mark(bytes.into())[..]));
+    let text =
+        fs::read(file).and_then(|bytes| io::read_to_string(&crate::common::input::without_mark(bytes.into())[..]));
     let text = text.map_err(|error| invalid(format!("could not read {place}: {error}")))?;
     let table = text
         .parse::<Table>()

@@ -2,7 +2,10 @@
 
 use std::time::Instant;
 
-use coracle::{client::ClusterError, level::{Error, ReadAt, store::Kv}};
+use coracle::{
+    client::ClusterError,
+    level::{Error, ReadAt, store::Kv},
+};
 use serde_json::json;
 
 use crate::common::{
@@ -16,9 +19,15 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
     // This linearizable read needs no role.
     match client.data_size().await {
         Ok(_) => {}
-        Err(ClusterError::Call(Error::Unsupported(_))) => _ = client.contains_many(ReadAt::Linearizable, Vec::new()).await?,
+        Err(ClusterError::Call(Error::Unsupported(_))) => {
+            _ = client.contains_many(ReadAt::Linearizable, Vec::new()).await?
+        }
         Err(error) => return Err(error.into()),
     }
     let millis = started.elapsed().as_millis();
-    out::result(cluster, json!({ "healthy": true, "took_ms": millis }), format_args!("healthy: a quorum responded in {millis} ms"))
+    out::result(
+        cluster,
+        json!({ "healthy": true, "took_ms": millis }),
+        format_args!("healthy: a quorum responded in {millis} ms"),
+    )
 }

@@ -122,7 +122,8 @@ pub(crate) fn part_of(path: &Path) -> PathBuf {
 fn through_links(path: &Path) -> PathBuf {
     /// Linux's limit, which also ends a cycle.
     const LINKS_MAX: usize = 40;
-    let targets = std::iter::successors(Some(path.to_owned()), |link| Some(parent(link).join(fs::read_link(link).ok()?)));
+    let targets =
+        std::iter::successors(Some(path.to_owned()), |link| Some(parent(link).join(fs::read_link(link).ok()?)));
     targets.take(LINKS_MAX).last().unwrap_or_default()
 }
 

@@ -16,5 +16,7 @@ pub(super) fn command(words: &[OsString]) -> Option<Command> {
 }
 
 pub(super) fn start(command: &mut Command) -> Outcome<Child> {
-    command.spawn().map_err(|error| Failure::io(format_args!("could not run {}", command.get_program().display()), &error))
+    command
+        .spawn()
+        .map_err(|error| Failure::io(format_args!("could not run {}", command.get_program().display()), &error))
 }

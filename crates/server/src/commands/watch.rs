@@ -7,7 +7,10 @@ use coracle::level::{Change, KeyRange, Revision, handle::WatchEvent};
 use serde_json::{Value as Json, json};
 
 use crate::{
-    commands::{options::{KEY_HELP, Notation}, program},
+    commands::{
+        options::{KEY_HELP, Notation},
+        program,
+    },
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
@@ -69,7 +72,9 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: WatchArgs) -> Outcome {
                 for change in &changes.changes {
                     match program::command(args.key_and_command().1) {
                         Some(command) => react(command, changes.revision, change).await?,
-                        None => out::result(cluster, as_json(changes.revision, change), line(changes.revision, change))?,
+                        None => {
+                            out::result(cluster, as_json(changes.revision, change), line(changes.revision, change))?
+                        }
                     }
                 }
             }

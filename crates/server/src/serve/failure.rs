@@ -7,7 +7,10 @@ use coracle::{
     core::{ConfigError, Fatal},
 };
 
-use super::{next_steps::{self, Steps}, notify};
+use super::{
+    next_steps::{self, Steps},
+    notify,
+};
 use crate::{
     common::{
         exit::{Code, Failure, Outcome, start_code},

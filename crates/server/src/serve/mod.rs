@@ -12,9 +12,18 @@ pub(crate) mod open_files;
 mod tls;
 pub(crate) mod written;
 
-use std::{io::{self, IsTerminal}, net::SocketAddr, thread};
+use std::{
+    io::{self, IsTerminal},
+    net::SocketAddr,
+    thread,
+};
 
-use coracle::{BootstrapControl, Builder, JoinRole, Node, NodeStatus, level::store::{Limits, SessionLimits}, storage::Durability, transport::Route};
+use coracle::{
+    BootstrapControl, Builder, JoinRole, Node, NodeStatus,
+    level::store::{Limits, SessionLimits},
+    storage::Durability,
+    transport::Route,
+};
 use coracle_discovery::Discovery;
 use coracle_service::{Port, Server};
 use serde_json::{Value as Json, json};

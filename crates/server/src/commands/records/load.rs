@@ -114,8 +114,15 @@ pub(crate) async fn load(cluster: &ClusterArgs, args: LoadArgs) -> Outcome {
     let state = StateFile(args.resume);
     let progress: Progress = state.read()?.unwrap_or_default();
     let level = connect::level(cluster)?;
-    let mut load =
-        Load { level, state, progress, spool: Spool::default(), repeats: Repeats::default(), rejections: Vec::new(), bar: progress::of_file(bytes) };
+    let mut load = Load {
+        level,
+        state,
+        progress,
+        spool: Spool::default(),
+        repeats: Repeats::default(),
+        rejections: Vec::new(),
+        bar: progress::of_file(bytes),
+    };
     let loaded = load.store_all(&mut records, &name).await;
     let Load { level, state, progress: Progress { stored, rejected, .. }, spool, repeats, rejections, bar } = load;
     bar.finish_and_clear();

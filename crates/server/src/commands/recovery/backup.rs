@@ -80,7 +80,9 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
             .await?
         }
         None => copy(cluster, file.as_deref()).await.map_err(|failure| match failure.code {
-            Code::Unavailable => failure.note("Without a quorum, stop a surviving node and run `coracle backup FILE --from DIRECTORY`."),
+            Code::Unavailable => {
+                failure.note("Without a quorum, stop a surviving node and run `coracle backup FILE --from DIRECTORY`.")
+            }
             _ => failure,
         })?,
     };

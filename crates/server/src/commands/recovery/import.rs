@@ -25,7 +25,8 @@ use crate::{
     common::{
         connect::{self, ClusterArgs},
         exit::{Code, Failure, Outcome},
-        out, parse::{self, HTTPS},
+        out,
+        parse::{self, HTTPS},
     },
 };
 

@@ -504,7 +504,8 @@ impl KillableServer {
         runtime.spawn(async move {
             let access = AccessControl::new(kv, None).unwrap();
             let (security, node) = (PortSecurity::plaintext(false), Arc::new(FakeNode::default()));
-            crate::grpc::serve(listener, &security, access, node, None, ApiLimits::default(), std::future::pending()).await;
+            crate::grpc::serve(listener, &security, access, node, None, ApiLimits::default(), std::future::pending())
+                .await;
         });
         KillableServer { address, runtime }
     }
