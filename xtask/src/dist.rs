@@ -32,7 +32,7 @@ pub(crate) struct Options {
 
 /// Directories that differ between the tarball and the Debian package.
 struct Layout {
-    /// Where `bin` and `share` are once installed.
+    /// The installation prefix for `bin` and `share`.
     prefix: &'static str,
     /// Zsh's completion directory, relative to the prefix.
     zsh: &'static str,

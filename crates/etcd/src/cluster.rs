@@ -7,7 +7,7 @@ use crate::{error::Result, method, pb, store::Store};
 /// The etcd version whose behavior clients may assume.
 pub(crate) const VERSION: &str = "3.6.0";
 
-/// What each response says about the node.
+/// The node details in each response header.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster's ID.

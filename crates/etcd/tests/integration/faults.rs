@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 
 use crate::common::{Etcd, Watch, all, bytes, compact, put, range, revision, watch_all};
 
-/// What the clients have seen of one counter, whose value always equals its version.
+/// The clients' observations of one counter, whose value always equals its version.
 #[derive(Default)]
 struct Shared {
     nodes: Mutex<HashMap<usize, Etcd>>,

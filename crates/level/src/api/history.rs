@@ -14,7 +14,7 @@ pub const LEASE_EXISTS: &str = "lease already exists";
 /// The reason in [`Error::Rejected`](crate::Error::Rejected) if there is no history to compact.
 pub const HISTORY_DISABLED: &str = "history is disabled; enable it with `coracle history enable`";
 
-/// How much history a cluster keeps. Writes compact whatever exceeds either limit.
+/// History retention limits. Writes compact whatever exceeds either limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retention {
     /// Default: one hour.
@@ -66,7 +66,7 @@ pub struct Record {
     pub lease: Option<LeaseId>,
 }
 
-/// What a [`RangeQuery`] sorts by. Ties are in ascending key order.
+/// The sort key of a [`RangeQuery`]. Ties are in ascending key order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SortBy {
     /// The key.
@@ -225,7 +225,7 @@ impl Position {
 pub struct EventQuery {
     /// The keys.
     pub range: KeyRange,
-    /// Where to start.
+    /// The start position.
     pub from: Position,
     /// Whether to return the new values' bytes.
     pub values: bool,
@@ -251,7 +251,7 @@ pub struct Event {
 pub struct EventPage {
     /// The changes, in order.
     pub events: Vec<Event>,
-    /// Where to continue.
+    /// The start position of the next page.
     pub next: Position,
     /// Whether the node may already have later changes.
     pub more: bool,

@@ -1,4 +1,4 @@
-//! What Sentinel and Cluster clients learn about the nodes.
+//! Node discovery for Sentinel and Cluster clients.
 
 use std::{future::pending, net::SocketAddr, sync::Arc};
 

@@ -52,7 +52,7 @@ const MARKS_PER_RETENTION: u32 = 32;
 /// Approximate size of a change's rows, apart from its key and its replaced value.
 const CHANGE_BYTES: usize = 48;
 
-/// What a change did to its key.
+/// A change's effect on its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Created,

@@ -120,7 +120,7 @@ pub(in crate::machine) struct RangeRead {
     counting: Counting,
 }
 
-/// What remains to be done for a count.
+/// The remaining work for a count.
 enum Counting {
     Done,
     /// These keys are not included yet.
