@@ -17,10 +17,11 @@ use crate::{
     compat::{self, explain_unsupported},
     failure::Failure,
     pb::{
-        self, bootstrap_client::BootstrapClient, cluster_client::ClusterClient,
-        key_value_store_client::KeyValueStoreClient, kv_client::KvClient, maintenance_client::MaintenanceClient,
-        metadata_client::MetadataClient, monitoring_client::MonitoringClient, space_client::SpaceClient,
-        store_client::StoreClient, users_client::UsersClient, verification_client::VerificationClient,
+        self, authentication_client::AuthenticationClient, bootstrap_client::BootstrapClient,
+        cluster_client::ClusterClient, key_value_store_client::KeyValueStoreClient, kv_client::KvClient,
+        maintenance_client::MaintenanceClient, metadata_client::MetadataClient, monitoring_client::MonitoringClient,
+        space_client::SpaceClient, store_client::StoreClient, users_client::UsersClient,
+        verification_client::VerificationClient,
     },
     pipeline::{ANSWERS_BYTES_MAX, Pipeline},
     routing::AttemptResult,
@@ -96,6 +97,7 @@ impl Endpoint {
     }
 
     stubs! {
+        authentication: AuthenticationClient,
         bootstrap: BootstrapClient,
         cluster: ClusterClient,
         key_value_store: KeyValueStoreClient,

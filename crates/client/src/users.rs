@@ -11,7 +11,7 @@ impl Client {
     /// Lists the users, sorted by name.
     ///
     /// # Errors
-    /// [`ClusterError::Call`], as for a read. All user management calls require the admin role.
+    /// [`ClusterError::Call`], as for a read. Managing other users requires the admin role.
     pub async fn users(&self) -> Result<Vec<pb::User>, ClusterError> {
         let listed = self.operate(RequestKind::Read, Target::Leader, |node| async move {
             node.users().list(pb::ListUsersRequest {}).await
@@ -56,5 +56,29 @@ impl Client {
             async move { node.users().remove(request).await }
         });
         removed.await.map(drop)
+    }
+
+    /// Changes the password that this client authenticates with. Further requests need a client with the new password.
+    ///
+    /// # Errors
+    /// [`ClusterError::Refused`] if the password is too short. Otherwise as for a write.
+    pub async fn change_password(&self, password: &str) -> Result<(), ClusterError> {
+        let changed = self.operate(RequestKind::NonIdempotent, Target::Leader, |node| {
+            let request = pb::ChangePasswordRequest { password: password.to_owned() };
+            async move { node.authentication().change_password(request).await }
+        });
+        changed.await.map(drop)
+    }
+
+    /// Removes all users, which disables authentication until the next user is added.
+    ///
+    /// # Errors
+    /// As for a write.
+    pub async fn disable_authentication(&self) -> Result<(), ClusterError> {
+        // A retry could remove users that were added after the first attempt.
+        let disabled = self.operate(RequestKind::NonIdempotent, Target::Leader, |node| async move {
+            node.authentication().disable(pb::DisableAuthenticationRequest {}).await
+        });
+        disabled.await.map(drop)
     }
 }

@@ -107,7 +107,9 @@ const VERSION: u8 = 1;
 /// Format 7 adds procedures to the key-value store, and collections whose elements it garbage-collects.
 ///
 /// Format 8 adds MVCC history, range queries, comparisons and chosen lease IDs to the key-value store.
-pub const FORMAT_MAX: u32 = 8;
+///
+/// Format 9 adds the backup role, and key-value commands that replace a password and remove all users.
+pub const FORMAT_MAX: u32 = 9;
 
 /// Marks the list in [`Membership::changes`] that holds the cluster format. Lists of nodes are sorted, so none of them
 /// continues after this ID.

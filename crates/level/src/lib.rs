@@ -49,7 +49,7 @@ pub use crate::{
 
 /// Users, roles and permission checks.
 pub mod auth {
-    pub use crate::api::{User, UserChange, UserCommand, UserId, UserRole, UserTable, Users};
+    pub use crate::api::{PasswordChange, User, UserChange, UserCommand, UserId, UserRole, UserTable, Users};
 }
 
 /// Key and value encodings for a typed [`Sublevel`].

@@ -80,6 +80,8 @@ string_enum! {
         Write = "write",
         /// Access all keys and administer the cluster.
         Admin = "admin",
+        /// Take backups.
+        Backup = "backup",
     }
 }
 

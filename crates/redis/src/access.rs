@@ -4,7 +4,7 @@ use std::{fmt, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use coracle_level::{KeyRange, Result, auth::User, store::Kv};
+use coracle_level::{Error, KeyRange, Result, auth::User, store::Kv};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -30,8 +30,14 @@ pub trait Login: Send + Sync {
     /// Authenticates the client by its credentials or, without them, by its connection, such as a client certificate.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`](coracle_level::Error::Unauthenticated) with a reason to show to the client.
+    /// [`Error::Unauthenticated`] with a reason to show to the client.
     async fn log_in(&self, credentials: Option<&Credentials>) -> Result<Arc<dyn Rights>>;
+
+    /// Reports malformed credentials, or a command that failed with `NOAUTH`, for an audit log.
+    fn unauthenticated(&self, _error: &Error) {}
+
+    /// Reports the name of a command that failed with `NOPERM`, for an audit log.
+    fn denied(&self, _command: &str) {}
 }
 
 /// An authenticated client's permissions.
@@ -42,7 +48,7 @@ pub trait Rights: Send + Sync {
     /// Returns the user with its current roles. This must be fast: it is called for every read and pub/sub message.
     ///
     /// # Errors
-    /// [`Error::Unauthenticated`](coracle_level::Error::Unauthenticated) if the client's access has been revoked.
+    /// [`Error::Unauthenticated`] if the client's access has been revoked.
     fn user(&self) -> Result<Arc<User>>;
 }
 

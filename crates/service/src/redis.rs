@@ -10,10 +10,11 @@ use coracle::{
     Detail, Node,
     client::Credentials,
     core::MemberRole,
-    level::{Result, auth::User, store::Kv},
+    level::{Error, Result, auth::User, store::Kv},
 };
 use coracle_redis::{Member, Options, Resources, Rights, Server, Status, Stream, Topology};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::oneshot,
@@ -21,7 +22,7 @@ use tokio::{
 
 use crate::{
     admin::LocalNode,
-    auth::{AccessControl, Caller},
+    auth::{AccessControl, Audit, Caller},
     listener::{Peer, PortSecurity, ServingTask},
 };
 
@@ -164,7 +165,8 @@ impl coracle_redis::Gate for Gate {
             Ok(stream) => Box::new(stream),
             Err(socket) => Box::new(socket),
         };
-        (stream, Box::new(Login { access: self.access.clone(), peer }))
+        let audit = Mutex::new(self.access.audit.of(&peer, None));
+        (stream, Box::new(Login { access: self.access.clone(), peer, audit }))
     }
 }
 
@@ -172,6 +174,8 @@ impl coracle_redis::Gate for Gate {
 struct Login {
     access: AccessControl,
     peer: Peer,
+    /// Names the user who authenticated last.
+    audit: Mutex<Audit>,
 }
 
 #[tonic::async_trait]
@@ -181,13 +185,28 @@ impl coracle_redis::Login for Login {
             user: user.clone(),
             password: password.clone(),
         });
-        Ok(Arc::new(self.access.log_in(&self.peer, credentials.as_ref()).await?))
+        let caller = match &credentials {
+            Some(credentials) => self.access.log_in(&self.peer, Some(credentials)).await?,
+            // The port tries this before it reads `AUTH`, so a failure is normal.
+            None => self.access.try_log_in(&self.peer, None).await?,
+        };
+        *self.audit.lock() = caller.audit().clone();
+        Ok(Arc::new(caller))
+    }
+
+    fn unauthenticated(&self, error: &Error) {
+        self.audit.lock().check_login(error);
+    }
+
+    fn denied(&self, command: &str) {
+        self.audit.lock().denied(command);
     }
 }
 
 impl Rights for Caller {
     fn kv(&self) -> Arc<dyn Kv> {
-        Caller::kv(self)
+        // The port reports denied commands itself, because most never reach this store.
+        self.kv_with(None)
     }
 
     fn user(&self) -> Result<Arc<User>> {

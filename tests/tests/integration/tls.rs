@@ -1,11 +1,12 @@
 //! A cluster with TLS, and nodes that it rejects.
 
-use std::path::PathBuf;
+use std::{fs, path::PathBuf};
 
 use coracle_tests::{
     certs::{create as create_certs, set_certificate},
     cluster::Cluster,
     node::Node,
+    wait::wait_until,
 };
 
 /// Starts three nodes with TLS. Also returns the directory of their certificates.
@@ -42,6 +43,16 @@ fn cluster_with_tls_serves_and_adds_a_node() {
     cluster.nodes[fourth].start();
     cluster.nodes[fourth].expect_ready();
     cluster.wait_for_voters(&[0, 1, 2, fourth]);
+
+    // Replacing the CA under running nodes closes their connections, and they reconnect with the new certificates.
+    let other = cluster.folder().join("other");
+    create_certs(&other, &["127.0.0.1"]);
+    for name in ["127.0.0.1.key", "127.0.0.1.pem", "ca.pem"] {
+        fs::copy(other.join(name), folder.join(name)).unwrap();
+    }
+    wait_until("a connection is closed", || cluster.nodes.iter().any(|node| node.log().contains("no longer trusted")));
+    cluster.cli(&["put", "ca", "new", "--timeout", "60s"]).expect(0);
+
     cluster.kill_all();
     cluster.restart_all();
     assert_eq!(cluster.cli(&["get", "boat"]).expect(0).stdout.trim(), "coracle");

@@ -18,7 +18,7 @@ use crate::api::{
 pub struct UserId(pub u64);
 
 impl UserId {
-    /// An unauthenticated client. It has full access until the first user is added, and none afterwards.
+    /// An unauthenticated client. It has full access while there are no users, and none otherwise.
     pub const ANYONE: UserId = UserId(0);
     /// The application that embeds the node or store. It always has full access.
     pub const PROGRAM: UserId = UserId(u64::MAX);
@@ -34,6 +34,8 @@ pub enum UserRole {
     Write(Bytes),
     /// Allows everything, including user and cluster administration.
     Admin,
+    /// Allows taking backups, which contain all keys and credential hashes. Requires cluster format 9.
+    Backup,
 }
 
 /// A user account. The store holds only credential hashes; the server verifies them.
@@ -89,6 +91,24 @@ impl fmt::Debug for UserChange {
     }
 }
 
+/// A user's change to their own password.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PasswordChange {
+    /// The user name.
+    pub name: String,
+    /// Stored hash of the password that the user authenticated with.
+    pub old: String,
+    /// Salted hash of the new password.
+    pub new: String,
+}
+
+/// Omits the hashes, like [`User`].
+impl fmt::Debug for PasswordChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PasswordChange").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
 /// A user administration command. All commands are idempotent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -106,6 +126,12 @@ pub enum UserCommand {
         /// The user name.
         name: String,
     },
+    /// Replaces a user's password, unless it was changed or the user was removed in the meantime.
+    ///
+    /// This command and the one below require cluster format 9.
+    ReplacePassword(PasswordChange),
+    /// Removes every user like [`UserCommand::Remove`], which disables authentication.
+    RemoveAll,
 }
 
 /// Users by name.
@@ -124,7 +150,7 @@ pub trait Users: Send + Sync {
     /// Waits until the table's version differs from `version`.
     async fn changed(&self, version: u64);
 
-    /// Executes a user administration command. The caller must first check that its client is an admin.
+    /// Executes a user administration command. The caller must first authorize its client.
     async fn administer(&self, command: UserCommand) -> Result<()>;
 
     /// Returns a store that acts on a user's behalf. Every replica checks each write against the user's roles at that
@@ -152,7 +178,7 @@ impl User {
         self.roles.iter().any(|role| match role {
             UserRole::Admin => true,
             UserRole::Write(prefix) => prefix.is_empty(),
-            UserRole::Read(_) => false,
+            UserRole::Read(_) | UserRole::Backup => false,
         })
     }
 
@@ -162,6 +188,7 @@ impl User {
             UserRole::Admin => true,
             UserRole::Write(prefix) => covers(prefix),
             UserRole::Read(prefix) => !is_write && covers(prefix),
+            UserRole::Backup => false,
         })
     }
 
@@ -279,7 +306,7 @@ impl User {
     /// # Errors
     /// Same as [`User::check_keys`].
     pub fn check_reader(&self) -> Result<()> {
-        if self.roles.is_empty() { Err(denied(false)) } else { Ok(()) }
+        if self.may(false, |_| true) { Ok(()) } else { Err(denied(false)) }
     }
 
     /// Checks that the user may send a read request. A lease's keys are known only from the response, so the caller

@@ -8,7 +8,7 @@ use coracle_core::{Index, Membership};
 use coracle_storage::{KvStore, Result};
 
 use super::{LevelMachine, layout, size};
-use crate::api::{Condition, Error, Expiry, Step, WriteRequest};
+use crate::api::{Condition, Error, Expiry, Step, UserCommand, UserRole, WriteRequest};
 
 /// First format with conditional updates, expiry, leases, replicated pins and watches.
 pub(super) const UPDATES: u32 = 2;
@@ -30,6 +30,8 @@ pub(super) const MASS_EXPIRY: u32 = 5;
 pub(super) const PROCEDURES: u32 = 7;
 /// First format with MVCC history, range steps, comparisons and chosen lease IDs.
 pub(super) const HISTORY: u32 = 8;
+/// First format with the user commands that [`needs_accounts`] looks for.
+pub(super) const ACCOUNTS: u32 = 9;
 /// Key of the row, and its kind.
 pub(super) const ROW: u8 = b'f';
 
@@ -81,6 +83,15 @@ pub(super) fn needs_history(update: &WriteRequest) -> bool {
         WriteRequest::Transaction(it) => compares(&it.conditions) || it.then.iter().chain(&it.otherwise).any(is_new),
         WriteRequest::Effects(effects) => compares(&effects.conditions),
         update => matches!(update, WriteRequest::GrantWithId(..) | WriteRequest::History(_)),
+    }
+}
+
+/// Returns whether replicas of format 8 cannot decode a user command.
+pub(super) fn needs_accounts(command: &UserCommand) -> bool {
+    match command {
+        UserCommand::Set { change, .. } => change.roles.iter().flatten().any(|role| *role == UserRole::Backup),
+        UserCommand::Remove { .. } => false,
+        UserCommand::ReplacePassword(_) | UserCommand::RemoveAll => true,
     }
 }
 

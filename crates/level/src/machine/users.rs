@@ -25,8 +25,8 @@ use super::{
 };
 use crate::{
     api::{
-        Error, Expiry, IdempotencyKey, Limits, User, UserChange, UserCommand, UserId, UserRole, UserTable,
-        WriteRequest,
+        Error, Expiry, IdempotencyKey, Limits, PasswordChange, User, UserChange, UserCommand, UserId, UserRole,
+        UserTable, WriteRequest,
         limits::{expiries, within},
     },
     machine::{
@@ -134,20 +134,29 @@ impl Users {
         self.publish();
     }
 
-    /// Executes a command about users. Returns the ID of the user that it has changed or removed.
-    fn administer(
-        &mut self,
-        index: u64,
-        command: UserCommand,
-        batch: &mut Batch,
-    ) -> crate::api::Result<Option<UserId>> {
+    /// Executes a command about users. Returns the IDs of the users that it has changed or removed.
+    fn administer(&mut self, index: u64, command: UserCommand, batch: &mut Batch) -> crate::api::Result<Vec<UserId>> {
         let (name, user) = match command {
             UserCommand::Set { name, change } => {
                 let user = self.changed(index, &name, change)?;
                 (name, Some(user))
             }
-            UserCommand::Remove { name } if !self.table.contains_key(&name) => return Ok(None),
+            UserCommand::Remove { name } if !self.table.contains_key(&name) => return Ok(Vec::new()),
             UserCommand::Remove { name } => (name, None),
+            UserCommand::ReplacePassword(PasswordChange { name, old, new }) => {
+                let stored = self.table.get(&name).and_then(|user| user.password.as_ref());
+                if stored != Some(&old) && stored != Some(&new) {
+                    return Err(Error::Rejected("the password was changed, or the user was removed".to_owned()));
+                }
+                let user = self.changed(index, &name, UserChange { password: Some(new), ..UserChange::default() })?;
+                (name, Some(user))
+            }
+            UserCommand::RemoveAll => {
+                let removed = self.table.values().map(|user| user.id).collect();
+                self.table.keys().for_each(|name| batch.set_table(|| (user_key(name), None)));
+                self.set_table(UserTable::new());
+                return Ok(removed);
+            }
         };
         let mut table = UserTable::clone(&self.table);
         let before = table.remove(&name);
@@ -165,7 +174,7 @@ impl Users {
         }
         batch.set_table(|| (user_key(&name), user.map(|user| encode_user(&user))));
         self.set_table(table);
-        Ok(before.map(|user| user.id))
+        Ok(before.iter().map(|user| user.id).collect())
     }
 
     /// Returns a user after a change.
@@ -213,13 +222,20 @@ impl LevelMachine {
         let reply = if self.format < format::USERS {
             Err(format::unsupported("users"))
         } else {
-            let command = command::decode_user_command(data);
-            command.and_then(|command| self.users.administer(index, command, &mut self.batch))
+            command::decode_user_command(data).and_then(|command| {
+                if self.format < format::ACCOUNTS && format::needs_accounts(&command) {
+                    let why = format!("this change requires cluster format {}; upgrade all members", format::ACCOUNTS);
+                    return Err(Error::Unsupported(why));
+                }
+                self.users.administer(index, command, &mut self.batch)
+            })
         };
-        match reply {
-            Ok(Some(user)) if self.users.is_removed(user) => self.release_all_of(user),
-            Ok(Some(user)) => self.expiry.leases.forget_writable(user),
-            Ok(None) | Err(_) => {}
+        for &user in reply.iter().flatten() {
+            if self.users.is_removed(user) {
+                self.release_all_of(user);
+            } else {
+                self.expiry.leases.forget_writable(user);
+            }
         }
         encode_administered(&reply.map(drop))
     }

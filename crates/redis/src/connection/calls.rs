@@ -125,6 +125,11 @@ impl Calls {
         self.calls.front().filter(|call| !call.is_muted)?.spec
     }
 
+    /// Returns the name of the command that the next reply belongs to.
+    pub(super) fn next_name(&self) -> Option<&'static str> {
+        Some(self.calls.front()?.spec?.name)
+    }
+
     pub(super) fn has_writes(&self) -> bool {
         self.writes > 0
     }
@@ -132,11 +137,7 @@ impl Calls {
     /// Records the next reply. Returns whether to send it.
     pub(super) fn finish(&mut self, node: &Shared, reply: &Reply, now: Instant) -> bool {
         self.taken += 1;
-        let error = match reply {
-            Reply::Error(text) | Reply::Refusal(text) => Some(text.as_bytes()),
-            Reply::Encoded(bytes) => bytes.strip_prefix(b"-"),
-            _ => None,
-        };
+        let error = reply.error_text();
         if let Some(error) = error {
             node.stats.record_error(error);
         }

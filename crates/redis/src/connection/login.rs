@@ -62,6 +62,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
+    /// Tells the gate if the next reply denies access. Scripts can return any text, so it is not passed on.
+    pub(super) fn report_denial(&self, reply: &Reply) {
+        let (Some(error), Some(login)) = (reply.error_text(), &self.login) else { return };
+        if error.starts_with(b"NOPERM ") {
+            login.denied(self.calls.next_name().unwrap_or("unknown"));
+        } else if error.starts_with(b"NOAUTH ")
+            && let Some(error) = self.denied.clone().or_else(|| self.node.caller.access.user().err())
+        {
+            login.unauthenticated(&error);
+        }
+    }
+
     /// Executes AUTH.
     pub(super) async fn auth(&mut self, mut args: Arguments<'_>) -> Result<(), Reply> {
         match (args.next().cloned(), args.next().cloned(), args.len()) {
@@ -86,6 +98,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         let user = user.unwrap_or(Bytes::from_static(DEFAULT_USER.as_bytes()));
         let (Ok(user), Ok(password)) = (String::from_utf8(user.into()), String::from_utf8(password.into())) else {
+            if let Some(login) = &self.login {
+                login.unauthenticated(&Error::Unauthenticated("the credentials are not valid UTF-8".to_owned()));
+            }
             return Err(wrong());
         };
         self.log_in(Some(&Credentials { user, password })).await.map_err(|error| match error {

@@ -276,6 +276,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         while self.output.len() < bytes_max
             && let Some(reply) = self.flow.pop()
         {
+            self.report_denial(&reply);
             if self.calls.finish(&self.node, &reply, *now.get_or_insert_with(Instant::now)) {
                 reply.encode(self.session.protocol, &mut self.output);
             }

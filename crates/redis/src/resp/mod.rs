@@ -86,6 +86,15 @@ impl Reply {
         Reply::Refusal(text.into())
     }
 
+    /// Returns the code and message if the reply is an error.
+    pub(crate) fn error_text(&self) -> Option<&[u8]> {
+        match self {
+            Reply::Error(text) | Reply::Refusal(text) => Some(text.as_bytes()),
+            Reply::Encoded(bytes) => bytes.strip_prefix(b"-"),
+            _ => None,
+        }
+    }
+
     /// Returns a map with fixed keys.
     pub(crate) fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
         Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect())

@@ -25,6 +25,7 @@ use crate::common::{
 
 const ADD_HELP: &str = "\
 Roles: `read` can read and watch keys, `write` can also modify them, and `admin` can also manage users and the cluster.
+`backup` can only take backups, which contain all keys.
 read:PREFIX and write:PREFIX apply only to keys under PREFIX, which may contain \\xNN escapes.
 The first user must be an admin. Once it exists, every client must authenticate.
 
@@ -34,18 +35,24 @@ Examples:
   coracle --credentials ada.token user add bob --role read --password-file bob.password";
 
 const CHANGE_HELP: &str = "\
+Any user can change their own password by authenticating with the old one. Other changes require the admin role.
 --output can be the same file as --credentials: the old token stays there until the new one is valid. Don't use `> FILE` for this, because the shell truncates the file first.
 
 Examples:
   coracle --credentials ada.token user change ada --output ada.token
-  coracle --credentials ada.token user change web --role read:config/";
+  coracle --credentials ada.token user change web --role read:config/
+  coracle --credentials bob.credentials user change bob --password-file new.password";
+
+const DISABLE_HELP: &str = "\
+Every client then has full access, except that with --api-tls, remote clients need a certificate from the cluster's CA.
+The users' sessions are closed, and their leases can no longer be renewed. Adding a user enables authentication again.";
 
 const RECOVER_HELP: &str = "\
 Run this on a node's machine, with access to its data directory. The node must be running, and the cluster must have a leader.
 The user is given the `admin` role and new credentials, and is created if necessary.
 
 Example:
-  coracle user recover ada --dir /var/lib/coracle/coracle-data --endpoints 127.0.0.1:9590 --output ada.token";
+  coracle user recover ada --dir /var/lib/coracle/coracle-data --endpoints 10.0.0.1:9590 --tls-ca /etc/coracle/ca.pem --output ada.token";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum User {
@@ -62,6 +69,13 @@ pub(crate) enum User {
     },
     /// List users
     List,
+    /// Disable authentication by removing all users
+    #[command(after_help = DISABLE_HELP)]
+    DisableAuth {
+        /// Confirm the removal, which cannot be undone
+        #[arg(long)]
+        yes: bool,
+    },
     /// Regain admin access after all admin credentials are lost
     #[command(after_help = RECOVER_HELP)]
     Recover {
@@ -79,8 +93,8 @@ pub(crate) enum User {
 pub(crate) struct UserArgs {
     /// User name
     pub(crate) name: String,
-    /// Role to grant: read, write, admin, read:PREFIX or write:PREFIX. Repeat for several roles. Replaces the existing
-    /// roles
+    /// Role to grant: read, write, backup, admin, read:PREFIX or write:PREFIX. Repeat for several roles. Replaces the
+    /// existing roles
     #[arg(long = "role", value_name = "ROLE", value_parser = parse_role)]
     pub(crate) roles: Vec<pb::UserRole>,
     #[command(flatten)]
@@ -110,8 +124,8 @@ fn parse_role(text: &str) -> Result<pb::UserRole, String> {
     let role = pb::UserRole { right: right.to_owned(), prefix: text::bytes(prefix) };
     match role.right() {
         Some(pb::Right::Read | pb::Right::Write) => Ok(role),
-        Some(pb::Right::Admin) if right == text => Ok(role),
-        _ => Err("expected read, write, admin, read:PREFIX or write:PREFIX".to_owned()),
+        Some(pb::Right::Admin | pb::Right::Backup) if right == text => Ok(role),
+        _ => Err("expected read, write, backup, admin, read:PREFIX or write:PREFIX".to_owned()),
     }
 }
 
@@ -128,6 +142,13 @@ pub(crate) async fn run(cluster: &ClusterArgs, command: User) -> Outcome {
         User::List => {
             let users = connect::client(cluster)?.users().await?;
             out::result(cluster, users.iter().map(as_json).collect(), table(&users))
+        }
+        User::DisableAuth { yes: false } => {
+            Err(Failure::new(Code::Usage, "this removes all users; pass --yes to confirm").hint(DISABLE_HELP))
+        }
+        User::DisableAuth { yes: true } => {
+            connect::client(cluster)?.disable_authentication().await.map_err(failure)?;
+            out::result(cluster, json!({ "authentication": false }), "removed all users; authentication is disabled")
         }
         User::Recover { name, dir, credentials } => {
             let recovery = RecoveryToken::create(&dir).map_err(|error| match error.kind() {
@@ -164,15 +185,38 @@ async fn add(cluster: &ClusterArgs, args: UserArgs) -> Outcome {
 
 async fn change(cluster: &ClusterArgs, args: UserArgs) -> Outcome {
     let NewCredentials { token, output, password_file, certificate } = &args.credentials;
-    if args.roles.is_empty() && !token && output.is_none() && password_file.is_none() && certificate.is_none() {
+    let keeps_the_rest = args.roles.is_empty() && !token && output.is_none() && certificate.is_none();
+    if keeps_the_rest && password_file.is_none() {
         let failure = Failure::new(Code::Usage, "nothing to change");
         return Err(failure.hint("Pass --role, --token, --password-file or --certificate."));
     }
-    let client = connect::client(cluster)?;
+    let options = connect::options(cluster, cluster.timeout())?;
+    let is_own = matches!(&options.credentials, Some(Credentials::Password { user, .. }) if *user == args.name);
+    let client = connect::connect(&cluster.endpoints, options)?;
+    if let Some(file) = password_file.as_ref().filter(|_| is_own && keeps_the_rest) {
+        change_own_password(&client, &args.name, input::line(file)?).await?;
+        let name = args.name;
+        return out::result(cluster, json!({ "user": name, "token": null }), format_args!("{name} was changed"));
+    }
     find(&client, &args.name).await?;
     let change = Change::new(args.name, args.roles, &args.credentials, false)?;
     let changed = client.set_user(change.request.clone()).await.map_err(failure);
     change.finish(cluster, changed, "was changed")
+}
+
+async fn change_own_password(client: &Client, name: &str, password: String) -> Outcome {
+    let changed = client.change_password(&password).await;
+    // An admin can also set it on an older cluster, or after authenticating with NAME:TOKEN.
+    if let Err(ClusterError::Call(Error::PermissionDenied(_) | Error::Unsupported(_) | Error::Protocol(_))) = changed
+        && find(client, name).await.is_ok()
+    {
+        let request = pb::SetUserRequest { name: name.to_owned(), password: Some(password), ..Default::default() };
+        return client.set_user(request).await.map_err(failure);
+    }
+    changed.map_err(Failure::from).map_err(|failure| match failure.code {
+        Code::Unknown => failure.hint("The change may have taken effect; try the new password with `coracle status`."),
+        _ => failure,
+    })
 }
 
 /// Checks that there is a user with this name.
@@ -220,7 +264,7 @@ async fn recover(
         failures.push(format!("{endpoint}: {failure}"));
     }
     Err(Failure::new(code, format!("no node accepted the change: {}", failures.join("; ")))
-        .hint("--endpoints must include the client address of the node that owns this directory."))
+        .hint("--endpoints must include the client address of the node that owns this directory. If the node runs with --api-tls, also pass --tls-ca."))
 }
 
 /// Returns the failure of a change. The general one has the next step for changes of members.

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use coracle::level::{
     Error, Result,
-    auth::{User, UserId, UserTable},
+    auth::{User, UserId, UserRole, UserTable},
     store::Kv,
 };
 use parking_lot::Mutex;
 
-use super::{AccessControl, NEW_STATE_TIMEOUT, REFRESH_TIMEOUT, denied, store::CheckedKv};
+use super::{AccessControl, Audit, NEW_STATE_TIMEOUT, REFRESH_TIMEOUT, denied, store::CheckedKv};
 
 /// Client that has logged in. Clones are cheap, and share the roles that were read last.
 #[derive(Clone)]
@@ -17,6 +17,7 @@ pub(crate) struct Caller(Arc<State>);
 
 struct State {
     access: AccessControl,
+    audit: Audit,
     login: Login,
     /// The user, with the version of the users from which it comes.
     latest: Mutex<Option<(u64, Result<Arc<User>>)>>,
@@ -47,6 +48,15 @@ impl Login {
         Login::User { name: name.to_owned(), id: user.id, proof }
     }
 
+    pub(super) fn audit_name(&self) -> Option<&str> {
+        match self {
+            Login::Anyone => None,
+            // User names cannot contain a colon.
+            Login::Operator => Some(":recovery"),
+            Login::User { name, .. } => Some(name),
+        }
+    }
+
     /// Returns the user with its present roles.
     fn user(&self, table: &UserTable) -> Result<Arc<User>> {
         match self {
@@ -72,8 +82,8 @@ impl Proof {
 }
 
 impl Caller {
-    pub(super) fn new(access: AccessControl, login: Login) -> Caller {
-        Caller(Arc::new(State { access, login, latest: Mutex::default() }))
+    pub(super) fn new(access: AccessControl, audit: Audit, login: Login) -> Caller {
+        Caller(Arc::new(State { access, audit, login, latest: Mutex::default() }))
     }
 
     /// Returns the user with the roles in the state of this node. This takes some nanoseconds while no user changes.
@@ -81,7 +91,7 @@ impl Caller {
     /// # Errors
     /// [`Error::Unauthenticated`] if the client has lost its access.
     pub(crate) fn user(&self) -> Result<Arc<User>> {
-        let State { access, login, latest } = &*self.0;
+        let State { access, login, latest, .. } = &*self.0;
         let version = access.version();
         let mut latest = latest.lock();
         if let Some((known, user)) = &*latest
@@ -96,10 +106,30 @@ impl Caller {
 
     /// Returns the store, which checks the roles that the user has at each call.
     pub(crate) fn kv(&self) -> Arc<dyn Kv> {
+        self.kv_with(Some(self.audit().clone()))
+    }
+
+    /// Like [`Caller::kv`], but records denied calls only if there is an `audit`.
+    pub(crate) fn kv_with(&self, audit: Option<Audit>) -> Arc<dyn Kv> {
         let access = &self.0.access;
         match &access.users {
-            Some(users) => Arc::new(CheckedKv::new(self.clone(), users.store_of(self.id()))),
+            Some(users) => Arc::new(CheckedKv::new(self.clone(), users.store_of(self.id()), audit)),
             None => access.kv.clone(),
+        }
+    }
+
+    pub(crate) fn audit(&self) -> &Audit {
+        &self.0.audit
+    }
+
+    /// Returns the user's name, and the stored hash of the password that the client authenticated with.
+    ///
+    /// # Errors
+    /// [`Error::PermissionDenied`] for other credentials. A stolen token must not yield a password that outlives it.
+    pub(crate) fn password(&self) -> Result<(&str, &str)> {
+        match &self.0.login {
+            Login::User { name, proof: Proof::Password(hash), .. } => Ok((name, hash)),
+            _ => Err(Error::PermissionDenied("authenticate with your current password to change it".to_owned())),
         }
     }
 
@@ -120,11 +150,16 @@ impl Caller {
     /// # Errors
     /// [`Error::PermissionDenied`] without the role. [`Error::Unavailable`] if the node does not get the latest users.
     pub(crate) async fn check_admin(&self) -> Result<()> {
+        self.check_latest(&UserRole::Admin).await
+    }
+
+    /// Like [`Caller::check_admin`], but `role` is sufficient.
+    pub(crate) async fn check_latest(&self, role: &UserRole) -> Result<()> {
         let access = &self.0.access;
         // A new node has no users until its state has arrived, although the cluster may have some.
         let time_max = if access.table().is_empty() { NEW_STATE_TIMEOUT } else { REFRESH_TIMEOUT };
         let is_latest = access.refresh(time_max).await;
-        self.check_role()?;
+        self.check_role(role)?;
         if is_latest {
             return Ok(());
         }
@@ -138,19 +173,20 @@ impl Caller {
     /// # Errors
     /// [`Error::PermissionDenied`] without the role.
     pub(crate) async fn check_admin_of_node(&self) -> Result<()> {
-        if self.check_role().is_err() {
+        if self.check_role(&UserRole::Admin).is_err() {
             // The state of this node may be older than the role.
             self.0.access.refresh(REFRESH_TIMEOUT).await;
         }
-        self.check_role()
+        self.check_role(&UserRole::Admin)
     }
 
-    fn check_role(&self) -> Result<()> {
-        if self.user()?.is_admin() {
-            Ok(())
-        } else {
-            Err(Error::PermissionDenied("this operation requires the admin role".to_owned()))
+    fn check_role(&self, role: &UserRole) -> Result<()> {
+        let user = self.user()?;
+        if user.is_admin() || user.roles.contains(role) {
+            return Ok(());
         }
+        let roles = if *role == UserRole::Backup { "backup or admin" } else { "admin" };
+        Err(Error::PermissionDenied(format!("this operation requires the {roles} role")))
     }
 
     /// Checks that the user may change users.

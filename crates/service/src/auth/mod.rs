@@ -3,6 +3,7 @@
 //! A port logs its client in once for a connection, with [`AccessControl::log_in`].
 //! [`Caller::kv`] then returns the store, which checks the roles that the user has at each call.
 
+mod audit;
 mod caller;
 mod passwords;
 pub(crate) mod recovery;
@@ -25,8 +26,12 @@ use coracle::{
     storage::SnapshotSource,
 };
 use tokio::time::timeout;
+use tonic::codegen::http::HeaderValue;
 
-pub(crate) use self::caller::Caller;
+pub(crate) use self::{
+    audit::{Action, Audit},
+    caller::Caller,
+};
 use self::{
     caller::{Login, Proof},
     passwords::PasswordChecks,
@@ -50,6 +55,7 @@ pub(crate) struct AccessControl {
     passwords: Arc<PasswordChecks>,
     /// Directory of the node's data.
     directory: Option<Arc<Path>>,
+    pub(crate) audit: Audit,
 }
 
 impl AccessControl {
@@ -61,6 +67,7 @@ impl AccessControl {
             users,
             passwords: Arc::new(PasswordChecks::new()?),
             directory: directory.map(Arc::from),
+            audit: Audit::new(),
         })
     }
 
@@ -71,6 +78,26 @@ impl AccessControl {
     /// [`Error::Unauthenticated`] without valid credentials, and [`Error::Busy`] if too many passwords have to be
     /// checked.
     pub(crate) async fn log_in(&self, peer: &Peer, credentials: Option<&Credentials>) -> Result<Caller> {
+        self.try_log_in(peer, credentials).await.inspect_err(|error| {
+            let name = match credentials {
+                // An unknown name may be a password that was typed into the wrong field.
+                Some(Credentials::Password { user, .. }) => self.table().contains_key(user).then_some(user.as_str()),
+                Some(_) => None,
+                None => peer.certified_user().ok(),
+            };
+            self.audit.of(peer, name).check_login(error);
+        })
+    }
+
+    /// Like [`AccessControl::log_in`], with the credentials in an HTTP `authorization` header.
+    pub(crate) async fn log_in_with_header(&self, peer: &Peer, header: Option<&HeaderValue>) -> Result<Caller> {
+        let credentials = header.map(|header| from_authorization(header.as_bytes())).transpose();
+        let credentials = credentials.inspect_err(|error| self.audit.of(peer, None).check_login(error))?;
+        self.log_in(peer, credentials.as_ref()).await
+    }
+
+    /// Like [`AccessControl::log_in`], but does not record a failure in the audit log.
+    pub(crate) async fn try_log_in(&self, peer: &Peer, credentials: Option<&Credentials>) -> Result<Caller> {
         peer.check_tls()?;
         let version = self.version();
         let mut login = self.authenticate(peer, credentials).await;
@@ -82,12 +109,12 @@ impl AccessControl {
                 login = self.authenticate(peer, credentials).await;
             }
         }
-        login.map(|login| Caller::new(self.clone(), login))
+        login.map(|login| Caller::new(self.clone(), self.audit.of(peer, login.audit_name()), login))
     }
 
     /// Returns a client without credentials.
     pub(crate) fn anyone(&self) -> Caller {
-        Caller::new(self.clone(), Login::Anyone)
+        Caller::new(self.clone(), self.audit.clone(), Login::Anyone)
     }
 
     /// Returns a snapshot of all data, for an admin.
@@ -101,6 +128,11 @@ impl AccessControl {
     /// [`Error::Unsupported`] if the store has none.
     pub(crate) fn users(&self) -> Result<&dyn Users> {
         self.users.as_deref().ok_or_else(|| Error::Unsupported("this store does not support users".to_owned()))
+    }
+
+    /// Hashes a new password, within the same CPU limit as logins.
+    pub(crate) async fn hash_password(&self, password: String) -> Result<String> {
+        self.passwords.hash(password).await
     }
 
     fn table(&self) -> Arc<UserTable> {
@@ -180,7 +212,7 @@ fn denied(reason: &str) -> Error {
 ///
 /// # Errors
 /// [`Error::Unauthenticated`] if the header has another form.
-pub(crate) fn from_authorization(header: &[u8]) -> Result<Credentials> {
+fn from_authorization(header: &[u8]) -> Result<Credentials> {
     let parse = || {
         let (scheme, value) = std::str::from_utf8(header).ok()?.split_once(' ')?;
         if scheme.eq_ignore_ascii_case("Bearer") {

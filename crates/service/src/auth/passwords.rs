@@ -4,7 +4,7 @@ use std::{collections::HashMap, io, sync::Arc, thread, time::Duration};
 
 use coracle::level::{Error, Result};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::secret;
 
@@ -49,10 +49,7 @@ impl PasswordChecks {
         if let Some(is_valid) = self.known(&mark) {
             return Ok(is_valid);
         }
-        let busy = |_| Error::Busy { retry_after: RETRY_AFTER };
-        let _place = self.waiting.try_acquire().map_err(busy)?;
-        // The semaphore is never closed.
-        let permit = Arc::clone(&self.running).acquire_owned().await.map_err(|_| Error::Closed)?;
+        let permit = self.permit().await?;
         // Many connections begin at the same time after a restart.
         if let Some(is_valid) = self.known(&mark) {
             return Ok(is_valid);
@@ -70,6 +67,22 @@ impl PasswordChecks {
             is_valid
         });
         check.await.map_err(|error| Error::Unavailable(format!("password check failed: {error}")))
+    }
+
+    pub(super) async fn hash(&self, password: String) -> Result<String> {
+        let permit = self.permit().await?;
+        let hashed = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            secret::hash_password(&password)
+        });
+        let hashed = hashed.await.unwrap_or_else(|error| Err(error.into()));
+        hashed.map_err(|error| Error::Unavailable(format!("cannot hash the password: {error}")))
+    }
+
+    async fn permit(&self) -> Result<OwnedSemaphorePermit> {
+        let _place = self.waiting.try_acquire().map_err(|_| Error::Busy { retry_after: RETRY_AFTER })?;
+        // The semaphore is never closed.
+        Arc::clone(&self.running).acquire_owned().await.map_err(|_| Error::Closed)
     }
 
     fn known(&self, mark: &str) -> Option<bool> {

@@ -64,7 +64,7 @@ pub(crate) fn hash_token(token: &str) -> String {
     format!("{TOKEN}:{}", hex::encode(digest::digest(&digest::SHA256, token.as_bytes()).as_ref()))
 }
 
-fn random<const N: usize>() -> io::Result<[u8; N]> {
+pub(super) fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     match SystemRandom::new().fill(&mut bytes) {
         Ok(()) => Ok(bytes),

@@ -18,7 +18,7 @@ use coracle::level::{
 };
 use futures_util::{Stream, future::BoxFuture};
 
-use super::Caller;
+use super::{Audit, Caller};
 
 /// Longest part of a key that an error shows.
 const SHOWN_KEY_BYTES: usize = 100;
@@ -27,11 +27,12 @@ const SHOWN_KEY_BYTES: usize = 100;
 pub(super) struct CheckedKv {
     caller: Caller,
     kv: Arc<dyn Kv>,
+    audit: Option<Audit>,
 }
 
 impl CheckedKv {
-    pub(super) fn new(caller: Caller, kv: Arc<dyn Kv>) -> CheckedKv {
-        CheckedKv { caller, kv }
+    pub(super) fn new(caller: Caller, kv: Arc<dyn Kv>, audit: Option<Audit>) -> CheckedKv {
+        CheckedKv { caller, kv, audit }
     }
 }
 
@@ -93,24 +94,43 @@ fn check_answer(user: &User, answer: &Answer, is_same_user: impl FnOnce() -> boo
     if is_same_user() { Ok(()) } else { Err(changed()) }
 }
 
+/// Describes a call for the audit log.
+fn kind(call: &Call) -> &'static str {
+    if call.read_at().is_some() { "read" } else { "write" }
+}
+
+fn record<T>(audit: Option<&Audit>, request: &str, result: &Result<T>) {
+    if let Some(audit) = audit {
+        audit.check(request, result);
+    }
+}
+
 impl store::Backend for CheckedKv {
     async fn call(&self, call: Call) -> Result<Answer> {
-        let user = self.caller.user()?;
-        check_call(&self.caller, &user, &call)?;
-        let answer = self.kv.call(call).await?;
-        check_answer(&user, &answer, || is_same(&self.caller, &user))?;
-        Ok(answer)
+        let kind = kind(&call);
+        let result = async {
+            let user = self.caller.user()?;
+            check_call(&self.caller, &user, &call)?;
+            let answer = self.kv.call(call).await?;
+            check_answer(&user, &answer, || is_same(&self.caller, &user))?;
+            Ok(answer)
+        }
+        .await;
+        record(self.audit.as_ref(), kind, &result);
+        result
     }
 
     fn pipeline(&self) -> Option<Box<dyn Pipeline>> {
         let pipeline = self.kv.pipeline()?;
-        let caller = self.caller.clone();
-        Some(Box::new(CheckedPipeline { caller, pipeline, user: None, in_flight: 0, rejected: Vec::new() }))
+        let (caller, audit) = (self.caller.clone(), self.audit.clone());
+        Some(Box::new(CheckedPipeline { caller, audit, pipeline, user: None, in_flight: 0, rejected: Vec::new() }))
     }
 
     fn watch(&self, spec: WatchSpec) -> ChangeStream {
         let (caller, range, version) = (self.caller.clone(), spec.range.clone(), self.caller.version());
-        match caller.user().and_then(|user| user.check_range(&range)) {
+        let checked = caller.user().and_then(|user| user.check_range(&range));
+        record(self.audit.as_ref(), "watch", &checked);
+        match checked {
             Ok(()) => {
                 let changed = Box::pin(caller.clone().changed(version));
                 Box::pin(CheckedWatch { caller, range, version, changed, changes: Some(self.kv.watch(spec)) })
@@ -128,6 +148,7 @@ impl store::Backend for CheckedKv {
 /// Pipeline of a caller.
 struct CheckedPipeline {
     caller: Caller,
+    audit: Option<Audit>,
     pipeline: Box<dyn Pipeline>,
     /// User with whose roles all calls in flight were checked, and the version of the users at that time.
     user: Option<(u64, Arc<User>)>,
@@ -157,7 +178,9 @@ impl CheckedPipeline {
 
 impl Pipeline for CheckedPipeline {
     fn push(&mut self, number: u64, call: Call) {
-        match self.check(&call) {
+        let checked = self.check(&call);
+        record(self.audit.as_ref(), kind(&call), &checked);
+        match checked {
             Ok(()) => {
                 self.in_flight += 1;
                 self.pipeline.push(number, call);
@@ -190,6 +213,8 @@ impl Pipeline for CheckedPipeline {
             {
                 *answer = Err(error);
             }
+            // Calls that pass the role check are mostly denied because of ownership.
+            record(self.audit.as_ref(), "use a lease, session or snapshot", answer);
         }
         Poll::Ready(())
     }
@@ -279,6 +304,7 @@ mod tests {
         let inner = Box::new(KvPipeline::new(kv));
         let mut pipeline = CheckedPipeline {
             caller: access.anyone(),
+            audit: None,
             pipeline: inner,
             user: None,
             in_flight: 0,

@@ -11,7 +11,7 @@ use tonic::codegen::http::{
 
 use super::{host, port::Served};
 use crate::{
-    auth::{Caller, from_authorization},
+    auth::Caller,
     listener::{Activity, Peer},
 };
 
@@ -47,6 +47,7 @@ impl Connection {
                 return Ok(caller);
             }
         }
+        served.access.audit.of(&self.peer, None).denied("HTTP request for another host");
         let reason = format!("unrecognized host \"{requested}\"; use the node's IP address, or authenticate");
         Err(Error::PermissionDenied(reason))
     }
@@ -55,8 +56,7 @@ impl Connection {
         if let Some(caller) = self.known(header) {
             return Ok(caller);
         }
-        let credentials = header.map(|header| from_authorization(header.as_bytes())).transpose()?;
-        let caller = served.access.log_in(&self.peer, credentials.as_ref()).await?;
+        let caller = served.access.log_in_with_header(&self.peer, header).await?;
         // An operator's token for recovery has no rights here.
         caller.user()?;
         *self.latest.lock() = Some((header.cloned(), caller.clone()));

@@ -15,6 +15,7 @@ use coracle::{
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Request, Response, Status};
 
+use super::gate::caller;
 use crate::admin::{NodeControl, to_status};
 
 /// Maximum number of concurrent operations. Each one may wait for peers.
@@ -53,16 +54,24 @@ impl Cluster for ClusterService {
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinResponse>, Status> {
+        let caller = caller(&request)?;
         let pb::JoinRequest { address, learner } = request.into_inner();
         let address = parse_address(&address)?;
         let _permit = self.permit()?;
-        let id = self.node.join(address, learner).await.map_err(to_status)?;
+        let action = caller.audit().admin_action("add member", &address.to_string());
+        let id = action.run(self.node.join(address, learner)).await.map_err(to_status)?;
         Ok(Response::new(pb::JoinResponse { node_id: id.0 }))
     }
 
     async fn leave(&self, request: Request<pb::LeaveRequest>) -> Result<Response<pb::LeaveResponse>, Status> {
         let _permit = self.permit()?;
-        self.node.leave(NodeId(request.into_inner().node_id)).await.map_err(to_status)?;
+        let (caller, id) = (caller(&request)?, NodeId(request.get_ref().node_id));
+        caller
+            .audit()
+            .admin_action("remove member", &id.to_string())
+            .run(self.node.leave(id))
+            .await
+            .map_err(to_status)?;
         Ok(Response::new(pb::LeaveResponse {}))
     }
 

@@ -93,7 +93,11 @@ impl EtcdClient {
         let reservation = Reservation::new(&api.kv.budget, Some(&activity));
         let response = async {
             if uri.path() != "/health" {
-                self.peer.check_tls().map_err(|error| Status::unauthenticated(error.to_string()))?;
+                let secured = self
+                    .peer
+                    .check_tls()
+                    .inspect_err(|error| self.access.audit.of(&self.peer, None).check_login(error));
+                secured.map_err(|error| Status::unauthenticated(error.to_string()))?;
             }
             request.extensions_mut().insert(activity);
             let slot = if is_stream { StreamSlot::open(request.extensions(), limits.streams_max) } else { Ok(None) };

@@ -5,15 +5,16 @@
 
 use std::sync::Arc;
 
-use coracle::level::Result;
+use coracle::level::{Error, Result, auth::UserRole};
 use parking_lot::Mutex;
 use tonic::codegen::http::{HeaderValue, Request, header::AUTHORIZATION};
 
-use super::{kv::after_login, routes::Route, service::Api};
-use crate::{
-    auth::{Caller, from_authorization},
-    listener::Peer,
+use super::{
+    kv::{after_login, to_status},
+    routes::Route,
+    service::Api,
 };
+use crate::{auth::Caller, listener::Peer};
 
 /// Beginning of the paths of all calls that need a login.
 const OWN_SERVICES: &str = "/coracle.";
@@ -25,9 +26,13 @@ pub(super) enum Right {
     Anyone,
     /// Every client that has logged in may make the call.
     User,
+    /// The call changes the password that the client has authenticated with.
+    Password,
+    /// The call returns all data.
+    Backup,
     /// The call controls one node.
     Node,
-    /// The call changes the cluster, or shows all its data.
+    /// The call changes the cluster.
     Cluster,
     /// The call shows or changes users.
     Users,
@@ -87,7 +92,7 @@ impl Gate {
         match claim.right {
             Right::Anyone => Some(Arc::clone(&self.open)),
             Right::User => self.latest(claim.authorization.as_ref()).map(|client| Arc::clone(&client.api)),
-            Right::Node | Right::Cluster | Right::Users => None,
+            _ => None,
         }
     }
 
@@ -97,16 +102,21 @@ impl Gate {
         Some(latest).filter(|client| client.authorization.as_ref() == authorization && client.caller.user().is_ok())
     }
 
-    /// Logs the client in if necessary, and checks that it has the right. Returns the API for the request.
-    pub(super) async fn admit(&self, claim: Claim) -> Result<Arc<Api>> {
+    /// Logs the client in if necessary, and checks that it has the right. Returns the API for the request, to which it
+    /// attaches the [`caller`].
+    pub(super) async fn admit<B>(&self, claim: Claim, request: &mut Request<B>) -> Result<Arc<Api>> {
         let client = self.log_in(claim.authorization).await?;
         let checked = match claim.right {
             Right::Anyone | Right::User => Ok(()),
+            Right::Password => client.caller.password().map(drop),
+            Right::Backup => client.caller.check_latest(&UserRole::Backup).await,
             Right::Node => client.caller.check_admin_of_node().await,
             Right::Cluster => client.caller.check_admin().await,
             Right::Users => client.caller.check_admin_of_users().await,
         };
+        client.caller.audit().check(request.uri().path(), &checked);
         checked.map_err(after_login)?;
+        request.extensions_mut().insert(client.caller.clone());
         Ok(Arc::clone(&client.api))
     }
 
@@ -115,13 +125,18 @@ impl Gate {
         if let Some(client) = self.latest(authorization.as_ref()) {
             return Ok(client);
         }
-        let credentials = authorization.as_ref().map(|header| from_authorization(header.as_bytes())).transpose()?;
-        let caller = self.open.access.log_in(&self.peer, credentials.as_ref()).await?;
+        let caller = self.open.access.log_in_with_header(&self.peer, authorization.as_ref()).await?;
         let api = Arc::new(self.open.with_kv(caller.kv()));
         let client = Arc::new(LoggedIn { authorization, caller, api });
         *self.latest.lock() = Some(Arc::clone(&client));
         Ok(client)
     }
+}
+
+/// Returns the client of a request that needs more than [`Right::User`].
+pub(super) fn caller<T>(request: &tonic::Request<T>) -> std::result::Result<Caller, tonic::Status> {
+    let missing = || to_status(Error::PermissionDenied("the request was not authorized".to_owned()));
+    request.extensions().get().cloned().ok_or_else(missing)
 }
 
 #[cfg(test)]
@@ -131,7 +146,7 @@ mod tests {
     use coracle::{
         client::{Client, ClientOptions, ClusterError, Credentials, pb},
         level::{
-            Error, Level, MemoryKv, Prefix,
+            Level, MemoryKv, Prefix,
             store::Kv,
             wire::{Op, Txn},
         },
@@ -233,7 +248,9 @@ mod tests {
             ("/coracle.v1.Cluster/New", Right::Cluster),
             ("/coracle.v1.Cluster/Snapshot", Right::Node),
             ("/coracle.v1.Maintenance/LogEnd", Right::Node),
-            ("/coracle.v1.Maintenance/Backup", Right::Cluster),
+            ("/coracle.v1.Maintenance/Backup", Right::Backup),
+            ("/coracle.v1.Authentication/ChangePassword", Right::Password),
+            ("/coracle.v1.Authentication/Disable", Right::Cluster),
             ("/coracle.v1.Space/Usage", Right::User),
             ("/coracle.v1.Space/SetQuota", Right::Cluster),
             ("/coracle.v1.Space/Defragment", Right::Node),

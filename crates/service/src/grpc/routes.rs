@@ -3,6 +3,7 @@
 use std::{convert::Infallible, sync::Arc};
 
 use coracle::client::pb::{
+    authentication_server::{self, AuthenticationServer},
     cluster_server::{self, ClusterServer},
     key_value_store_server::{self, KeyValueStoreServer},
     kv_server::{self, KvServer},
@@ -63,7 +64,7 @@ macro_rules! serve {
 }
 
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
-pub(super) static ROUTES: [Route; 10] = [
+pub(super) static ROUTES: [Route; 11] = [
     Route {
         name: key_value_store_server::SERVICE_NAME,
         right: Right::User,
@@ -130,6 +131,14 @@ pub(super) static ROUTES: [Route; 10] = [
         },
     },
     Route {
+        name: authentication_server::SERVICE_NAME,
+        right: Right::Cluster,
+        exceptions: &[("ChangePassword", Right::Password)],
+        streams: &[],
+        needs_leader: true,
+        serve: serve!(AuthenticationServer, |api| Arc::new(UsersService(api.access.clone()))),
+    },
+    Route {
         name: space_server::SERVICE_NAME,
         right: Right::Cluster,
         exceptions: &[("Usage", Right::User), ("Defragment", Right::Node)],
@@ -148,7 +157,7 @@ pub(super) static ROUTES: [Route; 10] = [
     Route {
         name: maintenance_server::SERVICE_NAME,
         right: Right::Cluster,
-        exceptions: &[("LogEnd", Right::Node), ("SetLogLevel", Right::Node)],
+        exceptions: &[("Backup", Right::Backup), ("LogEnd", Right::Node), ("SetLogLevel", Right::Node)],
         streams: &[("Backup", BodyKind::ResponseStream)],
         needs_leader: false,
         serve: serve!(MaintenanceServer, |api| Arc::clone(&api.maintenance)),

@@ -189,7 +189,7 @@ impl hyper::service::Service<http::Request<Incoming>> for Connection {
         }
         let (gate, activity) = (Arc::clone(&self.gate), self.activity.clone());
         Box::pin(async move {
-            match gate.admit(claim).await {
+            match gate.admit(claim, &mut request).await {
                 Ok(api) => api.respond(request, &activity).await,
                 Err(error) => Ok(status::from_error(&error).into_http()),
             }

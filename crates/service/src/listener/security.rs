@@ -74,11 +74,13 @@ impl PortSecurity {
 
     /// Takes an accepted connection. The TLS handshake happens when the returned socket is first used.
     pub(crate) fn accept(&self, stream: TcpStream) -> (ClientSocket, Peer) {
-        let is_local = match (stream.peer_addr(), stream.local_addr()) {
-            (Ok(from), Ok(to)) => from.ip().to_canonical().is_loopback() || from.ip() == to.ip(),
+        let (address, local) = (stream.peer_addr().ok(), stream.local_addr().ok());
+        let is_local = match (address, local) {
+            (Some(from), Some(to)) => from.ip().to_canonical().is_loopback() || from.ip() == to.ip(),
             _ => false,
         };
-        let peer = Peer { is_trusted: is_local || self.trusts_network, handshake: Arc::default() };
+        let port = local.map(|local| local.port());
+        let peer = Peer { address, port, is_trusted: is_local || self.trusts_network, handshake: Arc::default() };
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             let securing = secure(tls.clone(), stream, peer.clone());
@@ -102,12 +104,12 @@ async fn secure(tls: Tls, stream: TcpStream, peer: Peer) -> io::Result<Box<dyn I
             return Ok(Box::new(stream) as Box<dyn Io>);
         }
         let secured = tls.accept_client(stream).await.map_err(io::Error::other)?;
-        peer.set(match secured.certificate {
+        peer.set(match &secured.certificate {
             Ok(None) => Handshake::Anonymous,
             Ok(Some(certificate)) => Handshake::Certified(certificate.common_name()),
-            Err(fault) => Handshake::Invalid(describe(&fault)),
+            Err(fault) => Handshake::Invalid(describe(fault)),
         });
-        Ok::<_, io::Error>(Box::new(secured.stream) as Box<dyn Io>)
+        Ok::<_, io::Error>(Box::new(tls.revalidate_client(secured)) as Box<dyn Io>)
     };
     tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await?
 }
@@ -127,6 +129,9 @@ fn describe(fault: &TlsError) -> String {
 /// Facts about the client of a connection. They are complete once the client has sent its first request.
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
+    pub(crate) address: Option<SocketAddr>,
+    /// The local port that the client connected to.
+    pub(crate) port: Option<u16>,
     /// Whether the client is on this machine, or in a network that the operator trusts.
     is_trusted: bool,
     handshake: Arc<OnceLock<Handshake>>,
@@ -196,7 +201,7 @@ impl Peer {
     /// Returns a client with these properties. `certificate` is the name in its certificate.
     pub(crate) fn with(is_trusted: bool, certificate: Option<&str>) -> Peer {
         let handshake = certificate.map_or(Handshake::Plaintext, |name| Handshake::Certified(Some(name.to_owned())));
-        Peer { is_trusted, handshake: Arc::new(handshake.into()) }
+        Peer { address: None, port: None, is_trusted, handshake: Arc::new(handshake.into()) }
     }
 }
 

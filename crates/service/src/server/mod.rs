@@ -274,6 +274,7 @@ impl Listeners {
         let access = AccessControl::new(node.kv(), node.data_dir())?;
         let local = LocalNode::start(node.clone(), self.set_log_level);
         let (mut ports, mut feed) = (Vec::new(), JoinSet::new());
+        feed.spawn(access.audit.clone().follow_members(node.observe(coracle::Detail::Changes)));
         // gRPC starts first, because the HTTP port reports the node as ready.
         if let Some(port) = self.grpc {
             if node.status().members.iter().any(|member| member.is_self && member.client_address.is_empty()) {
@@ -301,7 +302,7 @@ impl Listeners {
 pub struct Server {
     addresses: BTreeMap<Port, SocketAddr>,
     ports: Vec<(Port, ServingTask)>,
-    /// Tasks that update the dashboard.
+    /// Tasks that update the dashboard and the audit log.
     feed: JoinSet<()>,
     /// Answers other members for as long as it exists.
     _local: Arc<LocalNode>,

@@ -66,7 +66,7 @@ impl Security {
         if let Some(tls) = &self.tls {
             let stream = tls.accept(stream).await?;
             let certificate = PeerCertificate::of(&stream).ok_or(TlsError::NoCertificate)?;
-            return Ok((Box::new(stream), Arc::new(Certified::new(host, certificate))));
+            return Ok((Box::new(tls.revalidate(stream)), Arc::new(Certified::new(host, certificate))));
         }
         Err(SessionError::NoCertificates(MISSING))
     }
@@ -81,7 +81,8 @@ impl Security {
         }
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
-            return Ok(Box::new(tls.connect(address.host().unwrap_or_default(), stream).await?));
+            let stream = tls.connect(address.host().unwrap_or_default(), stream).await?;
+            return Ok(Box::new(tls.revalidate(stream)));
         }
         Err(SessionError::NoCertificates(MISSING))
     }

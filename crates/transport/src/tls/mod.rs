@@ -2,7 +2,8 @@
 //!
 //! [`Tls::load`] reads the certificate files and reloads them when they change. [`Tls::accept`] and [`Tls::connect`]
 //! secure peer connections, where both sides need a certificate. [`Tls::accept_client`] also accepts clients without
-//! one. [`Certified`] checks that a process's certificate is valid for the nodes it hosts.
+//! one. [`Certified`] checks that a process's certificate is valid for the nodes it hosts, and [`Revalidated`] that it
+//! stays valid.
 
 mod certificate;
 mod certified;
@@ -10,6 +11,7 @@ mod clients;
 mod error;
 mod load;
 mod renewal;
+mod revalidation;
 mod verifier;
 
 use std::{fmt, io, sync::Arc, time::Duration};
@@ -32,6 +34,7 @@ pub use certified::Certified;
 pub use clients::SecuredClient;
 pub use error::TlsError;
 pub use load::{TlsFileError, TlsFiles};
+pub use revalidation::Revalidated;
 /// A secured stream.
 pub use tokio_rustls::TlsStream;
 
@@ -55,6 +58,7 @@ pub struct Tls {
     /// Verifies the certificates of clients.
     verifier: Arc<dyn ClientCertVerifier>,
     certificate: PeerCertificate,
+    chain: revalidation::Chain,
     expiries: Arc<[Expiry]>,
     /// Finds later content of the files; `None` in such content itself.
     renewal: Option<Arc<Renewal>>,
@@ -189,6 +193,7 @@ fn configure(identity: Identity) -> Result<Tls, Box<dyn std::error::Error>> {
         clients: server(false)?,
         verifier,
         certificate: PeerCertificate::new(&chain),
+        chain: chain.into(),
         expiries: expiries.into(),
         renewal: None,
     })

@@ -13,7 +13,7 @@ use super::{Tls, TlsFiles};
 /// Minimum time between two checks of the files.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Files whose changes are noticed at the next connection.
+/// Files whose changes are noticed when a connection is opened or revalidated.
 pub(super) struct Renewal {
     files: TlsFiles,
     state: Mutex<State>,

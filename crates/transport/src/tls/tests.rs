@@ -479,3 +479,45 @@ fn c26_the_cluster_format_is_checked_over_tls_too() {
     let later = Hello { features: 2, ..hello() };
     assert_eq!(check_hello(&certified, &later), Err(Refusal::unsupported_format(2, 1)));
 }
+
+type Pipe = tokio::io::DuplexStream;
+
+/// Connects a client that never checks the certificates again to the node `a.example`.
+async fn revalidated(node: &Tls, client: &Tls) -> (Revalidated<Pipe>, TlsStream<Pipe>) {
+    let (near, far) = tokio::io::duplex(1 << 16);
+    let (accepted, connected) = tokio::join!(node.accept_client(near), client.connect("a.example", far));
+    (node.revalidate_client(accepted.unwrap()), connected.unwrap())
+}
+
+async fn failure<T: fmt::Debug>(operation: impl Future<Output = io::Result<T>>) -> String {
+    timeout(Duration::from_secs(60), operation).await.unwrap().unwrap_err().to_string()
+}
+
+#[tokio::test]
+async fn waiting_reads_and_writes_fail_once_a_certificate_expires() {
+    let brief: Change = |params| params.not_after = (SystemTime::now() + Duration::from_secs(4)).into();
+    let ca = Ca::new("a");
+    let node = ca.load("a.example");
+    let mut ignored = revalidated(&node, &ca.load_unchecked("old", expired)).await;
+    let mut remote = revalidated(&node, &ca.load_unchecked("ada", brief)).await;
+    let mut own = revalidated(&ca.load_unchecked("a.example", brief), &ca.anonymous()).await;
+    assert!(failure(remote.0.read_u8()).await.starts_with("the peer's certificate expired on"));
+    assert!(failure(own.0.write_all(&vec![0; 1 << 20])).await.starts_with("this node's certificate expired on"));
+    ignored.0.write_u8(7).await.unwrap();
+    assert_eq!(ignored.1.read_u8().await.unwrap(), 7);
+}
+
+#[tokio::test]
+async fn removing_a_ca_closes_only_the_connections_that_rely_on_it() {
+    let (old, new) = (Ca::new("old"), Ca::new("new"));
+    let (files, outdated) = (new.issue("a.example", unchanged), old.issue("ada", unchanged));
+    let only_new = fs::read_to_string(&files.ca).unwrap();
+    fs::write(&files.ca, fs::read_to_string(&outdated.ca).unwrap() + &only_new).unwrap();
+    let node = Tls::load(&files).unwrap();
+    let mut kept = revalidated(&node, &new.load("bob")).await;
+    let mut closed = revalidated(&node, &Tls::load(&TlsFiles { ca: files.ca.clone(), ..outdated }).unwrap()).await;
+    fs::write(&files.ca, only_new).unwrap();
+    assert_eq!(failure(closed.0.read_u8()).await, "the peer's certificate is no longer trusted");
+    kept.0.write_u8(7).await.unwrap();
+    assert_eq!(kept.1.read_u8().await.unwrap(), 7);
+}

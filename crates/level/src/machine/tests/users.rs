@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::{
-    api::{LeaseId, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse},
+    api::{LeaseId, PasswordChange, UserChange, UserCommand, UserId, UserRole, WriteRequest, WriteResponse},
     machine::command::{decode_administered, decode_updated, encode_command_of, encode_update_of, encode_user_command},
 };
 
@@ -161,6 +161,59 @@ fn c26_earlier_formats_have_no_users() {
     assert!(matches!(set(&mut machine, "ada", vec![UserRole::Admin]), Err(Error::Unsupported(_))));
     assert!(matches!(put_as(&mut machine, UserId::ANYONE, "a", None), Err(Error::Unsupported(_))));
     assert_eq!((machine.users().table().len(), scan_all(&mut machine, None).len()), (0, 0));
+}
+
+fn replace_password(name: &str, old: &str, new: &str) -> UserCommand {
+    UserCommand::ReplacePassword(PasswordChange { name: name.to_owned(), old: old.to_owned(), new: new.to_owned() })
+}
+
+#[test]
+fn c26_format_8_ignores_user_commands_that_its_replicas_cannot_decode() {
+    let mut machine = open_with(Arc::new(MapStore::new()), 8);
+    set(&mut machine, "ada", vec![UserRole::Admin]).unwrap();
+    let before = machine.users.rows();
+    for refused in [
+        set(&mut machine, "cron", vec![UserRole::Backup]),
+        administer(&mut machine, &replace_password("ada", "hash", "new")),
+        administer(&mut machine, &UserCommand::RemoveAll),
+    ] {
+        assert!(matches!(refused, Err(Error::Unsupported(_))), "{refused:?}");
+    }
+    assert_eq!(machine.users.rows(), before);
+}
+
+#[test]
+fn late_password_change_neither_undoes_a_reset_nor_recreates_a_user() {
+    let mut machine = open_with(Arc::new(MapStore::new()), 9);
+    set(&mut machine, "ada", vec![UserRole::Admin]).unwrap();
+    for _ in 0..2 {
+        administer(&mut machine, &replace_password("ada", "hash", "second")).unwrap();
+    }
+    for name in ["ada", "removed"] {
+        let refused = administer(&mut machine, &replace_password(name, "hash", "third"));
+        assert!(matches!(refused, Err(Error::Rejected(_))), "{refused:?}");
+    }
+    let table = machine.users().table();
+    assert_eq!((table.len(), table["ada"].password.as_deref()), (1, Some("second")));
+}
+
+#[test]
+fn removing_all_users_closes_their_sessions_and_survives_a_restart() {
+    let store = Arc::new(MapStore::new());
+    let mut machine = open_with(store.clone(), 9);
+    set(&mut machine, "ada", vec![UserRole::Admin]).unwrap();
+    set(&mut machine, "bob", write("")).unwrap();
+    let bob = id(&machine, "bob");
+    let session = open_session(&mut machine, bob);
+    administer(&mut machine, &UserCommand::RemoveAll).unwrap();
+    assert!(!machine.sessions.contains(session.0));
+    machine.flush().unwrap();
+    drop(machine);
+
+    let mut machine = open_with(store, 9);
+    put_as(&mut machine, UserId::ANYONE, "a", None).unwrap();
+    set(&mut machine, "bob", vec![UserRole::Admin]).unwrap();
+    assert!(matches!(put_as(&mut machine, bob, "a", None), Err(Error::Unauthenticated(_))));
 }
 
 #[test]

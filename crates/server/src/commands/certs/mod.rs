@@ -248,7 +248,7 @@ fn summary(args: &CertsArgs, is_new: bool) -> String {
     let (folder, days) = (args.dir.display(), args.days);
     let mut lines = Vec::new();
     if is_new {
-        lines.push(format!("created {folder}/{}: CA certificate; copy it to every node", ca::CERTIFICATE));
+        lines.push(format!("created {folder}/{}: CA certificate; copy it to every node and client", ca::CERTIFICATE));
         lines.push(format!(
             "created {folder}/{}: CA private key; nodes do not need it, so keep it somewhere safe",
             ca::KEY
