@@ -18,7 +18,9 @@ def hold_connection(site: Site, certs: str) -> subprocess.Popen[bytes]:
 
 
 def open_all_ports(site: Site) -> None:
-    site.run("cat >> /etc/coracle.toml; systemctl restart coracle", on=NODES[0], stdin='redis = "10.0.0.1"\netcd = true\n')
+    site.run(
+        "cat >> /etc/coracle.toml; systemctl restart coracle", on=NODES[0], stdin='redis = "10.0.0.1"\netcd = true\n'
+    )
 
 
 def test_renew_certificates_and_rotate_the_ca(site: Site) -> None:
@@ -54,7 +56,12 @@ def check_audit_log(site: Site) -> None:
         return sum(all(part in line for part in (*parts, "client=10.0.0.100:")) for line in log.splitlines())
 
     redis = "openssl s_client -quiet -connect 10.0.0.1:9690"
-    commands = ["GET hidden", "SET hidden hidden", "MULTI\nLPUSH hidden a\nEXEC", "EVAL \"redis.call('get','hidden')\" 0"]
+    commands = [
+        "GET hidden",
+        "SET hidden hidden",
+        "MULTI\nLPUSH hidden a\nEXEC",
+        "EVAL \"redis.call('get','hidden')\" 0",
+    ]
     site.run(redis, stdin="\n".join([f"AUTH {token}", *commands, "QUIT\n"]))
     assert (events("request denied", 'user="web"', "port=9690"), events("failed", "port=9690")) == (len(commands), 0)
     site.run(redis, stdin="GET hidden\nAUTH hidden-name hidden-password\nQUIT\n")
@@ -81,7 +88,9 @@ def test_manage_credentials(site: Site) -> None:
     site.run(f"{TOKEN_ONLY} backup daily.backup --credentials backup.token")
     site.run(f"{TOKEN_ONLY} backup daily.backup --credentials web.token", code=77)
 
-    site.run("echo first-secret > old.password; echo second-secret > new.password; echo bob:first-secret > bob.credentials")
+    site.run(
+        "echo first-secret > old.password; echo second-secret > new.password; echo bob:first-secret > bob.credentials"
+    )
     site.run("coracle user add bob --role read --password-file old.password --output bob.token --timeout 60s")
     site.run("echo bob:$(cat bob.token) > bob.named-token")
     change = MANUAL["security.md#change-your-password"].block().strip() + " --timeout 60s"
@@ -90,7 +99,9 @@ def test_manage_credentials(site: Site) -> None:
     assert "current password" in site.run(change.replace("bob.credentials", "bob.named-token"), code=77)
     site.run(change)
     site.run("coracle get check/1 --credentials bob.credentials --timeout 60s", code=77)
-    site.run("echo bob:second-secret > bob.credentials; coracle get check/1 --credentials bob.credentials --timeout 60s")
+    site.run(
+        "echo bob:second-secret > bob.credentials; coracle get check/1 --credentials bob.credentials --timeout 60s"
+    )
 
     site.run("mv certs/ada.key lost.key")
     site.run(MANUAL["security.md#recover-lost-credentials"].block())
