@@ -70,6 +70,17 @@ impl Client {
         Ok(begun.await?)
     }
 
+    /// Starts a backup of the writes that the node at `endpoint` has applied. Works without a leader, so acknowledged
+    /// writes may be missing.
+    ///
+    /// # Errors
+    /// As for [`Client::log_end`].
+    pub async fn stale_backup(&self, endpoint: &str) -> std::result::Result<Backup, ClusterError> {
+        let node = self.endpoint(endpoint).map_err(read_error)?;
+        let pieces = self.ask_as_admin(node.stale_backup().backup(pb::BackupRequest {})).await?;
+        Ok(Backup { node, pieces })
+    }
+
     /// Returns the position of the last log entry on the node at `endpoint`. Works without a leader.
     ///
     /// After quorum loss, the node with the highest term, then the highest index, has every committed entry that the

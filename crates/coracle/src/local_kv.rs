@@ -144,6 +144,14 @@ impl LocalKv {
         Err(Error::Protocol("an ordered write requires an idempotency key".to_owned()))
     }
 
+    pub(crate) async fn backup_at(&self, consistency: Consistency) -> Result<Box<dyn SnapshotSource>> {
+        let unsupported =
+            || Error::Unsupported("backups are disabled; enable them with LocalKv::with_backups".to_owned());
+        let request = self.backups.as_ref().ok_or_else(unsupported)?.request();
+        self.answered(self.node.query(request.query.clone(), consistency).await)?;
+        request.snapshot().ok_or_else(|| Error::Protocol("the state machine did not take the backup".to_owned()))
+    }
+
     /// Returns the consistency for the node's query. Reading from a snapshot also resets its idle timeout.
     fn consistency(&self, at: ReadAt) -> Consistency {
         match at {
@@ -342,11 +350,7 @@ impl Backend for LocalKv {
     }
 
     async fn backup(&self) -> Result<Box<dyn SnapshotSource>> {
-        let unsupported =
-            || Error::Unsupported("backups are disabled; enable them with LocalKv::with_backups".to_owned());
-        let request = self.backups.as_ref().ok_or_else(unsupported)?.request();
-        self.answered(self.node.query(request.query.clone(), Consistency::Linearizable).await)?;
-        request.snapshot().ok_or_else(|| Error::Protocol("the state machine did not take the backup".to_owned()))
+        self.backup_at(Consistency::Linearizable).await
     }
 
     fn users(&self) -> Option<Arc<dyn Users>> {

@@ -12,6 +12,7 @@ use bytes::{Buf, Bytes};
 use coracle_core::{Index, SnapshotMeta};
 use coracle_level::{machine::BackupCopy, store::Kv};
 use coracle_node::{RequestError, StoredSnapshots};
+use coracle_replica::Consistency;
 use coracle_storage::{MachineId, SnapshotSource, StorageError, files};
 use tokio::{io::AsyncWrite, task};
 
@@ -62,6 +63,15 @@ impl Node {
         self.snapshot().await?;
         let snapshots = self.stored_snapshots();
         blocking(move || Backup::of_snapshot(machine, snapshots)).await
+    }
+
+    /// Like [`Kv::backup`], but needs no quorum and includes only the writes that this node has applied.
+    #[doc(hidden)]
+    pub async fn stale_backup(&self) -> coracle_level::Result<Box<dyn SnapshotSource>> {
+        match &self.parts.local {
+            Some(local) => local.backup_at(Consistency::Stale).await,
+            None => Err(coracle_level::Error::Unsupported("stale backups require the key-value store".to_owned())),
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use crate::{
         background::Background, bootstrap_state::BootstrapState, known_peers::MembershipHint,
         shared_state::MembershipState,
     },
+    handle::Node,
     inbox::Control,
     options::{BootstrapMode, GroupOptions},
 };
@@ -68,19 +69,50 @@ pub(super) async fn check_own_cluster(
     if restored.first_membership().is_none_or(|first| first.node(own.id).is_none()) {
         return Ok(());
     }
+    match other_clusters(own, transport, members, restored.cluster).await[..] {
+        [] => Ok(()),
+        _ => Err(JoinRefusal::OtherCluster { cluster: restored.cluster }),
+    }
+}
+
+/// Returns the nodes at `addresses` that belong to other clusters, unless one of them belongs to `cluster`.
+async fn other_clusters(
+    own: &Founder,
+    transport: &Arc<dyn Transport>,
+    addresses: &[Address],
+    cluster: ClusterId,
+) -> Vec<(Address, ClusterId)> {
     let question = question_for(own, &own.record(MemberRole::Voter), own.addresses.clone());
-    let others = members.iter().filter(|address| !own.addresses.contains(&address.to_string())).cloned();
+    let others = addresses.iter().filter(|address| !own.addresses.contains(&address.to_string())).cloned();
     let mut questions = ask_all(transport, &question, others);
-    let (deadline, mut is_other) = (Instant::now() + START_CHECK_MAX, false);
+    let (deadline, mut found) = (Instant::now() + START_CHECK_MAX, Vec::new());
     while let Ok(Some(answered)) = timeout_at(deadline, questions.join_next()).await {
-        let Ok((_, Ok(answer))) = answered else { continue };
-        match answer.state.cluster() {
-            Some(cluster) if cluster == restored.cluster => return Ok(()),
-            Some(_) => is_other = true,
+        let Ok((address, Ok(answer))) = answered else { continue };
+        // The list may name this node by an alias.
+        match answer.state.cluster().filter(|_| answer.boot_nonce != own.boot_nonce) {
+            Some(theirs) if theirs == cluster => return Vec::new(),
+            Some(theirs) => found.push((address, theirs)),
             None => {}
         }
     }
-    if is_other { Err(JoinRefusal::OtherCluster { cluster: restored.cluster }) } else { Ok(()) }
+    found
+}
+
+impl Node {
+    /// Returns the configured peers that belong to other clusters, if this node is the only member of a cluster that it
+    /// did not bootstrap, as after a restore. Of two nodes that call this at the same time, at least one finds the other.
+    #[doc(hidden)]
+    pub async fn foreign_peers(&self) -> Vec<(Address, ClusterId)> {
+        let (shared, status) = (&self.shared, self.raft_status());
+        let (BootstrapMode::Peers(peers) | BootstrapMode::Join(peers)) = &shared.options.founding else {
+            return Vec::new();
+        };
+        let is_alone = matches!(&status.membership.nodes[..], [only] if only.id == status.id);
+        if !is_alone || shared.state.bootstrap.knows_first_entry() {
+            return Vec::new();
+        }
+        other_clusters(shared.state.own(), &shared.transport, peers, status.membership.cluster).await
+    }
 }
 
 async fn request_until_accepted(

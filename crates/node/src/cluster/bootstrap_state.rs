@@ -69,6 +69,10 @@ impl BootstrapState {
         self.has_cluster.load(Ordering::Acquire)
     }
 
+    pub(crate) fn knows_first_entry(&self) -> bool {
+        matches!(self.state.lock().phase, Phase::Done { first: Some(_) })
+    }
+
     /// Returns this node's record for a membership.
     pub(crate) fn record(&self, role: MemberRole) -> NodeRecord {
         with_format_max(self.own.record(role), self.format_max)

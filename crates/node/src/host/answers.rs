@@ -1,8 +1,8 @@
 //! Answers to the questions that other processes ask outside of any group's log.
 
 use bytes::Bytes;
-use coracle_core::{ClusterId, GroupId, NodeId};
-use coracle_replica::{Envelope, Inquiry, InviteAnswer, JoinAnswer, JoinRefusal, Wire};
+use coracle_core::{ClusterId, GroupId, Membership, NodeId};
+use coracle_replica::{AnswerState, Envelope, Inquiry, InviteAnswer, JoinAnswer, JoinRefusal, Question, Wire};
 use coracle_storage::MachineId;
 
 use crate::{
@@ -93,11 +93,24 @@ impl HostedGroup {
         }
     }
 
+    /// Returns the cluster's ID if a new node asks from the address of a founder that has left. Given the first entry,
+    /// the node would tell its operator to remove that founder again, rather than to join.
+    fn cluster_without_founder(&self, question: &Question, answer: &AnswerState) -> Option<ClusterId> {
+        let AnswerState::Founded { first } = answer else { return None };
+        let first = Membership::decode(first.clone()).ok().filter(|first| first.node(question.id).is_none())?;
+        let founder =
+            first.nodes.iter().find(|node| node.addresses.iter().any(|it| question.addresses.contains(it)))?;
+        self.state.status()?.membership.node(founder.id).is_none().then_some(first.cluster)
+    }
+
     /// Answers another node's question about a bootstrap. Returns `None` while the group is not ready to answer.
     fn answer(&self, inquiry: Inquiry) -> Option<Bytes> {
         match inquiry {
             Inquiry::Founding(question) => {
-                let answer = self.state.bootstrap.answer(&question)?;
+                let mut answer = self.state.bootstrap.answer(&question)?;
+                if let Some(cluster) = self.cluster_without_founder(&question, &answer.state) {
+                    answer.state = AnswerState::Joined { cluster };
+                }
                 let own = self.state.own();
                 if (question.id, question.incarnation) == (own.id, own.incarnation)
                     && question.addresses != own.addresses

@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr};
 
 use coracle::{
-    BuildError, Configuration, Node, StartError, StopReason,
+    BuildError, Configuration, FoundingRefusal, JoinRefusal, Node, StartError, StopReason,
     core::{ConfigError, Fatal},
 };
 
@@ -34,6 +34,13 @@ fn message(error: &BuildError) -> String {
             heartbeat,
         }))) => format!(
             "--election-timeout {min:?}..{max:?} is too short for --heartbeat {heartbeat:?}: it must be at least two heartbeats"
+        ),
+        BuildError::Start(
+            StartError::Refused(FoundingRefusal::Wiped { member })
+            | StartError::NotTakenIn(JoinRefusal::Wiped { member }),
+        ) => format!("this address belongs to member {member}, but the data directory is new"),
+        BuildError::Start(StartError::Refused(FoundingRefusal::NotMember { address, cluster })) => format!(
+            "cluster {cluster} at {address} was bootstrapped without this node, which needs --join instead of --peers"
         ),
         BuildError::Several(errors) => errors.iter().map(message).collect::<Vec<_>>().join("; "),
         error => error.to_string(),

@@ -73,6 +73,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
             return Ok(());
         }
     };
+    check::restored_once(&args, &node).await?;
     let mut server = listeners.serve(&node).await.map_err(|error| failed(error, &args))?;
     warn_of_peers(&args, &node);
     let optional = [("redis", server.address(Port::Redis)), ("http", server.address(Port::Http))];

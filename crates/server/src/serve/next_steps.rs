@@ -188,6 +188,14 @@ pub(super) fn replace_restored(args: &ServeArgs, status: &NodeStatus) -> Steps {
     (text, commands)
 }
 
+/// Returns the next steps for a restored node whose `peer` belongs to another cluster.
+pub(super) fn after_second_restore(args: &ServeArgs, peer: &str) -> Steps {
+    let text = "Each restore creates a separate cluster, so restore once, then join the other nodes with empty storage. \
+                To keep this node's data, stop its peers and start it again. To join the peer's cluster instead:";
+    let set_aside = args.directory().map(|directory| rename(&absolute(directory), ".restored"));
+    (text.to_owned(), set_aside.into_iter().chain([args.written.command(&WAYS, &["--join", peer])]).collect())
+}
+
 /// Returns the next steps after a node could not rebuild its damaged key-value data.
 pub(super) fn after_failed_rebuild(args: &ServeArgs, status: &NodeStatus) -> Steps {
     if status.members.len() < 2 {

@@ -90,9 +90,11 @@ fn address(name: &OsStr) -> io::Result<SocketAddr> {
 pub(crate) fn explain_service(failure: Failure) -> Failure {
     let has_command = failure.commands.iter().any(|command| command.starts_with("coracle serve "));
     let groups = env::var_os("NOTIFY_SOCKET").filter(|_| has_command).and_then(|_| fs::read_to_string(CGROUPS).ok());
+    let joins = failure.commands.iter().any(|command| command.contains(" --join "));
+    let detail = if joins { ", with `join` replacing any `peers` line" } else { "" };
     match groups.as_deref().and_then(service) {
         Some(name) => failure.note(&format!(
-            "This node runs as a service: put these options in its --config file, then run `systemctl restart {name}`."
+            "This node runs as a service: put these options in its --config file{detail}, then run `systemctl restart {name}`."
         )),
         None => failure,
     }

@@ -6,6 +6,7 @@ use coracle::{
     client::{ClusterError, pb, status},
     core::{Index, NodeId, Term},
     level::{Error, Revision, machine::Comparison},
+    storage::SnapshotSource,
     transport::Address,
 };
 use tonic::Status;
@@ -37,6 +38,8 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     fn weaken(&self, duration: Duration);
     /// Takes a snapshot of the state.
     async fn snapshot(&self) -> OperatorResult<Index>;
+    /// Returns a backup of the writes that the node has applied.
+    async fn stale_backup(&self) -> Result<Box<dyn SnapshotSource>, Error>;
     /// Returns the term and the index of the last log entry.
     fn log_end(&self) -> (Term, Index);
     /// Replaces the filter of the log that this program writes.

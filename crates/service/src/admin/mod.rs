@@ -16,7 +16,7 @@ use coracle::{
     },
     core::{CallOff, CalledOff, Index, NodeId, RejectReason, Term},
     level::{Error, ReadAt, Revision, machine::Comparison},
-    storage::Durability,
+    storage::{Durability, SnapshotSource},
     transport::Address,
 };
 
@@ -135,6 +135,10 @@ impl NodeControl for LocalNode {
     async fn defragment(&self) -> Result<pb::DefragmentResponse, Error> {
         let coracle::Defragmented { before_bytes, after_bytes, .. } = self.node.defragment().await?;
         Ok(pb::DefragmentResponse { node_id: self.node.id().0, before_bytes, after_bytes })
+    }
+
+    async fn stale_backup(&self) -> Result<Box<dyn SnapshotSource>, Error> {
+        self.node.stale_backup().await
     }
 
     fn log_end(&self) -> (Term, Index) {

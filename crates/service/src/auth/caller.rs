@@ -180,7 +180,7 @@ impl Caller {
         self.check_role(&UserRole::Admin)
     }
 
-    fn check_role(&self, role: &UserRole) -> Result<()> {
+    pub(crate) fn check_role(&self, role: &UserRole) -> Result<()> {
         let user = self.user()?;
         if user.is_admin() || user.roles.contains(role) {
             return Ok(());

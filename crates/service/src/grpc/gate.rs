@@ -30,6 +30,8 @@ pub(super) enum Right {
     Password,
     /// The call returns all data.
     Backup,
+    /// The call returns all data on one node, which may have no leader.
+    StaleBackup,
     /// The call controls one node.
     Node,
     /// The call changes the cluster.
@@ -110,6 +112,7 @@ impl Gate {
             Right::Anyone | Right::User => Ok(()),
             Right::Password => client.caller.password().map(drop),
             Right::Backup => client.caller.check_latest(&UserRole::Backup).await,
+            Right::StaleBackup => client.caller.check_role(&UserRole::Backup),
             Right::Node => client.caller.check_admin_of_node().await,
             Right::Cluster => client.caller.check_admin().await,
             Right::Users => client.caller.check_admin_of_users().await,

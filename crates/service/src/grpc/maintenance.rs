@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use coracle::{
-    client::pb::{self, maintenance_server::Maintenance},
-    level::Error,
+    client::pb::{self, maintenance_server::Maintenance, stale_backup_server::StaleBackup},
+    level::{Error, auth::UserRole},
     storage::SnapshotSource,
 };
 use futures_util::stream;
@@ -46,6 +46,39 @@ impl MaintenanceService {
     pub(super) fn new(access: AccessControl, node: Arc<dyn NodeControl>, stopping: watch::Receiver<bool>) -> Self {
         MaintenanceService { access, node, backups: Arc::new(Semaphore::new(BACKUPS_MAX)), stopping }
     }
+
+    async fn stream(
+        &self,
+        request: Request<pb::BackupRequest>,
+        source: impl Future<Output = Result<Box<dyn SnapshotSource>, Error>>,
+    ) -> RpcResult<BoxStream<pb::BackupResponse>> {
+        let busy = |_| to_status(Error::Busy { retry_after: RETRY_AFTER });
+        let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(busy)?;
+        let source = source.await.map_err(to_status)?;
+        let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
+        tokio::task::spawn_blocking(move || read(source, &sender, permit));
+        // The connection is busy until the stream ends.
+        let mut quota = WatchQuota::open(request.extensions());
+        quota.set_waiting(true);
+        let backup = Backup { pieces, stopping: self.stopping.clone(), _quota: quota };
+        let stream: BoxStream<_> = Box::pin(stream::unfold(Some(backup), Backup::next));
+        Ok(Response::new(stream))
+    }
+}
+
+#[tonic::async_trait]
+impl StaleBackup for MaintenanceService {
+    type BackupStream = BoxStream<pb::BackupResponse>;
+
+    async fn backup(&self, request: Request<pb::BackupRequest>) -> RpcResult<Self::BackupStream> {
+        let caller = super::gate::caller(&request)?;
+        let source = async {
+            let source = self.node.stale_backup().await?;
+            // A new node admits everyone until its state arrives, which may have happened since the gate's check.
+            caller.check_role(&UserRole::Backup).map(|()| source)
+        };
+        self.stream(request, source).await
+    }
 }
 
 /// Next piece of a backup, or `None` after the last one.
@@ -56,17 +89,7 @@ impl Maintenance for MaintenanceService {
     type BackupStream = BoxStream<pb::BackupResponse>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> RpcResult<Self::BackupStream> {
-        let busy = |_| to_status(Error::Busy { retry_after: RETRY_AFTER });
-        let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(busy)?;
-        let source = self.access.backup().await.map_err(to_status)?;
-        let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
-        tokio::task::spawn_blocking(move || read(source, &sender, permit));
-        // The connection is busy until the stream ends.
-        let mut quota = WatchQuota::open(request.extensions());
-        quota.set_waiting(true);
-        let backup = Backup { pieces, stopping: self.stopping.clone(), _quota: quota };
-        let stream: Self::BackupStream = Box::pin(stream::unfold(Some(backup), Backup::next));
-        Ok(Response::new(stream))
+        self.stream(request, self.access.backup()).await
     }
 
     async fn log_end(&self, _: Request<pb::LogEndRequest>) -> RpcResult<pb::LogEndResponse> {

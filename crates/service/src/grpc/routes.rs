@@ -11,6 +11,7 @@ use coracle::client::pb::{
     metadata_server::{self, MetadataServer},
     monitoring_server::{self, MonitoringServer},
     space_server::{self, SpaceServer},
+    stale_backup_server::{self, StaleBackupServer},
     store_server::{self, StoreServer},
     users_server::{self, UsersServer},
     verification_server::{self, VerificationServer},
@@ -64,7 +65,7 @@ macro_rules! serve {
 }
 
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
-pub(super) static ROUTES: [Route; 11] = [
+pub(super) static ROUTES: [Route; 12] = [
     Route {
         name: key_value_store_server::SERVICE_NAME,
         right: Right::User,
@@ -161,6 +162,14 @@ pub(super) static ROUTES: [Route; 11] = [
         streams: &[("Backup", BodyKind::ResponseStream)],
         needs_leader: false,
         serve: serve!(MaintenanceServer, |api| Arc::clone(&api.maintenance)),
+    },
+    Route {
+        name: stale_backup_server::SERVICE_NAME,
+        right: Right::StaleBackup,
+        exceptions: &[],
+        streams: &[("Backup", BodyKind::ResponseStream)],
+        needs_leader: false,
+        serve: serve!(StaleBackupServer, |api| Arc::clone(&api.maintenance)),
     },
 ];
 

@@ -111,6 +111,10 @@ impl NodeControl for FakeNode {
         Ok(Index(77))
     }
 
+    async fn stale_backup(&self) -> coracle::level::Result<Box<dyn coracle::storage::SnapshotSource>> {
+        Kv::backup(&MemoryKv::new()).await
+    }
+
     fn log_end(&self) -> (Term, Index) {
         (Term(2), Index(12))
     }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use coracle::{
     BackupReader,
+    client::Client,
     level::machine::BackupSummary,
     storage::{Result, SnapshotSource},
 };
@@ -32,6 +33,8 @@ A backup holds all keys, TTLs, leases and users at a single revision, including 
 It contains password hashes, so a new FILE is readable only by its owner.
 FILE appears only once it is complete and verified. Restore it with `coracle restore`.
 
+Without a quorum, --stale backs up the most up-to-date node in --endpoints. That backup may lack acknowledged writes.
+
 Examples:
   coracle backup monday.backup
   coracle backup --verify monday.backup
@@ -50,6 +53,9 @@ pub(crate) struct BackupArgs {
     /// Back up a stopped node's data directory or storage URL instead of a running cluster
     #[arg(long, value_name = "DIRECTORY")]
     pub(crate) from: Option<String>,
+    /// Back up one running node without a quorum; recent writes may be missing
+    #[arg(long, conflicts_with_all = ["verify", "from"])]
+    pub(crate) stale: bool,
 }
 
 /// Permissions of a new file. It has the hashes of passwords.
@@ -58,7 +64,7 @@ const MODE: u32 = 0o600;
 const PIECES_WAITING: usize = 4;
 
 pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
-    let BackupArgs { file, verify, from } = args;
+    let BackupArgs { file, verify, from, stale } = args;
     if let (true, Some(file)) = (verify, &file) {
         let name = file.display().to_string();
         let place = name.clone();
@@ -79,10 +85,10 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
             })
             .await?
         }
-        None => copy(cluster, file.as_deref()).await.map_err(|failure| match failure.code {
-            Code::Unavailable => {
-                failure.note("Without a quorum, stop a surviving node and run `coracle backup FILE --from DIRECTORY`.")
-            }
+        None => copy(cluster, file.as_deref(), stale).await.map_err(|failure| match failure.code {
+            Code::Unavailable if !stale => failure.note(
+                "Without a quorum, add --stale to back up a running node, or --from DIRECTORY for a stopped one.",
+            ),
             _ => failure,
         })?,
     };
@@ -91,8 +97,16 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
 }
 
 /// Copies the data of a running cluster.
-async fn copy(cluster: &ClusterArgs, file: Option<&Path>) -> Outcome<BackupSummary> {
-    let mut backup = connect::client(cluster)?.backup().await?;
+async fn copy(cluster: &ClusterArgs, file: Option<&Path>, is_stale: bool) -> Outcome<BackupSummary> {
+    let client = connect::client(cluster)?;
+    let mut backup = if is_stale {
+        let endpoint = most_recent(&client).await?;
+        let backup = client.stale_backup(&endpoint).await?;
+        out::message(format_args!("warning: this backup lacks any writes that {endpoint} has not applied"));
+        backup
+    } else {
+        client.backup().await?
+    };
     let output = Output::open(file, 0, MODE)?;
     let (sender, pieces) = mpsc::channel(PIECES_WAITING);
     let written = blocking(move || write(&mut BackupReader::new(Box::new(Pieces(pieces))), output));
@@ -108,6 +122,25 @@ async fn copy(cluster: &ClusterArgs, file: Option<&Path>) -> Outcome<BackupSumma
     let (received, written) = tokio::join!(received, written);
     received?;
     written
+}
+
+/// Returns the endpoint of the node that has applied the most entries.
+async fn most_recent(client: &Client) -> Outcome<String> {
+    let (mut nodes, mut failure) = (Vec::new(), Failure::new(Code::Unavailable, "no reachable node has any data"));
+    for view in client.statuses().await {
+        match view.status {
+            Ok(status) if status.applied_index > 0 => nodes.push((status, view.endpoint)),
+            // Rejected credentials explain more than a node that is down.
+            Err(error) if failure.code == Code::Unavailable => failure = error.into(),
+            _ => {}
+        }
+    }
+    let (latest, endpoint) = nodes.iter().max_by_key(|(status, _)| status.applied_index).ok_or(failure)?;
+    if let Some((_, other)) = nodes.iter().find(|(status, _)| status.cluster_id != latest.cluster_id) {
+        let failure = Failure::new(Code::Configuration, format!("{endpoint} and {other} belong to different clusters"));
+        return Err(failure.hint("List only one cluster's nodes in --endpoints."));
+    }
+    Ok(endpoint.clone())
 }
 
 /// Pieces of a backup that arrive from a node.

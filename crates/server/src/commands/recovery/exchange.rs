@@ -15,7 +15,9 @@ use coracle::{
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::{
-    give_to_owner, open,
+    give_to_owner,
+    mount_point::{self, is_mount_point, swap_contents},
+    open, origin,
     source::{directory, read},
 };
 use crate::{
@@ -28,6 +30,9 @@ use crate::{
 
 /// Returns the names of the old data, and of the new data if the exchange takes several steps.
 pub(super) fn names(path: &Path) -> (PathBuf, PathBuf) {
+    if is_mount_point(path) || path.join(mount_point::NEW).exists() {
+        return (path.join(mount_point::OLD), path.join(mount_point::NEW));
+    }
     (with_suffix(path, ".old"), with_suffix(path, ".new"))
 }
 
@@ -40,12 +45,15 @@ pub(super) fn replace(
     new: &Path,
     revision: Option<Revision>,
 ) -> Outcome<RestoredCluster> {
-    // With this name for the new data, the exchange is the last step. An interruption leaves either all of the old or
-    // all of the new data at `path`.
+    let is_inside = new.starts_with(path);
+    // With the name `old` for the new data, the exchange is the last step. An interruption leaves either all of the old
+    // or all of the new data at `path`.
+    let target = if is_inside { new } else { old };
     let storage = match url {
-        StorageUrl::Sled { .. } => StorageUrl::Sled { path: old.to_owned() },
-        _ => directory(old)?,
+        StorageUrl::Sled { .. } => StorageUrl::Sled { path: target.to_owned() },
+        _ => directory(target)?,
     };
+    let former = node.membership().map(|membership| membership.cluster);
     let name = node.identity().cluster_name.clone();
     let created = node
         .backup()
@@ -53,6 +61,12 @@ pub(super) fn replace(
     // The lock is free when the store has completed its writes. Then it keeps other processes from starting in between.
     drop(node);
     let restored = created?;
+    if let Some(former) = former {
+        origin::record(target, former).map_err(RecoveryError::from)?;
+    }
+    if is_inside {
+        return swap_inside(path).map(|()| restored);
+    }
     let _lock = files::lock(path).map_err(|error| {
         // The command already reports another error.
         let _ = fs::remove_dir_all(old);
@@ -89,16 +103,29 @@ fn rename_both(path: &Path, old: &Path, new: &Path) -> io::Result<()> {
     fs::rename(new, path)
 }
 
-/// Gives the new data its place, after an interruption between the last two steps of an exchange. Returns the IDs of
-/// the new cluster and its node, and the contents.
+fn swap_inside(path: &Path) -> Outcome {
+    swap_contents(path).map_err(RecoveryError::from)?;
+    give_to_owner(path, path)
+        .map_err(|error| Failure::io(format_args!("could not change the owner of {}", path.display()), &error))
+}
+
+/// Gives the new data its place after an interrupted exchange. Returns the IDs of the new cluster and its node, and the
+/// contents.
 pub(super) fn finish(path: &Path) -> Outcome<(ClusterId, NodeId, BackupSummary)> {
     let (_, new) = names(path);
-    let mut node = open(&directory(&new)?)?;
-    let backup = read(node.backup()?, None, |_| Ok(())).map_err(RecoveryError::from)?;
-    let created = node.membership().map_or(ClusterId(0), |membership| membership.cluster);
-    let id = node.identity().node;
-    drop(node);
+    if new.starts_with(path) {
+        swap_inside(path)?;
+        return inspect(path);
+    }
+    let found = inspect(&new)?;
     let _lock = files::lock(&new).map_err(RecoveryError::from)?;
     files::rename(&new, path).map_err(RecoveryError::from)?;
-    Ok((created, id, backup))
+    Ok(found)
+}
+
+fn inspect(path: &Path) -> Outcome<(ClusterId, NodeId, BackupSummary)> {
+    let mut node = open(&directory(path)?)?;
+    let backup = read(node.backup()?, None, |_| Ok(())).map_err(RecoveryError::from)?;
+    let created = node.membership().map_or(ClusterId(0), |membership| membership.cluster);
+    Ok((created, node.identity().node, backup))
 }

@@ -7,7 +7,7 @@ use std::{
 
 use coracle::{incomplete_restore, storage::files::identity};
 
-use super::exchange::names;
+use super::{exchange::names, mount_point};
 use crate::{
     commands::output::parent,
     common::{
@@ -19,13 +19,14 @@ use crate::{
 /// Rejects the start of a new node in a directory whose data an interrupted command was writing. The node would begin
 /// with an empty cluster.
 pub(crate) fn check_start(directory: &Path) -> Outcome {
-    let Some(path) = without_node(directory) else { return Ok(()) };
-    let place = path.display().to_string();
-    if is_half_recovered(&path) {
-        let text = format!("`coracle recover` was interrupted, and {place} has no data yet");
+    if let Some(path) = half_recovered(directory) {
+        let place = path.display().to_string();
+        let text = format!("`coracle recover` was interrupted, and the data in {place} is incomplete");
         let failure = Failure::new(Code::Configuration, text);
         return Err(failure.steps("Run it again to finish:", [format!("coracle recover {}", quote(&place))]));
     }
+    let Some(path) = without_node(directory) else { return Ok(()) };
+    let place = path.display().to_string();
     let Some(remains) = incomplete_restore(directory) else {
         return Ok(());
     };
@@ -39,9 +40,11 @@ pub(crate) fn check_start(directory: &Path) -> Outcome {
         .steps("Run the restore again. To start without the backup's data instead, check that this path holds nothing else and delete it:", [delete]))
 }
 
-/// Returns the path of a node's directory if `coracle recover` was interrupted between its last two steps: the old data
-/// has another name already, and the new data has its final name not yet.
+/// Returns the path of a node's directory if `coracle recover` was interrupted while moving the new data into place.
 pub(super) fn half_recovered(directory: &Path) -> Option<PathBuf> {
+    if directory.join(mount_point::NEW).exists() {
+        return fs::canonicalize(directory).ok();
+    }
     without_node(directory).filter(|path| is_half_recovered(path))
 }
 

@@ -6,6 +6,8 @@ mod exchange;
 mod import;
 mod interrupted;
 mod load;
+mod mount_point;
+mod origin;
 mod recover;
 mod restore;
 mod source;
@@ -31,6 +33,7 @@ pub(crate) use self::{
     doctor::{DoctorArgs, doctor},
     import::{ImportArgs, import},
     interrupted::check_start,
+    origin::is_recovered_from,
     recover::{RecoverArgs, recover},
     restore::{RestoreArgs, restore},
 };

@@ -38,7 +38,7 @@ A cluster that has lost a majority of its voters cannot accept writes. If the lo
 
 Otherwise, stop one surviving node and run this command on its machine, with the other survivors in --endpoints.
 The command shows where each survivor's log ends, explains what may be lost, and asks for confirmation.
-The node then becomes the only member of a new cluster. Its old data is kept in DIRECTORY.old.
+The node then becomes the only member of a new cluster. Its old data is kept in DIRECTORY.old, or in DIRECTORY/recovery.old if DIRECTORY is a mount point.
 Revisions jump ahead, based on this machine's clock, so that the old cluster's revisions and lease IDs are not reused.
 If the command is interrupted, run it again.
 

@@ -78,7 +78,7 @@ pub(crate) async fn restore(cluster: &ClusterArgs, args: RestoreArgs) -> Outcome
     revision.warn_if_repeatable(restored.revision);
     let (new, node) = (id(restored.cluster.0), id(restored.node.0));
     let text = format!(
-        "created cluster {new} with {}\nIt continues from revision {}.\nStart the first node with its own address, for example:\n  {start}\nThen start the other nodes with --join and that address.",
+        "created cluster {new} with {}\nIt continues from revision {}.\nStart the first node with its own address, for example:\n  {start}\nDo not restore on the other nodes: start them with an empty directory, --join and that address.",
         describe(&restored.backup),
         restored.revision
     );
