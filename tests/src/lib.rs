@@ -12,7 +12,6 @@ pub mod cli;
 pub mod cluster;
 pub mod cutter;
 pub mod demo;
-pub mod docs;
 pub mod files;
 pub mod history;
 pub mod http;

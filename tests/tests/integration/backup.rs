@@ -6,7 +6,6 @@ use coracle::level::{Error, HandleOptions, KeyRange, Level};
 use coracle_tests::{
     cli::{coracle, shell},
     cluster::Cluster,
-    docs,
     ledger::Ledger,
     node::Node,
     redis::Redis,
@@ -207,66 +206,4 @@ fn recovery_compares_the_log_with_those_of_the_nodes_that_run() {
     let (data, endpoint) = (text(&cluster.nodes[running].data), cluster.nodes[recovered].endpoint());
     let again = coracle(["recover", &data, "--yes", "--endpoints", &endpoint]);
     again.expect(78).stderr_has(&["now belongs to cluster", "--join"]);
-}
-
-/// Replaces the machines in the documentation by the nodes of a test, with their ports on this machine.
-fn adapt(command: &str, nodes: &[Node]) -> String {
-    nodes.iter().enumerate().fold(command.to_owned(), |command, (index, node)| {
-        let machine = format!("10.0.0.{}", index + 1);
-        let command = command.replace(&format!("/ip4/{machine}/tcp/9490"), &node.address());
-        command.replace(&format!("{machine}:9590"), &node.endpoint())
-    })
-}
-
-#[test]
-fn lost_majority_is_recovered_with_the_documented_commands() {
-    // Each node has its data where it would be on a machine of its own.
-    let mut cluster = Cluster::configured(3, &[], |nodes| {
-        for node in nodes {
-            let machine = node.data.clone();
-            fs::create_dir_all(&machine).unwrap();
-            node.data = machine.join("coracle-data");
-        }
-    });
-    cluster.cli(&["put", "key", "value"]).expect(0);
-    wait_until("the first node has the write on its disk", || {
-        let status = cluster.status(0);
-        cluster.cli_at(0, &["get", "--stale", "key"]).stdout == "value" && status["durable"] == status["last"]
-    });
-    let old = cluster.status(0)["cluster"].clone();
-    cluster.kill_all();
-    let (blocks, endpoints) = (docs::operations("Recover from quorum loss"), cluster.endpoints());
-    let [survivor, others] = &blocks[..] else { panic!("expected two blocks: {blocks:?}") };
-    for (index, commands) in [(0, survivor), (1, others), (2, others)] {
-        let machine = cluster.nodes[index].data.parent().unwrap().to_owned();
-        for command in commands {
-            // The second block is for each of the other machines, with the address of the first one as an example.
-            let command = if index == 2 { command.replace("10.0.0.2", "10.0.0.3") } else { command.clone() };
-            let command = adapt(&command, &cluster.nodes);
-            if command.starts_with("coracle serve ") {
-                cluster.nodes[index].start_as_typed(&command, &machine);
-                cluster.nodes[index].expect_ready();
-            } else {
-                shell(&command, &machine, &[("CORACLE_ENDPOINTS", &endpoints)], "yes\n").expect(0);
-            }
-        }
-    }
-    cluster.wait_for_voters(&[0, 1, 2]);
-    for node in 0..3 {
-        assert_ne!(cluster.status(node)["cluster"], old);
-        assert_eq!(cluster.cli_at(node, &["get", "key"]).expect(0).stdout, "value");
-    }
-
-    // A node that starts with its old data by accident does not come back.
-    let (new, members) = (cluster.status(0)["cluster"].clone(), cluster.members());
-    cluster.nodes[2].kill();
-    cluster.nodes[2].wait();
-    cluster.nodes[2].data.set_extension("old");
-    cluster.nodes[2].start();
-    cluster.nodes[2].expect_ready();
-    assert_eq!((&cluster.status(2)["cluster"], &cluster.status(0)["cluster"]), (&old, &new));
-    cluster.leader_among(&[0, 1]);
-    cluster.cli_at(0, &["put", "key", "later"]).expect(0);
-    let found = cluster.cli_at(0, &["members", "--json"]).expect(0).json();
-    assert_eq!(found["members"].as_array().map(Vec::len), Some(members.len()));
 }

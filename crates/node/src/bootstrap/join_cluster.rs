@@ -100,7 +100,7 @@ async fn other_clusters(
 
 impl Node {
     /// Returns the configured peers that belong to other clusters, if this node is the only member of a cluster that it
-    /// did not bootstrap, as after a restore. Of two nodes that call this at the same time, at least one finds the other.
+    /// did not bootstrap, as after a restore. Of two nodes that call this concurrently, at least one finds the other.
     #[doc(hidden)]
     pub async fn foreign_peers(&self) -> Vec<(Address, ClusterId)> {
         let (shared, status) = (&self.shared, self.raft_status());
