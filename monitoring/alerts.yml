@@ -17,6 +17,60 @@ groups:
         annotations:
           summary: "The cluster has no leader and is rejecting writes"
           description: "Start enough nodes to form a quorum, and check the network between them. `coracle status` shows which nodes are reachable."
+      - alert: CoracleNodeCutOff
+        expr: coracle_has_leader == 0 and on (job) coracle_is_leader == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is running but cut off from the leader"
+          description: "The cluster may not survive another node failure. Check the node's log, peer port and certificate. If it was removed from the cluster, stop it."
+      - alert: CoracleNodeNotReady
+        expr: coracle_ready == 0 and coracle_has_leader == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot serve requests"
+          description: "`coracle status` and /health/ready show the reason."
+      - alert: CoracleCertificateExpiresSoon
+        expr: coracle_certificate_expiry_timestamp_seconds - time() < 21 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate or CA on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: "Replace the files. The node reloads them without a restart."
+      - alert: CoracleCertificateExpiring
+        expr: coracle_certificate_expiry_timestamp_seconds - time() < 3 * 86400
+        labels: { severity: critical }
+        annotations:
+          summary: "The certificate or CA on {{ $labels.instance }} expires within 3 days, or has expired"
+          description: "Replace the files now. Peers and clients reject an expired certificate."
+      - alert: CoracleNoBackup
+        expr: max by (job) (coracle_last_backup_timestamp_seconds) == 0
+        for: 26h
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster has no known backup"
+          description: "Run `coracle backup` daily."
+      - alert: CoracleBackupOld
+        expr: time() - max by (job) (coracle_last_backup_timestamp_seconds > 0) > 26 * 3600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last backup is {{ $value | humanizeDuration }} old"
+          description: "Check the job that runs `coracle backup`."
+      - alert: CoracleQuotaFilling
+        expr: max by (job) (coracle_data_bytes / coracle_quota_bytes) > 0.8
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The data uses {{ $value | humanizePercentage }} of its quota"
+          description: "Delete keys, or raise the quota with `coracle quota set`."
+      - alert: CoracleQuotaFull
+        expr: max by (job) (coracle_data_bytes / coracle_quota_bytes) > 0.95
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "The quota is used up or almost used up"
+          description: "Writes that would exceed the quota are refused. Delete keys, or raise it with `coracle quota set`."
       - alert: CoracleDiskFull
         expr: coracle_no_space == 1 or coracle_disk_free_bytes / coracle_disk_size_bytes < 0.05
         for: 1m

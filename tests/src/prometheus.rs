@@ -80,6 +80,17 @@ impl Prometheus {
             if firing.contains(&(alert.to_owned(), node.to_owned())) { Ok(()) } else { Err(format!("{firing:?}")) }
         });
     }
+
+    /// Waits until none of these alerts fires.
+    ///
+    /// # Panics
+    /// Panics if this does not happen in time.
+    pub fn wait_for_none(&self, alerts: &[&str]) {
+        eventually(&format!("none of {alerts:?} fires"), || {
+            let firing = self.alerts()?;
+            if firing.iter().any(|(name, _)| alerts.contains(&&name[..])) { Err(format!("{firing:?}")) } else { Ok(()) }
+        });
+    }
 }
 
 impl Drop for Prometheus {

@@ -2,6 +2,7 @@
 
 use coracle_level::{Error, Result};
 use tokio::time;
+use tonic::{Response, Status};
 
 use crate::{Client, client::read_error, failure::Failure, pb};
 
@@ -14,8 +15,21 @@ impl Client {
     /// [status](Client::status).
     pub async fn measure(&self, endpoint: &str) -> Result<pb::Measurements> {
         let mut node = self.endpoint(endpoint).map_err(read_error)?.monitoring();
+        self.read_once(node.measure(pb::MeasureRequest {})).await
+    }
+
+    /// Fetches the name, data counts, certificate expiry and readiness of the node at `endpoint`, without retrying.
+    ///
+    /// # Errors
+    /// As for [`measure`](Client::measure).
+    pub async fn inspect(&self, endpoint: &str) -> Result<pb::NodeDetails> {
+        let mut node = self.endpoint(endpoint).map_err(read_error)?.inspection();
+        self.read_once(node.inspect(pb::InspectRequest {})).await
+    }
+
+    async fn read_once<T>(&self, call: impl Future<Output = std::result::Result<Response<T>, Status>>) -> Result<T> {
         let time_max = self.inner.options.status;
-        match time::timeout(time_max, node.measure(pb::MeasureRequest {})).await {
+        match time::timeout(time_max, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(read_error(Failure::from_status(&status))),
             Err(_) => Err(Error::Unavailable(format!("no response within {} ms", time_max.as_millis()))),

@@ -110,6 +110,7 @@ impl Builder {
         })
         .await?;
         let id = identify(&store, &options.cluster_name, Some(group), process.new_id).await?;
-        Ok(PreparedNode { id, options, start, runtime, store, transport, machine, kv, new_store })
+        let transport_options = process.transport_options;
+        Ok(PreparedNode { id, options, start, runtime, store, transport, transport_options, machine, kv, new_store })
     }
 }

@@ -306,7 +306,8 @@ impl GroupBuilder {
         })
         .await?;
         drop(turn);
-        let node = Node::new(process.groups.start_with(options, start, machine).await?, changes, kv, space);
+        let transport = process.binds.as_deref().map(|(_, transport)| transport.clone()).unwrap_or_default();
+        let node = Node::new(process.groups.start_with(options, start, machine).await?, changes, kv, space, transport);
         let started = Started { node: Arc::downgrade(&node.parts), _kept: is_kept.then(|| node.clone()) };
         process.nodes.lock().insert(group.0, started);
         Ok(node)

@@ -59,7 +59,7 @@ pub struct LocalKv {
     limits: Limits,
     session_limits: SessionLimits,
     pinned: Arc<PinnedRevisions>,
-    changes: Option<ChangeFeed>,
+    pub(crate) changes: Option<ChangeFeed>,
     backups: Option<BackupFeed>,
     procedures: Option<Arc<ProcedureFeed>>,
     /// Whether this node has applied the switch to a cluster format with updates and watches.

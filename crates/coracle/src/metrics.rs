@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt::{self, Display, Formatter},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use coracle_node::{LATENCY_BOUNDS, LatencyHistogram, NodeMeasurements, NodeRole, NodeStatus, PeerStatistics};
@@ -54,9 +55,11 @@ impl Node {
     /// Returns the node's metrics. Latency measurement starts with the first call.
     pub fn metrics(&self) -> Metrics {
         let (status, measured, peers) = (self.status(), self.measurements(), self.peers());
-        let mut metrics = vec![info(&status), members(&status)];
+        let mut metrics = vec![info(&status), members(&status), certificate(self.certificate_expiry())];
         metrics.extend(state(&status));
         metrics.extend(self.space_metrics());
+        let watches = self.parts.local.as_ref().and_then(|kv| Some(kv.changes.as_ref()?.watch_count() as f64));
+        metrics.extend(watches.map(|count| Metric::gauge("coracle_watches", "Open watches on this node.", count)));
         metrics.extend(self.comparison_metrics());
         metrics.extend(events(&status, &measured));
         metrics.extend(latencies(measured));
@@ -85,6 +88,15 @@ fn members(status: &NodeStatus) -> Metric {
     let samples = roles.into_iter().map(|(role, count)| (vec![("role", role.to_owned())], count));
     let samples = Samples::Gauge(samples.collect());
     Metric { name: "coracle_members", help: "Cluster members by role.", samples }
+}
+
+fn certificate(expiry: Option<SystemTime>) -> Metric {
+    let sample = |time: SystemTime| (Vec::new(), time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64());
+    Metric {
+        name: "coracle_certificate_expiry_timestamp_seconds",
+        help: "Unix time at which the node's certificate or its CA expires.",
+        samples: Samples::Gauge(expiry.map(sample).into_iter().collect()),
+    }
 }
 
 fn state(status: &NodeStatus) -> [Metric; 12] {

@@ -1,6 +1,11 @@
 //! A node with its key-value store.
 
-use std::{fmt, ops::Deref, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    ops::Deref,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use coracle_level::{
     HandleOptions, Level,
@@ -11,7 +16,7 @@ use coracle_level::{
 use coracle_node::Configuration;
 
 use crate::{
-    Builder, LocalKv, compare,
+    Builder, LocalKv, TransportOptions, compare,
     machine::MachineChanges,
     no_kv::NoKv,
     space::Space,
@@ -40,6 +45,7 @@ pub(crate) struct NodeParts {
     pub(crate) comparisons: Option<ComparisonFeed>,
     /// `None` unless the node has a typed state machine.
     typed: Option<Arc<TypedClient>>,
+    transport: TransportOptions,
 }
 
 /// Options of the key-value store on a node.
@@ -90,6 +96,7 @@ impl Node {
         changes: MachineChanges,
         options: KvOptions,
         space: Arc<Space>,
+        transport: TransportOptions,
     ) -> Node {
         let KvOptions { limits, session_limits, handle, comparer, .. } = options;
         let (mut local, mut comparisons, mut typed) = (None, None, None);
@@ -107,9 +114,24 @@ impl Node {
             Some(local) => local.clone(),
             None => Arc::new(NoKv),
         };
-        let parts =
-            NodeParts { node, sessions: Sessions::new(kv.clone()), kv, local, space, handle, comparisons, typed };
+        let parts = NodeParts {
+            node,
+            sessions: Sessions::new(kv.clone()),
+            kv,
+            local,
+            space,
+            handle,
+            comparisons,
+            typed,
+            transport,
+        };
         Node { parts: Arc::new(parts) }
+    }
+
+    /// Returns when the node's TLS certificate or its CA expires, whichever is first. Follows renewals of the files.
+    /// Returns `None` if the builder was given no certificates.
+    pub fn certificate_expiry(&self) -> Option<SystemTime> {
+        self.parts.transport.certificate_expiry()
     }
 
     /// Returns a handle to the replicated key-value store, configured by [`Builder::handle_options`]. All handles on a

@@ -189,6 +189,14 @@ impl TransportOptions {
         self
     }
 
+    pub(crate) fn certificate_expiry(&self) -> Option<std::time::SystemTime> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.tls {
+            return tls.expiring(std::time::Duration::MAX).iter().map(|expiry| expiry.not_after).min();
+        }
+        None
+    }
+
     /// Checks that there are certificates if the address is over TLS.
     #[cfg(feature = "tls")]
     fn check_security(&self, address: &Address) -> Result<(), BuildError> {

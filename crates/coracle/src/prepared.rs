@@ -7,7 +7,7 @@ use coracle_node::{BootstrapMode, NodeOptions, NodeRuntime, StartOptions};
 use coracle_storage::Store;
 use coracle_transport::Transport;
 
-use crate::{BuildError, Node, StorageUrl, machine::Machine, node::KvOptions, space::Space};
+use crate::{BuildError, Node, StorageUrl, TransportOptions, machine::Machine, node::KvOptions, space::Space};
 
 /// A node that has opened its store but is not listening yet. Returned by
 /// [`Builder::prepare`](crate::Builder::prepare).
@@ -22,6 +22,7 @@ pub struct PreparedNode {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) machine: Machine,
+    pub(crate) transport_options: TransportOptions,
     pub(crate) kv: KvOptions,
     /// URL of the data, if the node has none there.
     pub(crate) new_store: Option<StorageUrl>,
@@ -38,7 +39,18 @@ impl PreparedNode {
     /// # Errors
     /// Fails if an address cannot be bound or the node cannot start.
     pub async fn listen(self) -> Result<Node, BuildError> {
-        let PreparedNode { id, options, mut start, runtime, store, transport, machine, kv, new_store } = self;
+        let PreparedNode {
+            id,
+            options,
+            mut start,
+            runtime,
+            store,
+            transport,
+            transport_options,
+            machine,
+            kv,
+            new_store,
+        } = self;
         let is_alone = options.founding == BootstrapMode::Alone;
         let space = Space::new(&store, options.group, &machine, kv.disk_reserve, &mut start);
         let Machine { machine, changes, .. } = machine.on_node(id);
@@ -48,7 +60,7 @@ impl PreparedNode {
                 "bootstrapped a new single-node cluster in {url}; to join an existing cluster instead, restart with --join (Builder::join) and a different --storage"
             );
         }
-        Ok(Node::new(node, changes, kv, space))
+        Ok(Node::new(node, changes, kv, space, transport_options))
     }
 }
 

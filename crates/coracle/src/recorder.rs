@@ -1,6 +1,10 @@
 //! Exports node metrics through the `metrics` crate.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
 
 use coracle_node::{LATENCY_BOUNDS, LatencyHistogram};
 use tokio::time::timeout;
@@ -13,8 +17,17 @@ use crate::{
 /// Shortest time between two records.
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// Histograms as of the last record. A recorder accepts only new durations.
-type Recorded = BTreeMap<(&'static str, Labels), LatencyHistogram>;
+/// Gauges for which a missing sample means 0. For the others, such as the quota, 0 would be a wrong measurement.
+const ZERO_WHEN_ABSENT: [&str; 5] =
+    ["coracle_info", "coracle_members", "coracle_is_leader", "coracle_has_leader", "coracle_peer_lag_entries"];
+
+/// The series of the last record.
+#[derive(Default)]
+struct Recorded {
+    /// A recorder accepts only new durations.
+    histograms: BTreeMap<(&'static str, Labels), LatencyHistogram>,
+    gauges: BTreeSet<(&'static str, Labels)>,
+}
 
 impl Node {
     /// Exports [`Node::metrics`] to the `metrics` crate's recorder every `interval` until the node stops, using the
@@ -22,6 +35,9 @@ impl Node {
     ///
     /// Install a recorder first, then spawn this future, which does nothing until it is polled. Durations are only as
     /// precise as the [`LATENCY_BOUNDS`] buckets, so configure your recorder's histograms with the same bounds.
+    ///
+    /// A recorder cannot remove a gauge, so one that no longer applies is reset: `coracle_info`, member counts,
+    /// leadership and replication lag to 0, and all others to NaN. This happens to every gauge when the node stops.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -36,12 +52,12 @@ impl Node {
     /// # }
     /// ```
     pub async fn record_metrics(self, interval: Duration) {
-        let mut recorded = Recorded::new();
+        let mut recorded = Recorded::default();
         describe(&self.metrics());
         loop {
             record(&self.metrics(), &mut recorded);
             if timeout(interval.max(INTERVAL_MIN), self.stopped()).await.is_ok() {
-                return;
+                return record(&Metrics::default(), &mut recorded);
             }
         }
     }
@@ -58,6 +74,7 @@ fn describe(metrics: &Metrics) {
 }
 
 fn record(metrics: &Metrics, recorded: &mut Recorded) {
+    let previous = mem::take(&mut recorded.gauges);
     for Metric { name, samples, .. } in &metrics.0 {
         match samples {
             Samples::Counter(samples) => {
@@ -65,15 +82,19 @@ fn record(metrics: &Metrics, recorded: &mut Recorded) {
             }
             Samples::Gauge(samples) => {
                 samples.iter().for_each(|(labels, value)| ::metrics::gauge!(*name, labels).set(*value));
+                recorded.gauges.extend(samples.iter().map(|(labels, _)| (*name, labels.clone())));
             }
             Samples::Histogram(samples) => {
                 for (labels, histogram) in samples {
-                    let last = recorded.entry((*name, labels.clone())).or_default();
+                    let last = recorded.histograms.entry((*name, labels.clone())).or_default();
                     record_durations(&::metrics::histogram!(*name, labels), &histogram.since(last));
                     last.clone_from(histogram);
                 }
             }
         }
+    }
+    for (name, labels) in previous.difference(&recorded.gauges) {
+        ::metrics::gauge!(*name, labels).set(if ZERO_WHEN_ABSENT.contains(name) { 0.0 } else { f64::NAN });
     }
 }
 
@@ -165,8 +186,20 @@ mod tests {
     }
 
     #[test]
+    fn gauge_that_no_longer_applies_is_reset_once() {
+        let (calls, mut recorded) = (Calls::default(), Recorded::default());
+        let gauges = ["coracle_peer_lag_entries", "coracle_quota_bytes"].map(|name| Metric::gauge(name, "", 7.0));
+        ::metrics::with_local_recorder(&calls, || {
+            for metrics in [gauges.into(), Vec::new(), Vec::new()] {
+                record(&Metrics(metrics), &mut recorded);
+            }
+        });
+        assert_eq!(calls.0.lock()[2..], ["coracle_peer_lag_entries[] 0 x1", "coracle_quota_bytes[] NaN x1"]);
+    }
+
+    #[test]
     fn each_duration_is_recorded_once() {
-        let (calls, mut recorded) = (Calls::default(), Recorded::new());
+        let (calls, mut recorded) = (Calls::default(), Recorded::default());
         let metrics = |counts: [u64; 2]| {
             let histogram = LatencyHistogram::from_counts(counts, Duration::ZERO);
             let samples = Samples::Histogram(vec![(vec![("kind", "write".to_owned())], histogram)]);

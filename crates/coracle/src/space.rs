@@ -155,7 +155,8 @@ fn default_reserve(volume_bytes: u64) -> u64 {
 }
 
 impl DiskUsage {
-    fn is_low(&self) -> bool {
+    /// Returns whether the node is down to its reserve.
+    pub fn is_low(&self) -> bool {
         self.reserve_bytes > 0 && self.room_bytes == 0
     }
 }
@@ -227,6 +228,8 @@ impl Node {
         let (data, disk) = (self.data_size(), self.disk_usage());
         [
             ("coracle_data_bytes", "Total size of all keys and values.", data.map(|data| data.bytes)),
+            ("coracle_keys", "Number of keys.", data.and_then(|data| data.keys)),
+            ("coracle_leases", "Number of leases.", data.map(|data| data.leases)),
             ("coracle_quota_bytes", "Data size quota.", data.and_then(|data| data.quota)),
             ("coracle_disk_reserve_bytes", "Disk space that the node keeps free.", disk.map(|disk| disk.reserve_bytes)),
             (
@@ -236,7 +239,7 @@ impl Node {
             ),
         ]
         .into_iter()
-        .filter_map(|(name, help, bytes)| Some(Metric::gauge(name, help, bytes? as f64)))
+        .filter_map(|(name, help, value)| Some(Metric::gauge(name, help, value? as f64)))
     }
 }
 

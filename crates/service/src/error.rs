@@ -39,6 +39,9 @@ pub enum Error {
         /// The address as given.
         address: String,
     },
+    /// The node's name is invalid.
+    #[error("invalid node name {0:?}; expected 1 to 253 letters, digits, '.', '_' or '-', not starting with '-'")]
+    InvalidName(String),
     /// A port would accept plaintext connections from other hosts.
     #[error(
         "refusing to serve {port} without TLS on non-loopback address {address}; listen on loopback, call tls(), or call insecure(true) if you trust the network"

@@ -48,7 +48,7 @@ pub use self::{
 #[doc(hidden)]
 pub mod internal {
     pub use crate::{
-        admin::{node_state, rates},
+        admin::{name, node_state, rates},
         auth::{recovery::RecoveryToken, secret::new_token},
         listener::open_files,
     };

@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use crate::{
-    admin::LocalNode,
+    admin::{ConnectionCount, LocalNode},
     auth::{AccessControl, Audit, Caller},
     listener::{Peer, PortSecurity, ServingTask},
 };
@@ -78,7 +78,8 @@ async fn serve(
     };
     // The listeners were dropped before a node was served.
     let Ok((local, access)) = node else { return };
-    let (node, monitor, gate) = (local.node.clone(), local.resources.clone(), Gate { security, access });
+    let (node, monitor) = (local.node.clone(), local.resources.clone());
+    let gate = Gate { security, access, local: local.clone() };
     *local.redis.lock() = settings.advertised.or_else(|| Some(default_address(&node, listener.local_addr().ok()?)));
     let mut server = Server::new(node.kv())
         .options(Options { connections_max, status: Arc::new(move || status(&node)), gate: Some(Arc::new(gate)) })
@@ -156,6 +157,7 @@ impl Topology for Members {
 struct Gate {
     security: PortSecurity,
     access: AccessControl,
+    local: Arc<LocalNode>,
 }
 
 impl coracle_redis::Gate for Gate {
@@ -166,7 +168,8 @@ impl coracle_redis::Gate for Gate {
             Err(socket) => Box::new(socket),
         };
         let audit = Mutex::new(self.access.audit.of(&peer, None));
-        (stream, Box::new(Login { access: self.access.clone(), peer, audit }))
+        let count = self.local.monitor.redis_connections.clone();
+        (stream, Box::new(Login { access: self.access.clone(), peer, audit, _count: count }))
     }
 }
 
@@ -176,6 +179,7 @@ struct Login {
     peer: Peer,
     /// Names the user who authenticated last.
     audit: Mutex<Audit>,
+    _count: ConnectionCount,
 }
 
 #[tonic::async_trait]

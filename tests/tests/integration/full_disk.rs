@@ -88,6 +88,7 @@ fn cluster_accepts_writes_without_a_leader_whose_disk_is_full(query: &str) {
     disks[full].fill();
     let report = write_until_full(&cluster, full);
     assert!(report.contains("no space left in") && report.contains("needed"), "{report}");
+    wait_until("the node is not ready", || cluster.status(full)["not_ready"].to_string().contains("no disk space"));
     let others = cluster.others(full);
     cluster.leader_among(&others);
     cluster.cli(&["put", "written", "without the node"]).expect(0);

@@ -9,14 +9,7 @@ use std::{
 };
 
 use coracle::level::wire::{Op, Txn};
-use coracle_tests::{
-    cluster::Cluster,
-    http,
-    node::Node,
-    prometheus::Prometheus,
-    small_disk::SmallDisk,
-    wait::{TIMEOUT, eventually},
-};
+use coracle_tests::{cluster::Cluster, http, node::Node, prometheus::Prometheus, small_disk::SmallDisk, wait::TIMEOUT};
 use serde_json::Value;
 
 const HTTP: [&str; 2] = ["--http", "127.0.0.1:0"];
@@ -37,6 +30,7 @@ fn metrics_in(text: &str) -> BTreeSet<&str> {
 #[test]
 fn dashboard_and_alerts_use_existing_metrics() {
     let cluster = Cluster::with_nodes(1, &HTTP);
+    cluster.cli(&["quota", "set", "1GiB"]).expect(0);
     let metrics = http::get(&http::address_of(&cluster.nodes[0]), "/metrics");
     let names: BTreeSet<&str> =
         metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
@@ -72,11 +66,7 @@ fn alerts_fire_for_a_full_disk_a_lost_node_and_a_missing_leader() {
     };
     let leader = cluster.leader();
     // Prometheus may have evaluated the alerts before it had asked all nodes.
-    eventually("no alert for a node or the leader fires", || {
-        let firing = prometheus.alerts()?;
-        let is_wrong = firing.iter().any(|(name, _)| ["CoracleNodeDown", "CoracleNoLeader"].contains(&&name[..]));
-        if is_wrong { Err(format!("{firing:?}")) } else { Ok(()) }
-    });
+    prometheus.wait_for_none(&["CoracleNodeDown", "CoracleNoLeader"]);
     match &disk {
         Ok(disk) => {
             disk.fill();

@@ -25,6 +25,7 @@ mod interruption;
 mod locks;
 mod matrix;
 mod membership;
+mod monitoring;
 mod next_steps;
 mod other_languages;
 mod power_cut;

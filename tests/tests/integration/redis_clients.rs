@@ -40,17 +40,19 @@ pub(crate) fn start(mut configure: impl FnMut(&mut [Node])) -> (Cluster, Vec<Str
 
 /// Starts three nodes like [`start`], whose peer ports are behind the proxies of `network`.
 pub(crate) fn start_behind(network: &Network) -> (Cluster, Vec<String>) {
-    start(|nodes| {
-        for node in nodes.iter_mut() {
-            let bound = ports::free();
-            while !network.start_proxy(bound, node.peer_port) {
-                node.peer_port = ports::free();
-            }
-            node.extra.extend(["--bind".to_owned(), format!("127.0.0.1:{bound}")]);
+    start(|nodes| put_behind(network, nodes))
+}
+
+pub(crate) fn put_behind(network: &Network, nodes: &mut [Node]) {
+    for node in nodes.iter_mut() {
+        let bound = ports::free();
+        while !network.start_proxy(bound, node.peer_port) {
+            node.peer_port = ports::free();
         }
-        let peers: Vec<String> = nodes.iter().map(Node::address).collect();
-        nodes.iter_mut().for_each(|node| node.peers.clone_from(&peers));
-    })
+        node.extra.extend(["--bind".to_owned(), format!("127.0.0.1:{bound}")]);
+    }
+    let peers: Vec<String> = nodes.iter().map(Node::address).collect();
+    nodes.iter_mut().for_each(|node| node.peers.clone_from(&peers));
 }
 
 /// Kills the leader, and starts it again once there is another one.

@@ -136,6 +136,9 @@ fn c30_cluster_at_its_disk_reserve_deletes_and_recovers() {
         let is_refused = redis.iter().map(set).all(|set| set.is_err_and(|error| error.code() == Some("OOM")));
         if is_refused && status.matches("low on disk space").count() == 3 { Ok(()) } else { Err(status) }
     });
+    coracle_tests::wait::wait_until("the nodes stay ready for deletes", || {
+        cluster.statuses().iter().all(|status| status["name"].is_string() && status["not_ready"].is_null())
+    });
 
     let leader = cluster.leader();
     cluster.nodes[leader].kill();

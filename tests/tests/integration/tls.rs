@@ -1,6 +1,10 @@
 //! A cluster with TLS, and nodes that it rejects.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use coracle_tests::{
     certs::{create as create_certs, set_certificate},
@@ -8,6 +12,7 @@ use coracle_tests::{
     node::Node,
     wait::wait_until,
 };
+use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
 
 /// Starts three nodes with TLS. Also returns the directory of their certificates.
 fn cluster() -> (Cluster, PathBuf) {
@@ -159,7 +164,7 @@ fn node_with_invalid_certificates_does_not_start() {
         log.contains("the node's certificate is valid for a.example, not for its address /ip4/127.0.0.1/tcp/"),
         "{log}"
     );
-    expired::write(&path);
+    issue(&path, "expired", 1_609_372_800);
     set_certificate(&mut node, &path, "expired");
     let log = failed_start(&mut node, 78);
     assert!(log.contains("expired.pem expired on 2020-12-31"), "{log}");
@@ -168,20 +173,14 @@ fn node_with_invalid_certificates_does_not_start() {
     assert!(log.contains("cannot read") && log.contains("missing.pem"), "{log}");
 }
 
-mod expired {
-    use std::{fs, path::Path};
-
-    use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
-
-    /// Writes `expired.pem` and `expired.key`, issued by the CA in this directory.
-    pub(crate) fn write(folder: &Path) {
-        let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
-        let issuer = KeyPair::from_pem(&read("ca.key")).unwrap();
-        let issuer = Issuer::from_ca_cert_pem(&read("ca.pem"), issuer).unwrap();
-        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
-        (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2020, 12, 31));
-        let key = KeyPair::generate().unwrap();
-        fs::write(folder.join("expired.pem"), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
-        fs::write(folder.join("expired.key"), key.serialize_pem()).unwrap();
-    }
+/// Writes `NAME.pem` and `NAME.key` for 127.0.0.1, issued by the CA in this directory and valid until a Unix time.
+pub(crate) fn issue(folder: &Path, name: &str, not_after: u64) {
+    let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
+    let issuer = KeyPair::from_pem(&read("ca.key")).unwrap();
+    let issuer = Issuer::from_ca_cert_pem(&read("ca.pem"), issuer).unwrap();
+    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(not_after);
+    let key = KeyPair::generate().unwrap();
+    fs::write(folder.join(format!("{name}.pem")), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
+    fs::write(folder.join(format!("{name}.key")), key.serialize_pem()).unwrap();
 }

@@ -6,6 +6,7 @@ use coracle::{open_store, storage::KvOp};
 use coracle_tests::{
     cluster::Cluster,
     http,
+    prometheus::Prometheus,
     wait::{eventually, wait_until},
 };
 use serde_json::{Value, json};
@@ -63,6 +64,11 @@ fn c29_first_comparison_only_raises_an_alarm_until_the_operator_trusts_the_major
             && http::get(&http::address_of(&cluster.nodes[0]), "/metrics").contains("coracle_diverged_replicas 1")
             && cluster.nodes[0].log().contains("replicas have diverged")
     });
+    let targets = [http::address_of(&cluster.nodes[0])];
+    // The other alert tests report a missing Prometheus.
+    if let Ok(prometheus) = Prometheus::start(&targets) {
+        prometheus.wait_for("CoracleReplicasDiverged", &targets[0]);
+    }
     assert_eq!(rebuilt(&cluster), [0; 0]);
 
     wait_until("the replica sets its data aside", || {

@@ -46,6 +46,11 @@ pub struct DataSize {
     pub is_counting: bool,
     /// The storage quota in bytes, if one is set.
     pub quota: Option<u64>,
+    /// The number of keys, where a Redis collection counts as one. `None` before cluster format 7, and while older keys
+    /// are being counted.
+    pub keys: Option<u64>,
+    /// The number of leases.
+    pub leases: u64,
 }
 
 /// Publishes the data size of a [`LevelMachine`] that a replica owns. Clones belong to the same state machine.
@@ -162,7 +167,13 @@ impl LevelMachine {
 
     pub(super) fn publish_size(&self) {
         let Size { bytes, quota, ref uncounted, .. } = self.size;
-        let size = DataSize { bytes, is_counting: uncounted.is_some(), quota: (quota != NO_QUOTA).then_some(quota) };
+        let size = DataSize {
+            bytes,
+            is_counting: uncounted.is_some(),
+            quota: (quota != NO_QUOTA).then_some(quota),
+            keys: self.key_counts.totals().map(|spaces| spaces.iter().map(|space| space.keys).sum()),
+            leases: self.expiry.leases.len() as u64,
+        };
         let size = (self.format >= format::QUOTA).then_some(size);
         *self.size_feed.0.lock() = size;
     }

@@ -1,10 +1,12 @@
 //! `coracle status`: shows the status of each node.
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use bytesize::ByteSize;
 use coracle::{
     client::{
         Client, NodeView,
-        pb::{DiskUsage, MemberRole, Role, StatusResponse, UsageResponse},
+        pb::{DiskUsage, MemberRole, NodeDetails, Role, StatusResponse, UsageResponse},
     },
     level::Error,
 };
@@ -15,7 +17,7 @@ use super::space;
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
-    node_state::{id, member, problem, role},
+    node_state::{id, name, problem, role, with_details},
     out, text,
 };
 
@@ -46,6 +48,7 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
 struct Details {
     format: Option<u32>,
     space: UsageResponse,
+    node: NodeDetails,
 }
 
 impl Details {
@@ -53,9 +56,11 @@ impl Details {
         if view.status.is_err() {
             return Details::default();
         }
-        let (measured, space) = tokio::join!(client.measure(&view.endpoint), client.space_usage(&view.endpoint));
+        let endpoint = &view.endpoint;
+        let (measured, space, node) =
+            tokio::join!(client.measure(endpoint), client.space_usage(endpoint), client.inspect(endpoint));
         let format = measured.ok().map(|measured| measured.format).filter(|format| *format > 0);
-        Details { format, space: space.unwrap_or_default() }
+        Details { format, space: space.unwrap_or_default(), node: node.unwrap_or_default() }
     }
 
     /// Returns the node's disk if it is down to its reserve.
@@ -64,11 +69,34 @@ impl Details {
     }
 }
 
-const HEAD: [&str; 9] = ["ENDPOINT", "ID", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "STORAGE", "DURABILITY"];
+/// How long before its expiry a certificate is reported.
+const EXPIRY_NOTICE: Duration = Duration::from_secs(30 * 86_400);
+
+const HEAD: [&str; 13] = [
+    "ENDPOINT",
+    "ID",
+    "ROLE",
+    "TERM",
+    "LEADER",
+    "COMMIT",
+    "APPLIED",
+    "STORAGE",
+    "DURABILITY",
+    "VERSION",
+    "KEYS",
+    "SIZE",
+    "NAME",
+];
 
 fn table(views: &[NodeView], details: &[Details]) -> String {
     let mut rows = vec![HEAD.map(str::to_owned)];
-    rows.extend(views.iter().map(row));
+    let unknown = NodeDetails::default();
+    for (at, view) in views.iter().enumerate() {
+        rows.push(match &view.status {
+            Ok(status) => row(view, status, details.get(at).map_or(&unknown, |details| &details.node)),
+            Err(_) => unreachable_row(view, views, details),
+        });
+    }
     let mut lines = vec![text::columns(&rows)];
     for view in views {
         match &view.status {
@@ -76,17 +104,38 @@ fn table(views: &[NodeView], details: &[Details]) -> String {
             Ok(status) => lines.extend(problem(status).map(|problem| format!("{}: {problem}", view.endpoint))),
         }
     }
+    lines.extend(views.iter().zip(details).flat_map(|(view, details)| warnings(view, &details.node)));
     lines.extend(low_disks(views, details));
     lines.extend(different_clusters(views));
     lines.extend(missing_leader(views).into_iter().map(str::to_owned));
     let applied = |view: &NodeView| view.status.as_ref().map_or(0, |status| status.applied_index);
     let sizes = views.iter().zip(details).filter_map(|(view, details)| Some((applied(view), details.space.data?)));
     lines.extend(sizes.max_by_key(|(applied, _)| *applied).map(|(_, data)| space::describe(&data)));
+    let last_backup = details.iter().filter_map(|details| details.node.last_backup_ms).max();
+    lines.extend(last_backup.map(|ms| format!("Last backup: {}", humantime::format_rfc3339_seconds(time(ms)))));
     // A node that is behind may not have the latest format yet.
     lines.extend(
         details.iter().filter_map(|details| details.format).max().map(|format| format!("Cluster format: {format}")),
     );
     lines.join("\n")
+}
+
+/// Converts Unix milliseconds, up to the last time that RFC 3339 can express.
+fn time(ms: u64) -> SystemTime {
+    const END_OF_9999_MS: u64 = 253_402_300_799_000;
+    UNIX_EPOCH + Duration::from_millis(ms.min(END_OF_9999_MS))
+}
+
+/// Returns lines for a certificate that expires soon, and for a failed readiness check that no other line explains.
+fn warnings(view: &NodeView, node: &NodeDetails) -> Vec<String> {
+    let now = SystemTime::now();
+    let expiry = node.certificate_expiry_ms.map(time).filter(|end| *end < now + EXPIRY_NOTICE).map(|end| {
+        let verb = if end < now { "expired" } else { "expires" };
+        format!("certificate or CA {verb} at {}", humantime::format_rfc3339_seconds(end))
+    });
+    let looks_fine = view.status.as_ref().is_ok_and(|status| status.leader_id.is_some() && problem(status).is_none());
+    let not_ready = node.not_ready.as_ref().filter(|_| looks_fine).map(|reason| format!("not ready: {reason}"));
+    expiry.into_iter().chain(not_ready).map(|warning| format!("{}: {warning}", view.endpoint)).collect()
 }
 
 /// Returns a line for each node that is down to its disk reserve, and one with the consequence.
@@ -139,14 +188,21 @@ fn missing_leader(views: &[NodeView]) -> Vec<&'static str> {
     full.into_iter().chain(missing).collect()
 }
 
-fn row(view: &NodeView) -> [String; HEAD.len()] {
+/// Returns the row of a node without a status, with the name that the other nodes remember.
+fn unreachable_row(view: &NodeView, views: &[NodeView], details: &[Details]) -> [String; HEAD.len()] {
+    let remembered = views.iter().zip(details).find_map(|(other, details)| {
+        let member = other.status.as_ref().ok()?.members.iter().find(|it| it.client_address == view.endpoint)?;
+        name(&details.node, member.node_id)
+    });
+    let mut row = ["-"; HEAD.len()];
+    row[0] = &view.endpoint;
+    row[2] = if view.is_waiting { "waiting" } else { "unreachable" };
+    row[HEAD.len() - 1] = remembered.unwrap_or("-");
+    row.map(str::to_owned)
+}
+
+fn row(view: &NodeView, status: &StatusResponse, node: &NodeDetails) -> [String; HEAD.len()] {
     let dash = || "-".to_owned();
-    let Ok(status) = &view.status else {
-        let mut row = [(); HEAD.len()].map(|()| dash());
-        row[0].clone_from(&view.endpoint);
-        row[2] = if view.is_waiting { "waiting" } else { "unreachable" }.to_owned();
-        return row;
-    };
     [
         view.endpoint.clone(),
         id(status.node_id),
@@ -157,6 +213,10 @@ fn row(view: &NodeView) -> [String; HEAD.len()] {
         status.applied_index.to_string(),
         status.engine.clone(),
         status.durability.clone(),
+        status.version.clone(),
+        node.keys.map_or_else(dash, |keys| keys.to_string()),
+        node.data_bytes.map_or_else(dash, |bytes| ByteSize(bytes).to_string()),
+        if node.name.is_empty() { dash() } else { node.name.clone() },
     ]
 }
 
@@ -166,7 +226,7 @@ fn as_json(view: &NodeView, details: &Details) -> Json {
         Err(error) => return json!({ "endpoint": view.endpoint, "up": false, "error": error.to_string() }),
     };
     let UsageResponse { data, disk } = details.space;
-    json!({
+    let node = json!({
         "endpoint": view.endpoint,
         "up": true,
         "id": id(status.node_id),
@@ -198,8 +258,8 @@ fn as_json(view: &NodeView, details: &Details) -> Json {
         "disk_reserve_bytes": disk.map(|disk| disk.reserve_bytes),
         "disk_low": details.low_disk().is_some(),
         "stopped": (!status.stopped.is_empty()).then_some(&status.stopped),
-        "members": status.members.iter().map(member).collect::<Vec<_>>(),
-    })
+    });
+    with_details(node, status, &details.node)
 }
 
 #[cfg(test)]
@@ -236,7 +296,7 @@ mod tests {
         let lines: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[0], HEAD);
         let id = "0000000000000007";
-        assert_eq!(lines[1], ["127.0.0.1:9590", id, "leader", "3", id, "12", "11", "sled", "power-loss"]);
+        assert_eq!(lines[1][..9], ["127.0.0.1:9590", id, "leader", "3", id, "12", "11", "sled", "power-loss"]);
         assert_eq!(lines[2][..3], ["127.0.0.1:9591", "-", "unreachable"]);
         assert!(table.ends_with("127.0.0.1:9591: unavailable: refused"), "{table}");
     }

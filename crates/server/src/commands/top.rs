@@ -40,9 +40,11 @@ const LOG_WIDTH: u64 = 24;
 const EVENTS_MAX: usize = 8;
 /// Number of digits of an ID that the table shows.
 const ID_DIGITS: usize = 4;
+/// Number of characters of a name that the table shows.
+const NAME_WIDTH: usize = 20;
 /// The columns that a narrow terminal omits, in that order.
-const OPTIONAL: [&str; 10] =
-    ["VOTE", "SYNC P99", "ENTRIES/S", "DISK FREE", "MEMORY", "P50", "LOG", "TERM", "P99", "WRITES/S"];
+const OPTIONAL: [&str; 11] =
+    ["VOTE", "SYNC P99", "ENTRIES/S", "DISK FREE", "MEMORY", "P50", "LOG", "TERM", "P99", "WRITES/S", "NAME"];
 
 /// Notified when the user presses q or Ctrl-C.
 static QUIT: Notify = Notify::const_new();
@@ -70,8 +72,8 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
             let text = format!("no node responded at {}", cluster.endpoints.join(", "));
             return Err(Failure::new(Code::Unavailable, text));
         }
-        let nodes = view.nodes.values().map(|(measured, rates)| {
-            let mut node = node_state::node(measured, rates);
+        let nodes = view.nodes.values().map(|(measured, details, rates)| {
+            let mut node = node_state::node(measured, details, rates);
             // With names, because a script has no legend.
             node["rates"] = json!(rates);
             node
@@ -123,7 +125,7 @@ impl Drop for Screen {
 struct View {
     meter: RateMeter,
     /// Nodes that respond, by their IDs.
-    nodes: BTreeMap<u64, (pb::Measurements, Rates)>,
+    nodes: BTreeMap<u64, (pb::Measurements, pb::NodeDetails, Rates)>,
     /// Latest membership.
     members: Vec<pb::Member>,
     events: VecDeque<(Instant, String)>,
@@ -142,9 +144,9 @@ impl View {
         let mut rejection = None;
         for measured in measured {
             match measured {
-                Ok(measured) => {
+                Ok((measured, details)) => {
                     let (node, rates) = (node_id(&measured), self.meter.add(&measured, now));
-                    self.nodes.insert(node, (measured, rates));
+                    self.nodes.insert(node, (measured, details, rates));
                 }
                 Err(error @ (Error::Unauthenticated(_) | Error::PermissionDenied(_))) => rejection = Some(error),
                 Err(_) => {}
@@ -164,13 +166,24 @@ impl View {
     }
 
     fn statuses(&self) -> impl Iterator<Item = &pb::StatusResponse> {
-        self.nodes.values().filter_map(|(measured, _)| measured.status.as_ref())
+        self.nodes.values().filter_map(|(measured, ..)| measured.status.as_ref())
     }
 
     /// Returns the status of the leader with the highest term. An isolated leader may not have noticed that there is
     /// another one.
     fn leader(&self) -> Option<&pb::StatusResponse> {
         self.statuses().filter(|status| role(status) == "leader").max_by_key(|status| status.term)
+    }
+
+    /// Returns a member's name for the table.
+    fn name(&self, member: u64) -> String {
+        let mut nodes = self.nodes.get(&member).into_iter().chain(self.nodes.values());
+        let name = nodes.find_map(|(_, details, _)| node_state::name(details, member)).unwrap_or("-");
+        if name.len() <= NAME_WIDTH {
+            name.to_owned()
+        } else {
+            name.chars().take(NAME_WIDTH - 1).chain(['…']).collect()
+        }
     }
 
     fn summary(&self) -> String {
@@ -184,8 +197,9 @@ impl View {
 
     /// Returns the screen, with as many columns as fit in `width`.
     fn text(&self, width: usize) -> String {
-        const HEAD: [&str; 13] = [
+        const HEAD: [&str; 14] = [
             "NODE",
+            "NAME",
             "ROLE",
             "TERM",
             "VOTE",
@@ -201,15 +215,17 @@ impl View {
         ];
         let end = self.statuses().map(|status| status.last_index).max().unwrap_or(0);
         let mut rows = vec![HEAD.map(str::to_owned)];
-        rows.extend(self.nodes.values().map(|(measured, rates)| row(measured, rates, end)));
+        rows.extend(self.nodes.iter().map(|(id, (measured, _, rates))| row(self.name(*id), measured, rates, end)));
         let silent = self.members.iter().filter(|member| !self.nodes.contains_key(&member.node_id));
         rows.extend(silent.map(|member| {
             let mut row = [(); HEAD.len()].map(|()| "-".to_owned());
-            (row[0], row[1]) = (short_id(member.node_id), "unreachable".to_owned());
+            (row[0], row[1], row[2]) = (short_id(member.node_id), self.name(member.node_id), "unreachable".to_owned());
             row
         }));
-        let problems =
-            self.statuses().filter_map(|status| Some(format!("{}: {}", short_id(status.node_id), problem(status)?)));
+        let problems = self.nodes.iter().filter_map(|(id, (measured, details, _))| {
+            let problem = problem(measured.status.as_ref()?).or_else(|| details.not_ready.clone())?;
+            Some(format!("{}: {problem}", short_id(*id)))
+        });
         let events = self.events.iter().map(|(at, text)| format!("{:>4} s ago  {text}", at.elapsed().as_secs()));
         let legend = "LOG: █ applied  ▓ committed  ▒ stored  ░ appended  · missing  - compacted";
         let head = [
@@ -237,12 +253,12 @@ fn fit(mut rows: Vec<Vec<String>>, width: usize) -> String {
 }
 
 /// Returns the measurements of a node, or the status alone if it has a version without them.
-async fn measure(client: &Client, address: &str) -> Result<pb::Measurements, Error> {
-    if let Ok(measured) = client.measure(address).await {
-        return Ok(measured);
+async fn measure(client: &Client, address: &str) -> Result<(pb::Measurements, pb::NodeDetails), Error> {
+    if let (Ok(measured), details) = tokio::join!(client.measure(address), client.inspect(address)) {
+        return Ok((measured, details.unwrap_or_default()));
     }
     let status = client.status(address).await?;
-    Ok(pb::Measurements { status: Some(status), ..Default::default() })
+    Ok((pb::Measurements { status: Some(status), ..Default::default() }, pb::NodeDetails::default()))
 }
 
 fn node_id(measured: &pb::Measurements) -> u64 {
@@ -256,12 +272,13 @@ fn short_id(node: u64) -> String {
 }
 
 /// Returns the row of a node. `end` is the last index of the longest log.
-fn row(measured: &pb::Measurements, rates: &Rates, end: u64) -> [String; 13] {
+fn row(name: String, measured: &pb::Measurements, rates: &Rates, end: u64) -> [String; 14] {
     let status = measured.status.clone().unwrap_or_default();
     let millis = |millis: Option<f64>| millis.map_or_else(|| "-".to_owned(), |millis| format!("{millis:.1} ms"));
     let size = |bytes: u64| if bytes == 0 { "-".to_owned() } else { ByteSize(bytes).to_string() };
     [
         short_id(status.node_id),
+        name,
         role(&status).to_owned(),
         status.term.to_string(),
         measured.vote.map_or_else(|| "-".to_owned(), short_id),
@@ -324,7 +341,7 @@ mod tests {
         for status in [status(1, pb::Role::Leader, 15), status(2, pb::Role::Follower, 13)] {
             view.members.clone_from(&status.members);
             let measured = pb::Measurements { vote: Some(1 << 48), status: Some(status), ..Default::default() };
-            view.nodes.insert(node_id(&measured), (measured, Rates::default()));
+            view.nodes.insert(node_id(&measured), (measured, pb::NodeDetails::default(), Rates::default()));
         }
         let text = view.text(usize::MAX);
         assert!(text.starts_with("leader 0001 in term 7, 2 of 3 members up\n"), "{text}");

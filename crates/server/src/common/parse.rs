@@ -121,12 +121,17 @@ pub(crate) fn cluster_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Parses a prefix of a node's ID: 1 to 16 hexadecimal digits. Returns it in lower case.
-pub(crate) fn id_prefix(text: &str) -> Result<String, String> {
-    if (1..=16).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Ok(text.to_ascii_lowercase());
+/// Parses a node name.
+pub(crate) fn node_name(text: &str) -> Result<String, String> {
+    if coracle_service::internal::name::is_valid(text) {
+        return Ok(text.to_owned());
     }
-    Err("expected a node ID or a prefix of one: 1 to 16 hex digits, as shown by `coracle members`".to_owned())
+    Err("expected 1 to 253 letters, digits, '.', '_' or '-', not starting with '-'".to_owned())
+}
+
+/// Parses a member's name, or a prefix of its ID.
+pub(crate) fn member(text: &str) -> Result<String, String> {
+    node_name(text).map_err(|_| "expected a node name, ID or ID prefix, as shown by `coracle members`".to_owned())
 }
 
 /// Range of durations.
@@ -328,10 +333,10 @@ mod tests {
     }
 
     #[test]
-    fn id_prefix_must_be_hexadecimal() {
-        assert_eq!(id_prefix("7F3a"), Ok("7f3a".to_owned()));
-        for text in ["", "x", "7f-3a", "0x7f", "00000000000000001"] {
-            assert!(id_prefix(text).unwrap_err().contains("coracle members"), "{text}");
+    fn member_must_be_a_name_or_an_id() {
+        assert_eq!(member("db-1.example"), Ok("db-1.example".to_owned()));
+        for text in ["", "-x", "a b", "10.0.0.1:9590", &"x".repeat(254)] {
+            assert!(member(text).unwrap_err().contains("coracle members"), "{text}");
         }
     }
 

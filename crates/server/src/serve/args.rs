@@ -64,6 +64,10 @@ pub(crate) struct ServeArgs {
     /// them
     #[arg(long, alias = "founders", value_name = "N", requires = "discover", value_parser = clap::value_parser!(u16).range(1..=63))]
     pub(crate) bootstrap_expect: Option<u16>,
+    /// Node name, shown in logs, `coracle status` and the dashboard, and accepted in place of its ID. Default: the host
+    /// name
+    #[arg(long, value_name = "NAME", value_parser = parse::node_name)]
+    pub(crate) name: Option<String>,
     /// Cluster name. Nodes only discover and accept peers with the same name
     #[arg(long, value_name = "NAME", value_parser = parse::cluster_name, default_value = "coracle")]
     pub(crate) cluster: String,

@@ -13,6 +13,7 @@ use tracing_subscriber::{
     fmt::{
         self, FormatFields,
         format::{DefaultFields, Writer},
+        time::{FormatTime, SystemTime},
     },
     layer::SubscriberExt,
     reload,
@@ -32,11 +33,11 @@ pub(crate) enum LogFormat {
 /// Filter of this process's log.
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// Starts the log.
+/// Starts the log, with the node's name in every line.
 ///
 /// # Errors
 /// Returns the reason why the filter is invalid.
-pub(crate) fn start(text: &str, format: LogFormat) -> Result<(), String> {
+pub(crate) fn start(text: &str, format: LogFormat, name: &str) -> Result<(), String> {
     let (mut filter, mistyped) = (parse(text)?, mistyped(text));
     if mistyped.is_some() {
         filter = filter.with_default(LevelFilter::INFO);
@@ -49,15 +50,29 @@ pub(crate) fn start(text: &str, format: LogFormat) -> Result<(), String> {
     let log = fmt::layer().log_internal_errors(false);
     let log = match format {
         LogFormat::Text => {
+            let log = log.with_timer(TimeAndName(name.to_owned()));
             log.with_writer(io::stderr).with_ansi(io::stderr().is_terminal()).fmt_fields(EscapedFields).boxed()
         }
-        LogFormat::Json => log.with_writer(|| EscapedJson(io::stderr())).json().boxed(),
+        LogFormat::Json => {
+            let end = format!(",\"node_name\":{}}}\n", serde_json::json!(name));
+            log.with_writer(move || JsonLines { end: end.clone() }).json().boxed()
+        }
     };
     tracing_subscriber::registry().with(filter).with(log).init();
     if let Some(part) = mistyped {
         tracing::warn!("unknown log level \"{part}\"; using info");
     }
     Ok(())
+}
+
+/// Starts a line of a text log as syslog does.
+struct TimeAndName(String);
+
+impl FormatTime for TimeAndName {
+    fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
+        SystemTime.format_time(writer)?;
+        write!(writer, " {}", self.0)
+    }
 }
 
 /// Formats the fields of a text log, which may contain text from clients and peers.
@@ -72,15 +87,19 @@ impl FormatFields<'_> for EscapedFields {
 }
 
 /// Writer of a JSON log. Each write is a whole line.
-struct EscapedJson<W>(W);
+struct JsonLines {
+    /// The last field and the closing brace. The formatter has no option for a constant field.
+    end: String,
+}
 
-impl<W: Write> Write for EscapedJson<W> {
+impl Write for JsonLines {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.write_all(text::printable(String::from_utf8_lossy(line)).as_bytes()).map(|()| line.len())
+        let named = String::from_utf8_lossy(line).replace("}\n", &self.end);
+        io::stderr().write_all(text::printable(named).as_bytes()).map(|()| line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        io::stderr().flush()
     }
 }
 

@@ -25,7 +25,7 @@ use coracle::{
     transport::Route,
 };
 use coracle_discovery::Discovery;
-use coracle_service::{Port, Server};
+use coracle_service::{Port, Server, internal::name};
 use serde_json::{Value as Json, json};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -48,7 +48,8 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     check::plaintext(&args)?;
     args.directory().map_or(Ok(()), recovery::check_start)?;
     let log_entries_kept = check::log_entries_kept(&args)?;
-    log::start(&args.log_level, args.log_format).map_err(|reason| {
+    let name = args.name.clone().unwrap_or_else(name::of_host);
+    log::start(&args.log_level, args.log_format, &name).map_err(|reason| {
         let default = next_steps::with_option(&args, "log-level", "info");
         Failure::new(Code::Usage, format!("--log-level: {reason}")).steps("Use the default:", [default])
     })?;
@@ -57,7 +58,7 @@ pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) 
     }
     watch_log_level(&args, reload)?;
     let manager = ServiceManager::connect();
-    let server = server(&args)?;
+    let server = server(&args)?.name(&name);
     let mut shutdown = ShutdownRequest::watch(args.exit_with_stdin)?;
     let builder = Node::builder();
     #[cfg(feature = "tls")]

@@ -11,6 +11,8 @@ use coracle::{
 };
 use tonic::Status;
 
+use super::ConnectionCount;
+
 pub(crate) type OperatorResult<T> = Result<T, ClusterError>;
 
 /// Access to a node for operators.
@@ -20,6 +22,12 @@ pub(crate) trait NodeControl: Send + Sync + 'static {
     fn status(&self) -> pb::StatusResponse;
     /// Returns the node's status together with its measurements.
     fn measure(&self) -> pb::Measurements;
+    /// Returns the node's name, data counts and readiness.
+    fn details(&self) -> pb::NodeDetails;
+    /// Notes that a complete backup has just been sent.
+    fn record_backup(&self);
+    /// Counts a gRPC connection until the result is dropped.
+    fn count_connection(&self) -> ConnectionCount;
     /// Returns the members that the node knows.
     async fn members(&self) -> pb::MembersResponse;
     /// Returns the metadata of the members that have some.

@@ -1,4 +1,4 @@
-//! Requests between the services of two members: for the leader's member list, measurements and Redis addresses.
+//! Requests between the services of two members: for member lists, measurements, notes and Redis addresses.
 //!
 //! The node forwards membership changes and transfers by itself. Version 0.1.1 forwards them here instead, so they are
 //! still answered, and still sent to a leader of that version.
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Code, Status};
 
-use super::{LocalNode, NodeControl, OperatorResult, ResourceMonitor, SetLogLevel, to_status};
+use super::{LocalNode, Monitor, NodeControl, NodeSettings, OperatorResult, ResourceMonitor, to_status};
 
 /// Maximum time for a list or for measurements. Without the leader's list of members, a node answers with its own.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,6 +33,8 @@ pub(super) const LEAVE: u8 = 3;
 pub(super) const TRANSFER: u8 = 4;
 const MEASURE: u8 = 5;
 const DESCRIBE: u8 = 6;
+const INSPECT: u8 = 7;
+pub(super) const NOTES: u8 = 8;
 
 // First byte of an answer.
 const DONE: u8 = 0;
@@ -54,11 +56,12 @@ pub(crate) struct Description {
 
 impl LocalNode {
     /// Wraps a node, and answers requests from other members until the result is dropped.
-    pub(crate) fn start(node: Node, set_log_level: Option<SetLogLevel>) -> Arc<LocalNode> {
+    pub(crate) fn start(node: Node, settings: NodeSettings) -> Arc<LocalNode> {
         let local = Arc::new(LocalNode {
             resources: ResourceMonitor::new(node.data_dir()),
             node,
-            set_log_level,
+            monitor: Monitor::default(),
+            settings,
             redis: Mutex::default(),
         });
         // The node owns the handler, so a strong reference would keep it running after the application dropped it.
@@ -82,7 +85,7 @@ impl LocalNode {
     ) -> Option<OperatorResult<A>> {
         let leader = self.node.status().leader.filter(|leader| *leader != self.node.id())?;
         let request = [&[kind][..], &request.encode_to_vec()].concat();
-        let time_max = if kind == MEMBERS { READ_TIMEOUT } else { CHANGE_TIMEOUT };
+        let time_max = if matches!(kind, MEMBERS | NOTES) { READ_TIMEOUT } else { CHANGE_TIMEOUT };
         match self.node.ask_member(leader, request, time_max).await {
             Ok(answer) => Some(decode_answer(&answer)),
             Err(MemberRequestError::Unsupported { .. }) => None,
@@ -105,10 +108,11 @@ impl LocalNode {
     }
 
     /// Requests the measurements of another member. Returns `None` if it does not answer in time, or has a version
-    /// without them.
-    pub(crate) async fn measure_member(&self, member: NodeId) -> Option<pb::Measurements> {
-        let answer = self.node.ask_member(member, vec![MEASURE], READ_TIMEOUT).await.ok()?;
-        decode_answer(&answer).ok()
+    /// without them. The details are empty if its version lacks only those.
+    pub(crate) async fn measure_member(&self, member: NodeId) -> Option<(pb::Measurements, pb::NodeDetails)> {
+        let ask = |kind: u8| self.node.ask_member(member, vec![kind], READ_TIMEOUT);
+        let (measured, details) = tokio::try_join!(ask(MEASURE), ask(INSPECT)).ok()?;
+        Some((decode_answer(&measured).ok()?, decode_answer(&details).unwrap_or_default()))
     }
 
     /// Asks a member to describe itself. Returns `None` if it does not answer in time, and an empty description if it
@@ -137,6 +141,8 @@ impl LocalNode {
             MEMBERS => self.own_members().encode_to_vec(),
             DESCRIBE => self.describe().encode_to_vec(),
             MEASURE => self.measure().encode_to_vec(),
+            INSPECT => self.details().encode_to_vec(),
+            NOTES => self.answer_notes(decode(message)?).encode_to_vec(),
             JOIN => {
                 let pb::JoinRequest { address, learner } = decode(message)?;
                 let refused = |error: AddressError| Refusal::new(RefusalKind::Refused, error.to_string());

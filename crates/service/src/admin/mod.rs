@@ -2,11 +2,18 @@
 
 mod control;
 mod forward;
+mod monitor;
+pub mod name;
 pub mod node_state;
+mod notes;
 pub mod rates;
+mod readiness;
 mod resources;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use coracle::{
     JoinError, JoinRole, LatencyHistogram, MemberStatus, Node, NodeRole, NodeStatus, RequestError, TransferError,
@@ -20,8 +27,15 @@ use coracle::{
     transport::Address,
 };
 
-pub(crate) use self::control::{NodeControl, OperatorResult, to_status};
-use self::resources::ResourceMonitor;
+pub(crate) use self::{
+    control::{NodeControl, OperatorResult, to_status},
+    monitor::ConnectionCount,
+};
+use self::{
+    monitor::Monitor,
+    notes::{Notes, unix_ms},
+    resources::ResourceMonitor,
+};
 
 /// Time after which a client should retry a request that failed with `Busy`.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
@@ -29,11 +43,22 @@ const RETRY_AFTER: Duration = Duration::from_millis(20);
 /// Replaces the process's log filter, or returns why it is invalid.
 pub(crate) type SetLogLevel = Arc<dyn Fn(&str) -> Result<(), String> + Send + Sync>;
 
+/// The server's settings that concern the node as a whole.
+#[derive(Default)]
+pub(crate) struct NodeSettings {
+    pub(crate) name: String,
+    pub(crate) set_log_level: Option<SetLogLevel>,
+    /// The client ports' certificates.
+    #[cfg(feature = "tls")]
+    pub(crate) tls: Option<coracle::transport::tls::Tls>,
+}
+
 /// Node of this process, and the resources that it uses.
 pub(crate) struct LocalNode {
     pub(crate) node: Node,
     pub(crate) resources: ResourceMonitor,
-    set_log_level: Option<SetLogLevel>,
+    pub(crate) monitor: Monitor,
+    settings: NodeSettings,
     /// The host and port to give to Redis clients, while that port is open.
     pub(crate) redis: parking_lot::Mutex<Option<(String, u16)>>,
 }
@@ -61,6 +86,18 @@ impl NodeControl for LocalNode {
             disk_free_bytes: resources.disk_free_bytes,
             format: self.node.format(),
         }
+    }
+
+    fn details(&self) -> pb::NodeDetails {
+        self.own_details()
+    }
+
+    fn record_backup(&self) {
+        self.learn(Notes { last_backup_ms: Some(unix_ms(SystemTime::now())), ..Notes::default() });
+    }
+
+    fn count_connection(&self) -> ConnectionCount {
+        self.monitor.grpc_connections.clone()
     }
 
     async fn members(&self) -> MembersResponse {
@@ -147,7 +184,7 @@ impl NodeControl for LocalNode {
 
     fn set_log_level(&self, filter: &str) -> OperatorResult<()> {
         let unsupported = || refused(RefusalKind::Refused, "this node does not support changing the log level");
-        self.set_log_level.as_ref().ok_or_else(unsupported)?(filter)
+        self.settings.set_log_level.as_ref().ok_or_else(unsupported)?(filter)
             .map_err(|reason| refused(RefusalKind::Refused, reason))
     }
 }

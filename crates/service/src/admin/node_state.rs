@@ -26,10 +26,9 @@ pub fn role(status: &StatusResponse) -> &'static str {
     }
 }
 
-/// Returns whether the node can serve reads and writes, as far as it knows.
-pub fn is_ready(node: &StatusResponse) -> bool {
-    let has_leader = node.leader_id.is_some() || node.role() == Role::Leader;
-    has_leader && node.role() != Role::Removed && !node.is_state_behind
+/// Returns a member's last known name.
+pub fn name(details: &pb::NodeDetails, member: u64) -> Option<&str> {
+    details.members.iter().find(|named| named.node_id == member).map(|named| &named.name[..])
 }
 
 /// Returns the description of a node's problem, if it has one that its role does not show.
@@ -61,9 +60,10 @@ pub fn problem(status: &StatusResponse) -> Option<String> {
 }
 
 /// Returns a member of the cluster, as JSON.
-pub fn member(member: &pb::Member) -> Json {
+pub fn member(member: &pb::Member, name: Option<&str>) -> Json {
     json!({
         "id": id(member.node_id),
+        "name": name,
         "incarnation": id(member.incarnation),
         "addresses": member.addresses,
         "client_address": member.client_address,
@@ -75,9 +75,9 @@ pub fn member(member: &pb::Member) -> Json {
 }
 
 /// Returns the state of a node, as `dashboard/page/model.js` reads it.
-pub fn node(measured: &pb::Measurements, rates: &Rates) -> Json {
+pub fn node(measured: &pb::Measurements, details: &pb::NodeDetails, rates: &Rates) -> Json {
     let status = measured.status.clone().unwrap_or_default();
-    json!({
+    let node = json!({
         "id": id(status.node_id),
         "cluster": status.cluster_name,
         "role": role(&status),
@@ -89,7 +89,6 @@ pub fn node(measured: &pb::Measurements, rates: &Rates) -> Json {
         "durable": status.durable_index,
         "commit": status.commit_index,
         "applied": status.applied_index,
-        "members": status.members.iter().map(member).collect::<Vec<_>>(),
         "problem": problem(&status),
         "storage": status.engine,
         "durability": status.durability,
@@ -97,8 +96,25 @@ pub fn node(measured: &pb::Measurements, rates: &Rates) -> Json {
         "memory": measured.memory_bytes,
         "disk_used": measured.disk_used_bytes,
         "disk_free": measured.disk_free_bytes,
+        "disk_size": details.disk_size_bytes,
+        "disk_low": details.is_disk_low,
+        "data_bytes": details.data_bytes,
+        "quota_bytes": details.quota_bytes,
         "rates": self::rates(rates),
-    })
+    });
+    with_details(node, &status, details)
+}
+
+/// Adds the members and the details to a node's JSON object.
+pub fn with_details(mut node: Json, status: &StatusResponse, details: &pb::NodeDetails) -> Json {
+    node["name"] = json!((!details.name.is_empty()).then_some(&details.name));
+    node["members"] = status.members.iter().map(|it| member(it, name(details, it.node_id))).collect();
+    node["keys"] = json!(details.keys);
+    node["leases"] = json!(details.leases);
+    node["certificate_expiry_ms"] = json!(details.certificate_expiry_ms);
+    node["last_backup_ms"] = json!(details.last_backup_ms);
+    node["not_ready"] = json!(details.not_ready);
+    node
 }
 
 /// Returns the committed entries per second, and for each kind of operation its number per second and the quantiles 0.5

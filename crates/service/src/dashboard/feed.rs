@@ -109,7 +109,7 @@ impl Feed {
             push_all(samples, [json!([now_ms(), node_state::rates(&rates)])], SAMPLES_MAX);
         }
         if has_viewers {
-            let own = node_state::node(&measured, &rates);
+            let own = node_state::node(&measured, &node.details(), &rates);
             let update = json!({ "now": now_ms(), "node": own, "others": others, "events": new_events });
             // An error means that the last viewer has just left.
             let _ = self.updates.send(event("update", &update));
@@ -128,7 +128,8 @@ impl Feed {
             let measured = join_all(requests).await;
             let (now, State { meter, others, .. }) = (Instant::now(), &mut *self.lock());
             let measured = measured.iter().flatten();
-            *others = measured.map(|other| node_state::node(other, &meter.add(other, now))).collect();
+            *others =
+                measured.map(|(other, details)| node_state::node(other, details, &meter.add(other, now))).collect();
         }
     }
 }

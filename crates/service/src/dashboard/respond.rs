@@ -4,8 +4,7 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use coracle::{
-    Metric, Metrics,
-    client::pb::{Role, StatusResponse},
+    client::pb::Role,
     level::{Error, Result},
 };
 use http_body::Body as HttpBody;
@@ -25,10 +24,7 @@ use super::{
     port::Served,
     viewer,
 };
-use crate::{
-    admin::{NodeControl, node_state::is_ready},
-    text::printable,
-};
+use crate::{admin::NodeControl, text::printable};
 
 pub(super) type Response = http::Response<Body>;
 
@@ -71,7 +67,7 @@ async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<
     let caller = connection.log_in(served, &head.headers).await?;
     let query = Query::new(head.uri.query().unwrap_or_default());
     Ok(match head.uri.path() {
-        "/metrics" => with_type("text/plain; version=0.0.4; charset=utf-8", metrics(served).to_string()),
+        "/metrics" => with_type("text/plain; version=0.0.4; charset=utf-8", served.local.metrics().to_string()),
         "/events" => viewer::stream(served, caller, &query, connection.activity.begin_request())?,
         "/key" => with_type("application/json", printable(keys::value(&*caller.kv(), &query).await?)),
         path => match page::file(path) {
@@ -81,26 +77,6 @@ async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<
     })
 }
 
-/// Returns the metrics of the node and of its process.
-fn metrics(served: &Served) -> Metrics {
-    let (mut metrics, resources) = (served.local.node.metrics(), served.local.resources.latest());
-    let gauges = [
-        ("process_resident_memory_bytes", "Resident memory size in bytes.", resources.memory_bytes),
-        ("process_open_fds", "Number of open file descriptors.", resources.open_files),
-        ("coracle_disk_used_bytes", "Data directory size in bytes.", resources.disk_used_bytes),
-        ("coracle_disk_free_bytes", "Free space on the data volume in bytes.", resources.disk_free_bytes),
-        ("coracle_disk_size_bytes", "Data volume size in bytes.", resources.disk_size_bytes),
-    ];
-    metrics.0.extend(gauges.map(|(name, help, value)| Metric::gauge(name, help, value as f64)));
-    let cpu = Metric::counter(
-        "process_cpu_seconds_total",
-        "Total user and system CPU time in seconds.",
-        resources.cpu_seconds,
-    );
-    metrics.0.push(cpu);
-    metrics
-}
-
 /// Returns whether the node is alive, ready for requests, or the leader.
 fn health(check: &str, served: Option<&Served>) -> Response {
     let node = served.map(|served| served.local.status());
@@ -108,8 +84,8 @@ fn health(check: &str, served: Option<&Served>) -> Response {
     let problem = match (check, node) {
         ("live", node) => node.map(|node| node.stopped).filter(|reason| !reason.is_empty()),
         ("ready" | "leader", None) => Some(NO_CLUSTER.to_owned()),
-        ("ready" | "leader", Some(_)) if is_shutting_down => Some("this node is shutting down".to_owned()),
-        ("ready", Some(node)) => unready(&node).map(str::to_owned),
+        ("leader", Some(_)) if is_shutting_down => Some("this node is shutting down".to_owned()),
+        ("ready", Some(_)) => served.and_then(|served| served.local.details().not_ready),
         ("leader", Some(node)) => (node.role() != Role::Leader).then(|| "this node is not the leader".to_owned()),
         _ => return text(StatusCode::NOT_FOUND, "expected /health/live, /health/ready or /health/leader"),
     };
@@ -117,18 +93,6 @@ fn health(check: &str, served: Option<&Served>) -> Response {
         None => text(StatusCode::OK, "ok"),
         Some(problem) => text(StatusCode::SERVICE_UNAVAILABLE, &problem),
     }
-}
-
-/// Returns the reason if a node cannot serve reads and writes.
-fn unready(node: &StatusResponse) -> Option<&'static str> {
-    if is_ready(node) {
-        return None;
-    }
-    Some(match node.role() {
-        Role::Removed => "this node was removed from the cluster",
-        _ if node.is_state_behind => "this node is rebuilding its state or waiting for a snapshot from the leader",
-        _ => "this node has no leader",
-    })
 }
 
 /// Returns the response for an error of the store or of a login.

@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use coracle::{
     client::{
         Refusal, RefusalKind,
-        pb::{self, cluster_server::Cluster, metadata_server::Metadata, monitoring_server::Monitoring},
+        pb::{
+            self, cluster_server::Cluster, inspection_server::Inspection, metadata_server::Metadata,
+            monitoring_server::Monitoring,
+        },
         status,
     },
     core::NodeId,
@@ -117,6 +120,13 @@ pub(crate) struct MonitoringService(pub(crate) Arc<dyn NodeControl>);
 impl Monitoring for MonitoringService {
     async fn measure(&self, _: Request<pb::MeasureRequest>) -> Result<Response<pb::Measurements>, Status> {
         Ok(Response::new(self.0.measure()))
+    }
+}
+
+#[tonic::async_trait]
+impl Inspection for MonitoringService {
+    async fn inspect(&self, _: Request<pb::InspectRequest>) -> Result<Response<pb::NodeDetails>, Status> {
+        Ok(Response::new(self.0.details()))
     }
 }
 

@@ -24,7 +24,6 @@ use super::{
     routes::{HttpFuture, HttpRequest, ROUTES, method_of},
     service::unknown_path,
 };
-use crate::admin::node_state::is_ready;
 
 /// Maximum size of a request. Clients can send these without a login, and must not use up the bytes of all others.
 const REQUEST_BYTES_MAX: usize = 4096;
@@ -108,11 +107,12 @@ impl HealthService {
     fn serving_status(&self, service: &str) -> ServingStatus {
         let node = self.node.as_ref().map(|node| node.status());
         let is_running = node.as_ref().is_none_or(|node| node.stopped.is_empty());
+        let is_ready = || self.node.as_ref().is_some_and(|node| node.details().not_ready.is_none());
         let is_serving = match (service, ROUTES.iter().find(|route| route.name == service)) {
             ("live", _) => true,
             ("leader", _) => node.is_some_and(|node| node.role() == Role::Leader),
-            ("" | "ready", _) => node.is_some_and(|node| is_ready(&node)),
-            (_, Some(route)) => node.is_some_and(|node| !route.needs_leader || is_ready(&node)),
+            ("" | "ready", _) => is_ready(),
+            (_, Some(route)) => node.is_some() && (!route.needs_leader || is_ready()),
             (_, None) => return ServingStatus::ServiceUnknown,
         };
         if is_running && is_serving { ServingStatus::Serving } else { ServingStatus::NotServing }

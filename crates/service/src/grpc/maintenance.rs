@@ -51,6 +51,7 @@ impl MaintenanceService {
         &self,
         request: Request<pb::BackupRequest>,
         source: impl Future<Output = Result<Box<dyn SnapshotSource>, Error>>,
+        recorder: Option<Arc<dyn NodeControl>>,
     ) -> RpcResult<BoxStream<pb::BackupResponse>> {
         let busy = |_| to_status(Error::Busy { retry_after: RETRY_AFTER });
         let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(busy)?;
@@ -60,7 +61,7 @@ impl MaintenanceService {
         // The connection is busy until the stream ends.
         let mut quota = WatchQuota::open(request.extensions());
         quota.set_waiting(true);
-        let backup = Backup { pieces, stopping: self.stopping.clone(), _quota: quota };
+        let backup = Backup { recorder, pieces, stopping: self.stopping.clone(), _quota: quota };
         let stream: BoxStream<_> = Box::pin(stream::unfold(Some(backup), Backup::next));
         Ok(Response::new(stream))
     }
@@ -77,7 +78,7 @@ impl StaleBackup for MaintenanceService {
             // A new node admits everyone until its state arrives, which may have happened since the gate's check.
             caller.check_role(&UserRole::Backup).map(|()| source)
         };
-        self.stream(request, source).await
+        self.stream(request, source, None).await
     }
 }
 
@@ -89,7 +90,7 @@ impl Maintenance for MaintenanceService {
     type BackupStream = BoxStream<pb::BackupResponse>;
 
     async fn backup(&self, request: Request<pb::BackupRequest>) -> RpcResult<Self::BackupStream> {
-        self.stream(request, self.access.backup()).await
+        self.stream(request, self.access.backup(), Some(Arc::clone(&self.node))).await
     }
 
     async fn log_end(&self, _: Request<pb::LogEndRequest>) -> RpcResult<pb::LogEndResponse> {
@@ -106,6 +107,8 @@ impl Maintenance for MaintenanceService {
 
 /// Stream of a backup.
 struct Backup {
+    /// The node that records the completion. A stale backup has none, so that it cannot silence the backup alert.
+    recorder: Option<Arc<dyn NodeControl>>,
     pieces: mpsc::Receiver<Piece>,
     stopping: watch::Receiver<bool>,
     _quota: WatchQuota,
@@ -123,7 +126,10 @@ impl Backup {
         let silent = || to_status(Error::Unavailable("backup timed out: the client stopped reading".to_owned()));
         match piece.unwrap_or_else(|| Err(silent())) {
             Ok(Some(data)) => Some((Ok(pb::BackupResponse { data }), Some(backup))),
-            Ok(None) => None,
+            Ok(None) => {
+                backup.recorder?.record_backup();
+                None
+            }
             Err(status) => Some((Err(status), None)),
         }
     }

@@ -5,6 +5,7 @@ use std::{convert::Infallible, sync::Arc};
 use coracle::client::pb::{
     authentication_server::{self, AuthenticationServer},
     cluster_server::{self, ClusterServer},
+    inspection_server::{self, InspectionServer},
     key_value_store_server::{self, KeyValueStoreServer},
     kv_server::{self, KvServer},
     maintenance_server::{self, MaintenanceServer},
@@ -65,7 +66,7 @@ macro_rules! serve {
 }
 
 /// The busiest services come first, because lookups scan the table. For keys, the store checks the user's roles.
-pub(super) static ROUTES: [Route; 12] = [
+pub(super) static ROUTES: [Route; 13] = [
     Route {
         name: key_value_store_server::SERVICE_NAME,
         right: Right::User,
@@ -110,6 +111,14 @@ pub(super) static ROUTES: [Route; 12] = [
         streams: &[],
         needs_leader: false,
         serve: serve!(MetadataServer, |api| Arc::new(MetadataService(Arc::clone(&api.node)))),
+    },
+    Route {
+        name: inspection_server::SERVICE_NAME,
+        right: Right::User,
+        exceptions: &[],
+        streams: &[],
+        needs_leader: false,
+        serve: serve!(InspectionServer, |api| Arc::new(MonitoringService(Arc::clone(&api.node)))),
     },
     Route {
         name: monitoring_server::SERVICE_NAME,

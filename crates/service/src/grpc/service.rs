@@ -35,6 +35,7 @@ use super::{
     watch::Watches,
 };
 use crate::{
+    admin::ConnectionCount,
     auth::AccessControl,
     listener::{Peer, PortSecurity},
 };
@@ -125,7 +126,12 @@ pub(crate) async fn serve(
     });
     let new_service = |activity, peer: Peer| {
         let etcd = etcd.clone().map(|server| Arc::new(EtcdClient::new(server, api.access.clone(), peer.clone())));
-        Connection { gate: Arc::new(Gate::new(Arc::clone(&api), peer)), etcd, activity }
+        Connection {
+            gate: Arc::new(Gate::new(Arc::clone(&api), peer)),
+            etcd,
+            activity,
+            _count: api.node.count_connection(),
+        }
     };
     let maintain = async {
         if let Some(etcd) = &etcd {
@@ -164,6 +170,7 @@ struct Connection {
     gate: Arc<Gate>,
     etcd: Option<Arc<EtcdClient>>,
     activity: Activity,
+    _count: ConnectionCount,
 }
 
 pub(super) type HttpResponse = http::Response<ResponseBody>;

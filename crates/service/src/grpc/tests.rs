@@ -34,7 +34,7 @@ use tonic::{Request, Status, transport::Channel};
 
 use super::{ApiLimits, serve};
 use crate::{
-    admin::{NodeControl, OperatorResult},
+    admin::{ConnectionCount, NodeControl, OperatorResult},
     auth::AccessControl,
     listener::PortSecurity,
 };
@@ -54,6 +54,16 @@ impl NodeControl for FakeNode {
 
     fn measure(&self) -> pb::Measurements {
         pb::Measurements { status: Some(self.status()), vote: Some(5), ..Default::default() }
+    }
+
+    fn details(&self) -> pb::NodeDetails {
+        pb::NodeDetails::default()
+    }
+
+    fn record_backup(&self) {}
+
+    fn count_connection(&self) -> ConnectionCount {
+        ConnectionCount::default()
     }
 
     async fn members(&self) -> MembersResponse {

@@ -13,7 +13,7 @@ use tokio::{net::TcpListener, task::JoinSet};
 
 use crate::{
     Error, Port,
-    admin::{LocalNode, SetLogLevel},
+    admin::{LocalNode, NodeSettings, SetLogLevel, name},
     auth::AccessControl,
     dashboard::HttpPort,
     grpc::{self, ApiLimits},
@@ -27,6 +27,7 @@ use crate::{
 /// port, which [`Server::address`] returns.
 #[must_use = "call serve() or bind() to open the ports"]
 pub struct Builder {
+    name: String,
     ports: BTreeMap<Port, String>,
     security: PortSecurity,
     connections_max: Option<usize>,
@@ -38,6 +39,13 @@ pub struct Builder {
 }
 
 impl Builder {
+    /// Names the node for the CLI, the dashboard and the metrics. Defaults to the host name.
+    ///
+    /// A name has 1 to 253 ASCII letters, digits, `.`, `_` or `-`, and does not start with `-`.
+    pub fn name(self, name: impl Into<String>) -> Builder {
+        Builder { name: name.into(), ..self }
+    }
+
     /// Serves the gRPC API on `address`, for the `coracle` CLI, `coracle-client` and other gRPC clients.
     pub fn grpc(self, address: impl ToString) -> Builder {
         self.port(Port::Grpc, &address)
@@ -146,9 +154,12 @@ impl Builder {
     /// Binds the ports before the node has started.
     ///
     /// # Errors
-    /// Fails if no port is configured, an address is invalid or in use, or a port would accept plaintext from other
-    /// hosts without [`insecure`](Self::insecure).
+    /// Fails if no port is configured, the name is invalid, an address is invalid or in use, or a port would accept
+    /// plaintext from other hosts without [`insecure`](Self::insecure).
     pub async fn bind(self) -> Result<Listeners, Error> {
+        if !name::is_valid(&self.name) {
+            return Err(Error::InvalidName(self.name));
+        }
         let (mut addresses, mut listeners) = (BTreeMap::new(), BTreeMap::new());
         for (port, address) in self.checked_addresses()? {
             let failed = |source| Error::Bind { port, address, source };
@@ -168,7 +179,12 @@ impl Builder {
             addresses,
             control,
             advertised: self.advertised,
-            set_log_level: self.set_log_level,
+            settings: NodeSettings {
+                name: self.name,
+                set_log_level: self.set_log_level,
+                #[cfg(feature = "tls")]
+                tls: self.security.tls.clone(),
+            },
         })
     }
 
@@ -235,7 +251,7 @@ pub struct Listeners {
     http: Option<HttpPort>,
     control: BootstrapControl,
     advertised: Option<String>,
-    set_log_level: Option<SetLogLevel>,
+    settings: NodeSettings,
 }
 
 impl Listeners {
@@ -272,9 +288,10 @@ impl Listeners {
     /// Fails if the system's random number generator does.
     pub async fn serve(self, node: &Node) -> Result<Server, Error> {
         let access = AccessControl::new(node.kv(), node.data_dir())?;
-        let local = LocalNode::start(node.clone(), self.set_log_level);
+        let local = LocalNode::start(node.clone(), self.settings);
         let (mut ports, mut feed) = (Vec::new(), JoinSet::new());
         feed.spawn(access.audit.clone().follow_members(node.observe(coracle::Detail::Changes)));
+        local.start_monitor(&mut feed);
         // gRPC starts first, because the HTTP port reports the node as ready.
         if let Some(port) = self.grpc {
             if node.status().members.iter().any(|member| member.is_self && member.client_address.is_empty()) {
@@ -302,7 +319,7 @@ impl Listeners {
 pub struct Server {
     addresses: BTreeMap<Port, SocketAddr>,
     ports: Vec<(Port, ServingTask)>,
-    /// Tasks that update the dashboard and the audit log.
+    /// Tasks that update the dashboard and the audit log, and exchange notes with the leader.
     feed: JoinSet<()>,
     /// Answers other members for as long as it exists.
     _local: Arc<LocalNode>,
@@ -312,6 +329,7 @@ impl Server {
     /// Returns a builder with all ports off.
     pub fn builder() -> Builder {
         Builder {
+            name: name::of_host(),
             ports: BTreeMap::new(),
             security: PortSecurity::plaintext(false),
             connections_max: None,

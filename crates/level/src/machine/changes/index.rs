@@ -81,6 +81,10 @@ impl WatcherIndex {
         self.keys.is_empty() && self.prefixes.is_empty() && self.ranges.is_empty()
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.keys.values().chain(self.prefixes.values()).chain(self.ranges.values()).map(|group| group.watchers).sum()
+    }
+
     /// Adds a watcher, and returns the number of wake-ups of its group. The group of a new range has all changes after
     /// `newest`.
     pub(super) fn add(&mut self, place: &Place, newest: u64) -> Arc<AtomicU64> {

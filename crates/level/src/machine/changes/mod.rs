@@ -77,6 +77,11 @@ impl ChangeFeed {
         self.open(spec, Some(Box::new(has_leader)))
     }
 
+    /// Returns the number of open watches.
+    pub fn watch_count(&self) -> usize {
+        self.lock().watchers.len()
+    }
+
     fn open(&self, spec: WatchSpec, has_leader: Option<Box<dyn Fn() -> bool + Send>>) -> ChangeStream {
         let WatchSpec { range, after, values } = spec;
         let mut state = self.lock();

@@ -49,7 +49,7 @@ fn c30_quota_refuses_only_growth_and_clears_by_itself() {
     let mut machine = machine();
     let expiring = Step::Put { key: key("t"), value: key("1234"), expiry: Expiry::After(Duration::from_secs(1)) };
     run(&mut machine, vec![switch(5), ops(vec![put("a", "1234")]), steps(vec![expiring]), quota(Some(12))]);
-    assert_eq!(size(&machine), DataSize { bytes: 10, is_counting: false, quota: Some(12) });
+    assert_eq!(size(&machine), DataSize { bytes: 10, is_counting: false, quota: Some(12), ..size(&machine) });
     let exceeded = |size| Error::QuotaExceeded { quota: 12, size };
     assert_eq!(commit(&mut machine, vec![put("b", "12")]), Err(exceeded(13)));
     assert_eq!(commit(&mut machine, vec![put("b", "1"), put("c", "1")]), Err(exceeded(14)));
@@ -71,7 +71,10 @@ fn c30_quota_refuses_only_growth_and_clears_by_itself() {
 
     assert_eq!(decode_administered(&run(&mut machine, vec![quota(None)])[0]), Ok(()));
     commit(&mut machine, vec![put("e", "123456789")]).unwrap();
-    assert_eq!(size(&machine), DataSize { bytes: scanned_bytes(&mut machine), is_counting: false, quota: None });
+    assert_eq!(
+        size(&machine),
+        DataSize { bytes: scanned_bytes(&mut machine), is_counting: false, quota: None, ..size(&machine) }
+    );
 }
 
 #[test]
@@ -83,7 +86,7 @@ fn c26_quota_command_is_unknown_before_format_5() {
     assert!(replies[1].is_ok());
     assert_eq!((machine.size().get(), machine.next_deadline(), store.get(b"z").unwrap()), (None, None, None));
     run(&mut machine, vec![switch(5)]);
-    assert_eq!(size(&machine), DataSize { bytes: 5, is_counting: false, quota: None });
+    assert_eq!(size(&machine), DataSize { bytes: 5, is_counting: false, quota: None, ..size(&machine) });
 }
 
 fn random_entry(rng: &mut Rng, now: &mut u64) -> Entry {
@@ -127,7 +130,7 @@ fn c30_existing_data_is_counted_in_steps_that_survive_crashes_and_snapshots() {
             snapshots.push((machine.applied, read_all(&mut *machine.snapshot().unwrap(), 1 << 20)));
         }
     }
-    let expected = DataSize { bytes: scanned_bytes(&mut machine), is_counting: false, quota: None };
+    let expected = DataSize { bytes: scanned_bytes(&mut machine), is_counting: false, quota: None, ..size(&machine) };
     assert_eq!(size(&machine), expected);
 
     // A replica without crashes, which applies one entry at a time, provides the size at each index.
@@ -159,5 +162,5 @@ fn restored_backup_keeps_the_size_and_the_quota() {
     BackupCopy::open(&mut &backup[..]).unwrap().write(Revision(1000), write).unwrap();
     let mut restored = machine();
     install(&mut restored, Index(1000), &copy).unwrap();
-    assert_eq!(size(&restored), DataSize { bytes: 5, is_counting: false, quota: Some(6) });
+    assert_eq!(size(&restored), DataSize { bytes: 5, is_counting: false, quota: Some(6), ..size(&restored) });
 }

@@ -1,29 +1,61 @@
-//! Finds members by a prefix of their ID.
+//! Finds members by their name or a prefix of their ID.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle::client::{Client, pb};
+use futures_util::{StreamExt, stream::FuturesUnordered};
 
 use crate::common::{
     exit::{Code, Failure, Outcome},
     node_state::id,
 };
 
-/// Asks the cluster for the member whose ID begins with `prefix`.
-pub(crate) async fn find(client: &Client, prefix: &str) -> Outcome<u64> {
-    find_in(&client.members().await?.members, prefix)
+/// Member names by ID.
+pub(super) type Names = BTreeMap<u64, String>;
+
+/// Asks the cluster for the member with this name or ID prefix.
+pub(crate) async fn find(client: &Client, wanted: &str) -> Outcome<u64> {
+    find_in(client, &client.members().await?.members, wanted).await
 }
 
-/// Returns the one of `members` whose ID begins with `prefix`.
-pub(crate) fn find_in(members: &[pb::Member], prefix: &str) -> Outcome<u64> {
-    let found: Vec<u64> =
-        members.iter().map(|member| member.node_id).filter(|node| id(*node).starts_with(prefix)).collect();
+/// Returns the one of `members` with this name or ID prefix.
+pub(crate) async fn find_in(client: &Client, members: &[pb::Member], wanted: &str) -> Outcome<u64> {
+    // A whole ID always works, whatever the names are.
+    match members.iter().find(|member| id(member.node_id).eq_ignore_ascii_case(wanted)) {
+        Some(member) => Ok(member.node_id),
+        None => select(members, &names(client, members).await, wanted),
+    }
+}
+
+/// Asks all nodes at once, until every member's name is known. Older versions have no names.
+pub(super) async fn names(client: &Client, members: &[pb::Member]) -> Names {
+    let advertised = members.iter().map(|member| member.client_address.clone()).filter(|it| !it.is_empty());
+    let endpoints: BTreeSet<String> = client.endpoints().into_iter().chain(advertised).collect();
+    let mut responses: FuturesUnordered<_> = endpoints.iter().map(|endpoint| client.inspect(endpoint)).collect();
+    let mut names = Names::new();
+    while members.iter().any(|member| !names.contains_key(&member.node_id))
+        && let Some(details) = responses.next().await
+    {
+        names.extend(details.unwrap_or_default().members.into_iter().map(|member| (member.node_id, member.name)));
+    }
+    names
+}
+
+fn select(members: &[pb::Member], names: &Names, wanted: &str) -> Outcome<u64> {
+    let matches = |node: &u64| {
+        id(*node).starts_with(&wanted.to_ascii_lowercase())
+            || names.get(node).is_some_and(|name| name.eq_ignore_ascii_case(wanted))
+    };
+    let found: Vec<u64> = members.iter().map(|member| member.node_id).filter(matches).collect();
     match found[..] {
         [node] => Ok(node),
-        [] => Err(Failure::new(Code::NotFound, format!("no member ID starts with {prefix}"))
+        [] => Err(Failure::new(Code::NotFound, format!("no member has the name or ID prefix {wanted}"))
             .hint("Run `coracle members` to list the members.")),
         _ => {
-            let all: Vec<String> = found.iter().map(|node| id(*node)).collect();
-            Err(Failure::new(Code::Usage, format!("ambiguous member ID {prefix}: matches {}", all.join(", ")))
-                .hint("Use a longer prefix."))
+            let describe = |node: &u64| names.get(node).map_or(id(*node), |name| format!("{} ({name})", id(*node)));
+            let all: Vec<String> = found.iter().map(describe).collect();
+            Err(Failure::new(Code::Usage, format!("ambiguous member {wanted}: matches {}", all.join(", ")))
+                .hint("Use one of these IDs; `coracle members` shows their addresses."))
         }
     }
 }
@@ -33,15 +65,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unique_id_prefix_finds_the_member() {
-        let members =
-            [0x7f3a << 48, 0x7f3b << 48, 0x0123 << 48].map(|node_id| pb::Member { node_id, ..Default::default() });
-        assert_eq!(find_in(&members, "7f3a"), Ok(0x7f3a << 48));
-        assert_eq!(find_in(&members, "0"), Ok(0x0123 << 48));
-        assert_eq!(find_in(&members, "7f3b000000000000"), Ok(0x7f3b << 48));
-        let failure = find_in(&members, "7f").unwrap_err();
-        assert!(failure.code == Code::Usage && failure.to_string().contains("7f3b000000000000"), "{failure}");
-        let failure = find_in(&members, "9").unwrap_err();
-        assert!(failure.code == Code::NotFound && failure.to_string().contains("coracle members"), "{failure}");
+    fn unique_name_or_id_prefix_finds_the_member() {
+        let ids = [0x7f3a << 48, 0x7f3b << 48, 0xdb12 << 48, 0x0123 << 48];
+        let members = ids.map(|node_id| pb::Member { node_id, ..Default::default() });
+        let names = ids.into_iter().zip(["twin", "twin", "Oak", "db1"].map(str::to_owned)).collect();
+        let find = |wanted| select(&members, &names, wanted);
+        assert_eq!(["7F3a", "7f3b000000000000", "oak", "0"].map(find), ids.map(Ok));
+        for (wanted, code, part) in [
+            ("7f", Code::Usage, "7f3b000000000000"),
+            ("twin", Code::Usage, "7f3a000000000000 (twin), 7f3b000000000000 (twin)"),
+            ("db1", Code::Usage, "db12000000000000 (Oak), 0123000000000000 (db1)"),
+            ("9", Code::NotFound, "coracle members"),
+            ("oa", Code::NotFound, "coracle members"),
+        ] {
+            let failure = find(wanted).unwrap_err();
+            assert!(failure.code == code && failure.to_string().contains(part), "{failure}");
+        }
     }
 }

@@ -21,13 +21,13 @@ The removed node keeps running but no longer takes part in the cluster, so stop 
 `coracle join` adds it back, with the same ID if it still has its data directory and as a new node otherwise.
 
 Example:
-  coracle leave 7f3a          Any unique prefix of an ID from `coracle members`";
+  coracle leave 7f3a          A name or a unique ID prefix from `coracle members`";
 
 #[derive(Debug, Args)]
 #[command(after_help = LEAVE_HELP)]
 pub(crate) struct LeaveArgs {
-    /// Member ID, or a unique prefix of it
-    #[arg(value_name = "ID", value_parser = parse::id_prefix)]
+    /// Member name, ID or unique ID prefix
+    #[arg(value_name = "ID", value_parser = parse::member)]
     pub(crate) id: String,
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn leave(cluster: &ClusterArgs, args: LeaveArgs) -> Outcome {
     let time_max = cluster.timeout_or(TIMEOUT_DEFAULT);
     let client = connect::client_within(cluster, time_max)?;
     let members = client.members().await?.members;
-    let node = ids::find_in(&members, &args.id)?;
+    let node = ids::find_in(&client, &members, &args.id).await?;
     client.leave(node).await.map_err(|error| with_hint(error.into(), node, &members))?;
     match timeout(time_max, watch(&client, node)).await {
         Ok(End::Removed) => {

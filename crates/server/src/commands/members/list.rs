@@ -7,7 +7,10 @@ use coracle::client::{Client, pb};
 use futures_util::future::join_all;
 use serde_json::{Value as Json, json};
 
-use super::aborted;
+use super::{
+    aborted,
+    ids::{self, Names},
+};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::Outcome,
@@ -16,8 +19,20 @@ use crate::common::{
 };
 
 /// Names of the columns. The last one is left out if no member has metadata.
-const HEAD: [&str; 11] =
-    ["ID", "ROLE", "LEADER", "PEERS", "CLIENTS", "CONNECTED", "MATCH", "LAG", "STATE", "DURABILITY", "METADATA"];
+const HEAD: [&str; 12] = [
+    "ID",
+    "ROLE",
+    "LEADER",
+    "NAME",
+    "PEERS",
+    "CLIENTS",
+    "CONNECTED",
+    "MATCH",
+    "LAG",
+    "STATE",
+    "DURABILITY",
+    "METADATA",
+];
 
 /// Durability of acknowledged writes, for each member that responds at its client address.
 type Durabilities = BTreeMap<u64, String>;
@@ -27,9 +42,10 @@ type Metadata = BTreeMap<u64, Bytes>;
 pub(crate) async fn members(cluster: &ClusterArgs) -> Outcome {
     let client = connect::client(cluster)?;
     let members = client.members().await?;
-    let (durabilities, metadata) = tokio::join!(durabilities(&client, &members), metadata(&client));
-    let json = as_json(&members, &durabilities, &metadata);
-    out::result(cluster, json, table(&members, &durabilities, &metadata))
+    let (names, durabilities, metadata) =
+        tokio::join!(ids::names(&client, &members.members), durabilities(&client, &members), metadata(&client));
+    let json = as_json(&members, &names, &durabilities, &metadata);
+    out::result(cluster, json, table(&members, &names, &durabilities, &metadata))
 }
 
 async fn metadata(client: &Client) -> Metadata {
@@ -55,9 +71,9 @@ pub(super) fn is_from_leader(members: &pb::MembersResponse) -> bool {
     members.leader_id == Some(members.node_id)
 }
 
-fn table(response: &pb::MembersResponse, durabilities: &Durabilities, metadata: &Metadata) -> String {
+fn table(response: &pb::MembersResponse, names: &Names, durabilities: &Durabilities, metadata: &Metadata) -> String {
     let mut rows = vec![HEAD.map(str::to_owned)];
-    rows.extend(response.members.iter().map(|member| row(response, member, durabilities, metadata)));
+    rows.extend(response.members.iter().map(|member| row(response, member, names, durabilities, metadata)));
     if metadata.is_empty() {
         rows.iter_mut().for_each(|row| row[HEAD.len() - 1].clear());
     }
@@ -74,6 +90,7 @@ fn table(response: &pb::MembersResponse, durabilities: &Durabilities, metadata: 
 fn row(
     response: &pb::MembersResponse,
     member: &pb::Member,
+    names: &Names,
     durabilities: &Durabilities,
     metadata: &Metadata,
 ) -> [String; HEAD.len()] {
@@ -83,6 +100,7 @@ fn row(
         id(member.node_id),
         member.role.clone(),
         if response.leader_id == Some(member.node_id) { "*".to_owned() } else { String::new() },
+        or_dash(names.get(&member.node_id).cloned().unwrap_or_default()),
         or_dash(member.addresses.join(",")),
         or_dash(member.client_address.clone()),
         if member.connected { "yes" } else { "no" }.to_owned(),
@@ -94,9 +112,9 @@ fn row(
     ]
 }
 
-fn as_json(response: &pb::MembersResponse, durabilities: &Durabilities, metadata: &Metadata) -> Json {
+fn as_json(response: &pb::MembersResponse, names: &Names, durabilities: &Durabilities, metadata: &Metadata) -> Json {
     let member = |member: &pb::Member| {
-        let mut shown = node_state::member(member);
+        let mut shown = node_state::member(member, names.get(&member.node_id).map(String::as_str));
         shown["durability"] = json!(durabilities.get(&member.node_id));
         shown["metadata"] = json!(metadata.get(&member.node_id).map(|bytes| text::json(bytes)));
         shown
@@ -142,6 +160,10 @@ mod tests {
         }
     }
 
+    fn names() -> Names {
+        [(1, "oak".to_owned())].into()
+    }
+
     fn durabilities() -> Durabilities {
         [(1, "power-loss"), (2, "process-crash")].map(|(id, text)| (id, text.to_owned())).into()
     }
@@ -152,35 +174,35 @@ mod tests {
 
     #[test]
     fn members_table_shows_the_leader_and_the_progress_of_others() {
-        let table = table(&response(), &durabilities(), &metadata());
+        let table = table(&response(), &names(), &durabilities(), &metadata());
         let lines: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[0], HEAD);
         assert_eq!(
             lines[1],
-            ["0000000000000001", "voter", "*", "/memory/1", "-", "yes", "12", "0", "leading", "power-loss", "-"]
+            ["0000000000000001", "voter", "*", "oak", "/memory/1", "-", "yes", "12", "0", "leading", "power-loss", "-"]
         );
-        let second = ["promotable", "/memory/2", "-", "yes", "5", "7", "replicating", "process-crash", "rack=7"];
+        let second = ["promotable", "-", "/memory/2", "-", "yes", "5", "7", "replicating", "process-crash", "rack=7"];
         assert_eq!(lines[2][1..], second);
-        assert_eq!(lines[3][1..], ["voter", "/memory/3", "-", "no", "-", "-", "silent", "-", "-"]);
+        assert_eq!(lines[3][1..], ["voter", "-", "/memory/3", "-", "no", "-", "-", "silent", "-", "-"]);
         assert_eq!(lines.len(), 4);
     }
 
     #[test]
     fn members_table_has_no_column_for_metadata_if_there_is_none() {
-        let table = table(&response(), &durabilities(), &Metadata::new());
+        let table = table(&response(), &names(), &durabilities(), &Metadata::new());
         assert!(table.lines().next().is_some_and(|head| head.ends_with("DURABILITY")), "{table}");
         assert!(table.ends_with('-'), "the last member does not respond: {table}");
     }
 
     #[test]
     fn members_table_names_a_source_that_is_not_the_leader() {
-        let table = table(&pb::MembersResponse { node_id: 2, ..response() }, &durabilities(), &metadata());
+        let table = table(&pb::MembersResponse { node_id: 2, ..response() }, &names(), &durabilities(), &metadata());
         assert!(table.ends_with("replication progress is unknown"), "{table}");
     }
 
     #[test]
     fn members_json_has_an_object_for_each_member() {
-        let json = as_json(&response(), &durabilities(), &metadata());
+        let json = as_json(&response(), &names(), &durabilities(), &metadata());
         assert_eq!((&json["leader"], &json["last"]), (&json!("0000000000000001"), &json!(12)));
         assert_eq!(json["members"][1]["state"], json!("replicating"));
         assert_eq!(json["members"][0]["durability"], json!("power-loss"));

@@ -35,8 +35,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = TRANSFER_HELP)]
 pub(crate) struct TransferArgs {
-    /// ID of the new leader, or a unique prefix of it. Default: the most up-to-date voter
-    #[arg(value_name = "ID", value_parser = parse::id_prefix)]
+    /// The new leader's name, ID or unique ID prefix. Default: the most up-to-date voter
+    #[arg(value_name = "ID", value_parser = parse::member)]
     pub(crate) id: Option<String>,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct TransferArgs {
 pub(crate) async fn transfer(cluster: &ClusterArgs, args: TransferArgs) -> Outcome {
     let client = connect::client(cluster)?;
     let to = match &args.id {
-        Some(prefix) => Some(ids::find(&client, prefix).await?),
+        Some(member) => Some(ids::find(&client, member).await?),
         None => None,
     };
     let leader = client.transfer(to).await?;
@@ -61,8 +61,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = WEAKEN_HELP)]
 pub(crate) struct WeakenArgs {
-    /// Member ID, or a unique prefix of it
-    #[arg(value_name = "ID", value_parser = parse::id_prefix)]
+    /// Member name, ID or unique ID prefix
+    #[arg(value_name = "ID", value_parser = parse::member)]
     pub(crate) id: String,
     /// How long the node should avoid leadership; 0s cancels
     #[arg(long = "for", value_name = "DURATION", value_parser = parse::duration_or_zero)]
@@ -92,8 +92,8 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = SNAPSHOT_HELP)]
 pub(crate) struct SnapshotArgs {
-    /// Member ID, or a unique prefix of it. Default: the leader
-    #[arg(value_name = "ID", value_parser = parse::id_prefix)]
+    /// Member name, ID or unique ID prefix. Default: the leader
+    #[arg(value_name = "ID", value_parser = parse::member)]
     pub(crate) id: Option<String>,
 }
 
@@ -101,7 +101,7 @@ pub(crate) struct SnapshotArgs {
 pub(crate) async fn snapshot(cluster: &ClusterArgs, args: SnapshotArgs) -> Outcome {
     let client = connect::client(cluster)?;
     let node = match &args.id {
-        Some(prefix) => Some(ids::find(&client, prefix).await?),
+        Some(member) => Some(ids::find(&client, member).await?),
         None => None,
     };
     let index = client.take_snapshot(node).await?;

@@ -1,0 +1,152 @@
+//! What a server reports about its node beyond the Raft status.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use coracle::{Metric, Metrics, Samples, client::pb, core::NodeId};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::{sync::watch, task::JoinSet, time::sleep};
+
+use super::{
+    LocalNode, NodeControl, forward,
+    notes::{self, Notes, unix_ms},
+    readiness::{self, LeaderCommits},
+};
+
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(crate) struct Monitor {
+    notes: watch::Sender<Notes>,
+    leader_commits: Mutex<LeaderCommits>,
+    pub(super) grpc_connections: ConnectionCount,
+    pub(crate) redis_connections: ConnectionCount,
+}
+
+/// Counts a port's connections, each of which holds a clone.
+#[derive(Clone, Default)]
+pub(crate) struct ConnectionCount(Arc<()>);
+
+/// The leader's response to a follower's notes.
+#[derive(Message)]
+pub(super) struct LeaderNotes {
+    #[prost(message, required, tag = "1")]
+    notes: Notes,
+    #[prost(uint64, tag = "2")]
+    commit_index: u64,
+}
+
+impl LocalNode {
+    /// Loads the notes, and spawns the tasks that exchange and save them on `tasks`.
+    pub(crate) fn start_monitor(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
+        self.learn(self.node.data_dir().map(Notes::load).unwrap_or_default());
+        if let Some(directory) = self.node.data_dir() {
+            tasks.spawn(notes::keep_saved(self.monitor.notes.subscribe(), directory.to_owned()));
+        }
+        tasks.spawn(Arc::clone(self).exchange_notes());
+    }
+
+    async fn exchange_notes(self: Arc<Self>) {
+        while self.node.is_running() {
+            if self.node.wait_for_leader(EXCHANGE_INTERVAL).await.is_none() {
+                // A stopping node returns at once.
+                sleep(EXCHANGE_INTERVAL / 100).await;
+                continue;
+            }
+            let last_backup_ms = self.monitor.notes.borrow().last_backup_ms;
+            let own = Notes { names: [(self.node.id().0, self.settings.name.clone())].into(), last_backup_ms };
+            if let Some(Ok(LeaderNotes { notes, commit_index })) = self.ask_leader(forward::NOTES, &own).await {
+                self.learn(notes);
+                self.monitor.leader_commits.lock().push(commit_index);
+            }
+            sleep(EXCHANGE_INTERVAL).await;
+        }
+    }
+
+    pub(super) fn answer_notes(&self, notes: Notes) -> LeaderNotes {
+        self.learn(notes);
+        let commit_index = self.node.raft_status().commit_index.0;
+        LeaderNotes { notes: self.monitor.notes.borrow().clone(), commit_index }
+    }
+
+    pub(super) fn learn(&self, other: Notes) {
+        let status = self.node.raft_status();
+        self.monitor.notes.send_if_modified(|notes| {
+            let before = notes.clone();
+            notes.merge(other, |id| status.membership.node(NodeId(id)).is_some());
+            notes.names.insert(status.id.0, self.settings.name.clone());
+            *notes != before
+        });
+    }
+
+    /// Returns when the first of the peer and client certificates expires.
+    fn certificate_expiry(&self) -> Option<SystemTime> {
+        let expiries = self.node.certificate_expiry().into_iter();
+        #[cfg(feature = "tls")]
+        let expiries =
+            expiries.chain(self.settings.tls.iter().flat_map(|tls| tls.expiring(Duration::MAX)).map(|it| it.not_after));
+        expiries.min()
+    }
+
+    pub(super) fn own_details(&self) -> pb::NodeDetails {
+        let (status, data, expiry) = (self.status(), self.node.data_size(), self.certificate_expiry());
+        let Notes { mut names, last_backup_ms } = self.monitor.notes.borrow().clone();
+        let named = |it: &pb::Member| Some(pb::MemberName { node_id: it.node_id, name: names.remove(&it.node_id)? });
+        let not_ready = if self.node.is_running() {
+            readiness::problem(&status, expiry, &self.monitor.leader_commits.lock())
+        } else {
+            Some("this node is shutting down")
+        };
+        pb::NodeDetails {
+            name: self.settings.name.clone(),
+            members: status.members.iter().filter_map(named).collect(),
+            keys: data.and_then(|data| data.keys),
+            leases: data.map(|data| data.leases),
+            data_bytes: data.map(|data| data.bytes),
+            quota_bytes: data.and_then(|data| data.quota),
+            disk_size_bytes: Some(self.resources.latest().disk_size_bytes).filter(|bytes| *bytes > 0),
+            is_disk_low: self.node.disk_usage().is_some_and(|disk| disk.is_low()),
+            certificate_expiry_ms: expiry.map(unix_ms),
+            last_backup_ms,
+            not_ready: not_ready.map(str::to_owned),
+        }
+    }
+
+    /// Returns the metrics of the node, its ports and its process.
+    pub(crate) fn metrics(&self) -> Metrics {
+        let (Metrics(mut metrics), resources, details) = (self.node.metrics(), self.resources.latest(), self.details());
+        for metric in &mut metrics {
+            match (metric.name, &mut metric.samples) {
+                ("coracle_info", Samples::Gauge(samples)) => {
+                    samples.iter_mut().for_each(|(labels, _)| labels.push(("name", details.name.clone())));
+                }
+                // The node knows only its peer certificate.
+                ("coracle_certificate_expiry_timestamp_seconds", Samples::Gauge(samples)) => {
+                    *samples = Vec::from_iter(details.certificate_expiry_ms.map(|ms| (Vec::new(), (ms / 1000) as f64)));
+                }
+                _ => {}
+            }
+        }
+        let last_backup = details.last_backup_ms.unwrap_or(0) / 1000;
+        let gauges = [
+            ("coracle_ready", "1 if the readiness check succeeds.", u64::from(details.not_ready.is_none())),
+            ("coracle_last_backup_timestamp_seconds", "Unix time of the last backup, or 0.", last_backup),
+            ("process_resident_memory_bytes", "Resident memory size in bytes.", resources.memory_bytes),
+            ("process_open_fds", "Number of open file descriptors.", resources.open_files),
+            ("coracle_disk_used_bytes", "Data directory size in bytes.", resources.disk_used_bytes),
+            ("coracle_disk_free_bytes", "Free space on the data volume in bytes.", resources.disk_free_bytes),
+            ("coracle_disk_size_bytes", "Data volume size in bytes.", resources.disk_size_bytes),
+        ];
+        metrics.extend(gauges.map(|(name, help, value)| Metric::gauge(name, help, value as f64)));
+        let connections = [("grpc", &self.monitor.grpc_connections), ("redis", &self.monitor.redis_connections)]
+            .map(|(port, count)| (vec![("port", port.to_owned())], (Arc::strong_count(&count.0) - 1) as f64));
+        let samples = Samples::Gauge(connections.into());
+        metrics.push(Metric { name: "coracle_client_connections", help: "Open client connections.", samples });
+        let help = "Total user and system CPU time in seconds.";
+        metrics.push(Metric::counter("process_cpu_seconds_total", help, resources.cpu_seconds));
+        Metrics(metrics)
+    }
+}
