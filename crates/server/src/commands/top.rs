@@ -65,7 +65,8 @@ pub(crate) async fn run(cluster: &ClusterArgs) -> Outcome {
         }
         if let Some(screen) = &mut screen {
             let width = terminal::window_size().ok().map(|size| usize::from(size.columns)).filter(|width| *width > 0);
-            screen.draw(&view.text(width.unwrap_or(usize::MAX))).map_err(out::failure)?;
+            // Clearing the rest of a full line would erase its last character.
+            screen.draw(&view.text(width.map_or(usize::MAX, |width| width - 1))).map_err(out::failure)?;
             continue;
         }
         if view.nodes.is_empty() {
