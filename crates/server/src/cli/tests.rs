@@ -90,7 +90,7 @@ fn parse_error_names_the_option_and_the_reason() {
         ("coracle serve /memory/1 --peers /memory/1,/ip6/::/tcp/9490", "--peers", "cannot connect to ::"),
         ("coracle serve /memory/1 --join /ip4/0.0.0.0/tcp/9490", "--join", "cannot connect to 0.0.0.0"),
         ("coracle join /ip4/0.0.0.0/tcp/9490", "<ADDRESS>", "cannot connect to 0.0.0.0"),
-        ("coracle leave xyz", "<ID>", "coracle members"),
+        ("coracle leave x:z", "<ID>", "coracle members"),
         ("coracle weaken 7f --for 5", "--for", "missing unit"),
     ] {
         let error = parse(line).unwrap_err();

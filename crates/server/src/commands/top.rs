@@ -36,7 +36,7 @@ use crate::common::{
 /// Time between two requests to the nodes. The rates need at least a second.
 const INTERVAL: Duration = Duration::from_millis(1010);
 /// Number of characters that show the end of each log.
-const LOG_WIDTH: u64 = 24;
+const LOG_WIDTH: u64 = 16;
 const EVENTS_MAX: usize = 8;
 /// Number of digits of an ID that the table shows.
 const ID_DIGITS: usize = 4;
