@@ -1,4 +1,5 @@
-//! `cargo xtask lint`: lints and type-checks Python, JavaScript and shell files, except those listed in [`EXEMPT`].
+//! `cargo xtask lint`: lints and type-checks Python, JavaScript and shell files, except vendored libraries and those
+//! listed in [`EXEMPT`].
 //!
 //! A tool is installed, into `target/tools`, only when there is a file for it to check.
 
@@ -78,7 +79,7 @@ fn select<'a>(files: &[(&'a str, String)], exempt: &str) -> Result<Vec<(&'a str,
     for listed in &exempt {
         ensure!(files.iter().any(|(name, _)| name == listed), "{EXEMPT}: {listed} does not exist; update or remove it");
     }
-    let checked = files.iter().filter(|(name, _)| !exempt.contains(name));
+    let checked = files.iter().filter(|(name, _)| !exempt.contains(name) && !name.contains("/vendor/"));
     Ok(checked.filter_map(|(name, first_line)| Some((*name, language(name, first_line)?))).collect())
 }
 
@@ -181,6 +182,7 @@ mod tests {
             ("old.py", ""),
             ("new/old.py", ""),
             ("page.mjs", ""),
+            ("page/vendor/library.js", ""),
             ("run.sh", ""),
             (".ci/new", "#!/usr/bin/env bash\n"),
             ("tool", "#!/usr/bin/python3\n"),

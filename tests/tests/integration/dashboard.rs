@@ -1,4 +1,4 @@
-//! The dashboard of `cargo xtask cluster` in a browser: the tour, and each button.
+//! The dashboard of `cargo xtask cluster` in a browser: the tour, each button, health verdicts and keys.
 #![cfg(target_os = "linux")]
 
 use std::{
@@ -33,6 +33,12 @@ const FRAMES_PER_SECOND: &str = "
     let frames = 0;
     const count = (now) => (++frames, now - begin < 2000 ? requestAnimationFrame(count) : done(frames * 1000 / (now - begin)));
     requestAnimationFrame(count);";
+/// Assesses a cluster with one node for each item in `changes`.
+const ASSESS: &str = "
+    const voter = { isUp: true, role: 'follower', member: { role: 'voter', state: 'replicating' } };
+    const nodes = changes.map((change, at) => ({ ...voter, id: `${at}`, label: `n${at}`, ...change }));
+    const cluster = { isConnected: true, now: 1e9, leader: { id: '0', term: 1 }, nodes };
+    import(new URL('health.js', location)).then(({ assess }) => arguments[0](assess(cluster)));";
 
 /// Cluster that `cargo xtask cluster` runs. It ends when this is dropped.
 struct XtaskCluster {
@@ -82,6 +88,9 @@ fn tour_and_all_buttons_of_the_dashboard_work() {
         }
         browser.wait_for("#tour[data-done=\"true\"]");
         screenshot(&format!("tour-{step}"));
+        if step == 5 {
+            watch_election(&browser);
+        }
         if step < 10 {
             browser.click("#tour-next:enabled");
         }
@@ -89,15 +98,18 @@ fn tour_and_all_buttons_of_the_dashboard_work() {
     press_buttons(&browser);
     browse_keys(&browser);
     screenshot("keys");
+    check_verdicts(&browser);
+    wait_for_text(&browser, "#charts .u-legend", "/s");
     let frames = browser.evaluate_async(FRAMES_PER_SECOND);
     // This depends on the machine, so that it is no condition of the test.
     let _ = writeln!(io::stderr(), "the dashboard shows {frames} frames per second");
+    lose_quorum(&browser);
     let phone = json!({ "width": 390, "height": 844, "deviceScaleFactor": 1, "mobile": true });
     browser.execute("Emulation.setDeviceMetricsOverride", phone);
     let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
     browser.execute("Emulation.setEmulatedMedia", dark);
     screenshot("phone");
-    let fits = browser.evaluate("return document.documentElement.scrollWidth <= innerWidth");
+    let fits = browser.evaluate("return document.documentElement.scrollWidth <= 390");
     assert_eq!(fits, true, "the page is wider than a phone");
     let is_fault = |message: &String| message.contains("Uncaught") || message.contains("Content Security Policy");
     let faults: Vec<String> = browser.messages().into_iter().filter(is_fault).collect();
@@ -135,11 +147,67 @@ fn make_leader(browser: &Browser, button: &str) {
     wait_until("the node is the leader", || browser.evaluate(&is_leader) == true);
 }
 
-/// Searches a key, and shows its value.
+fn wait_for_text(browser: &Browser, selector: &str, text: &str) {
+    let script = format!("return document.querySelector({selector:?})?.textContent.includes({text:?})");
+    wait_until(&format!("{selector} contains {text:?}"), || browser.evaluate(&script) == true);
+}
+
+/// Checks the page after the leader was killed.
+fn watch_election(browser: &Browser) {
+    wait_for_text(browser, "#consequence", "cannot survive another failure");
+    wait_for_text(browser, "#advice", "coracle leave");
+    // A busy machine may miss the first replay.
+    let shows_vote = "document.getElementById('replay').click();
+        return document.querySelector('.replaying .yes[data-kind=RequestVoteResponse]') !== null";
+    wait_until("the replay shows a vote", || browser.evaluate(shows_vote) == true);
+}
+
+fn lose_quorum(browser: &Browser) {
+    wait_for_text(browser, "#consequence", "can survive 1 node failure");
+    for node in [1, 2] {
+        browser.click(&format!("[aria-label=\"Kill: node {node}\"]:enabled"));
+        browser.wait_for(&format!("[aria-label=\"Restart: node {node}\"]"));
+    }
+    wait_for_text(browser, "#verdict", "No quorum");
+    wait_for_text(browser, "#advice", "Node 1 and Node 2 are unreachable");
+}
+
+/// Checks verdicts that the demo cannot produce. Each node is given as its differences from a healthy voter.
+fn check_verdicts(browser: &Browser) {
+    let down = json!({ "isUp": false, "member": { "role": "voter", "state": "silent" } });
+    let learner = json!({ "member": { "role": "learner", "state": "replicating" } });
+    let cut_off = json!({ "member": { "role": "voter", "state": "silent" } });
+    for (nodes, title, text) in [
+        (json!([{}]), "No redundancy", "Start 2 more nodes"),
+        (json!([{}, {}, learner]), "No redundancy", "Start 1 more node"),
+        (json!([{}, {}, {}, {}, {}]), "Healthy", "survive 2 node failures"),
+        (json!([{}, {}, {}, {}, down]), "Degraded", "survive 1 more failure"),
+        (json!([{}, {}, {}, down]), "Degraded", "cannot survive"),
+        (json!([{}, {}, down, down, learner]), "No quorum", "at least 1"),
+        (json!([{}, {}, cut_off]), "Degraded", "n2 is cut off"),
+        (json!([{}, {}, { "not_ready": "far behind" }]), "Degraded", "n2: far behind"),
+        (json!([{ "data_bytes": 99, "quota_bytes": 100 }, {}, {}]), "Needs attention", "coracle quota set"),
+        (json!([{}, { "disk_free": 1, "disk_size": 100 }, {}]), "Needs attention", "n1 is low on disk"),
+        (json!([{}, {}, { "certificate_expiry_ms": 1.2e9 }]), "Needs attention", "n2 expires in 2 days"),
+        (json!([{ "last_backup_ms": 1 }, { "last_backup_ms": 0.7e9 }, {}]), "Healthy", "3 days old"),
+    ] {
+        let verdict = browser.evaluate_async(&format!("const changes = {nodes}; {ASSESS}"));
+        let shown = format!("{} {}", verdict["consequence"], verdict["advice"]);
+        assert!(verdict["title"] == title && shown.contains(text), "{nodes}: {verdict}");
+    }
+}
+
+/// Searches for a prefix, opens a folder, and shows a value.
 fn browse_keys(browser: &Browser) {
+    browser.click("a[href='#browser']");
     browser.type_text("#key-search", "word/");
-    browser.click("#keys .key");
-    browser.wait_for("#value[open]");
+    wait_for_text(browser, "#key-path", "word/");
+    // Each round of the word count has its own folder and deletes the previous one, so go back up from an empty folder.
+    let descend = "if (document.getElementById('value').open) return true;
+        const next = document.querySelector('#keys .key') ?? document.querySelector('#key-path :nth-child(2)');
+        if (next !== window.clicked) (window.clicked = next).click();";
+    wait_until("a value is shown", || browser.evaluate(descend) == true);
+    wait_for_text(browser, "#value-facts", "string");
     browser.click("#value button");
     wait_until("the value is closed", || browser.evaluate("return !document.getElementById('value').open") == true);
 }

@@ -148,6 +148,7 @@ impl Node {
         let (address, endpoint) = (ports.peer_address(transport), ports.endpoint());
         let arguments = ["serve", &address, "--storage", storage, "--api", &endpoint, "--exit-with-stdin"];
         let mut arguments = arguments.map(str::to_owned).to_vec();
+        arguments.extend(["--name".to_owned(), format!("node-{number}")]);
         arguments.extend(transport.arguments());
         let mut variables = Vec::new();
         if let Some(Faults { links, disks }) = faults {

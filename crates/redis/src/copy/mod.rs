@@ -108,6 +108,11 @@ impl Collection {
         &self.key
     }
 
+    /// Returns the name that `TYPE` reports.
+    pub fn type_name(&self) -> &'static str {
+        self.kind.name()
+    }
+
     fn element_prefix(&self) -> Bytes {
         match self.head.as_ref().filter(|head| !head.is_in_place) {
             Some(head) => [&elements_prefix(&self.key, head.version)[..], b"e"].concat().into(),

@@ -20,7 +20,7 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
-use super::{events, viewer::event};
+use super::{events, messages, viewer::event};
 use crate::admin::{LocalNode, NodeControl, node_state, rates::RateMeter};
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
@@ -37,6 +37,8 @@ const VIEWERS_MAX: usize = 64;
 pub(super) struct Feed {
     node: NodeId,
     updates: broadcast::Sender<Bytes>,
+    /// Summaries of sent Raft messages, for the viewers that request them.
+    pub(super) messages: broadcast::Sender<Bytes>,
     /// Places for viewers.
     pub(super) places: Arc<Semaphore>,
     /// Held by the viewer that reads keys.
@@ -60,6 +62,7 @@ impl Feed {
         Feed {
             node,
             updates: broadcast::Sender::new(UPDATES_MAX),
+            messages: broadcast::Sender::new(UPDATES_MAX),
             places: Arc::new(Semaphore::new(VIEWERS_MAX)),
             reading: Arc::new(Semaphore::new(1)),
             state: Mutex::default(),
@@ -77,8 +80,13 @@ impl Feed {
         self.state.lock()
     }
 
-    /// Makes updates until the node stops. Without viewers, it only samples the rates.
+    /// Reports on the node until it stops.
     pub(super) async fn run(self: Arc<Feed>, node: Arc<LocalNode>) {
+        tokio::join!(self.send_updates(&node), messages::report(&node, &self.messages));
+    }
+
+    /// Sends updates. Without viewers, it only samples the rates.
+    async fn send_updates(&self, node: &LocalNode) {
         let mut observer = node.node.observe(Detail::Changes);
         let mut ticks = interval(UPDATE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -89,7 +97,7 @@ impl Feed {
                     Some(observation) => events.extend(events::describe(self.node, &observation, now_ms())),
                     None => return,
                 },
-                _ = ticks.tick() => self.update(&node, mem::take(&mut events)),
+                _ = ticks.tick() => self.update(node, mem::take(&mut events)),
             }
         }
     }
@@ -141,7 +149,7 @@ fn push_all(list: &mut VecDeque<Json>, items: impl IntoIterator<Item = Json>, le
 }
 
 /// Returns the time in milliseconds since 1970, as JavaScript counts it.
-fn now_ms() -> u64 {
+pub(super) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -13,7 +13,7 @@ use url::form_urlencoded;
 use crate::text;
 
 /// Maximum number of keys that the page shows at a time.
-const KEYS_MAX: u32 = 50;
+pub(super) const KEYS_MAX: u32 = 50;
 /// Maximum number of bytes of a value in the list of keys.
 const PREVIEW_BYTES_MAX: usize = 200;
 /// Maximum number of bytes of a single value.
@@ -50,10 +50,7 @@ impl Query {
 pub(super) async fn page(kv: &dyn Kv, range: &KeyRange) -> Result<(Revision, Json)> {
     let KeyRange { from, to } = range.clone();
     let read = kv.page(ReadAt::Stale, ScanSpec { from, to, reverse: false, limit: KEYS_MAX, values: true }).await?;
-    let entry = |(key, value): &(Bytes, Bytes)| {
-        let preview = text::line(beginning(value, PREVIEW_BYTES_MAX));
-        json!({ "key": text::line(key), "value": preview, "bytes": value.len() })
-    };
+    let entry = |(key, value): &(Bytes, Bytes)| json!({ "key": text::line(key), "value": preview(value), "bytes": value.len() });
     let keys: Vec<Json> = read.value.entries.iter().map(entry).collect();
     Ok((read.revision, json!({ "keys": keys, "more": read.value.more, "revision": read.revision.0 })))
 }
@@ -76,6 +73,11 @@ pub(super) async fn value(kv: &dyn Kv, query: &Query) -> Result<Json> {
             "version": found.version,
         }),
     })
+}
+
+/// Returns the start of a value, for a list of keys.
+pub(super) fn preview(value: &[u8]) -> String {
+    text::line(beginning(value, PREVIEW_BYTES_MAX))
 }
 
 /// Returns the first bytes of a value. They do not end within a character.

@@ -4,9 +4,11 @@
 
 mod events;
 mod feed;
+mod folder;
 mod host;
 mod keys;
 mod login;
+mod messages;
 mod page;
 mod port;
 mod respond;

@@ -1,5 +1,9 @@
 //! Files of the dashboard, which are a part of the binary.
 
+/// The chart library, with the license that must accompany every copy.
+const UPLOT: &str =
+    concat!("/*\n", include_str!("page/vendor/LICENSE"), "\n*/\n", include_str!("page/vendor/uplot.js"));
+
 /// Returns the type and the content of a file of the page.
 pub(super) fn file(path: &str) -> Option<(&'static str, &'static str)> {
     const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -13,6 +17,10 @@ pub(super) fn file(path: &str) -> Option<(&'static str, &'static str)> {
         "/chart.js" => (SCRIPT, include_str!("page/chart.js")),
         "/keys.js" => (SCRIPT, include_str!("page/keys.js")),
         "/dom.js" => (SCRIPT, include_str!("page/dom.js")),
+        "/health.js" => (SCRIPT, include_str!("page/health.js")),
+        "/overview.js" => (SCRIPT, include_str!("page/overview.js")),
+        "/uplot.js" => (SCRIPT, UPLOT),
+        "/uplot.css" => ("text/css; charset=utf-8", include_str!("page/vendor/uplot.css")),
         _ => return None,
     })
 }

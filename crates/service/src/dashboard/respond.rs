@@ -18,6 +18,7 @@ use tonic::{
 };
 
 use super::{
+    folder,
     keys::{self, Query},
     login::Connection,
     page,
@@ -70,6 +71,7 @@ async fn show(connection: &Connection, served: &Served, head: &Parts) -> Result<
         "/metrics" => with_type("text/plain; version=0.0.4; charset=utf-8", served.local.metrics().to_string()),
         "/events" => viewer::stream(served, caller, &query, connection.activity.begin_request())?,
         "/key" => with_type("application/json", printable(keys::value(&*caller.kv(), &query).await?)),
+        "/folder" => with_type("application/json", printable(folder::list(&served.feed, &caller, &query).await?)),
         path => match page::file(path) {
             Some((kind, content)) => with_type(kind, content.to_owned()),
             None => text(StatusCode::NOT_FOUND, "page not found; the dashboard is at /"),

@@ -6,12 +6,13 @@ use bytes::Bytes;
 use coracle::{
     Node,
     level::{
-        MemoryKv,
+        Level, MemoryKv, Step,
         auth::{UserChange, UserCommand, UserRole},
-        store::Kv,
+        store::{Call, Kv},
         wire::{Op, Txn},
     },
 };
+use serde_json::{Value as Json, json};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines},
     net::{TcpListener, TcpStream},
@@ -115,7 +116,7 @@ async fn everything_else_needs_a_login_once_there_are_users() {
     let change =
         UserChange { roles: Some(vec![UserRole::Admin]), token: Some(hash_token(TOKEN)), ..UserChange::default() };
     access.users().unwrap().administer(UserCommand::Set { name: "ada".to_owned(), change }).await.unwrap();
-    for path in ["/", "/metrics", "/events", "/key?key=a"] {
+    for path in ["/", "/metrics", "/events", "/key?key=a", "/folder"] {
         let rejection = get(port.address, path, "").await;
         assert_status(&rejection, 401);
         assert!(rejection.contains("www-authenticate: Basic realm="), "{rejection}");
@@ -209,6 +210,56 @@ async fn stream_has_the_state_of_the_node_and_the_changes_of_the_selected_keys()
     assert!(next(&mut lines, "keys").await.contains(r#""key":"a/2""#));
 }
 
+/// Returns one field of each entry in a folder.
+async fn listed(port: &Port, query: &str, headers: &str, field: &str) -> Json {
+    let response = get(port.address, &format!("/folder?{query}"), headers).await;
+    assert_status(&response, 200);
+    let page: Json = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
+    page["entries"].as_array().unwrap().iter().map(|entry| entry[field].clone()).collect()
+}
+
+#[tokio::test]
+async fn folder_shows_types_ttls_and_leases_but_no_internal_rows() {
+    let kv = Arc::new(MemoryKv::new());
+    let (port, _node, _access) = serve("/memory/9721", &kv).await;
+    let lease = Level::new(kv.clone()).grant(Duration::from_secs(900)).await.unwrap();
+    kv.call(Call::write(vec![Step::put_with("lock", "me", &lease)], None)).await.unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let redis = listener.local_addr().unwrap();
+    tokio::spawn(coracle_redis::serve(listener, kv, coracle_redis::Options::default(), std::future::pending()));
+    let commands = "HSET h a 1 b 2\r\nEXPIRE h 600\r\nRPUSH q x\r\nSET user:1 ada\r\nSELECT 2\r\nSADD s x\r\nQUIT";
+    send(redis, commands).await.read_to_end(&mut Vec::new()).await.unwrap();
+
+    assert_eq!(listed(&port, "", "", "key").await, json!(["!redis!", "h", "lock", "q", "user:"]));
+    assert_eq!(listed(&port, "", "", "type").await, json!(["folder", "hash", "string", "list", "folder"]));
+    assert_eq!(listed(&port, "", "", "length").await, json!([null, 2, null, 1, null]));
+    assert_eq!(listed(&port, "", "", "lease").await, json!([null, null, lease.id().to_string(), null, null]));
+    let ttls = listed(&port, "", "", "ttl_seconds").await;
+    let is_about = |at: usize, seconds: f64| (ttls[at].as_f64().unwrap() - seconds).abs() < 100.0;
+    assert!(is_about(1, 600.0) && is_about(2, 900.0) && ttls[3].is_null(), "{ttls}");
+    assert_eq!(listed(&port, "prefix=!redis!", "", "key").await, json!(["!redis!d2:"]));
+    assert_eq!(listed(&port, "prefix=!redis!d2:", "", "type").await, json!(["set"]));
+}
+
+#[tokio::test]
+async fn folder_lists_only_what_the_user_may_read() {
+    let kv = Arc::new(MemoryKv::new());
+    let (port, _node, access) = serve("/memory/9722", &kv).await;
+    let keys = ["app/db/password", "app/web/a", "app/web/b/c", "jobs", "secret/a"];
+    kv.call(Call::write(keys.map(|key| Step::put(key, "")).to_vec(), None)).await.unwrap();
+    let roles = ["job", "app/web/b", "app/web/"].map(|prefix| UserRole::Read(prefix.into())).to_vec();
+    for (name, roles, token) in [("ada", vec![UserRole::Admin], "other"), ("web", roles, TOKEN)] {
+        let change = UserChange { roles: Some(roles), token: Some(hash_token(token)), ..UserChange::default() };
+        access.users().unwrap().administer(UserCommand::Set { name: name.to_owned(), change }).await.unwrap();
+    }
+    let web = format!("\r\nAuthorization: Bearer {TOKEN}");
+    assert_eq!(listed(&port, "", &web, "key").await, json!(["app/", "jobs"]));
+    assert_eq!(listed(&port, "prefix=app/", &web, "key").await, json!(["app/web/"]));
+    assert_eq!(listed(&port, "prefix=app/web/", &web, "key").await, json!(["app/web/a", "app/web/b/"]));
+    assert_eq!(listed(&port, "from=secret/", &web, "key").await, json!([]));
+    assert_status(&get(port.address, "/folder?prefix=secret/", &web).await, 403);
+}
+
 /// Returns the files that a file of the page names in quotes.
 fn references(content: &str) -> impl Iterator<Item = String> {
     let quoted = content.split('"').skip(1).step_by(2);
@@ -221,7 +272,8 @@ fn page_needs_no_file_that_is_not_in_the_binary() {
     let (mut open, mut known) = (vec!["/".to_owned()], Vec::new());
     while let Some(path) = open.pop() {
         let (_, content) = page::file(&path).unwrap_or_else(|| panic!("{path} is not in the binary"));
-        assert!(!content.contains("https://"), "{path} may need another site");
+        // The library's banner names its home page.
+        assert!(path == "/uplot.js" || !content.contains("https://"), "{path} may need another site");
         known.push(path);
         open.extend(references(content).filter(|name| !known.contains(name)));
     }

@@ -1,4 +1,4 @@
-//! The stream of events for one viewer of the dashboard: updates of the nodes, and the keys that the viewer looks at.
+//! One viewer's event stream: node updates and, on request, Raft messages (`messages`) and a flat key list (`prefix`).
 
 use std::{
     convert::Infallible,
@@ -16,6 +16,7 @@ use coracle::level::{
 };
 use futures_util::{
     StreamExt,
+    future::OptionFuture,
     stream::{self, BoxStream},
 };
 use http_body::{Body, Frame};
@@ -47,7 +48,8 @@ pub(super) fn stream(served: &Served, caller: Caller, query: &Query, request: In
     let place = Arc::clone(&served.feed.places).try_acquire_owned().map_err(busy)?;
     let keys = query.range().map(|range| WatchedKeys::new(caller.kv(), range, Arc::clone(&served.feed.reading)));
     let (history, updates) = served.feed.subscribe();
-    let viewer = Viewer { caller, history: Some(history), updates, keys, _place: place, _request: request };
+    let messages = query.bytes("messages").map(|_| served.feed.messages.subscribe());
+    let viewer = Viewer { caller, history: Some(history), updates, messages, keys, _place: place, _request: request };
     let events = stream::unfold(viewer, |mut viewer| async move {
         let event = viewer.next().await?;
         Some((event, viewer))
@@ -80,6 +82,7 @@ struct Viewer {
     /// First event.
     history: Option<Bytes>,
     updates: broadcast::Receiver<Bytes>,
+    messages: Option<broadcast::Receiver<Bytes>>,
     keys: Option<WatchedKeys>,
     _place: OwnedSemaphorePermit,
     /// Keeps the connection from being evicted as idle.
@@ -100,14 +103,17 @@ impl Viewer {
                     None => pending().await,
                 }
             };
-            tokio::select! {
-                update = self.updates.recv() => match update {
-                    Ok(update) => return Some(update).filter(|_| self.caller.user().is_ok()),
-                    // The viewer is too slow, and continues with the latest updates.
-                    Err(broadcast::error::RecvError::Lagged(_)) => {}
-                    Err(broadcast::error::RecvError::Closed) => return None,
-                },
+            let messages = OptionFuture::from(self.messages.as_mut().map(broadcast::Receiver::recv));
+            let update = tokio::select! {
+                update = self.updates.recv() => update,
+                Some(messages) = messages => messages,
                 keys = keys => return Some(keys),
+            };
+            match update {
+                Ok(update) => return Some(update).filter(|_| self.caller.user().is_ok()),
+                // The viewer is too slow, and continues with the latest updates.
+                Err(broadcast::error::RecvError::Lagged(_)) => {}
+                Err(broadcast::error::RecvError::Closed) => return None,
             }
         }
     }

@@ -22,7 +22,8 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 const SECRET_BYTES: usize = 16;
 
 /// Folders with the files of the page: those of the nodes, and those of the controls.
-const PAGES: [&str; 2] = ["crates/service/src/dashboard/page", "xtask/src/cluster/page"];
+const PAGES: [&str; 3] =
+    ["crates/service/src/dashboard/page", "crates/service/src/dashboard/page/vendor", "xtask/src/cluster/page"];
 /// Adds the controls to the page of the nodes.
 const CONTROLS: &str =
     "<link rel=\"stylesheet\" href=\"control.css\">\n<script type=\"module\" src=\"control.js\"></script>\n</head>";
@@ -77,8 +78,8 @@ impl Server {
         let out = request.into_writer();
         match (method, path) {
             _ if head_bytes > HEAD_BYTES_MAX => send(out, "431 Request Header Fields Too Large", TEXT, b""),
-            (Method::Get, Some("events")) => stream::serve(out, &self.board, query),
-            (Method::Get, Some("key")) => stream::forward_key(out, &self.board, query),
+            (Method::Get, Some("events")) => stream::serve(out, &self.board),
+            (Method::Get, Some(path @ ("key" | "folder"))) => stream::forward_read(out, &self.board, path, query),
             (Method::Get, Some("control/state")) => send(out, "200 OK", "application/json", &self.board.json()?),
             (Method::Post, Some(path)) => match self.perform(path.trim_start_matches("control/")) {
                 Ok(text) => send(out, "200 OK", TEXT, text.as_bytes()),

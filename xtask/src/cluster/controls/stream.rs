@@ -43,22 +43,17 @@ impl Viewer {
 }
 
 /// Sends events until the browser closes the connection.
-pub(super) fn serve(mut socket: Box<dyn Write + Send>, board: &Board, query: &str) -> io::Result<()> {
+pub(super) fn serve(mut socket: Box<dyn Write + Send>, board: &Board) -> io::Result<()> {
     write!(socket, "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n{HEADERS}\r\n")?;
     socket.flush()?;
     let viewer = Arc::new(Viewer { socket: Mutex::new(socket), is_open: AtomicBool::new(true) });
-    // One node is enough for the keys. If it fails, another one continues.
-    let (board_of_keys, viewer_of_keys, path) = (board.clone(), Arc::clone(&viewer), format!("/events?{query}"));
-    thread::spawn(move || {
-        follow(&viewer_of_keys, &path, |event| event.starts_with(b"event: keys"), || board_of_keys.any_node());
-    });
     let mut followed = BTreeSet::new();
     while viewer.is_open() {
         let numbers: Vec<usize> = board.lock().nodes.iter().map(|node| node.number).collect();
         for number in numbers.into_iter().filter(|number| followed.insert(*number)) {
             let (board, viewer) = (board.clone(), Arc::clone(&viewer));
             let node = move || board.lock().nodes.iter().find(|node| node.number == number && node.responds()).cloned();
-            thread::spawn(move || follow(&viewer, "/events", |_| true, node));
+            thread::spawn(move || follow(&viewer, node));
         }
         thread::sleep(RETRY_INTERVAL);
         // A comment, which shows whether the browser has closed the connection.
@@ -67,40 +62,38 @@ pub(super) fn serve(mut socket: Box<dyn Write + Send>, board: &Board, query: &st
     Ok(())
 }
 
-/// Forwards selected events of a node, and connects again after each end.
-fn follow(viewer: &Viewer, path: &str, is_selected: fn(&[u8]) -> bool, node: impl Fn() -> Option<NodeState>) {
+/// Forwards a node's events, and connects again after each end.
+fn follow(viewer: &Viewer, node: impl Fn() -> Option<NodeState>) {
     while viewer.is_open() {
         if let Some(node) = node() {
             // An error means that the node does not respond. The page shows this.
-            let _ = forward_events(viewer, node.http, path, is_selected);
+            let _ = forward_events(viewer, node.http);
         }
         thread::sleep(RETRY_INTERVAL);
     }
 }
 
-fn forward_events(viewer: &Viewer, node: SocketAddr, path: &str, is_selected: fn(&[u8]) -> bool) -> io::Result<()> {
-    let mut events = BufReader::new(request(node, path)?);
+fn forward_events(viewer: &Viewer, node: SocketAddr) -> io::Result<()> {
+    let mut events = BufReader::new(request(node, "/events?messages")?);
     let (mut event, mut is_head) = (Vec::new(), true);
     while viewer.is_open() && events.read_until(b'\n', &mut event)? > 0 {
         if is_head {
             is_head = event != b"\r\n";
             event.clear();
         } else if event.ends_with(b"\n\n") {
-            if is_selected(&event) {
-                viewer.send(&event);
-            }
+            viewer.send(&event);
             event.clear();
         }
     }
     Ok(())
 }
 
-/// Proxies a key lookup to a node.
-pub(super) fn forward_key(mut browser: impl Write, board: &Board, query: &str) -> io::Result<()> {
+/// Proxies a key or folder lookup to a node.
+pub(super) fn forward_read(mut browser: impl Write, board: &Board, path: &str, query: &str) -> io::Result<()> {
     let fetch = || {
         let node = board.any_node().ok_or(io::ErrorKind::NotConnected)?;
         let mut response = Vec::new();
-        request(node.http, &format!("/key?{query}"))?.read_to_end(&mut response)?;
+        request(node.http, &format!("/{path}?{query}"))?.read_to_end(&mut response)?;
         io::Result::Ok(response)
     };
     match fetch() {

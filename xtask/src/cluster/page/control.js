@@ -1,14 +1,15 @@
 // Buttons that change the cluster, the running word count, and the tour. `cargo xtask cluster` adds this to the dashboard.
 
-import { element, formatNumber, keepChildren, setAttribute, setText } from "./dom.js";
-import { changed, onChange, setName, setProcess } from "./model.js";
+import * as dom from "./dom.js";
+import { changed, onChange, onMessages, setName, setProcess } from "./model.js";
+import { Network } from "./network.js";
 import { createTour } from "./tour.js";
 
 const POLL_INTERVAL = 500;
 /** Time in milliseconds after which the page shows that an action takes longer. */
 const WAITING_AFTER = 500;
 
-const byId = (id) => document.getElementById(id);
+const { byId, element, formatNumber, keepChildren, setAttribute, setText } = dom;
 /** Latest state of the nodes' processes, of the links, and of the word count. */
 let control = { busy: "the cluster has not started yet", nodes: [], cut: [], words: {} };
 /** The same as JSON. */
@@ -91,6 +92,7 @@ function describeWords({ done = 0, total = 0, rounds, words, wrong, problem }) {
 }
 
 const tour = createTour(perform);
+const network = new Network(dom);
 
 function createControls() {
   const button = (id, text, click) => element("button", { type: "button", id, click }, text);
@@ -98,13 +100,12 @@ function createControls() {
   const both = () => cut("from", "to").then(() => cut("to", "from"));
   return element(
     "section",
-    { class: "full", "aria-labelledby": "controls-title" },
-    element("h2", { id: "controls-title" }, "Controls"),
+    { id: "controls", class: "card", "aria-labelledby": "controls-title" },
+    element("div", { class: "head" }, element("h2", { id: "controls-title" }, "Controls"), button("add", "Add a node", () => perform("add"))),
     element("p", { id: "words" }),
     element(
       "div",
       { class: "actions" },
-      button("add", "Add a node", () => perform("add")),
       element(
         "div",
         { class: "link" },
@@ -115,7 +116,7 @@ function createControls() {
       ),
       button("cut", "Cut one way", () => cut("from", "to")),
       button("cut-both", "Cut both ways", both),
-      button("restore", "Restore all links", () => perform("restore")),
+      button("restore", "Restore all", () => perform("restore")),
     ),
     element("p", { id: "result", role: "status" }, "Use the buttons on each card to kill, pause or isolate a node, or to inject disk faults."),
     element("p", { id: "cut-links" }),
@@ -143,10 +144,14 @@ function update(cluster) {
   }
   updateControls(control);
   tour.update(cluster, control);
+  const idOf = (number) => control.nodes.find((node) => node.number === number)?.id;
+  network.update(cluster, control.cut.map((link) => link.map(idOf)));
 }
 
-const main = document.querySelector("main");
-main.prepend(tour.section);
-main.children[1].after(createControls());
+const guide = element("div", { class: "guide" }, tour.section, createControls());
+byId("members").before(element("div", { class: "columns" }, network.section, guide));
+// This keeps the map and the nodes' buttons on the first screen.
+byId("charts").after(byId("vitals"));
+onMessages((messages) => network.add(messages));
 onChange(update);
 keepPolling();

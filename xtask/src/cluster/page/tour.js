@@ -9,7 +9,7 @@ import { element, setText } from "./dom.js";
 const STEPS = [
   {
     title: "One leader",
-    text: "Each card is a node in this cluster. One of them is the leader, which handles all writes. The others are followers, and replicate its data.",
+    text: "The map shows the nodes in this cluster and the messages between them. One node is the leader, which handles all writes. The others are followers, and replicate its data.",
     isDone: ({ cluster }) => cluster.leader !== null,
   },
   {
@@ -33,7 +33,7 @@ const STEPS = [
   },
   {
     title: "Leader election",
-    text: "The leader sends heartbeats several times a second. Kill it: when the heartbeats stop, a follower starts an election, and takes over if it wins a majority of votes.",
+    text: "The leader sends heartbeats several times a second. Kill it: when the heartbeats stop, a follower starts an election, and takes over if it wins a majority of votes. The map replays the election in slow motion.",
     button: "Kill the leader",
     act: (perform, { leader }) => perform("kill", leader.number),
     isDone: ({ cluster, start }) => cluster.leader?.term > start.term,
@@ -116,11 +116,11 @@ export function createTour(perform) {
   const [back, next] = [button("tour-back", "Back", go(-1)), button("tour-next", "Next", go(1))];
   title.tabIndex = -1;
   act.disabled = true;
-  const section = element("section", { id: "tour", class: "full", "aria-labelledby": "tour-title" }, title, text, element("div", { class: "actions" }, act, back, next), state);
+  const section = element("section", { id: "tour", class: "card", "aria-labelledby": "tour-title" }, title, text, element("div", { class: "actions" }, act, back, next, state));
 
   function show() {
     const { title: name, text: explanation, button: label } = STEPS[step];
-    setText(title, `${step + 1} of ${STEPS.length}: ${name}`);
+    setText(title, `Tour ${step + 1} of ${STEPS.length}: ${name}`);
     setText(text, explanation);
     setText(act, label ?? "");
     act.hidden = !label;

@@ -1,121 +1,110 @@
-// Throughput and latency of a node over the last minutes.
+// Throughput and latency over the last minutes, with one line per node.
 
-import { element, formatMillis, formatNumber, setText } from "./dom.js";
+import { element, formatMillis, formatNumber, formatTime, setAttribute } from "./dom.js";
 
-const SVG = "http://www.w3.org/2000/svg";
-const WIDTH = 600;
-const HEIGHT = 120;
-/** Shortest and longest time in milliseconds that a chart shows. In between, it shows all samples. */
-const [SPAN_MIN, SPAN_MAX] = [10_000, 300_000];
+const HEIGHT = 256;
+/** Shortest and longest time axis in seconds. In between, it covers all samples. */
+const [SPAN_MIN, SPAN_MAX] = [30, 300];
+/** Seconds without a sample after which a line has a gap. */
+const GAP = 2.5;
 
-// Positions in the rates of a node: the entries, and then three numbers for each kind of operation.
-const [WRITES, READS, COMMITS, SYNCS] = [1, 4, 7, 10];
-const P50 = 1;
-const P99 = 2;
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
+// The selected tabs add up to a position in a node's rates: entries, then the rate, p50 and p99 of each operation.
 const CHARTS = [
   {
-    title: "Throughput per second",
-    format: formatNumber,
-    lines: [
-      ["entries", (rates) => rates[0]],
-      ["writes", (rates) => rates[WRITES]],
-      ["reads", (rates) => rates[READS]],
-    ],
+    title: "Throughput",
+    tabs: [{ Writes: 1, Reads: 4, "Log entries": 0 }],
+    format: (rate) => `${rate < 1000 ? formatNumber(rate) : compact.format(rate)}/s`,
   },
-  {
-    title: "p50 latency",
-    format: formatMillis,
-    lines: [
-      ["writes", (rates) => rates[WRITES + P50]],
-      ["reads", (rates) => rates[READS + P50]],
-      ["syncs", (rates) => rates[SYNCS + P50]],
-    ],
-  },
-  {
-    title: "p99 latency",
-    format: formatMillis,
-    lines: [
-      ["writes", (rates) => rates[WRITES + P99]],
-      ["commits", (rates) => rates[COMMITS + P99]],
-      ["syncs", (rates) => rates[SYNCS + P99]],
-    ],
-  },
+  { title: "Latency", tabs: [{ Writes: 1, Reads: 4, Commits: 7, Disk: 10 }, { p50: 1, p99: 2 }], format: formatMillis },
 ];
 
-function svg(name, attributes) {
-  const created = document.createElementNS(SVG, name);
-  for (const [key, value] of Object.entries(attributes)) created.setAttribute(key, value);
-  return created;
+const dark = matchMedia("(prefers-color-scheme: dark)");
+
+function createTabs(choices, onSelect) {
+  const click = ({ target }) => {
+    for (const button of buttons) setAttribute(button, "aria-pressed", button === target);
+    onSelect();
+  };
+  const create = ([name, value], at) => element("button", { type: "button", value, "aria-pressed": at === 0, click }, name);
+  const buttons = Object.entries(choices).map(create);
+  return element("div", { class: "tabs", role: "group" }, ...buttons);
 }
 
-function create({ title, lines }) {
-  const drawing = svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img" });
-  drawing.append(...lines.map((_, at) => svg("path", { class: `line line-${at}` })));
-  const values = lines.map(([name], at) =>
-    element("div", {}, element("dt", {}, element("i", { class: `key line-${at}` }), name), element("dd")),
-  );
-  return element(
-    "figure",
-    {},
-    element("figcaption", {}, title, element("span", { class: "max" })),
-    drawing,
-    element("p", { class: "axis", "aria-hidden": "true" }, element("span", { class: "begin" }), element("span", {}, "now")),
-    element("dl", {}, ...values),
-  );
+function optionsOf(nodes, format, width) {
+  const style = getComputedStyle(document.body);
+  const color = (name) => style.getPropertyValue(name);
+  const line = { stroke: color("--border"), width: 1 };
+  const axis = { stroke: color("--muted"), font: `12px ${style.fontFamily}`, grid: line, ticks: { ...line, size: 4 } };
+  // The legend shows the value under the cursor, or else the latest.
+  const value = (plot, hovered, series, index) => {
+    const shown = index === null ? plot.data[series]?.at(-1) : hovered;
+    return shown == null ? "–" : format(shown);
+  };
+  // A sample between two gaps has no line, and needs a point.
+  const filter = ({ data }, series) =>
+    data[series].flatMap((sample, at, all) => (sample !== null && all[at - 1] == null && all[at + 1] == null ? [at] : []));
+  return {
+    width,
+    height: HEIGHT,
+    padding: [12, 28, 0, 0],
+    cursor: { y: false, drag: { x: false }, sync: { key: "charts" } },
+    legend: { markers: { width: 0, fill: (_, series) => color(nodes[series - 1].color) } },
+    scales: { y: { range: (_plot, _min, max) => [0, max ? uPlot.rangeNum(0, max, 0.1, true)[1] : 1] } },
+    axes: [
+      { ...axis, size: 30, space: 80, grid: { show: false }, values: (_, ticks) => ticks.map((at) => formatTime(at * 1000)) },
+      { ...axis, size: 62, space: 40, values: (_, ticks) => ticks.map(format) },
+    ],
+    series: [{}, ...nodes.map((node) => ({ label: node.label, stroke: color(node.color), width: 2, points: { show: false, filter }, value }))],
+  };
 }
 
-/** Returns the highest mark of an axis: 1, 2 or 5 times a power of ten. */
-function axisEnd(value) {
-  const power = 10 ** Math.floor(Math.log10(Math.max(value, 0.001)));
-  return [1, 2, 5, 10].map((factor) => factor * power).find((end) => end >= value) ?? 10 * power;
+/** Returns a time axis in seconds, and each node's latest sample at each of those times. */
+function dataOf({ nodes, samples, now }, position) {
+  const all = nodes.map(({ id }) => samples.get(id) ?? []);
+  const end = Math.floor(now / 1000);
+  const start = Math.ceil(Math.min(...all.map((own) => own[0]?.[0] ?? now)) / 1000);
+  const span = Math.min(Math.max(end - start, SPAN_MIN), SPAN_MAX);
+  const times = Array.from({ length: span + 1 }, (_, at) => end - span + at);
+  const resample = (own) => {
+    let next = 0;
+    return times.map((time) => {
+      while (own[next]?.[0] <= time * 1000) next++;
+      const [at, rates] = own[next - 1] ?? [0];
+      return time - at / 1000 < GAP ? rates[position] : null;
+    });
+  };
+  return [times, ...all.map(resample)];
 }
 
-function formatAgo(millis) {
-  return millis < 100_000 ? `${Math.round(millis / 1000)} seconds ago` : `${Math.round(millis / 6000) / 10} minutes ago`;
+function createChart(container, { title, tabs, format }) {
+  let [plot, layout, latest] = [null, "", null];
+  const area = element("div", { class: "plot" });
+  const head = element("div", { class: "head" }, element("h2", {}, title), ...tabs.map((choices) => createTabs(choices, draw)));
+  container.append(element("section", { class: "card", "aria-label": title }, head, area));
+
+  function draw() {
+    if (!latest?.nodes.length) return;
+    const position = [...head.querySelectorAll("[aria-pressed=true]")].reduce((sum, tab) => sum + Number(tab.value), 0);
+    const data = dataOf(latest, position);
+    const wanted = JSON.stringify([area.clientWidth, dark.matches, latest.nodes.map(({ label, color }) => [label, color])]);
+    if (wanted === layout) return plot.setData(data);
+    plot?.destroy();
+    [plot, layout] = [new uPlot(optionsOf(latest.nodes, format, area.clientWidth), data, area), wanted];
+  }
+
+  addEventListener("resize", draw);
+  dark.addEventListener("change", draw);
+  return (cluster) => {
+    // Updates arrive more often than samples.
+    const isNew = Math.floor(cluster.now / 1000) !== Math.floor(latest?.now / 1000);
+    latest = cluster;
+    if (isNew) draw();
+  };
 }
 
-/** Returns the path of a line. Times without a value interrupt it. */
-function pathOf(points, now, span, top) {
-  let isOpen = false;
-  return points
-    .map(([time, value]) => {
-      if (value == null) {
-        isOpen = false;
-        return "";
-      }
-      const x = WIDTH * (1 - (now - time) / span);
-      const y = HEIGHT * (1 - value / top);
-      const command = isOpen ? "L" : "M";
-      isOpen = true;
-      return `${command}${x.toFixed(1)} ${y.toFixed(1)}`;
-    })
-    .join("");
-}
-
-function update(figure, { title, format, lines }, samples) {
-  const now = samples.at(-1)?.[0] ?? 0;
-  const recent = samples.filter(([time]) => now - time <= SPAN_MAX);
-  const span = Math.max(SPAN_MIN, now - (recent[0]?.[0] ?? now));
-  const series = lines.map(([, read]) => recent.map(([time, rates]) => [time, read(rates)]));
-  const top = axisEnd(Math.max(0, ...series.flat().map(([, value]) => value ?? 0)));
-  setText(figure.querySelector(".max"), format(top));
-  setText(figure.querySelector(".begin"), formatAgo(span));
-  figure.querySelectorAll("path").forEach((path, at) => path.setAttribute("d", pathOf(series[at], now, span, top)));
-  const latest = series.map((points) => format(points.at(-1)?.[1] ?? (format === formatMillis ? null : 0)));
-  figure.querySelectorAll("dd").forEach((value, at) => setText(value, latest[at]));
-  const label = `${title}: ${lines.map(([name], at) => `${name} ${latest[at]}`).join(", ")}`;
-  figure.querySelector("svg").setAttribute("aria-label", label);
-}
-
-let lastTime = null;
-let lastNode = null;
-
-export function showCharts(container, node, samples) {
-  if (container.children.length === 0) container.append(...CHARTS.map(create));
-  // There is a sample for each second, and an update more often.
-  const time = samples.at(-1)?.[0];
-  if (time === lastTime && node === lastNode) return;
-  [lastTime, lastNode] = [time, node];
-  CHARTS.forEach((chart, at) => update(container.children[at], chart, samples));
+/** Adds the charts to the page, and returns the functions that update them. */
+export function createCharts(container) {
+  return CHARTS.map((chart) => createChart(container, chart));
 }

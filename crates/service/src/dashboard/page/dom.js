@@ -1,5 +1,7 @@
 // Elements and texts. Everything from the cluster becomes text, never markup.
 
+export const byId = (id) => document.getElementById(id);
+
 /** Creates an element. Children are elements or texts. */
 export function element(name, attributes = {}, ...children) {
   const created = document.createElement(name);
@@ -39,6 +41,13 @@ export function keepChildren(parent, items, keyOf, create, update) {
   });
 }
 
+/** Fills a description list with names and values, and omits the names without a value. */
+export function showFacts(list, facts) {
+  const rows = facts.filter(([, value]) => value != null && value !== "");
+  const create = ([name]) => element("div", {}, element("dt", {}, name), element("dd"));
+  keepChildren(list, rows, ([name]) => name, create, (row, [, value]) => setText(row.lastChild, String(value)));
+}
+
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
 export function formatBytes(bytes) {
@@ -56,6 +65,18 @@ export function formatNumber(number) {
 }
 
 export function formatMillis(millis) {
-  if (millis == null) return "–";
   return millis >= 1000 ? `${formatNumber(millis / 1000)} s` : `${formatNumber(millis)} ms`;
 }
+
+export function formatCount(count, singular, plural = `${singular}s`) {
+  return `${formatNumber(count)} ${count === 1 ? singular : plural}`;
+}
+
+/** Formats seconds in the largest unit that fits at least twice. */
+export function formatDuration(seconds) {
+  const [size, unit] = [[86_400, "days"], [3600, "hours"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
+  return `${formatNumber(Math.floor(Math.max(seconds, 0) / size))} ${unit}`;
+}
+
+export const formatTime = new Intl.DateTimeFormat("en", { timeStyle: "medium", hourCycle: "h23" }).format;
+export const formatDate = new Intl.DateTimeFormat("en", { dateStyle: "medium", timeStyle: "short", hourCycle: "h23" }).format;

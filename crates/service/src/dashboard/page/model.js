@@ -9,6 +9,10 @@ const EVENTS_MAX = 100;
 const UPDATE_INTERVAL = 250;
 /** Time before the next attempt if the node rejects the stream. */
 const RETRY_AFTER = 3000;
+/** Time for which a problem is shown after its last report. A slow disk reports one with each write. */
+const PROBLEM_SHOWN_FOR = 2500;
+/** Number of `--series` colours in the style sheet. */
+const COLORS = 9;
 
 const order = new Intl.Collator("en", { numeric: true });
 
@@ -16,22 +20,31 @@ const order = new Intl.Collator("en", { numeric: true });
 const states = new Map();
 /** Samples of the nodes' work by their IDs: the time, and the rates. */
 const samples = new Map();
-const names = new Map();
+/** Node names by ID, from `setName` and from reports. */
+const [names, reportedNames] = [new Map(), new Map()];
+/** Each node's colour number, which it keeps while other nodes join and leave. */
+const colors = new Map();
 /** States of the nodes' processes by their IDs, as far as `setProcess` has set them. */
 const processes = new Map();
 const listeners = new Set();
 let events = [];
-let isConnected = false;
-/** Time at which the page was hidden; `null` while it is visible. */
-let hiddenSince = null;
+let messageListener = () => {};
+/** Times at which the stream opened, and at which it last delivered an update. */
+let [openedAt, heardAt] = [performance.now(), -Infinity];
+/** The node's clock at its last update. The browser's clock may differ. */
+let clock = Date.now();
 let source = null;
-let parameters = "";
 let isScheduled = false;
 let updatedAt = -UPDATE_INTERVAL;
 
 /** Calls `listener` after changes, at most once in each interval. */
 export function onChange(listener) {
   listeners.add(listener);
+}
+
+/** Sets the listener for Raft message summaries, which only the demo's stream contains. */
+export function onMessages(listener) {
+  messageListener = listener;
 }
 
 /** Updates the page soon. */
@@ -48,14 +61,16 @@ function update() {
   listeners.forEach((listener) => listener(cluster));
 }
 
-/** Returns the name of a node: the one that was set, or the beginning of its ID. */
+/** Returns a node's name, with the start of its ID if the name is unknown or shared by several nodes. */
 export function nameOf(id) {
-  return names.get(id) ?? `Node ${id.slice(0, 4)}`;
+  const name = reportedNames.get(id);
+  const isUnique = [...reportedNames.values()].filter((other) => other === name).length === 1;
+  return names.get(id) ?? (isUnique ? name : `${name ?? "Node"} ${id.slice(0, 4)}`);
 }
 
-export function setName(id, name) {
-  if (names.get(id) === name) return;
-  names.set(id, name);
+export function setName(id, name, table = names) {
+  if (!name || table.get(id) === name) return;
+  table.set(id, name);
   // Their texts contain names.
   events = [...events];
   changed();
@@ -92,17 +107,35 @@ function read() {
   for (const state of fresh) {
     if (!members.some((member) => member.id === state.id)) nodes.push(nodeOf({ id: state.id }, state, isFresh, leader));
   }
-  nodes.sort((a, b) => order.compare(nameOf(a.id), nameOf(b.id)));
-  return { cluster: reporter?.cluster ?? "", isConnected, leader, members, nodes, events, samples };
+  nodes.sort((a, b) => order.compare(a.label, b.label));
+  const isConnected = now - heardAt < SILENT_AFTER;
+  const isLoading = now - openedAt < SILENT_AFTER && !(isConnected && nodes.every((node) => node.isUp));
+  assignColors(nodes, isLoading && nodes.some((node) => !states.has(node.id)));
+  return { cluster: reporter?.cluster ?? "", isConnected, isLoading, now: clock, leader, members, nodes, events, samples };
+}
+
+/** `isProvisional` means that names, and therefore the nodes' order, may still change. */
+function assignColors(nodes, isProvisional) {
+  [...colors.keys()].filter((id) => nodes.every((node) => node.id !== id)).forEach((id) => colors.delete(id));
+  for (const node of nodes) {
+    if (!colors.has(node.id)) colors.set(node.id, nodes.findIndex((_, color) => ![...colors.values()].includes(color)));
+    node.color = `--series-${colors.get(node.id) % COLORS}`;
+  }
+  if (isProvisional) colors.clear();
 }
 
 function nodeOf(member, state, isFresh, leader) {
   const isUp = state !== undefined && isFresh(state);
-  const node = { ...state, id: member.id, member, isUp };
+  const node = { ...state, id: member.id, label: nameOf(member.id), member, isUp };
   if (isUp && leader && leader.id !== node.id && node.leader === leader.id && member.match > node.durable) {
     // The leader has heard of these entries since the node's last report.
     node.durable = member.match;
     node.last = Math.max(node.last, member.match);
+  }
+  if (leader?.id === node.id) {
+    // A follower's report may be newer, and the leader has every committed entry.
+    node.commit = Math.max(...[...states.values()].filter(({ term }) => term === node.term).map(({ commit }) => commit));
+    node.last = Math.max(node.last, node.commit);
   }
   return node;
 }
@@ -112,10 +145,16 @@ function put(state, isDirect, at) {
   const known = states.get(state.id);
   // A node's own report is newer than what another one has been told.
   if (!isDirect && known?.isDirect && now - known.arrived < SILENT_AFTER) return;
-  states.set(state.id, { ...state, arrived: now, isDirect });
+  const problemAt = state.problem ? now : known?.problemAt;
+  const problem = state.problem ?? (now - problemAt < PROBLEM_SHOWN_FOR ? known.problem : null);
+  states.set(state.id, { ...state, problem, problemAt, arrived: now, isDirect });
+  if (isDirect) state.members.forEach(({ id, name }) => states.has(id) || setName(id, name, reportedNames));
+  setName(state.id, state.name, reportedNames);
   const own = samples.get(state.id) ?? [];
   const last = own.at(-1);
-  if (!last || at - last[0] >= 1000) own.push([at, state.rates]);
+  // A rate needs two measurements, so the first reports about another node have none.
+  const hasRates = isDirect || now - openedAt > SILENT_AFTER;
+  if (hasRates && (!last || at - last[0] >= 1000)) own.push([at, state.rates]);
   samples.set(state.id, own.slice(-SAMPLES_MAX));
 }
 
@@ -127,44 +166,44 @@ function addEvents(added) {
   events = [...events, ...fresh].sort((a, b) => a.at - b.at).slice(-EVENTS_MAX);
 }
 
-/** Watches the cluster, and the keys that the parameters select. `onKeys` receives each list of keys. */
-export function connect(search, onKeys) {
-  parameters = search;
+/** Watches the cluster while the page is visible. */
+export function connect() {
+  openedAt = performance.now();
+  open();
+}
+
+function open() {
   source?.close();
   source = null;
   // Hidden pages cost nothing. Browsers also limit the number of streams.
   if (document.hidden) {
-    hiddenSince ??= performance.now();
+    // The tab must not keep showing an old verdict.
+    document.title = "Coracle";
     return;
   }
-  if (hiddenSince !== null) {
-    // The nodes were not silent in this time.
-    const pause = performance.now() - hiddenSince;
-    states.forEach((state) => (state.arrived += pause));
-    hiddenSince = null;
-  }
-  const current = new EventSource(`events?${parameters}`);
+  const current = new EventSource("events");
   source = current;
   const listen = (name, handle) => current.addEventListener(name, (event) => handle(JSON.parse(event.data)));
   listen("history", (history) => {
-    isConnected = true;
     samples.set(history.node, history.samples);
     addEvents(history.events);
     changed();
   });
   listen("update", (update) => {
+    if (performance.now() - heardAt >= SILENT_AFTER) openedAt = performance.now();
+    [heardAt, clock] = [performance.now(), update.now];
     put(update.node, true, update.now);
     update.others.forEach((state) => put(state, false, update.now));
     addEvents(update.events);
     changed();
   });
-  listen("keys", onKeys);
+  listen("messages", (messages) => messageListener(messages));
   current.addEventListener("error", () => {
-    isConnected = false;
+    heardAt = -Infinity;
     changed();
     // The browser connects again after a lost connection, but not after a rejection.
     if (current.readyState === EventSource.CLOSED) {
-      setTimeout(() => source === current && connect(parameters, onKeys), RETRY_AFTER);
+      setTimeout(() => source === current && open(), RETRY_AFTER);
     }
   });
 }

@@ -1,14 +1,12 @@
 // Cards of the nodes, with their roles, votes and logs.
 
-import { element, formatBytes, formatNumber, keepChildren, setAttribute, setText } from "./dom.js";
+import { element, formatBytes, formatDate, formatNumber, keepChildren, setAttribute, setText, showFacts } from "./dom.js";
 import { nameOf } from "./model.js";
 
 /** Number of cells that show the end of each log. */
 const CELLS = 40;
 /** Maximum number of cells that pass in a second. */
 const SPEED_MAX = 8;
-/** Time in milliseconds for which a problem is shown after its last report. A slow disk reports one with each write. */
-const PROBLEM_SHOWN_FOR = 2500;
 
 const ROLES = {
   leader: "Leader",
@@ -28,16 +26,16 @@ function createCard({ id }) {
   log.append(...Array.from({ length: CELLS }, () => element("i", { class: "cell" })));
   return element(
     "li",
-    { class: "node", "data-node": id },
-    element("div", { class: "head" }, part("h3", "name"), part("span", "role")),
+    { class: "node card", "data-node": id },
+    element("div", { class: "head" }, part("h3", "name"), part("span", "role badge")),
     part("p", "term"),
     log,
     part("p", "entries"),
-    part("p", "facts"),
+    part("dl", "usage facts"),
     part("div", "actions"),
     // This comes after the buttons, so that they keep their places.
     part("p", "problem"),
-    element("details", {}, element("summary", {}, "Details"), part("dl", "details")),
+    element("details", {}, element("summary", {}, "Details"), part("dl", "details facts")),
   );
 }
 
@@ -45,29 +43,19 @@ function updateCard(card, node, cluster, window) {
   const part = (name) => card.querySelector(`.${name}`);
   const role = node.isUp ? node.role : "unreachable";
   setAttribute(card, "data-role", role);
-  setText(part("name"), nameOf(node.id));
+  setText(part("name"), node.label);
+  card.style.setProperty("--series", `var(${node.color})`);
   setText(part("role"), node.isUp ? (ROLES[role] ?? role) : "Unreachable");
   const isKnown = node.last !== undefined;
-  setText(part("term"), node.isUp ? `Term ${node.term}, ${voteOf(node)}` : isKnown ? "Last known state" : "");
-  setText(part("problem"), problemOf(node));
+  setText(part("term"), node.isUp ? `Term ${node.term}, ${voteOf(node)}` : isKnown ? "Last known state" : "No report received");
+  setText(part("problem"), node.isUp ? (node.problem ?? node.not_ready ?? "") : "");
   updateLog(part("log"), node, window);
   const { installing } = progressOf(node, cluster);
   const entries = isKnown ? appliedOf(node) : "";
   setText(part("entries"), installing ? "Installing snapshot…" : entries);
   card.classList.toggle("installing", installing);
-  setText(part("facts"), factsOf(node));
+  showFacts(part("usage"), usageOf(node));
   if (part("details").parentElement.open) updateDetails(part("details"), node, cluster);
-}
-
-/** Latest problems by the nodes' IDs, with the times until which they are shown. */
-const problems = new Map();
-
-function problemOf({ id, isUp, problem }) {
-  const now = performance.now();
-  if (!isUp) problems.delete(id);
-  else if (problem) problems.set(id, { problem, until: now + PROBLEM_SHOWN_FOR });
-  const latest = problems.get(id);
-  return latest && now < latest.until ? latest.problem : "";
 }
 
 function voteOf(node) {
@@ -87,33 +75,32 @@ function appliedOf({ applied, last }) {
   return `${formatNumber(applied)} of ${formatNumber(last)} entries applied`;
 }
 
-function factsOf(node) {
-  if (node.last === undefined) return "";
-  const facts = [];
-  if (node.memory) facts.push(`${formatBytes(node.memory)} memory`);
-  if (node.disk_used) facts.push(`${formatBytes(node.disk_used)} on disk`);
-  return facts.join(" · ");
+function usageOf(node) {
+  return [
+    ["Address", node.member.client_address || node.member.addresses?.[0]],
+    ["Disk", node.disk_used ? `${formatBytes(node.disk_used)} used, ${formatBytes(node.disk_free)} free` : ""],
+    ["Memory", node.memory ? formatBytes(node.memory) : ""],
+  ];
 }
 
 function updateDetails(list, node, cluster) {
   const { match } = progressOf(node, cluster);
-  const rows = [
+  showFacts(list, [
     ["ID", node.id],
     ["Membership", node.member.role],
     ["Peer address", node.member.addresses?.join(", ")],
-    ["Client address", node.member.client_address],
     ["Compacted index", node.compacted],
     ["Last index", node.last],
     ["Durable index", node.durable],
     ["Commit index", node.commit],
     ["Applied index", node.applied],
     ["Match index", match],
-    ["Free disk space", node.disk_free ? formatBytes(node.disk_free) : ""],
+    ["Keys", node.keys],
+    ["Leases", node.leases],
+    ["Certificate expiry", node.certificate_expiry_ms && formatDate(node.certificate_expiry_ms)],
     ["Storage", node.storage && `${node.storage}, durability: ${node.durability}`],
     ["Version", node.version],
-  ].filter(([, value]) => value !== undefined && value !== null && value !== "");
-  const create = ([name]) => element("div", {}, element("dt", {}, name), element("dd"));
-  keepChildren(list, rows, ([name]) => name, create, (row, [, value]) => setText(row.lastChild, String(value)));
+  ]);
 }
 
 /** Returns the entries that all logs show: the number of entries in a cell, and the first cell. */
@@ -149,5 +136,5 @@ export function showNodes(list, scale, cluster) {
   const rate = Math.max(0, ...cluster.nodes.map((node) => (node.isUp ? (node.rates?.[0] ?? 0) : 0)));
   const window = windowOf(cluster.nodes, rate);
   keepChildren(list, cluster.nodes, (node) => node.id, createCard, (card, node) => updateCard(card, node, cluster, window));
-  setText(scale, window.size === 1 ? "Each bar is one entry." : `Each bar is ${formatNumber(window.size)} entries.`);
+  setText(scale, window.size === 1 ? "Each log bar is one entry." : `Each log bar is ${formatNumber(window.size)} entries.`);
 }

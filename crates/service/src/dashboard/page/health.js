@@ -1,0 +1,197 @@
+// Decides whether the cluster can survive another failure, and what the operator should do.
+
+import { formatBytes, formatCount, formatDate, formatDuration } from "./dom.js";
+
+/**
+ * @typedef {"good" | "warning" | "danger" | "unknown"} Level
+ *
+ * @typedef {object} Node A node's last report, whose fields are missing or null if unknown.
+ * @property {string} id
+ * @property {string} label
+ * @property {string} color The name of a CSS variable.
+ * @property {boolean} isUp Whether the report is recent.
+ * @property {{ role?: string, state?: string, connected?: boolean }} member The node as the leader, or else this node, sees it.
+ * @property {string} [role]
+ * @property {string} [leader]
+ * @property {string} [problem]
+ * @property {string} [not_ready]
+ * @property {number} [keys]
+ * @property {number} [data_bytes]
+ * @property {number} [quota_bytes]
+ * @property {number} [disk_free]
+ * @property {number} [disk_size]
+ * @property {boolean} [disk_low]
+ * @property {number} [certificate_expiry_ms]
+ * @property {number} [last_backup_ms]
+ *
+ * @typedef {object} Cluster
+ * @property {string} cluster
+ * @property {boolean} isConnected
+ * @property {boolean} isLoading Whether the members' first reports may still arrive.
+ * @property {number} now The node's clock, in Unix milliseconds.
+ * @property {{ id: string, term: number } | null} leader
+ * @property {Node[]} nodes
+ *
+ * @typedef {object} Advice
+ * @property {Level} level
+ * @property {string} problem
+ * @property {string} action Has commands in backticks, so it must contain no text from the cluster other than IDs.
+ *
+ * @typedef {{ level: Level, title: string, consequence: string, summary?: string, advice: Advice[] }} Verdict
+ * @typedef {{ level: Level, title: string, value: string, detail: string, share?: number, advice?: Advice }} Vital
+ */
+
+const DAY = 86_400;
+// Where there is an alert, its threshold matches `monitoring/alerts.yml`.
+/** Used shares of a quota or a disk. */
+const [QUOTA_WARNING, DISK_WARNING, SHARE_DANGER] = [0.8, 0.9, 0.95];
+/** Seconds until a certificate expires. */
+const [EXPIRY_WARNING, EXPIRY_DANGER] = [21 * DAY, 3 * DAY];
+const BACKUP_AGE_WARNING = 26 * 3600;
+
+const list = new Intl.ListFormat("en");
+/** @param {Node[]} nodes */
+const subject = (nodes) => `${list.format(nodes.map(({ label }) => label))} ${nodes.length === 1 ? "is" : "are"}`;
+/** @param {Node} node */
+const isVoter = ({ member }) => ["voter", "retiring", "demoting"].includes(member.role ?? "");
+/** @param {Node} node */
+const isReplicating = ({ member }) => member.state === "leading" || member.state === "replicating";
+/** A member may work without reporting, such as an embedded node that serves no ports. @param {Node} node */
+const isDown = (node) => !node.isUp && !(node.role === undefined && (node.member.state ? isReplicating(node) : node.member.connected));
+/** @param {Node} node */
+const isHealthy = (node) => isReplicating(node) && !isDown(node) && !node.not_ready && (!node.problem || node.disk_low);
+
+/** @type {(level: Level, problem: string, action: string) => Advice} */
+const advise = (level, problem, action) => ({ level, problem, action });
+/** @type {(isWarning: boolean, isDanger: boolean) => Level} */
+const levelOf = (isWarning, isDanger) => (isDanger ? "danger" : isWarning ? "warning" : "good");
+
+/** Returns advice on an unhealthy member. @param {Node} node */
+function repairOf(node) {
+  const { id, label, member, problem, not_ready: notReady } = node;
+  if (isDown(node)) {
+    const replace = `If its data is lost, run \`coracle leave ${id}\` and start an empty node with \`--join\`.`;
+    return advise("warning", `${label} is unreachable`, `Restart it, or check its host and network. ${replace}`);
+  }
+  if (member.state === "installing") return advise("warning", `${label} is installing a snapshot`, "Wait for it to catch up before you restart another node.");
+  if (member.state === "silent" && !problem) {
+    return advise("warning", `${label} is cut off from the leader`, "It is running, so check the network, firewall and certificates between the two.");
+  }
+  return advise("warning", `${label}: ${problem ?? notReady ?? "catching up"}`, "If this persists, check the node's disk and log. Keep the other nodes running.");
+}
+
+/** @param {Node[]} voters @param {number} quorum @returns {Verdict} */
+function outageOf(voters, quorum) {
+  const down = voters.filter(isDown);
+  const missing = quorum - (voters.length - down.length);
+  const consequence = "Writes and linearizable reads are unavailable.";
+  const summary = `${voters.length - down.length} of ${formatCount(voters.length, "voter")} reachable, ${quorum} needed.`;
+  const faults = voters.filter((node) => node.isUp && node.problem).map(repairOf);
+  if (missing <= 0) {
+    const action = "Elections normally finish within seconds. If this persists, check the network and certificates between the voters, and their disks.";
+    return { level: "danger", title: "No leader", consequence, summary, advice: [...faults, advise("danger", "Waiting for an election", action)] };
+  }
+  const check = down.length >= quorum ? "Check their dashboards, in case only this side is cut off. " : "";
+  const restart = `${check}Restart or reconnect at least ${missing}, and the cluster resumes without data loss.`;
+  const recover = "If that is impossible, the last resort is `coracle recover`, which can lose writes.";
+  return { level: "danger", title: "No quorum", consequence, summary, advice: [advise("danger", `${subject(down)} unreachable`, `${restart} ${recover}`), ...faults] };
+}
+
+/** @param {Cluster} cluster @returns {Verdict} */
+function availabilityOf({ leader, nodes }) {
+  const voters = nodes.filter(isVoter);
+  const quorum = Math.floor(voters.length / 2) + 1;
+  if (!leader || voters.filter((node) => !isDown(node)).length < quorum) return outageOf(voters, quorum);
+  const healthy = voters.filter(isHealthy).length;
+  const name = nodes.find(({ id }) => id === leader.id)?.label;
+  const summary = `${healthy} of ${formatCount(voters.length, "voter")} healthy, ${quorum} needed. ${name} is the leader in term ${leader.term}.`;
+  const advice = nodes.filter((node) => node.member.role && !isHealthy(node)).map(repairOf);
+  const spare = healthy - quorum;
+  if (spare < 0) return { level: "danger", title: "Degraded", consequence: "Too few voters are healthy, so requests may fail.", summary, advice };
+  if (healthy < voters.length) {
+    const consequence = `The cluster is available, ${spare > 0 ? `and can survive ${formatCount(spare, "more failure")}` : "but cannot survive another failure"}.`;
+    return { level: "warning", title: "Degraded", consequence, summary, advice };
+  }
+  if (spare > 0) return { level: "good", title: "Healthy", consequence: `The cluster can survive ${formatCount(spare, "node failure")}.`, summary, advice };
+  advice.push(advise("warning", "Fault tolerance requires three voters", `Start ${formatCount(3 - voters.length, "more node")} with \`--join\`.`));
+  return { level: "warning", title: "No redundancy", consequence: "The cluster is available, but cannot survive a failure.", summary, advice };
+}
+
+/** Returns the verdict if this node cannot tell the cluster's health. @param {Cluster} cluster @returns {Verdict | undefined} */
+function uncertaintyOf({ isConnected, isLoading, leader, nodes }) {
+  if (isLoading || nodes.length === 0) return { level: "unknown", title: "Checking…", consequence: "Waiting for the members to report.", advice: [] };
+  /** @type {(title: string, consequence: string) => Verdict} */
+  const unknown = (title, consequence) => {
+    const advice = advise("unknown", "The cluster may still be available", "Open another node's dashboard, or run `coracle health`.");
+    return { level: "unknown", title, consequence, advice: [advice] };
+  };
+  if (!isConnected) return unknown("Connection lost", "Reconnecting. The data below is out of date.");
+  if (leader) return undefined;
+  const reporting = nodes.filter(({ isUp }) => isUp);
+  if (reporting.length > 0 && reporting.every(({ role }) => role === "removed" || role === "joining")) return unknown("Unknown", "This node is not a cluster member.");
+  const hasMuteLeader = nodes.some((node) => !node.isUp && !isDown(node) && reporting.some((other) => other.leader === node.id));
+  return hasMuteLeader ? unknown("Unknown", "The leader does not report its state.") : undefined;
+}
+
+/** @param {Cluster} cluster @returns {Vital} */
+function dataOf({ leader, nodes }) {
+  const title = "Data and quota";
+  const node = nodes.find(({ id }) => id === leader?.id) ?? nodes.find(({ isUp }) => isUp);
+  if (node?.data_bytes == null) return { title, level: "unknown", value: "–", detail: "Not reported" };
+  const [value, keys] = [formatBytes(node.data_bytes), node.keys == null ? "Counting keys" : formatCount(node.keys, "key")];
+  if (!node.quota_bytes) return { title, level: "good", value, detail: `${keys}, no quota` };
+  const share = node.data_bytes / node.quota_bytes;
+  const [level, used] = [levelOf(share >= QUOTA_WARNING, share >= SHARE_DANGER), `${Math.floor(100 * share)}% of the ${formatBytes(node.quota_bytes)} quota`];
+  const advice = advise(level, `Data uses ${used}`, "Writes beyond the quota are rejected. Delete keys, or raise it with `coracle quota set SIZE`.");
+  return { title, level, value, detail: `${keys}, ${used}`, share, advice };
+}
+
+/** @param {Cluster} cluster @returns {Vital} */
+function diskOf({ nodes }) {
+  const title = "Fullest disk";
+  const shareOf = (/** @type {Node} */ node) => 1 - Number(node.disk_free) / Number(node.disk_size);
+  const disks = nodes.filter((node) => node.isUp && node.disk_size);
+  // Comparing whole percentages keeps similar disks from taking turns.
+  const rank = (/** @type {Node} */ node) => Math.floor(100 * shareOf(node)) + (node.disk_low ? 100 : 0);
+  const node = disks.sort((a, b) => rank(b) - rank(a)).at(0);
+  if (!node) return { title, level: "unknown", value: "–", detail: "Not reported" };
+  const share = shareOf(node);
+  const level = levelOf(share >= DISK_WARNING, share >= SHARE_DANGER || Boolean(node.disk_low));
+  const problem = `${node.label} ${node.disk_low ? "has reached its disk reserve" : "is low on disk space"}`;
+  const advice = advise(level, problem, "Enlarge the volume, or delete keys and run `coracle defrag --all`.");
+  return { title, level, value: `${Math.floor(100 * share)}% used`, detail: `${formatBytes(node.disk_free)} free on ${node.label}`, share, advice };
+}
+
+/** Includes unreachable nodes, because an expired certificate may be the cause. @param {Cluster} cluster @returns {Vital} */
+function certificateOf({ nodes, now }) {
+  const title = "Certificate expiry";
+  const expiry = Math.min(...nodes.map((node) => node.certificate_expiry_ms ?? Infinity));
+  const node = nodes.find((node) => node.certificate_expiry_ms === expiry);
+  if (!node) return { title, level: "unknown", value: "–", detail: "No TLS certificate reported" };
+  const left = (expiry - now) / 1000;
+  const level = levelOf(left < EXPIRY_WARNING, left < EXPIRY_DANGER);
+  const problem = `The certificate or CA on ${node.label} ${left > 0 ? `expires in ${formatDuration(left)}` : "has expired"}`;
+  const advice = advise(level, problem, "Renew it with `coracle certs --host HOST --force` or your own CA, and install the new files.");
+  return { title, level, value: left > 0 ? `In ${formatDuration(left)}` : "Expired", detail: `${formatDate(expiry)} on ${node.label}`, advice };
+}
+
+/** @param {Cluster} cluster @returns {Vital} */
+function backupOf({ nodes, now }) {
+  const title = "Last backup";
+  const last = Math.max(0, ...nodes.map((node) => node.last_backup_ms ?? 0));
+  if (last === 0) return { title, level: "unknown", value: "None recorded", detail: "Take one with coracle backup" };
+  const age = (now - last) / 1000;
+  const level = levelOf(age > BACKUP_AGE_WARNING, false);
+  const advice = advise(level, `The last backup is ${formatDuration(age)} old`, "Check the backup job, and run `coracle backup`.");
+  return { title, level, value: `${formatDuration(age)} ago`, detail: formatDate(last), advice };
+}
+
+/** @param {Cluster} cluster @returns {Required<Verdict> & { vitals: Vital[] }} */
+export function assess(cluster) {
+  const vitals = [dataOf, diskOf, certificateOf, backupOf].map((vitalOf) => vitalOf(cluster));
+  const verdict = { summary: "", vitals, ...(uncertaintyOf(cluster) ?? availabilityOf(cluster)) };
+  if (verdict.level === "unknown") return verdict;
+  for (const level of ["danger", "warning"]) verdict.advice.push(...vitals.flatMap(({ advice }) => (advice?.level === level ? [advice] : [])));
+  const isUrgent = verdict.level === "good" && vitals.some(({ level }) => level === "danger");
+  return isUrgent ? { ...verdict, level: "warning", title: "Needs attention" } : verdict;
+}
