@@ -104,9 +104,12 @@ fn rename_both(path: &Path, old: &Path, new: &Path) -> io::Result<()> {
 }
 
 fn swap_inside(path: &Path) -> Outcome {
+    let failed =
+        |error: io::Error| Failure::io(format_args!("could not change the owner of {}", path.display()), &error);
+    // The command cannot be resumed after the swap, so the node must own the new files by then.
+    give_to_owner(&path.join(mount_point::NEW), path).map_err(failed)?;
     swap_contents(path).map_err(RecoveryError::from)?;
-    give_to_owner(path, path)
-        .map_err(|error| Failure::io(format_args!("could not change the owner of {}", path.display()), &error))
+    give_to_owner(path, path).map_err(failed)
 }
 
 /// Gives the new data its place after an interrupted exchange. Returns the IDs of the new cluster and its node, and the
