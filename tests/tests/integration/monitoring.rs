@@ -76,7 +76,7 @@ fn names_and_the_last_backup_outlive_restarts_and_a_lost_node() {
         saved[0]["last_backup_ms"].as_u64().filter(|_| saved.iter().all(has_all)).ok_or(format!("{saved:?}"))
     });
     cluster.cli(&["leave", "twin"]).expect(2).stderr_has(&["ambiguous", &ids[0], &ids[1]]);
-    cluster.cli(&["transfer", "willow"]).expect(1).stderr_has(&["no member"]);
+    cluster.cli(&["transfer", "willow"]).expect(2).stderr_has(&["no member"]);
     assert!(cluster.nodes[2].log().contains("Z oak "));
     let log = cluster.nodes[1].log();
     assert_eq!(

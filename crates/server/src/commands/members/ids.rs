@@ -49,8 +49,13 @@ fn select(members: &[pb::Member], names: &Names, wanted: &str) -> Outcome<u64> {
     let found: Vec<u64> = members.iter().map(|member| member.node_id).filter(matches).collect();
     match found[..] {
         [node] => Ok(node),
-        [] => Err(Failure::new(Code::NotFound, format!("no member has the name or ID prefix {wanted}"))
-            .hint("Run `coracle members` to list the members.")),
+        [] => {
+            // Scripts take `NotFound` to mean that the member is gone, but its name may merely be unknown.
+            let is_id_prefix = wanted.len() <= 16 && wanted.bytes().all(|byte| byte.is_ascii_hexdigit());
+            let code = if is_id_prefix { Code::NotFound } else { Code::Usage };
+            Err(Failure::new(code, format!("no member has the name or ID prefix {wanted}"))
+                .hint("Run `coracle members` to list the members."))
+        }
         _ => {
             let describe = |node: &u64| names.get(node).map_or(id(*node), |name| format!("{} ({name})", id(*node)));
             let all: Vec<String> = found.iter().map(describe).collect();
@@ -76,7 +81,7 @@ mod tests {
             ("twin", Code::Usage, "7f3a000000000000 (twin), 7f3b000000000000 (twin)"),
             ("db1", Code::Usage, "db12000000000000 (Oak), 0123000000000000 (db1)"),
             ("9", Code::NotFound, "coracle members"),
-            ("oa", Code::NotFound, "coracle members"),
+            ("oa", Code::Usage, "coracle members"),
         ] {
             let failure = find(wanted).unwrap_err();
             assert!(failure.code == code && failure.to_string().contains(part), "{failure}");
