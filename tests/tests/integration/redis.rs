@@ -118,7 +118,7 @@ fn status_and_members_show_the_current_durability_of_redis() {
         .wait_for_log("acknowledged writes survive a process crash, but can be lost if the machine crashes");
     assert!(!cluster.nodes[0].log().contains("acknowledged writes survive"));
     let table = cluster.cli(&["members"]).expect(0).stdout;
-    assert!(table.lines().next().unwrap().ends_with("DURABILITY") && table.contains("process-crash"), "{table}");
+    assert!(table.lines().next().unwrap().contains("DURABILITY") && table.contains("process-crash"), "{table}");
     // After a restart, the server has the settings of its command line again.
     restart(&mut servers[1]);
     cluster.cli(&["put", "boat", "coracle"]).expect(0);

@@ -23,7 +23,6 @@ const HEAD: [&str; 12] = [
     "ID",
     "ROLE",
     "LEADER",
-    "NAME",
     "PEERS",
     "CLIENTS",
     "CONNECTED",
@@ -31,6 +30,7 @@ const HEAD: [&str; 12] = [
     "LAG",
     "STATE",
     "DURABILITY",
+    "NAME",
     "METADATA",
 ];
 
@@ -100,7 +100,6 @@ fn row(
         id(member.node_id),
         member.role.clone(),
         if response.leader_id == Some(member.node_id) { "*".to_owned() } else { String::new() },
-        or_dash(names.get(&member.node_id).cloned().unwrap_or_default()),
         or_dash(member.addresses.join(",")),
         or_dash(member.client_address.clone()),
         if member.connected { "yes" } else { "no" }.to_owned(),
@@ -108,6 +107,7 @@ fn row(
         or_dash(lag.unwrap_or_default()),
         or_dash(member.state.clone()),
         or_dash(durabilities.get(&member.node_id).cloned().unwrap_or_default()),
+        or_dash(names.get(&member.node_id).cloned().unwrap_or_default()),
         or_dash(metadata.get(&member.node_id).map(|bytes| text::line(bytes)).unwrap_or_default()),
     ]
 }
@@ -179,19 +179,19 @@ mod tests {
         assert_eq!(lines[0], HEAD);
         assert_eq!(
             lines[1],
-            ["0000000000000001", "voter", "*", "oak", "/memory/1", "-", "yes", "12", "0", "leading", "power-loss", "-"]
+            ["0000000000000001", "voter", "*", "/memory/1", "-", "yes", "12", "0", "leading", "power-loss", "oak", "-"]
         );
-        let second = ["promotable", "-", "/memory/2", "-", "yes", "5", "7", "replicating", "process-crash", "rack=7"];
+        let second = ["promotable", "/memory/2", "-", "yes", "5", "7", "replicating", "process-crash", "-", "rack=7"];
         assert_eq!(lines[2][1..], second);
-        assert_eq!(lines[3][1..], ["voter", "-", "/memory/3", "-", "no", "-", "-", "silent", "-", "-"]);
+        assert_eq!(lines[3][1..], ["voter", "/memory/3", "-", "no", "-", "-", "silent", "-", "-", "-"]);
         assert_eq!(lines.len(), 4);
     }
 
     #[test]
     fn members_table_has_no_column_for_metadata_if_there_is_none() {
         let table = table(&response(), &names(), &durabilities(), &Metadata::new());
-        assert!(table.lines().next().is_some_and(|head| head.ends_with("DURABILITY")), "{table}");
-        assert!(table.ends_with('-'), "the last member does not respond: {table}");
+        assert!(table.lines().next().is_some_and(|head| head.ends_with("NAME")), "{table}");
+        assert!(table.ends_with('-'), "the last member has no known name: {table}");
     }
 
     #[test]
