@@ -9,11 +9,11 @@ use std::{
 
 use clap::Args;
 use coracle::level::{Election, Level, Lock, Revision};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::json;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
-use super::program;
+use super::{process_tree::ProcessTree, program};
 use crate::common::{
     connect::{self, ClusterArgs},
     exit::{Code, Failure, Outcome},
@@ -27,7 +27,8 @@ const GRACE: Duration = Duration::from_secs(2);
 
 const HELP: &str = "\
 COMMAND receives the fencing token in CORACLE_FENCING_TOKEN, and its exit code becomes this command's.
-If the lease is lost, COMMAND receives SIGTERM, and SIGKILL two seconds later; the exit code is then 3.
+If the lease is lost, COMMAND and its descendants receive SIGTERM, and SIGKILL two seconds later.
+The exit code is then 3.
 Without a COMMAND, the token is printed, and the lock or leadership is held until you press Ctrl-C.
 
 Examples:
@@ -140,26 +141,23 @@ impl HoldArgs {
                 _ = shutdown.wait() => Ok(ExitStatus::default()),
             };
         };
-        let mut child = program::start(command.env("CORACLE_FENCING_TOKEN", token.to_string()))?;
-        let pid = Pid::from_child(&child);
-        // An error means that the command has just exited.
-        let send = |signal| _ = kill_process(pid, signal);
-        let mut exited = spawn_blocking(move || child.wait());
-        tokio::pin!(lost);
+        let child = program::start(command.env("CORACLE_FENCING_TOKEN", token.to_string()))?;
+        let tree = ProcessTree::new(&child);
+        let exited = tree.wait(child);
+        tokio::pin!(lost, exited);
         loop {
             tokio::select! {
                 status = &mut exited => {
-                    let status = status.map_err(std::io::Error::other).flatten();
                     return status.map_err(|error| Failure::io("could not wait for the command", &error));
                 }
-                // The lock stays held until the command has exited.
-                _ = shutdown.wait() => send(Signal::TERM),
+                // The lock stays held until the command and its descendants have exited.
+                _ = shutdown.wait() => tree.signal(Signal::TERM),
                 () = &mut lost => break,
             }
         }
-        send(Signal::TERM);
+        tree.signal(Signal::TERM);
         if timeout(GRACE, &mut exited).await.is_err() {
-            send(Signal::KILL);
+            tree.signal(Signal::KILL);
         }
         Err(failure)
     }

@@ -17,6 +17,7 @@ pub(crate) mod members;
 mod options;
 pub(crate) mod output;
 pub(crate) mod presence;
+mod process_tree;
 mod program;
 mod progress;
 pub(crate) mod records;
