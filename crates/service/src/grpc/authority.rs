@@ -18,6 +18,8 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEAD_BYTES: usize = 9;
 /// HTTP/2's default limit for a frame, which also applies to a request's decoded headers here.
 const FRAME_BYTES_MAX: usize = 16 << 10;
+/// Maximum fields in a decoded block, because the decoder rebuilds its Huffman table for each string.
+const FIELDS_MAX: usize = 32;
 /// HTTP/2's default size of the header table.
 const TABLE_BYTES: usize = 4096;
 const HEADERS: u8 = 1;
@@ -81,6 +83,7 @@ impl Rewriter {
         }
         // Go's client uses no padding or priorities, and its headers fit in one frame.
         let block = frame.get(FRAME_HEAD_BYTES..).filter(|_| flags & !END_STREAM == END_HEADERS)?;
+        check_field_count(block)?;
         let (mut headers, mut bytes) = (Vec::new(), 0);
         let decoded = self.decoder.decode_with_cb(block, |name, value| {
             bytes += 32 + name.len() + value.len();
@@ -100,6 +103,42 @@ impl Rewriter {
         output.put_slice(&block);
         Some(Step::Advanced)
     }
+}
+
+/// Skips over a block's fields (RFC 7541, section 6). Returns `None` if there are too many, or one is truncated.
+fn check_field_count(mut block: &[u8]) -> Option<()> {
+    for _ in 0..FIELDS_MAX {
+        let (mask, is_literal) = match block.first().copied() {
+            None => break,
+            Some(0x80..) => (0x7f, false),
+            Some(0x40..=0x7f) => (0x3f, true),
+            Some(0x20..=0x3f) => (0x1f, false),
+            Some(_) => (0x0f, true),
+        };
+        let has_name = take_integer(&mut block, mask)? == 0;
+        let strings = if is_literal { 1 + usize::from(has_name) } else { 0 };
+        for _ in 0..strings {
+            let len = take_integer(&mut block, 0x7f)?;
+            block = block.get(len..)?;
+        }
+    }
+    block.is_empty().then_some(())
+}
+
+/// Reads an HPACK integer that starts in the `mask` bits of the first byte.
+fn take_integer(block: &mut &[u8], mask: u8) -> Option<usize> {
+    let mut value = usize::from(*block.split_off_first()? & mask);
+    if value < usize::from(mask) {
+        return Some(value);
+    }
+    for shift in [0, 7, 14, 21] {
+        let byte = *block.split_off_first()?;
+        value += usize::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(value);
+        }
+    }
+    None
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
@@ -186,6 +225,22 @@ mod tests {
         for (input, expected) in [(&invalid[..], &connection(None)[..]), (&valid, &valid), (b"POST /v3", b"POST /v3")] {
             (0..=input.len()).for_each(|split| assert_eq!(filter(input, split).unwrap(), expected, "{split}"));
         }
+    }
+
+    #[test]
+    fn block_with_too_many_fields_is_not_decoded() {
+        // The name "a", and a value whose length takes two bytes.
+        let field = [&[0, 1, b'a', 0x7f, 1][..], &[b'v'; 128][..]].concat();
+        let request = |mut bytes: Vec<u8>, fields: usize| {
+            bytes.put_uint((fields * field.len()) as u64, 3);
+            bytes.extend([HEADERS, END_HEADERS, 0, 0, 0, 5].into_iter().chain(field.repeat(fields)));
+            bytes
+        };
+        let valid = request(PREFACE.to_vec(), FIELDS_MAX + 1);
+        assert_eq!(filter(&valid, 0).unwrap(), valid);
+        let rewrite = |fields| filter(&request(connection(Some("#initially=[http://a:1]")), fields), 0);
+        assert!(rewrite(FIELDS_MAX).is_ok());
+        assert!(rewrite(FIELDS_MAX + 1).is_err());
     }
 
     #[test]
