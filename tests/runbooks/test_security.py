@@ -76,6 +76,10 @@ def check_audit_log(site: Site) -> None:
             site.run(request.replace("TOKEN", credential))
             assert events(message) > before, request
 
+    backup = f"{TOKEN_ONLY} --credentials backup.token --endpoints 10.0.0.1:9590 --no-member-refresh backup"
+    site.run(f"{backup} audited.backup --stale")
+    assert events("backup started", "stale=true") == 1
+
     site.run(redis, stdin="AUTH hidden\n" * 500 + "QUIT\n")
     # The flood may span two intervals.
     assert 60 <= events("authentication failed") < 200

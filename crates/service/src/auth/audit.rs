@@ -1,4 +1,4 @@
-//! The audit log: `tracing` events for failed logins, denied requests, and changes to users and members.
+//! The audit log: `tracing` events for failed logins, denied requests, backups, and changes to users and members.
 //!
 //! Events never contain credentials, keys or values. Key names are omitted too, because they often contain session IDs.
 
@@ -26,6 +26,7 @@ struct Limits {
     logins: LogLimit,
     denials: LogLimit,
     self_service: LogLimit,
+    backups: LogLimit,
     admin: LogLimit,
 }
 
@@ -51,8 +52,9 @@ macro_rules! record {
 
 impl Audit {
     pub(super) fn new() -> Audit {
-        let [logins, denials, self_service] = [(); 3].map(|()| LogLimit::new(EVENTS_MAX, INTERVAL));
-        let limits = Limits { logins, denials, self_service, admin: LogLimit::new(ADMIN_EVENTS_MAX, INTERVAL) };
+        let [logins, denials, self_service, backups] = [(); 4].map(|()| LogLimit::new(EVENTS_MAX, INTERVAL));
+        let limits =
+            Limits { logins, denials, self_service, backups, admin: LogLimit::new(ADMIN_EVENTS_MAX, INTERVAL) };
         Audit { limits: Arc::new(limits), client: None, port: None, user: None }
     }
 
@@ -77,6 +79,11 @@ impl Audit {
         if let Err(Error::PermissionDenied(_)) = result {
             self.denied(request);
         }
+    }
+
+    /// Records a backup before any data is sent, so that a client cannot hide it by disconnecting early.
+    pub(crate) fn backup_started(&self, stale: bool) {
+        record!(info, self, self.limits.backups, stale, "backup started");
     }
 
     /// Starts recording an action that only admins can request.

@@ -53,9 +53,12 @@ impl MaintenanceService {
         source: impl Future<Output = Result<Box<dyn SnapshotSource>, Error>>,
         recorder: Option<Arc<dyn NodeControl>>,
     ) -> RpcResult<BoxStream<pb::BackupResponse>> {
+        let caller = super::gate::caller(&request)?;
         let busy = |_| to_status(Error::Busy { retry_after: RETRY_AFTER });
         let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(busy)?;
         let source = source.await.map_err(to_status)?;
+        let is_stale = recorder.is_none();
+        caller.audit().backup_started(is_stale);
         let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
         tokio::task::spawn_blocking(move || read(source, &sender, permit));
         // The connection is busy until the stream ends.
