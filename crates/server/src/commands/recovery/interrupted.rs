@@ -9,7 +9,7 @@ use coracle::{incomplete_restore, storage::files::identity};
 
 use super::{exchange::names, mount_point};
 use crate::{
-    commands::output::parent,
+    commands::output::{parent, with_suffix},
     common::{
         exit::{Code, Failure, Outcome},
         quote::{holder, quote},
@@ -25,6 +25,7 @@ pub(crate) fn check_start(directory: &Path) -> Outcome {
         let failure = Failure::new(Code::Configuration, text);
         return Err(failure.steps("Run it again to finish:", [format!("coracle recover {}", quote(&place))]));
     }
+    check_not_split(directory)?;
     let Some(path) = without_node(directory) else { return Ok(()) };
     let place = path.display().to_string();
     let Some(remains) = incomplete_restore(directory) else {
@@ -38,6 +39,18 @@ pub(crate) fn check_start(directory: &Path) -> Outcome {
     let delete = format!("rm -r {}", quote(&remains.display().to_string()));
     Err(Failure::new(Code::Configuration, text)
         .steps("Run the restore again. To start without the backup's data instead, check that this path holds nothing else and delete it:", [delete]))
+}
+
+/// Rejects a mount point whose old files were partly moved aside. Without the new data, recovery cannot resume.
+pub(super) fn check_not_split(directory: &Path) -> Outcome {
+    let part = with_suffix(&directory.join(mount_point::OLD), ".part");
+    if !part.exists() {
+        return Ok(());
+    }
+    let (place, part) = (directory.display(), part.display());
+    let text = format!("`coracle recover` was interrupted, and the data in {place} is incomplete");
+    Err(Failure::new(Code::Configuration, text)
+        .hint(format!("Move the contents of {part} back to {place}, then remove the empty directory.")))
 }
 
 /// Returns the path of a node's directory if `coracle recover` was interrupted while moving the new data into place.
@@ -58,4 +71,17 @@ fn without_node(directory: &Path) -> Option<PathBuf> {
     let missing = || Some(fs::canonicalize(parent(directory)).ok()?.join(directory.file_name()?));
     let path = fs::canonicalize(directory).ok().or_else(missing)?;
     matches!(identity::read(&path), Ok(None)).then_some(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partly_moved_data_prevents_the_start() {
+        let directory = tempfile::tempdir().unwrap();
+        assert!(check_start(directory.path()).is_ok());
+        fs::create_dir(directory.path().join("recovery.old.part")).unwrap();
+        assert_eq!(check_start(directory.path()).unwrap_err().code, Code::Configuration);
+    }
 }

@@ -21,7 +21,7 @@ use super::{
     RevisionArgs, as_json, blocking, describe,
     exchange::{finish, names, replace},
     has_other_groups,
-    interrupted::half_recovered,
+    interrupted::{check_not_split, half_recovered},
     open,
     source::directory,
 };
@@ -74,6 +74,7 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
         let (created, node, backup) = blocking(move || finish(&path)).await?;
         return report(cluster, created, node, &backup, backup.revision, &old, None);
     }
+    check_not_split(&args.directory)?;
     let place = args.directory.display().to_string();
     let path = fs::canonicalize(&args.directory)
         .map_err(|error| Failure::io(format_args!("could not open {place}"), &error).hint(PLACE))?;
