@@ -51,6 +51,9 @@ mod tests {
             ("--json get a --prefix", "`coracle scan --prefix PREFIX`"),
             ("del --prefix=a", "`coracle clear --prefix PREFIX`"),
             ("snapshot save file", "`coracle backup FILE`"),
+            ("snapshot save", "`coracle backup FILE`"),
+            ("snapshot status", "`coracle backup --verify FILE`"),
+            ("snapshot restore", "`coracle restore FILE`"),
             ("member list", "`coracle members`"),
             ("get", "<KEY>"),
         ] {

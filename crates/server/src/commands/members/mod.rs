@@ -93,8 +93,16 @@ Examples:
 #[command(after_help = SNAPSHOT_HELP)]
 pub(crate) struct SnapshotArgs {
     /// Member name, ID or unique ID prefix. Default: the leader
-    #[arg(value_name = "ID", value_parser = parse::member)]
+    #[arg(value_name = "ID", value_parser = snapshot_member)]
     pub(crate) id: Option<String>,
+}
+
+/// Rejects etcdctl's subcommands, so that the usage error can name their equivalents.
+fn snapshot_member(text: &str) -> Result<String, String> {
+    match text {
+        "save" | "status" | "restore" => Err("reserved word; use the member's ID".to_owned()),
+        _ => parse::member(text),
+    }
 }
 
 /// `coracle snapshot`: makes a node take a snapshot and compact its log.
