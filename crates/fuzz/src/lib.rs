@@ -8,6 +8,7 @@ mod addresses;
 mod client;
 mod cluster;
 mod consensus;
+mod etcd;
 mod files;
 mod histories;
 mod level;
@@ -38,6 +39,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "core_hostile", body: cluster::hostile, seeds: cluster::hostile_seeds },
     Target { name: "core_membership", body: consensus::membership, seeds: consensus::membership_seeds },
     Target { name: "datagrams", body: coracle_transport::datagram::fuzzing::datagrams, seeds: peers::datagram_seeds },
+    Target { name: "etcd_requests", body: etcd::requests, seeds: etcd::seeds },
     Target { name: "file_log", body: files::log, seeds: files::log_seeds },
     Target {
         name: "file_records",
