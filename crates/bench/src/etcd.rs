@@ -22,12 +22,15 @@ use crate::{
 
 const NODES: usize = 3;
 const WRITERS: u64 = 64;
+/// Number of watchers of a busy key, and number of its updates.
+const WATCHERS: u64 = 200;
+const UPDATES: u64 = 500;
 const VALUE_BYTES: usize = 2000;
 /// Number of keys per page, as in `kubectl get`.
 const PAGE_KEYS: i64 = 500;
 const PREFIX: (&str, &str) = ("/registry/objects/", "/registry/objects0");
 
-/// Conditional puts of 2 KB with a watcher, and paginated lists, through the etcd API of Coracle and of etcd.
+/// Conditional puts of 2 KB with a watcher, paginated lists and watch fan-out, through the etcd API of Coracle and of etcd.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Number of keys. Each is created, updated once, and listed.
@@ -69,6 +72,7 @@ async fn measure(Options { keys, lists, memory_budget, dir }: Options) -> Result
         let client = Client::new(system.connect(system.leader().await?).await?);
         row(&system, "Conditional puts with a watcher", 2 * keys, write(&client, keys)).await?;
         row(&system, "Paginated lists", lists * keys, list(&client, keys, lists)).await?;
+        row(&system, &format!("Events to {WATCHERS} watchers"), WATCHERS * UPDATES, fan_out(&client, keys)).await?;
     }
     Ok(())
 }
@@ -88,8 +92,10 @@ async fn row(
     Ok(writeln!(io::stdout(), "| {name} | {} | {rate:.0} | {per_cpu:.0} | {} |", system.kind.name(), memory >> 20)?)
 }
 
-/// Creates each key and then updates it, while one watcher receives all events with their previous values.
-async fn write(client: &Client, keys: u64) -> Result<(), Failure> {
+type Tasks = JoinSet<Result<(), Failure>>;
+
+/// Starts a watcher, whose task ends after this many events with their previous values.
+async fn watch(client: &Client, expected: u64, tasks: &mut Tasks) -> Result<(), Failure> {
     let create = pb::WatchCreateRequest {
         key: PREFIX.0.into(),
         range_end: PREFIX.1.into(),
@@ -100,15 +106,33 @@ async fn write(client: &Client, keys: u64) -> Result<(), Failure> {
     let requests = tokio_stream::once(request).chain(tokio_stream::pending());
     let mut watch = client.stream::<_, pb::WatchResponse>("watch", requests).await?;
     watch.message().await?;
-    let mut tasks = JoinSet::<Result<(), Failure>>::new();
     tasks.spawn_local(async move {
         let mut events = 0;
-        while events < 2 * keys {
+        while events < expected {
             events +=
                 watch.message().await?.filter(|it| !it.canceled).ok_or("the watch has ended")?.events.len() as u64;
         }
         Ok(())
     });
+    Ok(())
+}
+
+/// Updates one new key repeatedly, while each of many watchers has its own stream.
+async fn fan_out(client: &Client, number: u64) -> Result<(), Failure> {
+    let (mut tasks, mut revision) = (Tasks::new(), 0);
+    for _ in 0..WATCHERS {
+        watch(client, UPDATES, &mut tasks).await?;
+    }
+    for _ in 0..UPDATES {
+        revision = put_if(client, number, revision).await?;
+    }
+    finish(tasks).await
+}
+
+/// Creates each key and then updates it, with one watcher.
+async fn write(client: &Client, keys: u64) -> Result<(), Failure> {
+    let mut tasks = Tasks::new();
+    watch(client, 2 * keys, &mut tasks).await?;
     for writer in 0..WRITERS {
         let client = client.clone();
         tasks.spawn_local(async move {
@@ -122,6 +146,10 @@ async fn write(client: &Client, keys: u64) -> Result<(), Failure> {
             Ok(())
         });
     }
+    finish(tasks).await
+}
+
+async fn finish(mut tasks: Tasks) -> Result<(), Failure> {
     while let Some(result) = tasks.join_next().await {
         result??;
     }
