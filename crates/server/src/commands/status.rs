@@ -69,7 +69,7 @@ impl Details {
     }
 }
 
-/// How long before its expiry a certificate is reported.
+/// Remaining validity below which a certificate's expiry is reported.
 const EXPIRY_NOTICE: Duration = Duration::from_secs(30 * 86_400);
 
 const HEAD: [&str; 13] = [

@@ -1,4 +1,4 @@
-//! What a server reports about its node beyond the Raft status.
+//! Node details that a server reports beyond the Raft status.
 
 use std::{
     sync::Arc,

@@ -22,7 +22,7 @@ const FILE: &str = "members.json";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Pause after a failed write, for example to a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How far in the future a backup may be. A later one comes from a wrong clock, and would silence the backup alert.
+/// Clock skew allowed for a backup time. A later one comes from a wrong clock, and would silence the backup alert.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, PartialEq, Message, Serialize, Deserialize)]

@@ -188,6 +188,20 @@ impl Model {
             assert_eq!(events(machine, &query.range, first).ok(), expected, "from {first}");
         }
     }
+
+    /// Checks that no rows remain below the floor without readers, and none at all once history is disabled.
+    fn check_cleanup(&self, machine: &mut LevelMachine) {
+        (0..3).for_each(|_| machine.maintain().unwrap());
+        let kept = || self.events.iter().filter(|event| event.revision.0 >= self.floor);
+        assert_eq!(rows(machine, history::CHANGE), kept().count());
+        assert_eq!(rows(machine, layout::HISTORY), kept().filter(|event| event.previous.is_some()).count());
+        update(machine, WriteRequest::History(HistoryCommand::Disable)).unwrap();
+        (0..3).for_each(|_| machine.maintain().unwrap());
+        assert_eq!(
+            [history::CHANGE, layout::HISTORY, history::BLOCK, history::EXTENT].map(|it| rows(machine, it)),
+            [0; 4]
+        );
+    }
 }
 
 proptest! {
@@ -258,17 +272,9 @@ proptest! {
                 prop_assert_eq!(outcome.results, [StepResult::Range(model.read(&read)?)]);
             }
         }
-
-        // Nothing remains below the floor once no reader needs it.
         drop(snapshot);
         pinned.map(|(revision, _)| query(&mut machine, Query::Release(revision)));
-        (0..3).for_each(|_| machine.maintain().unwrap());
-        let kept = || model.events.iter().filter(|event| event.revision.0 >= model.floor);
-        prop_assert_eq!(rows(&machine, history::CHANGE), kept().count());
-        prop_assert_eq!(rows(&machine, layout::HISTORY), kept().filter(|event| event.previous.is_some()).count());
-        update(&mut machine, WriteRequest::History(HistoryCommand::Disable))?;
-        (0..3).for_each(|_| machine.maintain().unwrap());
-        prop_assert_eq!([history::CHANGE, layout::HISTORY, history::BLOCK, history::EXTENT].map(|it| rows(&machine, it)), [0; 4]);
+        model.check_cleanup(&mut machine);
     }
 }
 
