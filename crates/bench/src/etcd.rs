@@ -30,7 +30,7 @@ const VALUE_BYTES: usize = 2000;
 const PAGE_KEYS: i64 = 500;
 const PREFIX: (&str, &str) = ("/registry/objects/", "/registry/objects0");
 
-/// Conditional puts of 2 KB with a watcher, paginated lists and watch fan-out, through the etcd API of Coracle and of etcd.
+/// Conditional puts of 2 KB with a watcher, paginated lists and watch fan-out, through the etcd API of both systems.
 #[derive(Debug, clap::Args)]
 pub struct Options {
     /// Number of keys. Each is created, updated once, and listed.
