@@ -62,14 +62,16 @@ async fn acquire(store: &Store, name: Bytes, mut lease: i64, value: Bytes) -> Re
     let key = Bytes::from([&name, format!("/{lease:x}").as_bytes()].concat());
     let put = Step::Put { key: key.clone(), value, expiry: Expiry::Lease(lease_id(lease)) };
     let join = Transaction { then: vec![put, Step::Get(key.clone())], ..Transaction::default() };
-    let Some(StepResult::Value(Some(own))) =
-        store.write::<Outcome>(WriteRequest::Transaction(join)).await?.results.pop()
-    else {
-        return Err(unexpected());
-    };
-    let withdrawn = || Some((store.clone(), key.clone(), own.modified));
-    // A client that had the key before may hold the lock.
-    let mut withdrawal = Withdrawal(withdrawn().filter(|_| own.created == own.modified));
+    let contender = (store.clone(), key.clone());
+    // The write takes effect even if the client gives up meanwhile. A task outlives the call, and then withdraws.
+    let joining = tokio::spawn(async move {
+        let (store, key) = contender;
+        let mut outcome: Outcome = store.write(WriteRequest::Transaction(join)).await?;
+        let Some(StepResult::Value(Some(own))) = outcome.results.pop() else { return Err(unexpected()) };
+        // A client that had the key before may hold the lock.
+        Ok((Withdrawal((own.created == own.modified).then_some((store, key, own.modified))), own))
+    });
+    let (mut withdrawal, own) = joining.await.map_err(|_| status(Error::Closed))??;
     let created = (Revision(0), Revision(own.created.0 - 1));
     let query = RangeQuery { values: false, created, ..outermost(&name, true) };
     let read = async |query| store.range(ReadAt::Linearizable, query).await.map_err(status);
@@ -80,7 +82,7 @@ async fn acquire(store: &Store, name: Bytes, mut lease: i64, value: Bytes) -> Re
             return Err(Status::unknown("mutex: session is expired"));
         }
         let Some(older) = older.first() else { break };
-        withdrawal.0 = withdrawn();
+        withdrawal.0 = Some((store.clone(), key.clone(), own.modified));
         let changes = [&older.key, &key].map(|key| watch(store, KeyRange::key(key), latest));
         next_change(&mut stream::select_all(changes)).await?;
     }

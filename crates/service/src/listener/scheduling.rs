@@ -34,6 +34,8 @@ const BYTES_MAX: usize = 256 << 10;
 static BULK: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(Handle::current().metrics().num_workers()).thread_name("coracle-bulk");
+    // A cancelled task is dropped on these threads, so any cleanup that it spawns runs here, with its timeouts.
+    builder.enable_time();
     builder.build().inspect_err(|error| tracing::warn!(%error, "cannot start threads for large requests")).ok()
 });
 
