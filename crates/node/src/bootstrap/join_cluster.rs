@@ -220,9 +220,22 @@ pub(super) async fn request_round(
 
 impl Background {
     /// Repeats the request until this node is a member: the leader that accepted it may have lost its leadership.
-    pub(super) async fn keep_joining(mut self, mode: BootstrapMode, role: JoinRole) {
+    ///
+    /// A pending round is cancelled at that point, because a late request would undo an operator's removal.
+    pub(super) async fn keep_joining(self, mode: BootstrapMode, role: JoinRole) {
+        let (state, mut status) = (self.state.clone(), self.status.clone());
+        let joined =
+            async { while state.membership() == MembershipState::Joining && status.changed().await.is_ok() {} };
+        tokio::select! {
+            biased;
+            () = joined => {}
+            () = self.repeat_request(mode, role) => {}
+        }
+    }
+
+    async fn repeat_request(mut self, mode: BootstrapMode, role: JoinRole) {
         let mut reported = None;
-        while self.state.membership() == MembershipState::Joining && self.wait(REQUEST_INTERVAL).await {
+        while self.wait(REQUEST_INTERVAL).await {
             let membership = self.status.borrow().membership.clone();
             let known = membership.nodes.iter().flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok());
             let mut addresses = mode.addresses();

@@ -300,6 +300,22 @@ async fn h08_a_removed_node_stops_campaigning() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_removed_right_after_joining_stays_removed() {
+    let (network, stores) = (MemoryNetwork::new(), stores(2));
+    let nodes = cluster(&network, &stores[..1]).await;
+    let second = start(&network, &stores[1], joiner(2, &[1])).await.unwrap();
+    second.wait_until_voter(second.id(), DEADLINE).await.unwrap();
+    leave(&nodes, second.id()).await;
+    wait_for_roles(&nodes[0], &["voter"]).await;
+    // This takes longer than the interval between join requests.
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_millis(1500) {
+        propose(&nodes[0], 10).await;
+        assert_eq!(nodes[0].status().members.len(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn c16_a_removed_leader_transfers_its_leadership() {
     let (network, stores) = (MemoryNetwork::new(), stores(3));
     let nodes = cluster(&network, &stores).await;
