@@ -24,16 +24,19 @@ x-node: &node
 services:
   node-1:
     <<: *node
+    hostname: node-1
     command: [serve, /dns/node-1/tcp/9490]
     ports: ["127.0.0.1:9590:9590", "127.0.0.1:9690:9690", "127.0.0.1:9790:9790"]
     volumes: ["node-1:/var/lib/coracle"]
   node-2:
     <<: *node
+    hostname: node-2
     command: [serve, /dns/node-2/tcp/9490]
     ports: ["127.0.0.1:9591:9590", "127.0.0.1:9691:9690", "127.0.0.1:9791:9790"]
     volumes: ["node-2:/var/lib/coracle"]
   node-3:
     <<: *node
+    hostname: node-3
     command: [serve, /dns/node-3/tcp/9490]
     ports: ["127.0.0.1:9592:9590", "127.0.0.1:9692:9690", "127.0.0.1:9792:9790"]
     volumes: ["node-3:/var/lib/coracle"]
