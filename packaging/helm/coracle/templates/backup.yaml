@@ -11,6 +11,8 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
+      # A job whose pod never starts, for example after a wrong image tag, would block all later backups.
+      activeDeadlineSeconds: 21600
       template:
         metadata:
           labels: {{- include "coracle.labels" (list . "backup") | nindent 12 }}

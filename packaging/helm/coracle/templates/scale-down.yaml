@@ -11,6 +11,8 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 2
+  # Helm gives up after five minutes by default. A pod that started later would remove members whose pods stay.
+  activeDeadlineSeconds: 280
   template:
     metadata:
       labels: {{- include "coracle.labels" (list . "scale-down") | nindent 8 }}
