@@ -93,10 +93,12 @@ pub(super) struct Records<R> {
     /// Whether \xNN stands for these characters.
     is_literal: bool,
     /// Doubts about the file's meaning, each with the first line that raised it.
-    pub(super) warnings: BTreeMap<&'static str, u64>,
+    pub(super) warnings: BTreeMap<String, u64>,
 }
 
-const IGNORED_TTL: &str = "\"ttl\" is ignored, so these keys never expire; rename it to \"ttl_ms\", in milliseconds";
+/// Maximum number of different warnings.
+const WARNINGS_MAX: usize = 10;
+const IGNORED_TTL: &str = "is ignored, so these keys never expire; to set a TTL, use \"ttl_ms\", in milliseconds";
 const DECODED_ESCAPE: &str = "\\xNN was decoded as a byte; pass --literal if it is text, such as a Windows path";
 
 enum Source<R> {
@@ -128,7 +130,7 @@ impl<R: Read> Records<R> {
                     key: 0,
                     value: 1,
                     ttl: None,
-                    other_ttl: None,
+                    other_ttls: Vec::new(),
                 };
                 Source::Csv { rows: Rows::new(text, b',', false), layout, is_trimmed: false }
             }
@@ -166,9 +168,13 @@ impl<R: Read> Records<R> {
         let is_literal = self.is_literal;
         if let Some((number, Ok(fields))) = &line {
             let is_escaped = !is_literal && [&fields.key, &fields.value].into_iter().any(|it| has_doubtful_escape(it));
-            let doubts = [(IGNORED_TTL, fields.has_other_ttl && fields.ttl_ms.is_none()), (DECODED_ESCAPE, is_escaped)];
-            for (warning, _) in doubts.into_iter().filter(|(_, applies)| *applies) {
-                self.warnings.entry(warning).or_insert(*number);
+            if is_escaped {
+                self.warnings.entry(DECODED_ESCAPE.to_owned()).or_insert(*number);
+            }
+            if let Some(name) = &fields.ignored_ttl
+                && self.warnings.len() < WARNINGS_MAX
+            {
+                self.warnings.entry(format!("\"{name}\" {IGNORED_TTL}")).or_insert(*number);
             }
         }
         Ok(line.map(|(number, fields)| Line { number, record: fields.map(|fields| fields.into_record(is_literal)) }))
@@ -199,9 +205,9 @@ struct Fields {
     value: String,
     #[serde(default, deserialize_with = "json_millis")]
     ttl_ms: Option<u64>,
-    /// Whether the line has a TTL in an unknown unit.
-    #[serde(default, rename = "ttl", deserialize_with = "is_present")]
-    has_other_ttl: bool,
+    /// Name of a field that seems to hold a TTL in an unknown unit, if there is no `ttl_ms`.
+    #[serde(skip)]
+    ignored_ttl: Option<String>,
 }
 
 /// Reads a string, or a number exactly as it is written.
@@ -219,8 +225,21 @@ fn json_millis<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>
     json.map(|json| millis(json.get().trim_matches('"')).map_err(D::Error::custom)).transpose()
 }
 
-fn is_present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    Ok(Option::<IgnoredAny>::deserialize(deserializer)?.is_some())
+/// Returns whether a field name suggests a TTL, as `ttlSeconds`, `cache_ttl` and `expires_at` do.
+fn is_ttl_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    name.split(['_', '-', ' ']).any(|word| word.starts_with("ttl") || word.starts_with("expir"))
+}
+
+/// Parses a line of NDJSON.
+fn parse_object(line: &[u8]) -> serde_json::Result<Fields> {
+    let mut fields: Fields = serde_json::from_slice(line)?;
+    if fields.ttl_ms.is_none() {
+        let all: BTreeMap<String, Option<IgnoredAny>> = serde_json::from_slice(line).unwrap_or_default();
+        let found = all.into_iter().find(|(name, value)| value.is_some() && is_ttl_name(name));
+        fields.ignored_ttl = found.map(|(name, _)| name);
+    }
+    Ok(fields)
 }
 
 /// Parses a whole number, also in the forms `5000.0` and `3.6E+06`. In `5.000`, the point may separate thousands.
@@ -255,7 +274,7 @@ fn next_object(text: &mut impl BufRead, number: &mut u64) -> io::Result<Parsed> 
             return Ok(Some((*number, Err("line too long: maximum 16 MiB".to_owned()))));
         }
         if !line.trim_ascii().is_empty() {
-            let fields = serde_json::from_slice(&line).map_err(|error| {
+            let fields = parse_object(&line).map_err(|error| {
                 let text = error.to_string();
                 let reason = text.rsplit_once(" at line ").map_or(&text[..], |(reason, _)| reason);
                 format!("{reason} (at character {})", error.column())
@@ -276,8 +295,8 @@ struct Layout {
     key: usize,
     value: usize,
     ttl: Option<usize>,
-    /// A column that seems to hold a TTL in an unknown unit.
-    other_ttl: Option<usize>,
+    /// Position and name of each column that seems to hold a TTL in an unknown unit.
+    other_ttls: Vec<(usize, String)>,
 }
 
 impl Layout {
@@ -309,7 +328,15 @@ impl Layout {
                 match separators.iter().filter(fits).collect::<Vec<_>>()[..] {
                     [separator] => {
                         let (separator, key, value) = (*separator, *key, *value);
-                        Ok(Layout { separator, rows_above, columns: None, key, value, ttl: None, other_ttl: None })
+                        Ok(Layout {
+                            separator,
+                            rows_above,
+                            columns: None,
+                            key,
+                            value,
+                            ttl: None,
+                            other_ttls: Vec::new(),
+                        })
                     }
                     [] => Err(format!("the first row has no column {}; set the separator with --separator", last + 1)),
                     _ => Err("ambiguous column separator; choose one with --separator".to_owned()),
@@ -333,7 +360,8 @@ impl Layout {
                         // People and programs also write this name as words. Without its column, the keys would never
                         // expire.
                         let ttl = names.iter().position(|name| name.replace([' ', '-'], "_") == TTL);
-                        let other_ttl = position("ttl").filter(|at| ![key, value].contains(at));
+                        let mut other_ttls: Vec<(usize, String)> = names.iter().cloned().enumerate().collect();
+                        other_ttls.retain(|(at, name)| ![key, value].contains(at) && is_ttl_name(name));
                         Ok(Some(Layout {
                             separator,
                             rows_above,
@@ -341,7 +369,7 @@ impl Layout {
                             key,
                             value,
                             ttl,
-                            other_ttl,
+                            other_ttls,
                         }))
                     }
                 };
@@ -380,14 +408,15 @@ impl Layout {
             }
         };
         let cell = |at: Option<usize>| row.cells.get(at?).map(column_name).filter(|text| !text.is_empty());
-        let (ttl_ms, has_other_ttl) =
-            (cell(self.ttl).as_deref().map(millis).transpose()?, cell(self.other_ttl).is_some());
+        let ttl_ms = cell(self.ttl).as_deref().map(millis).transpose()?;
+        let ignored = self.other_ttls.iter().find(|(at, _)| ttl_ms.is_none() && cell(Some(*at)).is_some());
+        let ignored_ttl = ignored.map(|(_, name)| name.clone());
         let key = field(self.key, "key")?;
         // Spreadsheets have such rows for units and sums. They would replace each other.
         if key.is_empty() && !row.cells[self.key].is_quoted {
             return Err("the key is empty; write \"\" if that is intended".to_owned());
         }
-        Ok(Fields { key, value: field(self.value, "value")?, ttl_ms, has_other_ttl })
+        Ok(Fields { key, value: field(self.value, "value")?, ttl_ms, ignored_ttl })
     }
 }
 

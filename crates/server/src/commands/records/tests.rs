@@ -59,6 +59,14 @@ fn rejections(file: &str, options: &str) -> (Vec<u64>, String) {
     (numbers, reasons.join("\n"))
 }
 
+/// Returns all warnings about a file, one per line.
+fn warnings(file: &str) -> String {
+    let text = TextReader::new(file.as_bytes(), "file", None).unwrap();
+    let mut records = Records::open(text, "file", &parse("")).unwrap();
+    while records.next().unwrap().is_some() {}
+    records.warnings.into_keys().collect::<Vec<_>>().join("\n")
+}
+
 fn utf16(text: &str) -> Vec<u8> {
     [0xff, 0xfe].into_iter().chain(text.encode_utf16().flat_map(u16::to_le_bytes)).collect()
 }
@@ -169,6 +177,24 @@ fn time_to_live_may_have_its_name_in_words() {
     for name in ["ttl_ms", "TTL ms", "Ttl-Ms "] {
         let lines = read(format!("key,value,{name}\na,1,5\n").as_bytes(), "").unwrap();
         assert_eq!(lines[0].1.as_ref().unwrap().ttl, Some(Duration::from_millis(5)), "{name}");
+    }
+}
+
+#[test]
+fn ignored_ttl_is_named_in_a_warning() {
+    for name in ["ttl", "ttl_seconds", "ttl (ms)", "cache-ttl", "expires_at"] {
+        let object = format!(r#"{{"key":"a","value":"1","{name}":30}}"#);
+        for file in [object, format!("key,value,{name}\na,1,30\n")] {
+            assert!(warnings(&file).starts_with(&format!("\"{name}\" is ignored")), "{file}");
+        }
+    }
+    assert!(warnings(r#"{"key":"a","value":"1","TTL":30}"#).starts_with("\"TTL\" is ignored"));
+    for file in [
+        r#"{"key":"a","value":"1","ttl":null,"ttl_ms":null,"bottle":1}"#,
+        r#"{"key":"a","value":"1","ttl":30,"ttl_ms":30000}"#,
+        "key,value,ttl,ttl_ms,bottle\na,1,,,1\nb,2,30,30000,1\n",
+    ] {
+        assert_eq!(warnings(file), "", "{file}");
     }
 }
 
