@@ -191,9 +191,17 @@ fn has_object_below(head: &[u8]) -> bool {
 fn has_doubtful_escape(text: &str) -> bool {
     let escape = |rest: &str| u8::from_str_radix(rest.strip_prefix('x')?.get(..2)?, 16).ok();
     let escapes = || text.split('\\').skip(1).map(escape);
-    let is_path = matches!(text.as_bytes(), [b'A'..=b'Z' | b'a'..=b'z', b':', b'\\', ..] | [b'\\', b'\\', ..])
-        && escapes().any(|byte| byte.is_none());
-    escapes().flatten().any(|byte| is_path || byte.is_ascii_alphanumeric())
+    let has_plain_backslash = escapes().any(|byte| byte.is_none());
+    let is_absolute_path = has_plain_backslash
+        && matches!(text.as_bytes(), [b'A'..=b'Z' | b'a'..=b'z', b':', b'\\', ..] | [b'\\', b'\\', ..]);
+    // Binary data usually has several escapes or control characters, unlike `bin\x86\Debug`.
+    let is_relative_path = (has_plain_backslash || text.contains(r"\x86"))
+        && !text.starts_with(r"\x")
+        && escapes().flatten().count() == 1
+        && !text.contains(char::is_control);
+    // `coracle dump` protects a path such as `C:\build\x64` by escaping the backslash.
+    let mut bytes = escapes().flatten().filter(|byte| *byte != b'\\');
+    bytes.any(|byte| is_absolute_path || byte.is_ascii_alphanumeric() || (is_relative_path && !byte.is_ascii()))
 }
 
 /// Texts of a line.

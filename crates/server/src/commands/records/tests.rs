@@ -199,6 +199,20 @@ fn ignored_ttl_is_named_in_a_warning() {
 }
 
 #[test]
+fn windows_path_causes_a_warning_unless_it_was_dumped() {
+    for path in [r"C:\build\x64", r"bin\x86\Debug", r"D:\x86", r"%PHP%\ext\xdebug.dll", r"\\server\share\x86"] {
+        assert!(warnings(&format!("key,value\na,{path}\n")).contains("--literal"), "{path}");
+        let record = Record { key: "a".into(), value: path.into(), ttl: None };
+        for (format, head) in [(Format::Ndjson, ""), (Format::Csv, CSV_HEAD)] {
+            assert_eq!(warnings(&format!("{head}{}", line(format, &record))), "", "{path}");
+        }
+    }
+    for binary in [r"\x86", r"a\x86\xff", r"caf\xe9", r"a\b\x0a"] {
+        assert_eq!(warnings(&format!("key,value\na,{binary}\n")), "", "{binary}");
+    }
+}
+
+#[test]
 fn dumped_records_are_restored_exactly() {
     let all: Bytes = (0..=u8::MAX).collect::<Vec<_>>().into();
     let values = [
