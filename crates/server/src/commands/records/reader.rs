@@ -92,6 +92,8 @@ pub(super) struct Records<R> {
     source: Source<R>,
     /// Whether \xNN stands for these characters.
     is_literal: bool,
+    /// Names of the key and value columns, if the file has a header row.
+    header: Option<[String; 2]>,
     /// Doubts about the file's meaning, each with the first line that raised it.
     pub(super) warnings: BTreeMap<String, u64>,
 }
@@ -99,6 +101,8 @@ pub(super) struct Records<R> {
 /// Maximum number of different warnings.
 const WARNINGS_MAX: usize = 10;
 const IGNORED_TTL: &str = "is ignored, so these keys never expire; to set a TTL, use \"ttl_ms\", in milliseconds";
+const SKIPPED_ROW: &str = "a row above the header was skipped; if it is data, move the header to the top";
+const REPEATED_HEADER: &str = "a row that repeats the header was stored as a key; delete that key if it is not data";
 const DECODED_ESCAPE: &str = "\\xNN was decoded as a byte; pass --literal if it is text, such as a Windows path";
 
 enum Source<R> {
@@ -115,6 +119,7 @@ impl<R: Read> Records<R> {
         let first = head.trim_ascii_start().first();
         let is_json = || matches!(first, Some(b'{' | b'[')) || has_object_below(head);
         let format = args.format.unwrap_or_else(|| if is_json() { Format::Ndjson } else { Format::Csv });
+        let mut warnings = BTreeMap::new();
         let source = match format {
             Format::Ndjson if first == Some(&b'[') => {
                 return Err(wrong("found a JSON array; expected one object per line".to_owned())
@@ -137,13 +142,20 @@ impl<R: Read> Records<R> {
             Format::Csv => {
                 let layout = Layout::find(head, &args.csv).map_err(wrong)?;
                 let mut rows = Rows::new(text, layout.separator, args.csv.trim);
-                for _ in 0..layout.rows_above {
-                    rows.next().map_err(failed)?;
+                for number in 1..=layout.rows_above {
+                    let row = rows.next().map_err(failed)?;
+                    if let Some(row) = row.filter(|row| number < layout.rows_above && layout.has_key_and_value(row)) {
+                        warnings.entry(SKIPPED_ROW.to_owned()).or_insert(row.line);
+                    }
                 }
                 Source::Csv { rows, layout, is_trimmed: args.csv.trim }
             }
         };
-        Ok(Records { source, is_literal: args.literal, warnings: BTreeMap::new() })
+        let header = match (format, &args.csv.columns) {
+            (Format::Csv, Columns::Named { key, value }) => Some([key.clone(), value.clone()]),
+            _ => None,
+        };
+        Ok(Records { source, is_literal: args.literal, header, warnings })
     }
 
     /// Returns the number of bytes of the file that were read.
@@ -170,6 +182,14 @@ impl<R: Read> Records<R> {
             let is_escaped = !is_literal && [&fields.key, &fields.value].into_iter().any(|it| has_doubtful_escape(it));
             if is_escaped {
                 self.warnings.entry(DECODED_ESCAPE.to_owned()).or_insert(*number);
+            }
+            // In concatenated files, each header may follow a byte order mark.
+            let is_name = |text: &str, name: &str| text.trim_matches(['\u{feff}', '"']).eq_ignore_ascii_case(name);
+            if let Some([key, value]) = &self.header
+                && is_name(&fields.key, key)
+                && is_name(&fields.value, value)
+            {
+                self.warnings.entry(REPEATED_HEADER.to_owned()).or_insert(*number);
             }
             if let Some(name) = &fields.ignored_ttl
                 && self.warnings.len() < WARNINGS_MAX
@@ -384,6 +404,12 @@ impl Layout {
             }
         }
         Ok(None)
+    }
+
+    /// Returns whether a row has text in both columns, unlike most titles.
+    fn has_key_and_value(&self, row: &Row) -> bool {
+        let is_filled = |at: usize| row.cells.get(at).is_some_and(|cell| !cell.bytes.trim_ascii().is_empty());
+        is_filled(self.key) && is_filled(self.value)
     }
 
     /// Returns the texts of a row, or the reason for its rejection.

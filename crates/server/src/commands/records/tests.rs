@@ -213,6 +213,19 @@ fn windows_path_causes_a_warning_unless_it_was_dumped() {
 }
 
 #[test]
+fn misplaced_header_causes_a_warning() {
+    let sorted = "a,1\nkey,value\nz,2\n";
+    assert!(warnings(sorted).contains("above the header"));
+    assert_eq!(pairs(sorted.as_bytes(), ""), [("z".to_owned(), "2".to_owned())]);
+    for header in ["key,value", "\u{feff}Key,Value", "\u{feff}\"key\",\"value\""] {
+        assert!(warnings(&format!("key,value\na,1\n{header}\nb,2\n")).contains("repeats the header"), "{header}");
+    }
+    for file in ["My report,\n,\nkey,value\nkey,1\n", "sep=;\nkey;value\na;1\n", r#"{"key":"key","value":"value"}"#] {
+        assert_eq!(warnings(file), "", "{file}");
+    }
+}
+
+#[test]
 fn dumped_records_are_restored_exactly() {
     let all: Bytes = (0..=u8::MAX).collect::<Vec<_>>().into();
     let values = [
