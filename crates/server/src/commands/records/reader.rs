@@ -270,13 +270,26 @@ fn parse_object(line: &[u8]) -> serde_json::Result<Fields> {
     Ok(fields)
 }
 
-/// Parses a whole number, also in the forms `5000.0` and `3.6E+06`. In `5.000`, the point may separate thousands.
+/// Parses a whole number, also in the forms `5000.0`, `3,6E+06` and `3,600,000`. In `5.000` and `5,000`, the mark may
+/// separate either thousands or decimals.
 fn millis(text: &str) -> Result<u64, String> {
-    let is_grouped =
-        text.split_once('.').is_some_and(|(_, rest)| rest.len() == 3 && rest.bytes().all(|it| it.is_ascii_digit()));
-    let whole = || text.parse::<f64>().ok().filter(|it| !is_grouped && it.fract() == 0.0 && (0.0..1e15).contains(it));
-    let number = text.parse().ok().or_else(|| whole().map(|number| number as u64));
-    number.ok_or_else(|| format!("invalid {TTL}: expected a number of milliseconds"))
+    if let Ok(number) = text.parse::<u64>() {
+        return Ok(number);
+    }
+    let groups: Vec<&str> = text.split(['.', ',', ' ', '\u{a0}', '\u{202f}', '\'', '’']).collect();
+    let is_grouped = groups.len() > 1
+        && groups[1..].iter().all(|group| group.len() == 3)
+        && groups.iter().all(|group| group.bytes().all(|byte| byte.is_ascii_digit()));
+    let number = if is_grouped {
+        // A decimal mark can only be the last one, and differs from the thousands separator.
+        let marks: Vec<char> = text.chars().filter(|it| !it.is_ascii_digit()).collect();
+        let is_clear = !matches!(marks[..], ['.' | ',']) && marks.iter().all(|mark| *mark == marks[0]);
+        groups.concat().parse::<u64>().ok().filter(|_| is_clear)
+    } else {
+        let number = text.replace(',', ".").parse::<f64>().ok();
+        number.filter(|it| it.fract() == 0.0 && (0.0..1e15).contains(it)).map(|number| number as u64)
+    };
+    number.ok_or_else(|| format!("invalid {TTL} \"{text:.40}\": expected milliseconds as plain digits, such as 5000"))
 }
 
 impl Fields {

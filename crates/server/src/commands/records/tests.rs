@@ -226,6 +226,19 @@ fn misplaced_header_causes_a_warning() {
 }
 
 #[test]
+fn ttl_is_accepted_in_any_unambiguous_number_format() {
+    let file = |ttl: &str| format!("key;value;ttl_ms\na;1;{ttl}\n");
+    for ttl in ["3600000.0", "3600000,00", "3.6E+06", "3,6E+06", "3,600,000", "3.600.000", "3\u{a0}600\u{a0}000"] {
+        let lines = read(file(ttl).as_bytes(), "").unwrap();
+        assert_eq!(lines[0].1.as_ref().unwrap().ttl, Some(Duration::from_secs(3600)), "{ttl}");
+    }
+    for ttl in ["5.000", "5,000", "3,600.000", "3 600,000", "1.5", "1,2,3", "-1", "nan", "5 s"] {
+        let (lines, reasons) = rejections(&file(ttl), "");
+        assert!(lines == [2] && reasons.contains(&format!("\"{ttl}\"")), "{ttl}: {reasons}");
+    }
+}
+
+#[test]
 fn dumped_records_are_restored_exactly() {
     let all: Bytes = (0..=u8::MAX).collect::<Vec<_>>().into();
     let values = [
