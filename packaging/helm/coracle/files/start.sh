@@ -13,7 +13,8 @@ for n in $(seq 0 $((replicas - 1))); do
   peers="${peers:+$peers,}$(peer "$n")"
   endpoints="${endpoints:+$endpoints,}$(host "$n"):9590"
 done
-cluster() { coracle "$@" --endpoints "$endpoints"; }
+# The shell defers the trap during a foreground command, and `leave` takes a minute to fail without a quorum.
+cluster() { coracle "$@" --endpoints "$endpoints" & wait $!; }
 
 # Bootstrapping needs every replica to be empty, so a pod that overlooks a cluster here cannot create a second one.
 # Exit code 77 means that a cluster exists, but rejected the credentials.
