@@ -63,11 +63,13 @@ class Container:
         """Sends SIGTERM to the command, which is the child of `unshare`."""
         if self.process and self.process.poll() is None:
             children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()
-            subprocess.run(["kill", *(children or [str(self.process.pid)])], check=False)
+            targets = children or [str(self.process.pid)]
+            subprocess.run(["kill", *targets], check=False)
             try:
                 self.process.wait(timeout=30)
             except subprocess.TimeoutExpired:
-                self.process.kill()
+                # Killing `unshare` is not enough: changing the user has cleared the child's parent-death signal.
+                subprocess.run(["kill", "-KILL", *targets], check=False)
                 self.process.wait()
         self.process = None
 
