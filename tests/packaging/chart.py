@@ -109,6 +109,8 @@ def scrape(release: Release) -> None:
     # Prometheus connects to the pod's IP address, and verifies the certificate against `serverName`.
     target = ["--resolve", f"{host}:9790:{address}", "-H", f"Host: {address}:9790", f"https://{host}:9790/metrics"]
     assert "coracle_is_leader" in client.exec("curl", "--silent", "--show-error", "--fail", *files, *target)
+    # The kubelet probes the pod's IP address too, but without TLS or credentials.
+    client.exec("curl", "--silent", "--show-error", "--fail", f"http://{address}:9790/health/live")
     release.net.remove("prometheus")
 
 
