@@ -9,6 +9,7 @@ NOT_RUN = {
     "install.md#run-in-a-container": "needs Docker; tests/packaging/compose.py runs the Compose file's commands",
     "install.md#run-on-kubernetes": CHART,
     "install.md#scale-and-replace-pods": CHART,
+    "install.md#upgrade-on-kubernetes": "needs the StatefulSet controller",
     "install.md#recover-from-quorum-loss-on-kubernetes": CHART,
     "install.md#restore-on-kubernetes": CHART,
 }
