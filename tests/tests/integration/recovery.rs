@@ -177,3 +177,19 @@ fn node_with_the_data_of_another_cluster_does_not_join() {
     cluster.nodes.push(node);
     cluster.wait_for_voters(&[0, 1]);
 }
+
+#[test]
+fn only_a_restored_node_refuses_the_peers_of_another_cluster() {
+    let (cluster, folder) = (cluster_with_backup(), tempfile::tempdir().unwrap());
+    let mut node = Node::new("restored", folder.path());
+    let storage = format!("file:{}", text(&node.data));
+    coracle(["restore", &text(&cluster.folder().join("backup")), "--storage", &storage]).expect(0);
+    node.extra.extend(["--join".to_owned(), cluster.nodes[0].address()]);
+    coracle(node.arguments()).expect(78).stderr_has(&["restore once, then join"]);
+
+    // Version 0.1.1 wrote no marker, and neither does a node that joined and outlived the other members.
+    fs::remove_file(node.data.join("recovered-from")).unwrap();
+    node.start();
+    node.expect_ready();
+    assert_eq!(coracle(["get", "key", "--endpoints", &node.endpoint()]).expect(0).stdout, "value");
+}

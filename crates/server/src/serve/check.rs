@@ -9,7 +9,7 @@ use coracle::{
 
 use super::next_steps;
 use crate::{
-    commands::recovery::is_recovered_from,
+    commands::recovery::{is_recovered_from, is_restored},
     common::exit::{Code, Failure, Outcome},
     serve::args::ServeArgs,
 };
@@ -58,6 +58,10 @@ fn storage(args: &ServeArgs) -> Outcome {
 
 /// Shuts a restored node down if its peers belong to another cluster, because clients would write to both.
 pub(super) async fn restored_once(args: &ServeArgs, node: &Node) -> Outcome {
+    // The last member of a cluster that has shrunk looks like a restored node, and its peers' addresses may be reused.
+    if args.directory().is_some_and(|directory| !is_restored(directory)) {
+        return Ok(());
+    }
     // `coracle recover` has checked that the old cluster's survivors have no quorum.
     let is_survivor = |cluster| args.directory().is_some_and(|directory| is_recovered_from(directory, cluster));
     let foreign = node.foreign_peers().await.into_iter().find(|(_, cluster)| !is_survivor(*cluster));

@@ -61,9 +61,7 @@ pub(super) fn replace(
     // The lock is free when the store has completed its writes. Then it keeps other processes from starting in between.
     drop(node);
     let restored = created?;
-    if let Some(former) = former {
-        origin::record(target, former).map_err(RecoveryError::from)?;
-    }
+    origin::record(target, former).map_err(RecoveryError::from)?;
     if is_inside {
         return swap_inside(path).map(|()| restored);
     }

@@ -33,7 +33,7 @@ pub(crate) use self::{
     doctor::{DoctorArgs, doctor},
     import::{ImportArgs, import},
     interrupted::check_start,
-    origin::is_recovered_from,
+    origin::{is_recovered_from, is_restored},
     recover::{RecoverArgs, recover},
     restore::{RestoreArgs, restore},
 };

@@ -1,4 +1,4 @@
-//! Records which cluster a data directory was recovered from.
+//! Records that a data directory was restored or recovered, and from which cluster.
 
 use std::{fs, io::Write, path::Path};
 
@@ -9,12 +9,17 @@ use coracle::{
 
 const FILE: &str = "recovered-from";
 
-pub(super) fn record(directory: &Path, cluster: ClusterId) -> Result<()> {
-    let path = directory.join(FILE);
+/// Marks a new cluster's directory. `former` is the cluster that a recovery replaced.
+pub(super) fn record(directory: &Path, former: Option<ClusterId>) -> Result<()> {
+    let (path, text) = (directory.join(FILE), former.map(|cluster| format!("{cluster}\n")).unwrap_or_default());
     let file = files::private_file().truncate(true).open(&path);
-    let written = file.and_then(|mut file| writeln!(file, "{cluster}").and_then(|()| file.sync_all()));
+    let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(files::io("write", &path))?;
     files::sync_dir(directory)
+}
+
+pub(crate) fn is_restored(directory: &Path) -> bool {
+    directory.join(FILE).exists()
 }
 
 pub(crate) fn is_recovered_from(directory: &Path, cluster: ClusterId) -> bool {

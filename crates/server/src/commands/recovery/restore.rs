@@ -7,7 +7,7 @@ use coracle::{BuildError, RecoveryError, RestoredCluster, StorageUrl, StoreOptio
 use serde_json::json;
 
 use super::{
-    RevisionArgs, as_json, blocking, describe, give_to_owner, load,
+    RevisionArgs, as_json, blocking, describe, give_to_owner, load, origin,
     source::{Source, unreadable},
 };
 use crate::{
@@ -115,6 +115,7 @@ fn create(backup: &str, storage: Option<StorageUrl>, name: &str, start: Revision
         error => error.into(),
     })?;
     if let Some(path) = directory {
+        origin::record(path, None).map_err(RecoveryError::from)?;
         let given = give_to_owner(path, existing);
         given.map_err(|error| Failure::io(format_args!("could not change the owner of {}", path.display()), &error))?;
     }
