@@ -45,6 +45,24 @@ fn leader_that_loses_its_lease_is_stopped() {
 }
 
 #[test]
+fn descendant_that_ignores_sigterm_is_killed_with_a_lost_lock() {
+    let cluster = start();
+    let revoke = format!("{0} lease revoke $({0} lease list | cut -f 1)", inner(&cluster));
+    // A survivor would keep the output open, so the call would not return.
+    let script = format!("(trap '' TERM; {revoke}; exec tail -f /dev/null); true");
+    cluster.cli(&["lock", "job", "--ttl", "3s", "--", "sh", "-c", &script]).expect(3).stderr_has(&["lost"]);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn lock_is_held_for_the_orphans_of_a_killed_command() {
+    let cluster = start();
+    let contend = format!("{} lock job --no-wait -- true; echo $?", inner(&cluster));
+    let script = format!("(kill -9 $$; while kill -0 $$; do :; done; {contend}; {contend}); true");
+    assert_eq!(cluster.cli(&["lock", "job", "--", "sh", "-c", &script]).expect(137).stdout, "3\n3\n");
+}
+
+#[test]
 fn watch_passes_each_change_to_its_command() {
     let cluster = start();
     cluster.cli(&["history", "enable"]).expect(0);

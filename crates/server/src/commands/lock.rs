@@ -141,9 +141,8 @@ impl HoldArgs {
                 _ = shutdown.wait() => Ok(ExitStatus::default()),
             };
         };
-        let child = program::start(command.env("CORACLE_FENCING_TOKEN", token.to_string()))?;
-        let tree = ProcessTree::new(&child);
-        let exited = tree.wait(child);
+        let tree = ProcessTree::start(command.env("CORACLE_FENCING_TOKEN", token.to_string()))?;
+        let exited = tree.wait();
         tokio::pin!(lost, exited);
         loop {
             tokio::select! {

@@ -1,101 +1,91 @@
-//! Signals a command and its descendants.
+//! Runs a command, and signals it together with its descendants.
 //!
 //! A separate process group would be simpler, but it could not share the terminal with the rest of the shell's job.
 
 use std::{
     io,
-    process::{Child, ExitStatus},
+    os::unix::process::ExitStatusExt,
+    process::{Command, ExitStatus},
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
-use parking_lot::Mutex;
-use rustix::process::{self, Signal, kill_process};
+use rustix::{
+    io::retry_on_intr,
+    process::{self, Signal, WaitOptions, kill_process},
+};
 use sysinfo::{Pid, ProcessRefreshKind, ProcessStatus, ProcessesToUpdate, System};
 use tokio::{task::spawn_blocking, time::sleep};
 
+use super::program;
+use crate::common::exit::Outcome;
+
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) struct ProcessTree(Mutex<State>);
-
-struct State {
-    system: System,
-    /// The command, until it exits.
-    root: Option<Pid>,
-    /// Remembered because their parents may exit first. The start time detects a reused ID.
-    descendants: Vec<(Pid, u64)>,
+/// A command and its descendants. A process can have only one tree, because the tree reaps all child processes.
+pub(super) struct ProcessTree {
+    command: u32,
+    /// Children from before an `exec`, such as a shell's process substitution.
+    inherited: Vec<Pid>,
+    is_signaled: AtomicBool,
 }
 
 impl ProcessTree {
-    pub(super) fn new(child: &Child) -> ProcessTree {
-        let root = Some(Pid::from_u32(child.id()));
-        ProcessTree(Mutex::new(State { system: System::new(), root, descendants: Vec::new() }))
+    pub(super) fn start(command: &mut Command) -> Outcome<ProcessTree> {
+        // Orphans become this process's children. Without that, or if the call fails, they leave the tree.
+        #[cfg(target_os = "linux")]
+        let _ = process::set_child_subreaper(Some(process::getpid()));
+        let inherited = descendants(&[]);
+        Ok(ProcessTree { command: program::start(command)?.id(), inherited, is_signaled: AtomicBool::new(false) })
     }
 
     pub(super) fn signal(&self, signal: Signal) {
-        for pid in self.running().into_iter().filter_map(|pid| process::Pid::from_raw(pid.as_u32().cast_signed())) {
+        self.is_signaled.store(true, Ordering::Relaxed);
+        let running = descendants(&self.inherited).into_iter();
+        for pid in running.filter_map(|pid| process::Pid::from_raw(pid.as_u32().cast_signed())) {
             // The process may have just exited, or belong to another user.
             let _ = kill_process(pid, signal);
         }
     }
 
-    /// Waits for the command and, if it was signaled, for its descendants.
-    pub(super) async fn wait(&self, mut child: Child) -> io::Result<ExitStatus> {
-        let status = spawn_blocking(move || child.wait()).await.map_err(io::Error::other)?;
-        self.0.lock().root = None;
-        while !self.running().is_empty() {
+    /// Waits for the command and, if it was interrupted, for its descendants.
+    pub(super) async fn wait(&self) -> io::Result<ExitStatus> {
+        let command = self.command;
+        let status = spawn_blocking(move || reap_until(command)).await.map_err(io::Error::other)??;
+        // A signal to the whole process group can end the command before this process handles its own copy.
+        let is_interrupted = status.code().is_none_or(|code| code > 128) || self.is_signaled.load(Ordering::Relaxed);
+        while is_interrupted && !descendants(&self.inherited).is_empty() {
             sleep(POLL_INTERVAL).await;
         }
-        status
-    }
-
-    /// Lists parents first, so that a script is stopped before it can move on to its next line.
-    fn running(&self) -> Vec<Pid> {
-        let mut state = self.0.lock();
-        let State { system, root, descendants } = &mut *state;
-        if root.is_none() && descendants.is_empty() {
-            return Vec::new();
-        }
-        system.refresh_processes_specifics(ProcessesToUpdate::All, true, ProcessRefreshKind::nothing().without_tasks());
-        let alive = || system.processes().values().filter(|it| it.status() != ProcessStatus::Zombie);
-        descendants.retain(|known| alive().any(|it| (it.pid(), it.start_time()) == *known));
-        let mut found: Vec<Pid> = root.iter().copied().chain(descendants.iter().map(|(pid, _)| *pid)).collect();
-        let mut next = 0;
-        while let Some(&parent) = found.get(next) {
-            for child in alive() {
-                if child.parent() == Some(parent) && !found.contains(&child.pid()) {
-                    found.push(child.pid());
-                    descendants.push((child.pid(), child.start_time()));
-                }
-            }
-            next += 1;
-        }
-        found
+        Ok(status)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::{
-        io::Read,
-        process::{Command, Stdio},
-    };
-
-    use tokio::time::timeout;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn descendant_that_ignores_sigterm_is_killed() {
-        let script = "(trap '' TERM; echo; read line; echo survived); true";
-        let mut child =
-            Command::new("sh").args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (input, mut output) = (child.stdin.take(), child.stdout.take().unwrap());
-        output.read_exact(&mut [0]).unwrap();
-        let tree = ProcessTree::new(&child);
-        tree.signal(Signal::TERM);
-        tree.signal(Signal::KILL);
-        assert!(!timeout(Duration::from_secs(60), tree.wait(child)).await.unwrap().unwrap().success());
-        drop(input);
-        assert_eq!(io::read_to_string(output).unwrap(), "");
+/// Reaps child processes until `command` exits, so that adopted orphans do not pile up as zombies.
+fn reap_until(command: u32) -> io::Result<ExitStatus> {
+    loop {
+        if let Some((pid, status)) = retry_on_intr(|| process::wait(WaitOptions::empty()))?
+            && pid.as_raw_nonzero().get().cast_unsigned() == command
+        {
+            return Ok(ExitStatus::from_raw(status.as_raw()));
+        }
     }
+}
+
+/// Lists this process's running descendants, without the subtrees of `excluded`. Parents come first, so that a script
+/// is stopped before it can move on to its next line.
+fn descendants(excluded: &[Pid]) -> Vec<Pid> {
+    let mut system = System::new();
+    system.refresh_processes_specifics(ProcessesToUpdate::All, true, ProcessRefreshKind::nothing().without_tasks());
+    let alive = || system.processes().values().filter(|it| it.status() != ProcessStatus::Zombie);
+    let (mut found, mut next) = (vec![Pid::from_u32(std::process::id())], 0);
+    while let Some(&parent) = found.get(next) {
+        for child in alive().filter(|it| it.parent() == Some(parent)).map(|it| it.pid()) {
+            if !found.contains(&child) && !excluded.contains(&child) {
+                found.push(child);
+            }
+        }
+        next += 1;
+    }
+    found.split_off(1)
 }
