@@ -193,6 +193,14 @@ pub(crate) fn options(cluster: &ClusterArgs, deadline: Duration) -> Outcome<Clie
     Ok(options)
 }
 
+/// Returns the options of a client that compares the survivors of a quorum loss. It waits longer for each status than
+/// usual, because a slow node that counts as lost may hold the newest writes.
+pub(crate) fn survey_options(cluster: &ClusterArgs) -> Outcome<ClientOptions> {
+    let mut options = options(cluster, cluster.timeout())?;
+    options.status = cluster.timeout_or(Duration::from_secs(5));
+    Ok(options)
+}
+
 /// Returns the options of a client without the user's credentials, whose file is not read.
 pub(crate) fn anonymous_options(cluster: &ClusterArgs, deadline: Duration) -> Outcome<ClientOptions> {
     let mut options = ClientOptions::default().with_deadline(deadline);

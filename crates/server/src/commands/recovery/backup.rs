@@ -89,6 +89,7 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
             Code::Unavailable if !stale => failure.note(
                 "Without a quorum, add --stale to back up a running node, or --from DIRECTORY for a stopped one.",
             ),
+            Code::Unavailable => failure.hint("Check that --endpoints lists a running node, or raise --timeout."),
             _ => failure,
         })?,
     };
@@ -98,7 +99,10 @@ pub(crate) async fn backup(cluster: &ClusterArgs, args: BackupArgs) -> Outcome {
 
 /// Copies the data of a running cluster.
 async fn copy(cluster: &ClusterArgs, file: Option<&Path>, is_stale: bool) -> Outcome<BackupSummary> {
-    let client = connect::client(cluster)?;
+    let client = match is_stale {
+        true => connect::connect(&cluster.endpoints, connect::survey_options(cluster)?)?,
+        false => connect::client(cluster)?,
+    };
     let mut backup = if is_stale {
         let endpoint = most_recent(&client).await?;
         let backup = client.stale_backup(&endpoint).await?;

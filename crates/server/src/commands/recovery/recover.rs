@@ -95,7 +95,7 @@ pub(crate) async fn recover(cluster: &ClusterArgs, args: RecoverArgs) -> Outcome
     let survey =
         Survey { own: node.identity().node, end: node.end(), is_complete: node.log().damaged.is_empty(), members };
     // The credentials are read once: they may come from a pipe.
-    let options = connect::options(cluster, cluster.timeout())?;
+    let options = connect::survey_options(cluster)?;
     let others = check_others(cluster, &options, &survey).await?;
     if !cluster.json {
         out::line(survey.table(&others))?;
