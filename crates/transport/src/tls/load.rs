@@ -4,6 +4,7 @@ use std::{
     fs::File,
     io::{self, Read},
     path::{Path, PathBuf},
+    slice,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -125,35 +126,34 @@ pub(super) struct Identity {
 }
 
 pub(super) fn read(files: &TlsFiles) -> Result<Identity, TlsFileError> {
-    let (anchors, ca_expiry) = read_ca(&files.ca)?;
+    let (anchors, ca_expiries) = read_ca(&files.ca)?;
     let chain = read_certificates(&files.certificate)?;
     let expiry = check_validity(&files.certificate, &chain)?;
     let key = read_key(&files.key)?;
     check_key(files, &chain, &key)?;
     check_chain(files, &chain, &anchors)?;
-    Ok(Identity { anchors, chain, key, expiries: vec![expiry, ca_expiry] })
+    // Other CAs in the bundle do not keep this certificate valid, however long they last.
+    let is_issuer = |anchor| check_chain(files, &chain, slice::from_ref(anchor)).is_ok();
+    let issuers = anchors.iter().zip(ca_expiries).filter_map(|(anchor, expiry)| is_issuer(anchor).then_some(expiry));
+    let expiries = [expiry].into_iter().chain(issuers.max_by_key(|expiry| expiry.not_after)).collect();
+    Ok(Identity { anchors, chain, key, expiries })
 }
 
-/// Reads the CA's certificates that are valid now, and the last expiry of them. While the CA is replaced, the old
-/// certificate may have expired.
-fn read_ca(file: &Path) -> Result<(Vec<TrustAnchor<'static>>, Expiry), TlsFileError> {
+/// Reads the CA certificates that are valid now, and their expiries. During a CA rotation, the old certificate may have
+/// expired.
+fn read_ca(file: &Path) -> Result<(Vec<TrustAnchor<'static>>, Vec<Expiry>), TlsFileError> {
     let mut found = Vec::new();
-    let mut latest: Option<Expiry> = None;
     let mut outdated = None;
     for certificate in read_certificates(file)? {
         let anchor = webpki::anchor_from_trusted_cert(&certificate).map_err(|error| damaged(file, &error))?.to_owned();
-        match check_validity(file, std::slice::from_ref(&certificate)) {
-            Ok(expiry) => {
-                found.push(anchor);
-                latest = latest.filter(|latest| latest.not_after >= expiry.not_after).or(Some(expiry));
-            }
+        match check_validity(file, slice::from_ref(&certificate)) {
+            Ok(expiry) => found.push((anchor, expiry)),
             Err(error) => outdated = Some(error),
         }
     }
-    match (latest, outdated) {
-        (Some(latest), _) => Ok((found, latest)),
-        (None, Some(error)) => Err(error),
-        (None, None) => Err(TlsFileError::Nothing { file: file.to_owned(), expected: "certificate" }),
+    match outdated {
+        Some(error) if found.is_empty() => Err(error),
+        _ => Ok(found.into_iter().unzip()),
     }
 }
 

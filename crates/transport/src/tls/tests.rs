@@ -181,6 +181,18 @@ fn an_expired_ca_next_to_a_valid_one_is_accepted() {
     Tls::load(&files).unwrap();
 }
 
+#[test]
+fn only_the_issuing_ca_in_a_bundle_is_reported_as_expiring() {
+    let (old, new) = (Ca::with("old", soon), Ca::new("new"));
+    let issued = [&old, &new].map(|ca| ca.issue("a.example", unchanged));
+    let bundle: String = issued.iter().map(|files| fs::read_to_string(&files.ca).unwrap()).collect();
+    let expiring = issued.map(|files| {
+        fs::write(&files.ca, &bundle).unwrap();
+        Tls::load(&files).unwrap().expiring(Duration::from_secs(30 * 86_400)).len()
+    });
+    assert_eq!(expiring, [1, 0]);
+}
+
 /// `rcgen` cannot make such certificates with ring, so OpenSSL has made them. They are valid until 2120.
 #[test]
 fn ca_with_an_unsupported_kind_of_signature_is_named_in_the_error() {
