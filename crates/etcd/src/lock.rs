@@ -55,7 +55,12 @@ impl Drop for Withdrawal {
 }
 
 /// Joins the contenders, and waits until all older ones are gone.
-async fn acquire(store: &Store, name: Bytes, mut lease: i64, value: Bytes) -> Result<pb::LeaderKey> {
+async fn acquire(
+    store: &Store,
+    name: Bytes,
+    mut lease: i64,
+    value: Bytes,
+) -> Result<(Option<pb::ResponseHeader>, pb::LeaderKey)> {
     if lease == 0 {
         lease = lease::grant(store, pb::LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }).await?.id;
     }
@@ -86,8 +91,10 @@ async fn acquire(store: &Store, name: Bytes, mut lease: i64, value: Bytes) -> Re
         let changes = [&older.key, &key].map(|key| watch(store, KeyRange::key(key), latest));
         next_change(&mut stream::select_all(changes)).await?;
     }
+    // Nothing may fail or wait after this, or the client would hold a lock without knowing it.
+    let header = store.current_header().await?;
     withdrawal.0 = None;
-    Ok(pb::LeaderKey { name, key, rev: signed(own.created.0), lease })
+    Ok((header, pb::LeaderKey { name, key, rev: signed(own.created.0), lease }))
 }
 
 fn watch(store: &Store, range: KeyRange, after: Revision) -> ChangeStream {
@@ -109,8 +116,8 @@ async fn next_change(
 }
 
 pub(crate) async fn lock(store: &Store, request: pb::LockRequest) -> Result<pb::LockResponse> {
-    let key = acquire(store, request.name, request.lease, Bytes::new()).await?.key;
-    Ok(pb::LockResponse { header: store.current_header().await?, key })
+    let (header, holder) = acquire(store, request.name, request.lease, Bytes::new()).await?;
+    Ok(pb::LockResponse { header, key: holder.key })
 }
 
 pub(crate) async fn unlock(store: &Store, request: pb::UnlockRequest) -> Result<pb::UnlockResponse> {
@@ -119,8 +126,8 @@ pub(crate) async fn unlock(store: &Store, request: pb::UnlockRequest) -> Result<
 }
 
 pub(crate) async fn campaign(store: &Store, request: pb::CampaignRequest) -> Result<pb::CampaignResponse> {
-    let leader = Some(acquire(store, request.name, request.lease, request.value).await?);
-    Ok(pb::CampaignResponse { header: store.current_header().await?, leader })
+    let (header, leader) = acquire(store, request.name, request.lease, request.value).await?;
+    Ok(pb::CampaignResponse { header, leader: Some(leader) })
 }
 
 fn required(leader: Option<pb::LeaderKey>) -> Result<pb::LeaderKey> {
