@@ -25,6 +25,8 @@ pub struct Identity {
 pub struct Member {
     /// The node's ID.
     pub id: u64,
+    /// The node's name. Without one, clients see its ID.
+    pub name: Option<String>,
     /// The addresses at which other nodes reach it.
     pub peer_addresses: Vec<String>,
     /// The URL at which clients reach it, if it has one.
@@ -74,9 +76,9 @@ impl Cluster for SingleNode {
 }
 
 pub(crate) async fn member_list(store: &Store, _: pb::MemberListRequest) -> Result<pb::MemberListResponse> {
-    let member = |Member { id, peer_addresses, client_url, is_learner }| pb::Member {
+    let member = |Member { id, name, peer_addresses, client_url, is_learner }| pb::Member {
         id,
-        name: format!("{id:016x}"),
+        name: name.unwrap_or_else(|| format!("{id:016x}")),
         peer_ur_ls: peer_addresses,
         client_ur_ls: client_url.into_iter().collect(),
         is_learner,

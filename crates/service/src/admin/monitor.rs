@@ -91,6 +91,11 @@ impl LocalNode {
         expiries.min()
     }
 
+    /// Returns a member's name, once this node has learned it.
+    pub(crate) fn name_of(&self, member: NodeId) -> Option<String> {
+        self.monitor.notes.borrow().names.get(&member.0).cloned()
+    }
+
     pub(super) fn own_details(&self) -> pb::NodeDetails {
         let (status, data, expiry) = (self.status(), self.node.data_size(), self.certificate_expiry());
         let Notes { mut names, last_backup_ms } = self.monitor.notes.borrow().clone();

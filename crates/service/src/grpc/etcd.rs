@@ -52,6 +52,7 @@ impl Cluster for Members {
         let status = self.local.node.status();
         let member = |member: coracle::MemberStatus| Member {
             id: member.id.0,
+            name: self.local.name_of(member.id),
             is_learner: matches!(member.role(), Some(MemberRole::Learner | MemberRole::Promotable)),
             client_url: (!member.client_address.is_empty())
                 .then(|| format!("{}://{}", self.scheme, member.client_address)),
