@@ -47,11 +47,19 @@ fn select(members: &[pb::Member], names: &Names, wanted: &str) -> Outcome<u64> {
             || names.get(node).is_some_and(|name| name.eq_ignore_ascii_case(wanted))
     };
     let found: Vec<u64> = members.iter().map(|member| member.node_id).filter(matches).collect();
+    let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    // Beside `db2`, `db1` is more likely the name of a member that has left than the start of another one's ID.
+    // Longer names, such as container IDs, are unlikely to match by chance.
+    let looks_like_name = wanted.len() <= 4 && names.values().any(|name| name.len() == wanted.len() && is_hex(name));
     match found[..] {
+        [node] if looks_like_name && !names.get(&node).is_some_and(|name| name.eq_ignore_ascii_case(wanted)) => {
+            Err(Failure::new(Code::Usage, format!("no member is named {wanted}, although an ID starts with it"))
+                .hint(format!("To select that member, pass its whole ID: {}", id(node))))
+        }
         [node] => Ok(node),
         [] => {
             // Scripts take `NotFound` to mean that the member is gone, but its name may merely be unknown.
-            let is_id_prefix = wanted.len() <= 16 && wanted.bytes().all(|byte| byte.is_ascii_hexdigit());
+            let is_id_prefix = wanted.len() <= 16 && is_hex(wanted);
             let code = if is_id_prefix { Code::NotFound } else { Code::Usage };
             Err(Failure::new(code, format!("no member has the name or ID prefix {wanted}"))
                 .hint("Run `coracle members` to list the members."))
@@ -80,6 +88,7 @@ mod tests {
             ("7f", Code::Usage, "7f3b000000000000"),
             ("twin", Code::Usage, "7f3a000000000000 (twin), 7f3b000000000000 (twin)"),
             ("db1", Code::Usage, "db12000000000000 (Oak), 0123000000000000 (db1)"),
+            ("012", Code::Usage, "whole ID: 0123000000000000"),
             ("9", Code::NotFound, "coracle members"),
             ("oa", Code::Usage, "coracle members"),
         ] {
