@@ -55,8 +55,14 @@ def test_restore_on_every_node_is_refused(site: Site) -> None:
     restore(NODES[2])
     site.run("systemctl start coracle", on=NODES[0])
     site.run("sed -i s/^peers/join/ /etc/coracle.toml", on=NODES[2])
+    site.run(f"mount --bind {DATA} {DATA}", on=NODES[2])
     for host in NODES[1:]:
-        assert "restore once, then join" in failed_start(site, host, 78)
+        error = failed_start(site, host, 78)
+        assert "restore once, then join" in error, error
+    # The printed step also works for a mount point.
+    site.run(next(line for line in error.splitlines() if "aside.restored" in line), on=NODES[2])
+    site.run(f"test -e {DATA}/aside.restored/identity; systemctl start coracle", on=NODES[2])
+    site.run(f"systemctl stop coracle; umount {DATA}", on=NODES[2])
     site.run(RESTORE.block())
     site.check()
 

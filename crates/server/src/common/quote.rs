@@ -6,6 +6,8 @@ use std::{
     path::Path,
 };
 
+use super::mounts::is_mount_point;
+
 /// Returns an argument as a shell reads it.
 pub(crate) fn quote(argument: &str) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_./:,=@%+".contains(character);
@@ -15,9 +17,14 @@ pub(crate) fn quote(argument: &str) -> String {
     format!("'{}'", argument.replace('\'', r"'\''"))
 }
 
-/// Returns the command that gives a directory another name, with this suffix.
+/// Returns the command that renames a directory with this suffix. A mount point's contents move to a subdirectory.
 pub(crate) fn rename(directory: &str, suffix: &str) -> String {
     let directory = directory.trim_end_matches('/');
+    if is_mount_point(Path::new(directory)) {
+        let (aside, directory) = (quote(&format!("{directory}/aside{suffix}")), quote(directory));
+        let contents = "-mindepth 1 -maxdepth 1 ! -name 'aside.*' ! -name lost+found";
+        return format!("mkdir {aside} && find -H {directory} {contents} -exec mv {{}} {aside} ';'");
+    }
     format!("mv {} {}", quote(directory), quote(&format!("{directory}{suffix}")))
 }
 

@@ -16,7 +16,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::{
     give_to_owner,
-    mount_point::{self, is_mount_point, swap_contents},
+    mount_point::{self, swap_contents},
     open, origin,
     source::{directory, read},
 };
@@ -24,6 +24,7 @@ use crate::{
     commands::output::{parent, with_suffix},
     common::{
         exit::{Failure, Outcome},
+        mounts::is_mount_point,
         quote::quote,
     },
 };

@@ -6,29 +6,15 @@
 
 use std::{
     fs, io,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
 use coracle::storage::{Result, files};
-#[cfg(target_os = "linux")]
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use crate::commands::output::{parent, with_suffix};
+use crate::commands::output::with_suffix;
 
 pub(super) const NEW: &str = "recovery.new";
 pub(super) const OLD: &str = "recovery.old";
-
-pub(super) fn is_mount_point(path: &Path) -> bool {
-    // A bind mount can be on the same device as its parent.
-    #[cfg(target_os = "linux")]
-    if statx(CWD, path, AtFlags::empty(), StatxFlags::empty())
-        .is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-    {
-        return true;
-    }
-    matches!([path, parent(path)].map(fs::metadata), [Ok(own), Ok(outer)] if own.dev() != outer.dev())
-}
 
 /// Runs steps 2 and 3, or resumes them after an interruption.
 pub(super) fn swap_contents(path: &Path) -> Result<()> {
