@@ -42,8 +42,10 @@ fn restored_node_stops_and_returns_after_the_printed_steps() {
     assert!(attempts.is_some(), "{}", cluster.nodes[restored].log_tail());
     let log = cluster.nodes[restored].log_since_start();
     assert!(log.contains("the log lost acknowledged entries") && !log.contains("Restart the node"), "{log}");
+    // A supervisor's restart fails before the node can vote, and repeats the steps.
+    let again = coracle(cluster.nodes[restored].arguments()).expect(65).stderr_has(&["lost-writes"]).stderr;
     let endpoints = cluster.endpoints();
-    next_steps::follow(&mut cluster.nodes[restored], &log, &endpoints);
+    next_steps::follow(&mut cluster.nodes[restored], &again, &endpoints);
     assert_ne!(cluster.id(restored), old);
     cluster.wait_for_voters(&[0, 1, 2]);
     eventually_correct("the new node has the earlier writes", || {

@@ -8,8 +8,8 @@ use coracle::{
 };
 
 use super::{
+    lost_writes,
     next_steps::{self, Steps},
-    notify,
 };
 use crate::{
     common::{
@@ -85,8 +85,7 @@ fn from_stop_reason(
     let code = match reason {
         StopReason::Shutdown => return Ok(()),
         StopReason::Storage(_) => Code::Io,
-        // systemd restarts a node after corruption, but one that has lost acknowledged writes must not vote again.
-        StopReason::Damaged(_) if matches!(fatal, Some(Fatal::LostLog { .. })) && notify::is_managed() => Code::Refused,
+        StopReason::Damaged(_) if matches!(fatal, Some(Fatal::LostLog { .. })) => lost_writes::code(),
         StopReason::Damaged(_) => Code::Damaged,
         _ => Code::Internal,
     };
@@ -120,7 +119,12 @@ pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, node: &No
         let (text, commands) = next_steps::after_failed_rebuild(args, status);
         return Err(Failure::new(Code::Damaged, format!("node stopped: {reason}")).steps(&text, commands));
     }
-    from_stop_reason(reason, node.fatal_error(), args, || next_steps::replace_restored(args, status))
+    let fatal = node.fatal_error();
+    let outcome = from_stop_reason(reason, fatal, args, || next_steps::replace_restored(args, status));
+    if let (Err(failure), Some(Fatal::LostLog { .. }), Some(directory)) = (&outcome, fatal, args.directory()) {
+        lost_writes::record(directory, failure);
+    }
+    outcome
 }
 
 #[cfg(test)]
