@@ -160,7 +160,8 @@ pub(crate) enum Command {
     Status,
     /// Check that the cluster has a quorum
     ///
-    /// Exits with 0 if a linearizable read succeeds within --timeout, and with 69 otherwise.
+    /// Exits with 0 if a linearizable read succeeds within --timeout, with 69 if it times out, and with 77 if it needs
+    /// credentials.
     Health,
     /// Live view of roles, log positions and throughput
     ///

@@ -125,7 +125,7 @@ impl From<Error> for Failure {
                 failure.hint("The write may have been applied: read the key before retrying.")
             }
             Error::SnapshotGone(_) => failure.hint(
-                "Retry, or use `coracle scan --consistency stale`, which does not need a snapshot.",
+                "With --revision, choose one that `coracle history` lists as readable. Otherwise retry, or use `coracle scan --consistency stale`, which does not need a snapshot.",
             ),
             Error::Unauthenticated(_) => failure.hint(
                 "Authenticate with --credentials (a file containing a token or USER:PASSWORD) or --tls-cert, and pass --tls-ca if the nodes use TLS. If all credentials are lost, see `coracle user recover --help`.",
