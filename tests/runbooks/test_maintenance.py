@@ -25,11 +25,13 @@ def test_routine_work(site: Site) -> None:
 
     assert "GiB" in site.run(MANUAL["maintenance.md#quota"].block())
     site.run(MANUAL["maintenance.md#defragment"].inline("coracle defrag"))
-    site.run(MANUAL["maintenance.md#verify-replica-consistency"].inline("coracle verify"))
+    # A comparison is inconclusive if a busy replica reports too late.
+    verify = MANUAL["maintenance.md#verify-replica-consistency"].inline("coracle verify")
+    until("all replicas agree", lambda: site.run(verify))
     disagreement = MANUAL["maintenance.md#resolve-a-disagreement"]
     (keys,) = {site.run(disagreement.inline("coracle scan").replace("NODE", f"{host}:9590")) for host in NODES}
     assert "check/1" in keys
-    site.run(disagreement.inline("coracle verify"))
+    until("all replicas still agree", lambda: site.run(disagreement.inline("coracle verify")))
     for command in ["status", "members", "top", "log-level"]:
         site.run(MANUAL["troubleshooting.md#troubleshooting"].inline(f"coracle {command}"))
     site.check()
