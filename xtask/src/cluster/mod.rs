@@ -111,7 +111,7 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         Some(binary) => binary.canonicalize().with_context(|| format!("could not find {}", binary.display()))?,
         None => {
             println!("building coracle");
-            build_binary("coracle-server", "coracle", "dev")?
+            build_binary("coracle-server", "coracle", "demo")?
         }
     };
     let is_interactive = !options.smoke && io::stdout().is_terminal();
