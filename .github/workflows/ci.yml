@@ -109,6 +109,7 @@ jobs:
       - run: docker compose --file packaging/compose/compose.yaml config --quiet
       - run: cargo build --locked --package coracle-server
       - run: cargo xtask dist --binary target/debug/coracle
+      - run: sudo python3 -B tests/runbooks/run.py target/debug/coracle
       - run: sudo python3 -B tests/packaging/compose.py target/debug/coracle
       - run: sudo python3 -B tests/packaging/chart.py target/debug/coracle
 

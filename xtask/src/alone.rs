@@ -15,7 +15,7 @@ use crate::process::{cargo, metadata_of, root, step};
 pub(crate) const SHARED: &str = "coracle-dependencies";
 
 /// Options of `cargo xtask check-alone`.
-#[derive(Args)]
+#[derive(Args, Default)]
 pub(crate) struct Options {
     /// Build dependencies with only the features that each crate enables. Slow, but finds more missing features
     #[arg(long)]

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 
 use crate::{
-    examples,
+    alone, examples,
     process::{root, shown, stdout_of},
     released::Release,
     semver,
@@ -113,6 +113,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
     println!("== building all programs");
     let built = test::build()?;
+    alone::run(&alone::Options::default())?;
     let mut released = Vec::new();
     let has_history = Release::value_variants().iter().all(|release| release.is_in_history());
     if has_history {
