@@ -49,8 +49,8 @@ fn select(members: &[pb::Member], names: &Names, wanted: &str) -> Outcome<u64> {
     let found: Vec<u64> = members.iter().map(|member| member.node_id).filter(matches).collect();
     let is_hex = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
     // Beside `db2`, `db1` is more likely the name of a member that has left than the start of another one's ID.
-    // Longer names, such as container IDs, are unlikely to match by chance.
-    let looks_like_name = wanted.len() <= 4 && names.values().any(|name| name.len() == wanted.len() && is_hex(name));
+    // Longer names are unlikely to match by chance.
+    let looks_like_name = wanted.len() <= 3 && names.values().any(|name| name.len() == wanted.len() && is_hex(name));
     match found[..] {
         [node] if looks_like_name && !names.get(&node).is_some_and(|name| name.eq_ignore_ascii_case(wanted)) => {
             Err(Failure::new(Code::Usage, format!("no member is named {wanted}, although an ID starts with it"))
