@@ -44,6 +44,7 @@ fn restored_node_stops_and_returns_after_the_printed_steps() {
     assert!(log.contains("the log lost acknowledged entries") && !log.contains("Restart the node"), "{log}");
     // A supervisor's restart fails before the node can vote, and repeats the steps.
     let again = coracle(cluster.nodes[restored].arguments()).expect(65).stderr_has(&["lost-writes"]).stderr;
+    assert!(coracle(["doctor", data.to_str().unwrap()]).expect(65).stdout.contains("has lost writes"));
     let endpoints = cluster.endpoints();
     next_steps::follow(&mut cluster.nodes[restored], &again, &endpoints);
     assert_ne!(cluster.id(restored), old);

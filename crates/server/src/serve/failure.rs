@@ -1,6 +1,6 @@
 //! Exit codes and messages for nodes that do not start, or that stop on their own.
 
-use std::{io, net::SocketAddr};
+use std::{io, net::SocketAddr, path::Path};
 
 use coracle::{
     BuildError, Configuration, FoundingRefusal, JoinRefusal, Node, StartError, StopReason,
@@ -8,10 +8,11 @@ use coracle::{
 };
 
 use super::{
-    lost_writes,
     next_steps::{self, Steps},
+    notify,
 };
 use crate::{
+    commands::recovery::lost_writes,
     common::{
         exit::{Code, Failure, Outcome, start_code},
         quote::{holder, quote},
@@ -74,6 +75,18 @@ pub(super) fn from_listen_error(
     failure.steps(text, [args.written.command(&["api", "advertise_api"], &options)])
 }
 
+/// Returns the exit code after losing acknowledged writes. After [`Code::Damaged`], systemd would keep restarting.
+fn lost_writes_code() -> Code {
+    if notify::is_managed() { Code::Refused } else { Code::Damaged }
+}
+
+/// Rejects the start of a node that has lost acknowledged writes, because it must not vote again.
+pub(super) fn check_lost_writes(directory: &Path) -> Outcome {
+    let Some(earlier) = lost_writes::recorded(directory)? else { return Ok(()) };
+    let text = format!("this node must not restart, as recorded in {}", directory.join(lost_writes::FILE).display());
+    Err(Failure::new(lost_writes_code(), text).hint(earlier))
+}
+
 /// Returns the failure for a node that has stopped. `replacement` returns the steps for a node whose data is older than
 /// what it has acknowledged.
 fn from_stop_reason(
@@ -85,7 +98,7 @@ fn from_stop_reason(
     let code = match reason {
         StopReason::Shutdown => return Ok(()),
         StopReason::Storage(_) => Code::Io,
-        StopReason::Damaged(_) if matches!(fatal, Some(Fatal::LostLog { .. })) => lost_writes::code(),
+        StopReason::Damaged(_) if matches!(fatal, Some(Fatal::LostLog { .. })) => lost_writes_code(),
         StopReason::Damaged(_) => Code::Damaged,
         _ => Code::Internal,
     };
@@ -114,14 +127,18 @@ fn from_stop_reason(
 
 /// Returns the failure for a node that has stopped, unless it was shut down.
 pub(crate) fn from_stopped_node(reason: &StopReason, args: &ServeArgs, node: &Node) -> Outcome {
-    let status = &node.status();
-    if matches!(reason, StopReason::Damaged(_)) && status.is_state_behind && status.damaged_entries == 0 {
+    let (status, fatal) = (&node.status(), node.fatal_error());
+    let has_lost_writes = matches!(fatal, Some(Fatal::LostLog { .. }));
+    if matches!(reason, StopReason::Damaged(_))
+        && !has_lost_writes
+        && status.is_state_behind
+        && status.damaged_entries == 0
+    {
         let (text, commands) = next_steps::after_failed_rebuild(args, status);
         return Err(Failure::new(Code::Damaged, format!("node stopped: {reason}")).steps(&text, commands));
     }
-    let fatal = node.fatal_error();
     let outcome = from_stop_reason(reason, fatal, args, || next_steps::replace_restored(args, status));
-    if let (Err(failure), Some(Fatal::LostLog { .. }), Some(directory)) = (&outcome, fatal, args.directory()) {
+    if has_lost_writes && let (Err(failure), Some(directory)) = (&outcome, args.directory()) {
         lost_writes::record(directory, failure);
     }
     outcome

@@ -4,7 +4,6 @@ pub(crate) mod args;
 mod check;
 mod failure;
 pub(crate) mod log;
-mod lost_writes;
 mod mistyped;
 mod next_steps;
 mod notify;
@@ -48,7 +47,7 @@ type Reload = fn() -> Result<(), String>;
 pub(crate) async fn run(cluster: &ClusterArgs, args: ServeArgs, reload: Reload) -> Outcome {
     check::plaintext(&args)?;
     args.directory().map_or(Ok(()), recovery::check_start)?;
-    args.directory().map_or(Ok(()), lost_writes::check_start)?;
+    args.directory().map_or(Ok(()), failure::check_lost_writes)?;
     let log_entries_kept = check::log_entries_kept(&args)?;
     let name = args.name.clone().unwrap_or_else(name::of_host);
     log::start(&args.log_level, args.log_format, &name).map_err(|reason| {

@@ -183,7 +183,7 @@ fn replace(args: &ServeArgs, member: NodeId, endpoints: Option<&str>, join: &str
 pub(super) fn replace_restored(args: &ServeArgs, status: &NodeStatus) -> Steps {
     let (place, commands) = replace_member(args, status);
     let text = format!(
-        "The node has lost writes that it acknowledged, for example because its disk was restored from a backup. Its data is no longer usable, and a restart would fail again. Replace the node{place}:"
+        "The node has lost writes that it acknowledged, for example because its disk was restored from a backup. Its data is no longer usable, and a restart would fail again. If the other members have no quorum without it, run `coracle recover` on the most up-to-date one. Otherwise, replace the node{place}:"
     );
     (text, commands)
 }

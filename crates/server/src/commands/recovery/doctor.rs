@@ -14,7 +14,7 @@ use coracle::{
 use serde_json::{Value as Json, json};
 
 use super::{
-    as_json, describe, open,
+    as_json, describe, lost_writes, open,
     source::{directory, read},
     warn_of_other_groups,
 };
@@ -70,7 +70,12 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> Outcome {
     warn_of_other_groups(&node);
     let data = node.backup().and_then(|backup| read(backup, None, |_| Ok(())).map_err(RecoveryError::from));
     let free = coracle::storage::files::disk_space(path).ok().map(|disk| disk.free_bytes);
-    let mut problems = problems(&Known { node: &node, url: &url, path }, data.as_ref().err());
+    let known = Known { node: &node, url: &url, path };
+    let mut problems = problems(&known, data.as_ref().err());
+    if lost_writes::recorded(path)?.is_some() {
+        let text = "this node has lost writes that it acknowledged".to_owned();
+        problems.push(Problem { text, step: "Replace the node:", commands: known.replace() });
+    }
     if let Some(free) = free.filter(|free| *free < FREE_BYTES_MIN) {
         problems.push(Problem {
             text: format!("low disk space: only {} free", ByteSize(free)),

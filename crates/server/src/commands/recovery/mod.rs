@@ -6,6 +6,7 @@ mod exchange;
 mod import;
 mod interrupted;
 mod load;
+pub(crate) mod lost_writes;
 mod mount_point;
 mod origin;
 mod recover;
@@ -13,7 +14,8 @@ mod restore;
 mod source;
 
 use std::{
-    fs, io,
+    fs,
+    io::{self, Write},
     os::unix::{self, fs::MetadataExt},
     path::Path,
     time::{SystemTime, UNIX_EPOCH},
@@ -23,7 +25,7 @@ use clap::Args;
 use coracle::{
     BuildError, RecoveryError, StoppedNode, StorageUrl, StoreOptions,
     level::{Revision, machine::BackupSummary},
-    storage::StorageError,
+    storage::{StorageError, files},
 };
 use serde_json::{Value as Json, json};
 use tokio::task;
@@ -121,6 +123,15 @@ fn give_to_owner(new: &Path, existing: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Durably writes a small file whose presence records a fact about the data directory.
+fn write_marker(directory: &Path, name: &str, text: &str) -> Result<(), StorageError> {
+    let path = directory.join(name);
+    let file = files::private_file().truncate(true).open(&path);
+    let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
+    written.map_err(files::io("write", &path))?;
+    files::sync_dir(directory)
 }
 
 fn describe(backup: &BackupSummary) -> String {

@@ -1,21 +1,16 @@
 //! Records that a data directory was restored or recovered, and from which cluster.
 
-use std::{fs, io::Write, path::Path};
+use std::{fs, path::Path};
 
-use coracle::{
-    core::ClusterId,
-    storage::{Result, files},
-};
+use coracle::{core::ClusterId, storage::Result};
+
+use super::write_marker;
 
 const FILE: &str = "recovered-from";
 
 /// Marks a new cluster's directory. `former` is the cluster that a recovery replaced.
 pub(super) fn record(directory: &Path, former: Option<ClusterId>) -> Result<()> {
-    let (path, text) = (directory.join(FILE), former.map(|cluster| format!("{cluster}\n")).unwrap_or_default());
-    let file = files::private_file().truncate(true).open(&path);
-    let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
-    written.map_err(files::io("write", &path))?;
-    files::sync_dir(directory)
+    write_marker(directory, FILE, &former.map(|cluster| format!("{cluster}\n")).unwrap_or_default())
 }
 
 pub(crate) fn is_restored(directory: &Path) -> bool {
