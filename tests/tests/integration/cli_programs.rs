@@ -44,6 +44,7 @@ fn leader_that_loses_its_lease_is_stopped() {
     cluster.cli(&["elect", "chair", "me", "--ttl", "3s", "--", "sh", "-c", &script]).expect(3).stderr_has(&["lost"]);
 }
 
+#[cfg(target_os = "linux")]
 #[test]
 fn descendant_that_ignores_sigterm_is_killed_with_a_lost_lock() {
     let cluster = start();
@@ -60,6 +61,14 @@ fn lock_is_held_for_the_orphans_of_a_killed_command() {
     let contend = format!("{} lock job --no-wait -- true; echo $?", inner(&cluster));
     let script = format!("(kill -9 $$; while kill -0 $$; do :; done; {contend}; {contend}); true");
     assert_eq!(cluster.cli(&["lock", "job", "--", "sh", "-c", &script]).expect(137).stdout, "3\n3\n");
+}
+
+#[test]
+fn daemon_of_a_failed_command_does_not_hold_the_lock() {
+    let cluster = start();
+    // The daemon ends only after `coracle lock` has exited.
+    let script = "(while kill -0 $PPID; do sleep 0.1; done) >/dev/null 2>&1 & exit 255";
+    cluster.cli(&["lock", "job", "--", "sh", "-c", script]).expect(255);
 }
 
 #[test]

@@ -27,7 +27,7 @@ const GRACE: Duration = Duration::from_secs(2);
 
 const HELP: &str = "\
 COMMAND receives the fencing token in CORACLE_FENCING_TOKEN, and its exit code becomes this command's.
-If the lease is lost, COMMAND and its descendants receive SIGTERM, and SIGKILL two seconds later.
+If the lease is lost, COMMAND and, on Linux, all its descendants receive SIGTERM, and SIGKILL two seconds later.
 The exit code is then 3.
 Without a COMMAND, the token is printed, and the lock or leadership is held until you press Ctrl-C.
 

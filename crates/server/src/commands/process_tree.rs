@@ -52,10 +52,14 @@ impl ProcessTree {
     pub(super) async fn wait(&self) -> io::Result<ExitStatus> {
         let command = self.command;
         let status = spawn_blocking(move || reap_until(command)).await.map_err(io::Error::other)??;
-        // A signal to the whole process group can end the command before this process handles its own copy.
-        let is_interrupted = status.code().is_none_or(|code| code > 128) || self.is_signaled.load(Ordering::Relaxed);
-        while is_interrupted && !descendants(&self.inherited).is_empty() {
+        // A shell reports a child's SIGHUP, SIGINT, SIGQUIT, SIGKILL or SIGTERM as 128 plus the signal.
+        let is_killed = matches!(status.code(), None | Some(129 | 130 | 131 | 137 | 143));
+        while !descendants(&self.inherited).is_empty() {
+            // A signal to the whole process group can end the command before this process handles its own copy.
             sleep(POLL_INTERVAL).await;
+            if !is_killed && !self.is_signaled.load(Ordering::Relaxed) {
+                break;
+            }
         }
         Ok(status)
     }
