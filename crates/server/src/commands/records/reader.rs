@@ -194,7 +194,7 @@ impl<R: Read> Records<R> {
             if let Some(name) = &fields.ignored_ttl
                 && self.warnings.len() < WARNINGS_MAX
             {
-                self.warnings.entry(format!("\"{name}\" {IGNORED_TTL}")).or_insert(*number);
+                self.warnings.entry(format!("{} {IGNORED_TTL}", quoted(name))).or_insert(*number);
             }
         }
         Ok(line.map(|(number, fields)| Line { number, record: fields.map(|fields| fields.into_record(is_literal)) }))
@@ -215,7 +215,8 @@ fn has_doubtful_escape(text: &str) -> bool {
     let is_absolute_path = has_plain_backslash
         && matches!(text.as_bytes(), [b'A'..=b'Z' | b'a'..=b'z', b':', b'\\', ..] | [b'\\', b'\\', ..]);
     // Binary data usually has several escapes or control characters, unlike `bin\x86\Debug`.
-    let is_relative_path = (has_plain_backslash || text.contains(r"\x86"))
+    let has_x86_folder = text.find(r"\x86").is_some_and(|at| at >= 2);
+    let is_relative_path = (has_plain_backslash || has_x86_folder)
         && !text.starts_with(r"\x")
         && escapes().flatten().count() == 1
         && !text.contains(char::is_control);
@@ -262,7 +263,10 @@ fn is_ttl_name(name: &str) -> bool {
 /// Parses a line of NDJSON.
 fn parse_object(line: &[u8]) -> serde_json::Result<Fields> {
     let mut fields: Fields = serde_json::from_slice(line)?;
-    if fields.ttl_ms.is_none() {
+    // A line as short as `coracle dump` writes it has no room for another field, and is not parsed twice.
+    let is_minimal =
+        line.trim_ascii().len() <= r#"{"key":"","value":""}"#.len() + fields.key.len() + fields.value.len();
+    if fields.ttl_ms.is_none() && !is_minimal {
         let all: BTreeMap<String, Option<IgnoredAny>> = serde_json::from_slice(line).unwrap_or_default();
         let found = all.into_iter().find(|(name, value)| value.is_some() && is_ttl_name(name));
         fields.ignored_ttl = found.map(|(name, _)| name);
@@ -286,10 +290,17 @@ fn millis(text: &str) -> Result<u64, String> {
         let is_clear = !matches!(marks[..], ['.' | ',']) && marks.iter().all(|mark| *mark == marks[0]);
         groups.concat().parse::<u64>().ok().filter(|_| is_clear)
     } else {
-        let number = text.replace(',', ".").parse::<f64>().ok();
+        // `30,0000` is more likely a mistyped group than 30.
+        let is_mistyped = text.split_once(',').is_some_and(|(_, rest)| rest.len() > 2 && !rest.contains(['e', 'E']));
+        let number = text.replace(',', ".").parse::<f64>().ok().filter(|_| !is_mistyped);
         number.filter(|it| it.fract() == 0.0 && (0.0..1e15).contains(it)).map(|number| number as u64)
     };
-    number.ok_or_else(|| format!("invalid {TTL} \"{text:.40}\": expected milliseconds as plain digits, such as 5000"))
+    number.ok_or_else(|| format!("invalid {TTL} {}: expected milliseconds as plain digits, such as 5000", quoted(text)))
+}
+
+/// Returns the start of a text from the file, escaped for a message.
+fn quoted(text: &str) -> String {
+    format!("{:?}", format!("{text:.40}"))
 }
 
 impl Fields {

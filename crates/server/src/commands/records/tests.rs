@@ -207,7 +207,7 @@ fn windows_path_causes_a_warning_unless_it_was_dumped() {
             assert_eq!(warnings(&format!("{head}{}", line(format, &record))), "", "{path}");
         }
     }
-    for binary in [r"\x86", r"a\x86\xff", r"caf\xe9", r"a\b\x0a"] {
+    for binary in [r"\x86", r"A\x86", r"a\x86\xff", r"caf\xe9", r"a\b\x0a"] {
         assert_eq!(warnings(&format!("key,value\na,{binary}\n")), "", "{binary}");
     }
 }
@@ -232,7 +232,7 @@ fn ttl_is_accepted_in_any_unambiguous_number_format() {
         let lines = read(file(ttl).as_bytes(), "").unwrap();
         assert_eq!(lines[0].1.as_ref().unwrap().ttl, Some(Duration::from_secs(3600)), "{ttl}");
     }
-    for ttl in ["5.000", "5,000", "3,600.000", "3 600,000", "1.5", "1,2,3", "-1", "nan", "5 s"] {
+    for ttl in ["5.000", "5,000", "3,600.000", "3 600,000", "1.5", "1,2,3", "30,0000", "-1", "nan", "5 s"] {
         let (lines, reasons) = rejections(&file(ttl), "");
         assert!(lines == [2] && reasons.contains(&format!("\"{ttl}\"")), "{ttl}: {reasons}");
     }
