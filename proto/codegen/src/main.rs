@@ -27,6 +27,10 @@ struct Interface {
 /// Messages whose oneofs were exhaustive in version 0.1.0, and so can never gain a variant.
 const EXHAUSTIVE: [&str; 4] = ["Op", "Call", "Answer", "Error"];
 
+/// Messages that need `Eq` and `Hash`, which prost does not derive for anything that contains a list of messages.
+/// Version 0.1.1 has both for the first two, which contain the others.
+const HASHABLE: [&str; 4] = ["Step", "StepResult", "Transaction", "RangePage"];
+
 const INTERFACES: [Interface; 3] = [
     Interface {
         code: "crates/proto/src/pb/client.rs",
@@ -89,6 +93,9 @@ impl Interface {
         for message in open.flat_map(|file| &file.message_type).filter(|message| !EXHAUSTIVE.contains(&message.name()))
         {
             builder = builder.enum_attribute(format!(".coracle.v1.{}", message.name()), "#[non_exhaustive]");
+        }
+        for message in HASHABLE {
+            builder = builder.type_attribute(format!(".coracle.v1.{message}"), "#[derive(Eq, Hash)]");
         }
         let has_services = self.packages.is_empty();
         let builder = builder.build_client(has_services).build_server(has_services).build_transport(self.connects);

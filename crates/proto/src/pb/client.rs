@@ -213,6 +213,7 @@ pub struct RevisionRange {
     pub max: ::core::option::Option<u64>,
 }
 /// The result of a `RangeQuery`.
+#[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RangePage {
     /// The records, in the query's order.
@@ -382,6 +383,7 @@ pub struct TransactResponse {
     pub results: ::prost::alloc::vec::Vec<StepResult>,
 }
 /// An if-then-else transaction, applied atomically as one log entry.
+#[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Transaction {
     /// Checked before any step runs.
@@ -485,6 +487,7 @@ pub struct RangeRevision {
     pub revision: u64,
 }
 /// An operation in a transaction.
+#[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Step {
     /// What to do.
@@ -494,6 +497,7 @@ pub struct Step {
 /// Nested message and enum types in `Step`.
 pub mod step {
     /// What to do.
+    #[derive(Eq, Hash)]
     #[non_exhaustive]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Step {
@@ -571,6 +575,7 @@ pub struct ClearStep {
     pub reverse: bool,
 }
 /// The result of a step.
+#[derive(Eq, Hash)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StepResult {
     /// The variant depends on the step.
@@ -580,6 +585,7 @@ pub struct StepResult {
 /// Nested message and enum types in `StepResult`.
 pub mod step_result {
     /// The variant depends on the step.
+    #[derive(Eq, Hash)]
     #[non_exhaustive]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum StepResult {
