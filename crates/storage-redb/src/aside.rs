@@ -3,6 +3,7 @@
 //! A damaged database may be the last copy of something, so setting one aside never deletes another.
 
 use std::{
+    fs,
     ops::Bound,
     path::{Path, PathBuf},
     sync::Arc,
@@ -17,6 +18,7 @@ use crate::{
     disk::FileSystem,
     engine::{Engine, damaged_path},
     kv::RedbKv,
+    values,
 };
 
 /// Maximum number of numbered files of each kind.
@@ -43,10 +45,15 @@ pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<
     if files::exists(&kept)? {
         kept = path.with_extension("aside.newest");
         if files::exists(&kept)? {
-            files::rename(&kept, &unused(path, "aside")?)?;
+            rename(&kept, &kept, &unused(path, "aside")?)?;
         }
     }
-    files::rename(damaged, &kept)?;
+    // An older engine's directory has no value log.
+    if damaged.is_dir() {
+        files::rename(damaged, &kept)?
+    } else {
+        rename(path, damaged, &kept)?
+    }
     tracing::warn!(error = reason, kept = %kept.display(), "set damaged key-value data aside; rebuilding the state from snapshots, the log and other nodes");
     Ok(())
 }
@@ -80,7 +87,7 @@ fn export(kv: &RedbKv, group: GroupId, to: &Path) -> Result<()> {
 }
 
 fn rename_diverged(from: &Path, kept: &Path, reason: &str) -> Result<()> {
-    files::rename(from, kept)?;
+    rename(from, from, kept)?;
     tracing::warn!(reason, kept = %kept.display(), "set key-value data aside; delete the file when you no longer need it");
     Ok(())
 }
@@ -95,7 +102,7 @@ pub(crate) fn delete_diverged(path: &Path, group: GroupId) -> Result<()> {
     for kept in numbered(path, "diverged").filter(|kept| kept.is_file()) {
         match is_own(&kept) {
             Ok(true) => {
-                files::remove(&kept)?;
+                remove(&kept)?;
                 let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
                 files::sync_dir(dir.unwrap_or(Path::new(".")))?;
             }
@@ -113,7 +120,32 @@ pub(crate) fn has_superseded(path: &Path) -> bool {
 
 /// Deletes the numbered damaged databases. The first and the newest stay.
 pub(crate) fn delete_superseded(path: &Path) -> Result<()> {
-    numbered(path, "aside").try_for_each(|old| files::remove(&old))
+    numbered(path, "aside").try_for_each(|old| remove(&old))
+}
+
+/// Renames the database file `from`, and the value log that it had under the name `original`.
+///
+/// The value log goes first. After a crash in between, the database is found damaged and set aside again, whereas a new
+/// database would delete a value log that was left behind.
+fn rename(original: &Path, from: &Path, to: &Path) -> Result<()> {
+    if files::exists(&values::directory(original))? {
+        remove_values(to)?;
+        files::rename(&values::directory(original), &values::directory(to))?;
+    }
+    files::rename(from, to)
+}
+
+/// Deletes a database file and its value log.
+fn remove(path: &Path) -> Result<()> {
+    remove_values(path).and_then(|()| files::remove(path))
+}
+
+fn remove_values(database: &Path) -> Result<()> {
+    let directory = values::directory(database);
+    if files::exists(&directory)? {
+        fs::remove_dir_all(&directory).map_err(files::io("delete", &directory))?;
+    }
+    Ok(())
 }
 
 fn numbered(path: &Path, kind: &str) -> impl Iterator<Item = PathBuf> {

@@ -5,17 +5,23 @@ use std::{ops::Bound, sync::OnceLock};
 use coracle_core::Index;
 use coracle_storage::Rows;
 
-use crate::filter::{Filter, KeyHash};
+use crate::{
+    filter::{Filter, KeyHash},
+    row::{Changed, Pointer, Stored},
+    values::{LARGE_BYTES, Segments},
+};
 
 /// Approximate memory overhead of a row.
 const ROW_BYTES: usize = 32;
 /// Last byte of a row with a value. The value lies before it.
 const PRESENT: u8 = 1;
+/// Last byte of a row with a pointer.
+const POINTER: u8 = 2;
 /// Only byte of a row for a deleted key.
 const DELETED: u8 = 0;
 
 /// Changed rows, including deleted ones, and the index of the last batch.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Changes {
     rows: Rows,
     size: Size,
@@ -24,6 +30,8 @@ pub(crate) struct Changes {
     filter: OnceLock<Filter>,
     /// Buffer for encoding a row, kept to reuse its memory.
     row: Vec<u8>,
+    /// The segments that its pointers reference.
+    pub(crate) segments: Segments,
 }
 
 #[derive(Debug, Default)]
@@ -31,6 +39,9 @@ struct Size {
     rows: usize,
     bytes: usize,
     deletes: usize,
+    has_large: bool,
+    /// Size of the values that pointers reference.
+    separated: u64,
 }
 
 impl Changes {
@@ -58,13 +69,23 @@ impl Changes {
         self.size.deletes
     }
 
+    /// Returns whether a value was large enough for the value log, even if it has been replaced since.
+    pub(crate) fn has_large_values(&self) -> bool {
+        self.size.has_large
+    }
+
+    /// Returns the size of the values that are in the value log.
+    pub(crate) fn separated_bytes(&self) -> u64 {
+        self.size.separated
+    }
+
     /// Returns the number of changed keys.
     pub(crate) fn rows(&self) -> usize {
         self.size.rows
     }
 
     /// Returns the changed value of a key, `Some(None)` if the key was deleted, and `None` if it did not change.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Stored<'_>>> {
         self.rows.get(key).map(value)
     }
 
@@ -80,9 +101,19 @@ impl Changes {
 
     /// Sets a key, or deletes it if `value` is `None`.
     pub(crate) fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
+        self.store(key, value.map(Stored::Inline));
+    }
+
+    /// Like [`Changes::set`], but also accepts a pointer.
+    pub(crate) fn store(&mut self, key: &[u8], value: Option<Stored<'_>>) {
         self.row.clear();
         match value {
-            Some(value) => {
+            Some(Stored::Pointer(pointer)) => {
+                self.row.extend_from_slice(&pointer.to_bytes());
+                self.row.push(POINTER);
+                self.size.separated += u64::from(pointer.len);
+            }
+            Some(Stored::Inline(value)) => {
                 self.row.extend_from_slice(value);
                 self.row.push(PRESENT);
             }
@@ -100,7 +131,7 @@ impl Changes {
     pub(crate) fn update(
         &mut self,
         key: &[u8],
-        make: impl FnOnce(Option<Option<&[u8]>>, &mut Vec<u8>) -> bool,
+        make: impl FnOnce(Option<Option<Stored<'_>>>, &mut Vec<u8>) -> bool,
     ) -> bool {
         let Changes { rows, size, row, .. } = self;
         row.clear();
@@ -119,20 +150,21 @@ impl Changes {
         &'a self,
         from: Bound<&'a [u8]>,
         to: Bound<&'a [u8]>,
-    ) -> impl DoubleEndedIterator<Item = (&'a [u8], Option<&'a [u8]>)> {
+    ) -> impl DoubleEndedIterator<Item = Changed<'a>> {
         self.rows.range(from, to).map(|(key, row)| (key, value(row)))
     }
 
     /// Returns all changed keys.
-    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&[u8], Option<&[u8]>)> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = Changed<'_>> {
         self.range(Bound::Unbounded, Bound::Unbounded)
     }
 }
 
 /// Returns the value in a row, or `None` if the key was deleted.
-fn value(row: &[u8]) -> Option<&[u8]> {
+fn value(row: &[u8]) -> Option<Stored<'_>> {
     match row.split_last() {
-        Some((&PRESENT, value)) => Some(value),
+        Some((&PRESENT, value)) => Some(Stored::Inline(value)),
+        Some((&POINTER, pointer)) => Pointer::from_bytes(pointer).map(Stored::Pointer),
         _ => None,
     }
 }
@@ -140,6 +172,7 @@ fn value(row: &[u8]) -> Option<&[u8]> {
 impl Size {
     fn count(&mut self, key: &[u8], old: Option<&[u8]>, new: &[u8]) {
         self.rows += usize::from(old.is_none());
+        self.has_large |= new.len() > LARGE_BYTES;
         self.deletes += usize::from(new == [DELETED]);
         self.bytes = match old {
             Some(old) => self.bytes + new.len() - old.len(),
@@ -158,8 +191,11 @@ mod tests {
         changes.set(b"a", Some(b"1"));
         changes.set(b"b", Some(b""));
         changes.set(b"c", None);
-        assert_eq!(changes.get(b"a"), Some(Some(&b"1"[..])));
-        assert_eq!((changes.get(b"b"), changes.get(b"c"), changes.get(b"d")), (Some(Some(&b""[..])), Some(None), None));
+        assert_eq!(changes.get(b"a"), Some(Some(Stored::Inline(b"1"))));
+        assert_eq!(
+            (changes.get(b"b"), changes.get(b"c"), changes.get(b"d")),
+            (Some(Some(Stored::Inline(b""))), Some(None), None)
+        );
         assert_eq!(changes.iter().count(), 3);
     }
 
@@ -173,7 +209,8 @@ mod tests {
         assert_eq!(changes.bytes(), one + 100);
         assert!(!changes.update(b"a", |_, _| false));
         assert!(changes.update(b"a", |old, new| {
-            new.extend_from_slice(&old.flatten().unwrap_or_default()[..100]);
+            assert_eq!(old, Some(Some(Stored::Inline(&[1; 200]))));
+            new.extend_from_slice(&[1; 100]);
             true
         }));
         assert_eq!(changes.bytes(), one);

@@ -1,8 +1,10 @@
 //! Work of the commit thread: makes full buffers durable, and merges them into the committed rows.
 //!
-//! A small buffer is merged at once, in one transaction. Others go to the [journal](crate::journal) first.
+//! A small buffer is merged at once, in one transaction. Others go to the [journal](crate::journal) first. In both cases,
+//! its large values go to the [value log](crate::values), and only their pointers stay in memory.
 
 use std::{
+    mem,
     ops::Bound,
     sync::Arc,
     time::{Duration, Instant},
@@ -17,7 +19,8 @@ use crate::{
     engine::Shared,
     group::{Group, Layers, MergeProgress},
     journal,
-    scan::Changed,
+    row::{Changed, Stored},
+    transaction::Transaction,
 };
 
 /// Interval of the commit thread's timer.
@@ -32,6 +35,8 @@ const JOURNALED_MAX: usize = 8;
 /// A merge starts when the buffers reach the file size divided by this number. It then changes several rows in most
 /// pages.
 const FILE_DIVISOR: u64 = 8;
+/// The same for the value log. Values that a buffer replaces take up space until its merge.
+const VALUE_LOG_DIVISOR: u64 = 2;
 const PAGE_BYTES: u64 = 4096;
 /// Number of other groups whose changes a blocking flush takes along, on a node with at least as many dirty groups.
 const COMPANIONS: usize = 128;
@@ -54,6 +59,10 @@ pub(crate) struct Pacing {
     pub(crate) copy_bytes: u64,
     /// Maximum size of a deleted group's table that is dropped in one transaction.
     pub(crate) drop_bytes: u64,
+    /// Size at which a segment of a small value log is full.
+    pub(crate) segment_bytes: u64,
+    /// Minimum space that collecting the value log must free.
+    pub(crate) garbage_bytes: u64,
 }
 
 impl Default for Pacing {
@@ -65,6 +74,8 @@ impl Default for Pacing {
             merge_bytes: 2 << 20,
             copy_bytes: 4 << 20,
             drop_bytes: 64 << 20,
+            segment_bytes: 8 << 20,
+            garbage_bytes: 2 << 20,
         }
     }
 }
@@ -101,7 +112,8 @@ impl Shared {
         }
         self.transact("commit the data", |transaction| {
             for Flush { group, buffers, next_chunk } in &mut flushes {
-                for changes in &*buffers {
+                for changes in buffers {
+                    self.separate(transaction, changes)?;
                     match next_chunk {
                         Some(next) => *next = journal::append(transaction, group.id, changes, *next)?,
                         None => transaction.change(group.id, Part::Rows, changes.iter())?,
@@ -116,9 +128,14 @@ impl Shared {
             if let Some(next) = *next_chunk {
                 buffers.iter().for_each(|changes| changes.build_filter());
                 let mut layers = group.lock();
-                let journaled = layers.journaled + buffers.len();
+                let (first, journaled) = (layers.journaled, layers.journaled + buffers.len());
+                // The original buffers are freed after the lock is released.
+                let _whole: Vec<_> = (layers.frozen.range_mut(first..).zip(buffers))
+                    .map(|((whole, _), separated)| mem::replace(whole, separated.clone()))
+                    .collect();
                 layers.mark_durable(journaled);
                 (layers.journaled, layers.journal.end) = (journaled, next);
+                drop(layers);
             }
             group.apply_commit(if next_chunk.is_none() { buffers.len() } else { 0 });
         }
@@ -128,11 +145,32 @@ impl Shared {
         Ok(())
     }
 
+    /// Moves a buffer's large values to the value log, and replaces the buffer with one that has their pointers.
+    fn separate(
+        &self,
+        transaction: &Transaction<'_>,
+        changes: &mut Arc<Changes>,
+    ) -> std::result::Result<(), redb::Error> {
+        if self.has_journal()
+            && changes.has_large_values()
+            && let Some((rows, segments)) = transaction.separate(changes.iter(), self.pacing.segment_bytes)?
+        {
+            let mut separated = Changes::after(changes.applied());
+            rows.into_iter().for_each(|(key, value)| separated.store(key, value));
+            separated.segments = segments;
+            *changes = Arc::new(separated);
+        }
+        Ok(())
+    }
+
     fn plan_flush<'a>(&self, group: &'a Group) -> Option<Flush<'a>> {
         let layers = group.lock();
         let buffers: Vec<_> = layers.frozen.range(layers.journaled..).map(|(changes, _)| changes.clone()).collect();
         let rows: usize = buffers.iter().map(|changes| changes.rows()).sum();
-        let is_small = (rows as u64).min(self.file_bytes() / PAGE_BYTES) <= self.pacing.small_rows() as u64;
+        // The journal holds only pointers to large values, so skipping it saves less.
+        let has_large = buffers.iter().any(|changes| changes.has_large_values());
+        let small_rows = if has_large { self.pacing.merge_rows } else { self.pacing.small_rows() };
+        let is_small = (rows as u64).min(self.file_bytes() / PAGE_BYTES) <= small_rows as u64;
         // After a crash, older changes in the journal would hide newer ones in the rows.
         let is_journaled = layers.journaled > 0 || (self.has_journal() && !is_small);
         (!buffers.is_empty()).then(|| Flush { group, buffers, next_chunk: is_journaled.then_some(layers.journal.end) })
@@ -164,8 +202,10 @@ impl Shared {
     }
 
     fn is_merge_due(&self, layers: &Layers) -> bool {
-        let bytes_max = (self.file_bytes() / FILE_DIVISOR).min(self.buffer_bytes() as u64);
-        let is_large = layers.frozen_bytes(0..layers.journaled) as u64 >= bytes_max;
+        let bytes = layers.frozen_bytes(0..layers.journaled);
+        let separated: u64 = layers.frozen.range(..layers.journaled).map(|(it, _)| it.separated_bytes()).sum();
+        let bytes_max = self.file_bytes() / FILE_DIVISOR + self.database.values.bytes() / VALUE_LOG_DIVISOR;
+        let is_large = bytes >= self.buffer_bytes() || bytes as u64 + separated >= bytes_max;
         layers.journaled > 0 && (layers.is_merge_due || layers.journaled >= JOURNALED_MAX || is_large)
     }
 
@@ -189,7 +229,7 @@ impl Shared {
                 if rows.len() >= self.pacing.merge_rows || bytes >= self.pacing.merge_bytes {
                     return (rows, false);
                 }
-                bytes += key.len() + value.map_or(0, <[u8]>::len);
+                bytes += key.len() + value.map_or(0, Stored::len);
                 rows.push((key, value));
             }
             *read += 1;

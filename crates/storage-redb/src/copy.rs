@@ -65,16 +65,16 @@ impl FileCopy {
             return;
         }
         self.run(|transaction, usage| {
-            let (mut table, bytes) = (transaction.open_table(TableDefinition::new(name))?, usage.table(name));
+            let mut table = transaction.open_table(TableDefinition::new(name))?;
             let rows = rows.iter().map(|(key, row)| (&key[..], row.as_deref()));
-            write_rows(&mut table, bytes, rows, |_, encoded, row| encoded.clone_into(row))
+            write_rows(&mut table, &mut usage.tally(name), rows, |_, encoded, row| encoded.clone_into(row))
         });
     }
 
     /// Deletes a table.
     pub(crate) fn clear(&mut self, name: &str) {
         self.run(|transaction, usage| {
-            *usage.table(name) = 0;
+            usage.clear(name);
             Ok(transaction.delete_table(TableDefinition::<&[u8], &[u8]>::new(name)).map(drop)?)
         });
     }

@@ -25,21 +25,22 @@ use crate::{
     copy::FileCopy,
     device::{Backing, Device, Space, is_damage},
     disk::{Disk, with_suffix},
-    pack::write_rows,
     reader::Commit,
+    references::pointers,
     rewrite::COPY_SUFFIX,
+    row::{self, Stored},
+    transaction::Transaction,
     usage::Usage,
+    values::{Segments, ValueLog},
 };
 
 /// Applied index of each group, with a checksum.
 pub(crate) const GROUPS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("groups");
 /// Version of the tables and rows, under the key `format`.
-const METADATA: TableDefinition<'_, &str, u64> = TableDefinition::new("coracle");
+pub(crate) const METADATA: TableDefinition<'_, &str, u64> = TableDefinition::new("coracle");
 const FORMAT: u64 = 1;
-/// Size of the CRC-32 of key and value at the end of a row.
-const CHECKSUM_BYTES: usize = 4;
-/// Number of changes that are passed to a copy of the database at once.
-const REPEATED_ROWS: usize = 256;
+/// Version of a database that may reference a [value log](crate::values).
+pub(crate) const FORMAT_WITH_VALUE_LOG: u64 = 2;
 /// A file without page checksums is verified in full at each start, up to this size.
 const VERIFIED_BYTES_MAX: u64 = 256 << 20;
 
@@ -47,6 +48,7 @@ const VERIFIED_BYTES_MAX: u64 = 256 << 20;
 pub(crate) struct Table {
     rows: ReadOnlyTable<&'static [u8], &'static [u8]>,
     _file: Arc<OpenFile>,
+    _segments: Segments,
 }
 
 impl Deref for Table {
@@ -98,6 +100,7 @@ pub(crate) struct Database {
     cache_bytes: usize,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) space: Arc<Space>,
+    pub(crate) values: ValueLog,
     file: Mutex<Arc<OpenFile>>,
     /// Replaced files that readers still use.
     replaced: Mutex<Vec<Arc<OpenFile>>>,
@@ -114,6 +117,8 @@ pub(crate) struct Writer {
     pub(crate) usage: Usage,
     /// The copy that is being filled, if any.
     pub(crate) copy: Option<FileCopy>,
+    /// `false` once a failed transaction has taken the reference counts with it.
+    is_intact: bool,
 }
 
 /// An instance of redb. Views and tables keep it open.
@@ -164,11 +169,16 @@ impl Database {
         let (space, mut builder) = (Arc::default(), Redb::builder());
         builder.set_cache_size(cache_bytes).set_check_integrity_on_open(is_verified);
         let file = Mutex::new(OpenFile::new(Backing::new(file, has_checksums), &place, &space, &builder)?);
-        let (replaced, turnstile, writer, reusable) = Default::default();
-        let database = Database { place, cache_bytes, disk, space, file, replaced, turnstile, writer, reusable };
+        let (replaced, turnstile, reusable) = Default::default();
+        let writer = Mutex::new(Writer { is_intact: true, ..Writer::default() });
+        let values = ValueLog::new(disk.clone(), found.as_deref().unwrap_or(path));
+        let database =
+            Database { place, cache_bytes, disk, space, values, file, replaced, turnstile, writer, reusable };
         database
             .check_format()
             .and_then(|()| database.load_usage(&mut database.writer()))
+            .and_then(|()| database.values.open(database.writer().usage.references.totals(), mode != Mode::Inspect))
+            .and_then(|()| if mode == Mode::Inspect { database.verify_values() } else { Ok(()) })
             .inspect_err(|_| database.detach())?;
         Ok(database)
     }
@@ -193,11 +203,11 @@ impl Database {
             Err(error) => Err(error.into()),
         })?;
         match found {
-            Some(FORMAT) => Ok(()),
+            Some(FORMAT | FORMAT_WITH_VALUE_LOG) => Ok(()),
             Some(other) => Err(StorageError::Engine {
                 place: self.place.clone(),
                 found: format!("key-value format version {other}"),
-                expected: format!("version {FORMAT}"),
+                expected: format!("version {FORMAT} or {FORMAT_WITH_VALUE_LOG}"),
             }),
             None => self.transact("create the tables", |transaction| create_tables(&transaction.inner)),
         }
@@ -207,6 +217,24 @@ impl Database {
         let view = self.view()?;
         writer.usage = self.read("read the table sizes", || Usage::load(&view.transaction))?;
         self.reusable.store(writer.usage.reusable_bytes(), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Verifies all referenced values in the value log.
+    fn verify_values(&self) -> Result<()> {
+        let (view, mut buffer) = (self.view()?, Vec::new());
+        let segments = view.segments.iter().map(|segment| segment.number).collect();
+        let tables = self.writer().usage.references.tables_using(&segments);
+        for name in tables {
+            let definition = TableDefinition::<&[u8], &[u8]>::new(&name);
+            let table = self.read("verify the data", || Ok(view.transaction.open_table(definition)?))?;
+            let mut rows = self.read("verify the data", || Ok(table.iter()?))?;
+            while let Some((key, row)) = self.read("verify the data", || Ok(rows.next().transpose()?))? {
+                for (key, pointer) in pointers(&name, key.value(), row.value()) {
+                    self.values.read(key, pointer, &mut buffer)?;
+                }
+            }
+        }
         Ok(())
     }
 
@@ -225,30 +253,38 @@ impl Database {
     pub(crate) fn transact(
         &self,
         operation: &str,
-        change: impl FnOnce(&Transaction) -> std::result::Result<(), redb::Error>,
+        change: impl FnOnce(&Transaction<'_>) -> std::result::Result<(), redb::Error>,
     ) -> Result<()> {
         let mut writer = self.writer();
-        let file = self.file();
+        let (file, values) = (self.file(), &self.values);
         self.read(operation, || {
+            if !writer.is_intact {
+                return Err(redb::Error::PreviousIo);
+            }
             let mut inner = file.db()?.begin_write()?;
             // With this, opening after a crash reads a few pages instead of the whole file.
             // It also makes the commit two-phase, which the page checksums depend on.
             inner.set_quick_repair(true);
-            let transaction = Transaction { inner, writer: RefCell::new(mem::take(&mut *writer)) };
+            let transaction = Transaction { inner, writer: RefCell::new(mem::take(&mut *writer)), values };
             change(&transaction)?;
             let mut changed = transaction.writer.into_inner();
             changed.usage.save(&transaction.inner)?;
+            values.sync()?;
             transaction.inner.commit()?;
             self.reusable.store(changed.usage.reusable_bytes(), Ordering::Relaxed);
             *writer = changed;
             Ok(())
-        })
+        })?;
+        values.delete_unreferenced(writer.usage.references.totals())
     }
 
     /// Returns a view of the state after the last commit.
     pub(crate) fn view(&self) -> Result<View> {
-        let file = self.file();
-        Ok(View { transaction: self.read("read", || Ok(file.db()?.begin_read()?))?, file })
+        let ((transaction, file), segments) = self.values.pin(|| {
+            let file = self.file();
+            (self.read("read", || Ok(file.db()?.begin_read()?)), file)
+        });
+        Ok(View { transaction: transaction?, file, segments })
     }
 
     /// Returns the last commit, for reading it from the file. Long reads fail once `is_closing` is set.
@@ -276,10 +312,20 @@ impl Database {
         self.replaced.lock().retain(|file| Arc::strong_count(file) > 1);
     }
 
-    /// Returns the error for a row that does not match its checksum.
-    pub(crate) fn damaged_row(&self, key: &[u8]) -> StorageError {
-        let what = format!("checksum mismatch in the value of key {}", key.escape_ascii());
-        StorageError::damaged(&*self.place, what)
+    /// Verifies a row, and returns its content.
+    pub(crate) fn decode<'a>(&self, key: &[u8], row: &'a [u8]) -> Result<Stored<'a>> {
+        row::decode(key, row).ok_or_else(|| {
+            let what = format!("checksum mismatch in the value of key {}", key.escape_ascii());
+            StorageError::damaged(&*self.place, what)
+        })
+    }
+
+    /// Returns a key's value, which is read into `buffer` if it is in the value log.
+    pub(crate) fn value<'a>(&self, key: &[u8], stored: Stored<'a>, buffer: &'a mut Vec<u8>) -> Result<&'a [u8]> {
+        match stored {
+            Stored::Inline(value) => Ok(value),
+            Stored::Pointer(pointer) => self.values.read(key, pointer, buffer).map(|()| &buffer[..]),
+        }
     }
 
     /// Runs an operation of redb.
@@ -299,13 +345,14 @@ impl Database {
 pub(crate) struct View {
     transaction: ReadTransaction,
     file: Arc<OpenFile>,
+    segments: Segments,
 }
 
 impl View {
     /// Returns the rows of a group, or `None` if it has no rows yet.
     pub(crate) fn table(&self, group: GroupId, part: Part) -> std::result::Result<Option<Table>, redb::Error> {
         match self.transaction.open_table(TableDefinition::new(&part.name(group))) {
-            Ok(rows) => Ok(Some(Table { rows, _file: self.file.clone() })),
+            Ok(rows) => Ok(Some(Table { rows, _file: self.file.clone(), _segments: self.segments.clone() })),
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -325,87 +372,9 @@ impl View {
     pub(crate) fn applied(&self, group: GroupId) -> std::result::Result<Option<Index>, redb::Error> {
         let groups = self.transaction.open_table(GROUPS)?;
         let Some(found) = groups.get(group.0)? else { return Ok(None) };
-        let index = check(&group.0.to_le_bytes(), found.value()).and_then(|index| index.try_into().ok());
+        let index = row::inline(&group.0.to_le_bytes(), found.value()).and_then(|index| index.try_into().ok());
         let index = index.ok_or_else(|| redb::Error::Corrupted(format!("the applied index of group {group}")))?;
         Ok(Some(Index(u64::from_le_bytes(index))))
-    }
-}
-
-/// A transaction, whose changes are committed together.
-pub(crate) struct Transaction {
-    inner: WriteTransaction,
-    writer: RefCell<Writer>,
-}
-
-impl Transaction {
-    /// Sets and deletes rows.
-    pub(crate) fn change<'a>(
-        &self,
-        group: GroupId,
-        part: Part,
-        rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>,
-    ) -> std::result::Result<(), redb::Error> {
-        let (name, Writer { usage, copy }) = (part.name(group), &mut *self.writer.borrow_mut());
-        let (mut table, bytes) = (self.inner.open_table(TableDefinition::new(&name))?, usage.table(&name));
-        let mut repeated = Vec::new();
-        let rows = rows.inspect(|&(key, value)| {
-            if let Some(copy) = copy.as_mut().filter(|copy| copy.position.covers(&name, key)) {
-                let mut row = Vec::new();
-                repeated.push((key.to_vec(), value.inspect(|value| encode_row(key, value, &mut row)).map(|_| row)));
-                if repeated.len() == REPEATED_ROWS {
-                    copy.change(&name, &mem::take(&mut repeated));
-                }
-            }
-        });
-        write_rows(&mut table, bytes, rows, encode_row)?;
-        if let Some(copy) = copy {
-            copy.change(&name, &repeated);
-        }
-        Ok(())
-    }
-
-    /// Sets the applied index of a group.
-    pub(crate) fn set_applied(&self, group: GroupId, applied: Index) -> std::result::Result<(), redb::Error> {
-        let mut row = Vec::new();
-        encode_row(&group.0.to_le_bytes(), &applied.0.to_le_bytes(), &mut row);
-        self.inner.open_table(GROUPS)?.insert(group.0, &row[..])?;
-        Ok(())
-    }
-
-    /// Deletes all rows of one table of a group.
-    pub(crate) fn clear(&self, group: GroupId, part: Part) -> std::result::Result<(), redb::Error> {
-        let (name, Writer { usage, copy }) = (part.name(group), &mut *self.writer.borrow_mut());
-        self.inner.delete_table(TableDefinition::<&[u8], &[u8]>::new(&name))?;
-        *usage.table(&name) = 0;
-        if let Some(copy) = copy {
-            copy.clear(&name);
-        }
-        Ok(())
-    }
-
-    /// Deletes all tables of a group, and its applied index.
-    pub(crate) fn delete_group(&self, group: GroupId) -> std::result::Result<(), redb::Error> {
-        [Part::Rows, Part::Incoming, Part::Journal].into_iter().try_for_each(|part| self.clear(group, part))?;
-        self.inner.open_table(GROUPS)?.remove(group.0)?;
-        Ok(())
-    }
-
-    /// Replaces the rows of a group with the incoming ones.
-    pub(crate) fn swap(&self, group: GroupId) -> std::result::Result<(), redb::Error> {
-        let (incoming, rows) = (Part::Incoming.name(group), Part::Rows.name(group));
-        self.clear(group, Part::Rows)?;
-        // Create the table if the snapshot had no rows.
-        drop(self.inner.open_table(TableDefinition::<&[u8], &[u8]>::new(&incoming))?);
-        self.inner.rename_table(
-            TableDefinition::<&[u8], &[u8]>::new(&incoming),
-            TableDefinition::<&[u8], &[u8]>::new(&rows),
-        )?;
-        let Writer { usage, copy } = &mut *self.writer.borrow_mut();
-        *usage.table(&rows) = mem::take(usage.table(&incoming));
-        if let Some(copy) = copy {
-            copy.is_outdated = true;
-        }
-        Ok(())
     }
 }
 
@@ -416,30 +385,10 @@ pub(crate) fn create_tables(transaction: &WriteTransaction) -> std::result::Resu
     Ok(())
 }
 
-/// Encodes a row: the value, then the checksum of key and value.
-fn encode_row(key: &[u8], value: &[u8], row: &mut Vec<u8>) {
-    row.clear();
-    row.extend_from_slice(value);
-    row.extend_from_slice(&checksum(key, value).to_le_bytes());
-}
-
 /// Checks the bounds of a key or row within its page. In a damaged page this panics, so call it inside
 /// [`Database::read`].
 pub(crate) fn check_bounds(row: &Row<'_>) {
     let _ = row.value();
-}
-
-/// Returns the value in a row, or `None` if the row is damaged.
-pub(crate) fn check<'a>(key: &[u8], row: &'a [u8]) -> Option<&'a [u8]> {
-    let (value, sum) = row.split_last_chunk::<CHECKSUM_BYTES>()?;
-    (u32::from_le_bytes(*sum) == checksum(key, value)).then_some(value)
-}
-
-fn checksum(key: &[u8], value: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(key);
-    hasher.update(value);
-    hasher.finalize()
 }
 
 /// Runs a redb operation. redb may panic if its file is damaged, and that is reported as damage.

@@ -24,6 +24,10 @@ pub(crate) trait Disk: Send + Sync {
     fn open(&self, path: &Path) -> Result<Arc<dyn DataFile>>;
     /// Creates and locks an empty file.
     fn create(&self, path: &Path) -> Result<Arc<dyn DataFile>>;
+    /// Like [`Disk::create`], but also creates the file's directory, and makes the name durable.
+    fn create_durably(&self, path: &Path) -> Result<Arc<dyn DataFile>>;
+    /// Returns the files in a directory, which need not exist.
+    fn list(&self, directory: &Path) -> Result<Vec<PathBuf>>;
     /// Renames a file durably.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
     /// Deletes a file if it exists.
@@ -62,6 +66,23 @@ impl Disk for FileSystem {
     fn create(&self, path: &Path) -> Result<Arc<dyn DataFile>> {
         files::private_file().truncate(true).open(path).map_err(files::io("create", path))?;
         self.open(path)
+    }
+
+    fn create_durably(&self, path: &Path) -> Result<Arc<dyn DataFile>> {
+        let directory = path.parent().unwrap_or(Path::new("."));
+        if !files::exists(directory)? {
+            files::ensure_dir(directory)?;
+        }
+        let file = self.create(path)?;
+        files::sync_dir(directory).map(|()| file)
+    }
+
+    fn list(&self, directory: &Path) -> Result<Vec<PathBuf>> {
+        if !files::exists(directory)? {
+            return Ok(Vec::new());
+        }
+        let paths = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        paths.map_err(files::io("list", directory))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {

@@ -25,6 +25,7 @@ use crate::{
     group::{Group, Layers},
     journal,
     maintenance::Maintenance,
+    transaction::Transaction,
 };
 
 /// Minimum size of a group's buffer.
@@ -42,8 +43,8 @@ pub(crate) struct Shared {
     pub(crate) path: PathBuf,
     options: RedbOptions,
     pub(crate) pacing: Pacing,
-    /// Whether buffers may go to the journal. Only for a file that older versions refuse, because they would ignore the
-    /// journal.
+    /// Whether buffers may go to the journal, and large values to the value log. Only for a file that older versions
+    /// refuse, because they know neither.
     pub(crate) has_journal: AtomicBool,
     pub(crate) space: Arc<Space>,
     pub(crate) maintenance: Maintenance,
@@ -148,7 +149,8 @@ impl Engine {
                 .transact("delete an incomplete snapshot", |transaction| transaction.clear(id, Part::Incoming))?;
         }
         let group = Arc::new(Group::new(id, table.is_some(), applied.unwrap_or_default()));
-        if let Some((changes, chunks)) = journal.filter(|(_, chunks)| !chunks.is_empty()) {
+        if let Some((mut changes, chunks)) = journal.filter(|(_, chunks)| !chunks.is_empty()) {
+            changes.segments = database.values.segments();
             let mut layers = group.lock();
             layers.frozen.push_back((Arc::new(changes), 0));
             (layers.journaled, layers.journal) = (1, chunks);
@@ -308,7 +310,7 @@ impl Shared {
     pub(crate) fn transact(
         &self,
         operation: &str,
-        change: impl FnOnce(&crate::database::Transaction) -> std::result::Result<(), redb::Error>,
+        change: impl FnOnce(&Transaction<'_>) -> std::result::Result<(), redb::Error>,
     ) -> Result<()> {
         self.check()?;
         self.database.transact(operation, change).map_err(|error| self.fail(error))
@@ -356,7 +358,9 @@ impl Shared {
             tracing::error!(place = %self.database.place(), %error, "key-value store stopped");
             if error.is_damage() {
                 self.database.detach();
-                if let Err(error) = self.database.disk.rename(&self.path, &damaged_path(&self.path)) {
+                // The value log keeps its name until the database is set aside.
+                let detached = self.database.values.detach(|| Ok(()));
+                if let Err(error) = detached.and(self.database.disk.rename(&self.path, &damaged_path(&self.path))) {
                     tracing::warn!(%error, "failed to rename the damaged key-value data");
                 }
             }
@@ -370,7 +374,7 @@ impl Shared {
         let renaming = self.renaming.lock();
         match self.check() {
             Ok(()) => {
-                aside::keep_diverged(&self.path, reason)?;
+                self.database.values.detach(|| aside::keep_diverged(&self.path, reason))?;
                 let what = format!("the database was set aside: {reason}");
                 self.stopped.get_or_init(|| StorageError::damaged(self.database.place(), what));
             }
@@ -408,9 +412,10 @@ impl Shared {
         self.space.close();
     }
 
-    /// Returns whether the whole database fits into the page cache, so that reads do not wait for the device.
+    /// Returns whether the whole database fits into the page cache, so that reads do not wait for the device. The value
+    /// log counts too, although the operating system caches it.
     pub(crate) fn is_cached(&self) -> bool {
-        self.space.len() <= self.options.cache_bytes as u64
+        self.space.len() + self.database.values.bytes() <= self.options.cache_bytes as u64
     }
 }
 

@@ -4,17 +4,25 @@
 //! The journal lets a merge wait for more changes to the same pages, and proceed in small transactions: after a crash,
 //! it simply starts over.
 //!
-//! The key of a chunk is its number (u64, big-endian). The value is a bincode list of keys with optional values.
+//! The key of a chunk is its number (u64, big-endian). The value is a bincode list of changes.
 
 use std::ops::Range;
 
+use bincode::{
+    BorrowDecode, Encode,
+    de::BorrowDecoder,
+    enc::Encoder,
+    error::{DecodeError, EncodeError},
+};
 use coracle_core::{GroupId, Index};
 use coracle_storage::{Result, StorageError};
 use redb::ReadableTable;
 
 use crate::{
     changes::Changes,
-    database::{Database, Part, Table, Transaction, check},
+    database::{Database, Part, Table},
+    row::{self, Changed, Pointer, Stored},
+    transaction::Transaction,
 };
 
 /// Maximum size of a chunk with several rows. It fits into a 64 KiB page of redb.
@@ -24,27 +32,67 @@ const ROW_OVERHEAD: usize = 11;
 /// Upper bound for the memory that decoding a chunk may claim.
 const DECODE_LIMIT: usize = (1 << 30) + (1 << 20);
 
-type Chunk<'a> = Vec<(&'a [u8], Option<&'a [u8]>)>;
+/// A key, then a tag: 0 for a delete, 1 before a value, and 2 before a pointer.
+struct Entry<'a>(Changed<'a>);
+
+impl Entry<'_> {
+    fn size(&self) -> usize {
+        self.0.0.len() + self.0.1.map_or(0, Stored::len) + ROW_OVERHEAD
+    }
+}
+
+impl Encode for Entry<'_> {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> std::result::Result<(), EncodeError> {
+        match self.0 {
+            (key, None) => (key, 0_u8).encode(encoder),
+            (key, Some(Stored::Inline(value))) => (key, 1_u8, value).encode(encoder),
+            (key, Some(Stored::Pointer(pointer))) => (key, 2_u8, &pointer.to_bytes()[..]).encode(encoder),
+        }
+    }
+}
+
+impl<'a> BorrowDecode<'a, ()> for Entry<'a> {
+    fn borrow_decode<D: BorrowDecoder<'a, Context = ()>>(decoder: &mut D) -> std::result::Result<Self, DecodeError> {
+        let (key, tag): (&[u8], u8) = BorrowDecode::borrow_decode(decoder)?;
+        let value = match tag {
+            0 => return Ok(Entry((key, None))),
+            1 => Some(Stored::Inline(BorrowDecode::borrow_decode(decoder)?)),
+            2 => Pointer::from_bytes(BorrowDecode::borrow_decode(decoder)?).map(Stored::Pointer),
+            _ => None,
+        };
+        Ok(Entry((key, Some(value.ok_or(DecodeError::Other("invalid journal entry"))?))))
+    }
+}
+
+/// Returns the changes in a chunk's row, or `None` if it is damaged.
+pub(crate) fn decode<'a>(key: &[u8], row: &'a [u8]) -> Option<impl Iterator<Item = Changed<'a>> + use<'a>> {
+    let config = bincode::config::standard().with_limit::<DECODE_LIMIT>();
+    let (chunk, _): (Vec<Entry<'_>>, _) = bincode::borrow_decode_from_slice(row::inline(key, row)?, config).ok()?;
+    Some(chunk.into_iter().map(|entry| entry.0))
+}
 
 /// Appends a buffer from the chunk number `next` on. Returns the number after its last chunk.
 pub(crate) fn append(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     group: GroupId,
     changes: &Changes,
     mut next: u64,
 ) -> std::result::Result<u64, redb::Error> {
-    let (mut rows, mut encoded) = (changes.iter().peekable(), Vec::new());
-    let size = |(key, value): &(&[u8], Option<&[u8]>)| key.len() + value.map_or(0, <[u8]>::len) + ROW_OVERHEAD;
+    let (mut rows, mut encoded) = (changes.iter().map(Entry).peekable(), Vec::new());
     while let Some(first) = rows.next() {
-        let (mut bytes, mut chunk): (_, Chunk<'_>) = (size(&first), vec![first]);
-        while let Some(row) = rows.next_if(|row| bytes + size(row) <= CHUNK_BYTES) {
-            bytes += size(&row);
+        let (mut bytes, mut chunk) = (first.size(), vec![first]);
+        while let Some(row) = rows.next_if(|row| bytes + row.size() <= CHUNK_BYTES) {
+            bytes += row.size();
             chunk.push(row);
         }
         encoded.clear();
         bincode::encode_into_std_write(&chunk, &mut encoded, bincode::config::standard())
             .map_err(|error| redb::Error::Io(std::io::Error::other(error)))?;
-        transaction.change(group, Part::Journal, [(&next.to_be_bytes()[..], Some(&encoded[..]))].into_iter())?;
+        transaction.change(
+            group,
+            Part::Journal,
+            [(&next.to_be_bytes()[..], Some(Stored::Inline(&encoded)))].into_iter(),
+        )?;
         next += 1;
     }
     Ok(next)
@@ -52,7 +100,7 @@ pub(crate) fn append(
 
 /// Deletes chunks whose rows are merged.
 pub(crate) fn remove(
-    transaction: &Transaction,
+    transaction: &Transaction<'_>,
     group: GroupId,
     chunks: Range<u64>,
 ) -> std::result::Result<(), redb::Error> {
@@ -68,11 +116,9 @@ pub(crate) fn load(database: &Database, journal: &Table, applied: Index) -> Resu
         let damaged = || StorageError::damaged(database.place(), "a journal chunk is damaged or missing");
         let number = key.value().try_into().map(u64::from_be_bytes).map_err(|_| damaged())?;
         let known = chunks.get_or_insert(number..number);
-        let encoded = check(key.value(), row.value()).filter(|_| known.end == number).ok_or_else(damaged)?;
+        let chunk = decode(key.value(), row.value()).filter(|_| known.end == number).ok_or_else(damaged)?;
         known.end += 1;
-        let config = bincode::config::standard().with_limit::<DECODE_LIMIT>();
-        let (chunk, _): (Chunk<'_>, _) = bincode::borrow_decode_from_slice(encoded, config).map_err(|_| damaged())?;
-        chunk.into_iter().for_each(|(key, value)| changes.set(key, value));
+        chunk.for_each(|(key, value)| changes.store(key, value));
     }
     changes.build_filter();
     Ok((changes, chunks.unwrap_or_default()))

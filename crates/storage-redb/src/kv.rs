@@ -15,11 +15,12 @@ use redb::ReadableTable;
 
 use crate::{
     changes::Changes,
-    database::{Part, Table, check, check_bounds},
+    database::{Part, Table, check_bounds},
     engine::Engine,
     filter::KeyHash,
     gaps,
     group::{Frozen, Group, Layers},
+    row::Stored,
     scan::{self, Chunk},
 };
 
@@ -127,8 +128,16 @@ impl RedbKv {
     /// Calls `see` with the value of a key.
     fn with_value<T>(&self, key: &[u8], see: impl FnOnce(Option<&[u8]>) -> T) -> Result<T> {
         let layers = self.layers()?;
-        if let Some(found) = layers.find(key) {
-            return Ok(see(found));
+        match layers.find(key) {
+            Some(None) => return Ok(see(None)),
+            Some(Some(Stored::Inline(value))) => return Ok(see(Some(value))),
+            Some(Some(Stored::Pointer(pointer))) => {
+                // The buffers hold the segment while the lock is released.
+                let _frozen = layers.frozen.clone();
+                drop(layers);
+                return self.stop_on_error(self.resolve(key, Some(Stored::Pointer(pointer)), see));
+            }
+            None => {}
         }
         // This releases the lock, because the read may wait for the device.
         let table = self.with_table(layers)?.table.clone();
@@ -142,8 +151,13 @@ impl RedbKv {
         let Some(row) = database.read("read the data", || Ok(table.get(key)?.inspect(check_bounds)))? else {
             return Ok(see(None));
         };
-        let value = check(key, row.value()).ok_or_else(|| database.damaged_row(key))?;
-        Ok(see(Some(value)))
+        self.resolve(key, Some(database.decode(key, row.value())?), see)
+    }
+
+    /// Calls `see` with a stored value, which may have to be read from the value log.
+    fn resolve<T>(&self, key: &[u8], stored: Option<Stored<'_>>, see: impl FnOnce(Option<&[u8]>) -> T) -> Result<T> {
+        let Some(stored) = stored else { return Ok(see(None)) };
+        Ok(see(Some(self.engine.shared.database.value(key, stored, &mut Vec::new())?)))
     }
 
     /// Stops the engine if a read failed. The caller must not hold the lock of the group.
@@ -159,7 +173,7 @@ impl RedbKv {
         let mut outcome = Ok(());
         let is_made = changed.update(key, |found, new| {
             let made = match found.or_else(|| find(frozen, key)) {
-                Some(old) => Ok(make(old, new)),
+                Some(old) => self.resolve(key, old, |old| make(old, new)),
                 None => self.committed(table.as_deref(), key, |old| make(old, new)),
             };
             let made = made.and_then(|is_made| check_size(key, new).map(|()| is_made));
@@ -199,10 +213,16 @@ impl RedbKv {
 
     /// Writes a part of a snapshot to the database.
     fn write_incoming(&self, rows: &Page) -> Result<()> {
-        let rows = rows.iter().map(|(key, value)| (&key[..], Some(&value[..])));
-        self.engine
-            .shared
-            .transact("write a snapshot", |transaction| transaction.change(self.group.id, Part::Incoming, rows))
+        let (shared, id) = (&self.engine.shared, self.group.id);
+        let rows = rows.iter().map(|(key, value)| (&key[..], Some(Stored::Inline(value))));
+        shared.transact("write a snapshot", |transaction| {
+            if shared.has_journal()
+                && let Some((rows, _)) = transaction.separate(rows.clone(), shared.pacing.segment_bytes)?
+            {
+                return transaction.change(id, Part::Incoming, rows.into_iter());
+            }
+            transaction.change(id, Part::Incoming, rows)
+        })
     }
 }
 
@@ -375,7 +395,7 @@ impl KvStore for RedbKv {
 impl Layers {
     /// Returns the uncommitted value of a key, `Some(None)` if the key was deleted, and `None` if it has not changed
     /// since the last commit.
-    fn find(&self, key: &[u8]) -> Option<Option<&[u8]>> {
+    fn find(&self, key: &[u8]) -> Option<Option<Stored<'_>>> {
         self.changed.get(key).or_else(|| find(&self.frozen, key))
     }
 
@@ -388,7 +408,7 @@ impl Layers {
     }
 }
 
-fn find<'a>(frozen: &'a Frozen, key: &[u8]) -> Option<Option<&'a [u8]>> {
+fn find<'a>(frozen: &'a Frozen, key: &[u8]) -> Option<Option<Stored<'a>>> {
     let hash = (!frozen.is_empty()).then(|| KeyHash::of(key))?;
     frozen.iter().rev().filter(|(changes, _)| changes.may_contain(hash)).find_map(|(changes, _)| changes.get(key))
 }

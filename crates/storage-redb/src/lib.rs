@@ -1,6 +1,6 @@
 //! A key-value engine for Coracle, backed by [redb](https://docs.rs/redb).
 //!
-//! [`RedbEngine::open`] opens a single file shared by all groups on a node. Writes go to an in-memory buffer. A
+//! [`RedbEngine::open`] opens a single database shared by all groups on a node. Writes go to an in-memory buffer. A
 //! background thread makes full buffers durable and merges them into the database, while a fresh buffer accepts new
 //! writes. Reads see the latest data across the buffers and the database.
 //!
@@ -10,6 +10,7 @@
 //! | File | Contents |
 //! |---|---|
 //! | `NAME` | The database |
+//! | `NAME.values/` | Its value log, which holds large values once the database has page checksums |
 //! | `NAME.new` | A database whose creation was interrupted |
 //! | `NAME.copy` | A copy that replaces the database when it is complete |
 //! | `NAME.damaged` | A database in which damage was found while it was open |
@@ -36,6 +37,7 @@
 mod aside;
 mod changes;
 mod checksums;
+mod collect;
 mod commit;
 mod copy;
 mod database;
@@ -52,11 +54,15 @@ mod kv;
 mod maintenance;
 mod pack;
 mod reader;
+mod references;
 mod rewrite;
+mod row;
 mod scan;
 #[cfg(test)]
 mod tests;
+mod transaction;
 mod usage;
+mod values;
 mod warm;
 
 use std::{
@@ -98,7 +104,7 @@ impl Default for RedbOptions {
     }
 }
 
-/// Key-value data for all groups on a node, in one file. Clones share the same data. The file is closed once all clones
+/// Key-value data for all groups on a node, in one database. Clones share the same data. It is closed once all clones
 /// and all group handles are dropped.
 #[derive(Clone)]
 pub struct RedbEngine {
@@ -119,7 +125,7 @@ impl RedbEngine {
         Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Plain)?) })
     }
 
-    /// Opens a stopped node's database and verifies every page in use. No background scrubbing, shrinking or migration
+    /// Opens a stopped node's database and verifies every page and value in use. No background scrubbing, shrinking or migration
     /// takes place.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! The background thread that scrubs the database, shrinks its file, and migrates it to page checksums.
+//! The background thread that scrubs the database, shrinks its file and value log, and migrates it to page checksums.
 
 use std::{
     sync::{
@@ -16,6 +16,7 @@ use crate::{
     engine::Shared,
     group::Group,
     reader::{Commit, Position},
+    row,
 };
 
 /// Interval of the checks while there is nothing to do.
@@ -38,6 +39,8 @@ const SHRINK_DELAY: Duration = Duration::from_secs(2);
 const SHRINK_BYTES_MIN: u64 = 16 << 20;
 /// Free space that an explicit request to defragment tolerates, in addition to a quarter of the data.
 const DEFRAGMENT_SLACK: u64 = 2 << 20;
+/// Maximum number of passes over the value log for such a request. On a full disk, each makes room for a larger one.
+const DEFRAGMENT_PASSES_MAX: usize = 8;
 /// Files below this size are migrated without regard to the disk reserve.
 const SMALL_BYTES: u64 = 16 << 20;
 
@@ -45,7 +48,7 @@ const SMALL_BYTES: u64 = 16 << 20;
 #[derive(Default)]
 pub(crate) struct Maintenance {
     pub(crate) wants_checksums: AtomicBool,
-    /// Held during a rewrite.
+    /// Held during a rewrite, and while the value log is collected.
     pub(crate) rewriting: Mutex<()>,
     is_closing: Arc<AtomicBool>,
     is_woken: Mutex<bool>,
@@ -102,6 +105,8 @@ impl Shared {
                 return;
             }
             self.database.close_replaced();
+            // After a full disk, the next pass picks fewer segments. Other errors have stopped the engine.
+            let _ = self.collect(false);
             // An error has stopped the engine.
             if Instant::now() >= pass_start && self.scrub(&mut position, SCRUB_BYTES).unwrap_or(false) {
                 tracing::debug!(place = self.database.place(), "scrubbed the key-value data");
@@ -146,30 +151,38 @@ impl Shared {
         self.database.writer().usage.is_wasteful(self.file_bytes(), SHRINK_BYTES_MIN)
     }
 
-    /// Verifies the next rows in the file, and the pages that lead to them. Returns whether that has completed a pass.
+    /// Verifies the next rows in the file, their values, and the pages that lead to them. Returns whether that has completed a pass.
     /// An error stops the engine.
     pub(crate) fn scrub(&self, position: &mut Position, bytes_max: u64) -> Result<bool> {
         let commit = self.last_commit(&self.database.writer())?;
-        self.read_file(|| {
-            let (reader, mut bytes) = (commit.open(false)?, 0);
-            while bytes < bytes_max {
-                let Some(slice) = reader.next(position, bytes_max - bytes)? else {
-                    *position = Position::default();
-                    return reader.groups().map(|_| true);
-                };
-                bytes += slice.bytes.max(SCRUB_TABLE_BYTES);
+        let (reader, mut bytes, mut value) = (self.read_file(|| commit.open(false))?, 0, Vec::new());
+        while bytes < bytes_max {
+            let Some(slice) = self.read_file(|| reader.next(position, bytes_max - bytes, |_| true))? else {
+                *position = Position::default();
+                return self.read_file(|| reader.groups().map(|_| true));
+            };
+            for (key, row) in &slice.rows {
+                if let Some(pointer) = row.as_ref().and_then(|row| row::pointer(key, row)) {
+                    self.database.values.read(key, pointer, &mut value).map_err(|error| self.fail(error))?;
+                }
             }
-            Ok(false)
-        })
+            bytes += slice.bytes.max(SCRUB_TABLE_BYTES);
+        }
+        Ok(false)
     }
 
-    /// Merges the changes of all groups, and rewrites the file unless it is already tight.
+    /// Merges the changes of all groups, collects the value log, and rewrites the file unless it is already tight.
     pub(crate) fn defragment(&self) -> Result<()> {
         let dirty = self.dirty_groups();
         // Request all merges first, so that small groups share a commit.
         dirty.iter().for_each(|group| self.request_merge(group, &mut group.lock()));
         dirty.iter().try_for_each(|group| self.merge_all(group))?;
         self.check_open()?;
+        for _ in 0..DEFRAGMENT_PASSES_MAX {
+            if !self.collect(true)? {
+                break;
+            }
+        }
         let live = self.database.writer().usage.live_bytes();
         if live.is_some_and(|live| self.file_bytes() <= live.saturating_add(live / 4 + DEFRAGMENT_SLACK)) {
             return Ok(());

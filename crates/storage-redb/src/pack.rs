@@ -7,21 +7,21 @@ use std::{iter::Peekable, ops::Bound};
 
 use redb::CursorError;
 
-use crate::{scan::Changed, usage::row_bytes};
+use crate::usage::Tally;
 
 /// Number of consecutive new keys after which a cursor is tried. It doubles when they turn out not to be neighbours.
 const STREAK_MIN: usize = 8;
 
 type Table<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 /// Replaces the buffer's content with the stored form of a key's value.
-pub(crate) type Encode = fn(&[u8], &[u8], &mut Vec<u8>);
+pub(crate) type Encode<V> = fn(&[u8], V, &mut Vec<u8>);
 
-/// Sets and deletes rows, and updates the size of their table. Rows in key order are fastest.
-pub(crate) fn write_rows<'a>(
+/// Sets and deletes rows, and accounts for them. Rows in key order are fastest.
+pub(crate) fn write_rows<'a, V: Copy>(
     table: &mut Table<'_>,
-    table_bytes: &mut u64,
-    rows: impl Iterator<Item = Changed<'a>>,
-    encode: Encode,
+    tally: &mut Tally<'_>,
+    rows: impl Iterator<Item = (&'a [u8], Option<V>)>,
+    encode: Encode<V>,
 ) -> Result<(), redb::Error> {
     let (mut rows, mut row) = (rows.peekable(), Vec::new());
     let (mut streak, mut streak_needed) = (0, STREAK_MIN);
@@ -29,16 +29,15 @@ pub(crate) fn write_rows<'a>(
         let old = match value {
             Some(value) => {
                 encode(key, value, &mut row);
-                *table_bytes = table_bytes.saturating_add(row_bytes(key, &row));
+                tally.add(key, &row);
                 table.insert(key, &row[..])?
             }
             None => table.remove(key)?,
         };
-        let old_bytes = old.map(|old| row_bytes(key, old.value()));
-        *table_bytes = table_bytes.saturating_sub(old_bytes.unwrap_or_default());
-        streak = if value.is_some() && old_bytes.is_none() { streak + 1 } else { 0 };
+        let replaced = old.map(|old| tally.remove(key, old.value())).transpose()?;
+        streak = if value.is_some() && replaced.is_none() { streak + 1 } else { 0 };
         if streak >= streak_needed {
-            let packed = pack_after(table, table_bytes, key, &mut rows, encode)?;
+            let packed = pack_after(table, tally, key, &mut rows, encode)?;
             (streak, streak_needed) = (0, if packed >= STREAK_MIN { STREAK_MIN } else { 2 * streak_needed });
         }
     }
@@ -46,12 +45,12 @@ pub(crate) fn write_rows<'a>(
 }
 
 /// Inserts rows for as long as they belong between `last` and the table's next key. Returns their number.
-fn pack_after<'a>(
+fn pack_after<'a, V: Copy>(
     table: &mut Table<'_>,
-    table_bytes: &mut u64,
+    tally: &mut Tally<'_>,
     last: &[u8],
-    rows: &mut Peekable<impl Iterator<Item = Changed<'a>>>,
-    encode: Encode,
+    rows: &mut Peekable<impl Iterator<Item = (&'a [u8], Option<V>)>>,
+    encode: Encode<V>,
 ) -> Result<usize, redb::Error> {
     let (mut cursor, mut row, mut packed) = (table.lower_bound_mut(Bound::Excluded(last))?, Vec::new(), 0);
     while let Some(&(key, Some(value))) = rows.peek() {
@@ -60,7 +59,7 @@ fn pack_after<'a>(
             Err(CursorError::UnorderedKey) => break,
             inserted => inserted?,
         }
-        *table_bytes = table_bytes.saturating_add(row_bytes(key, &row));
+        tally.add(key, &row);
         packed += 1;
         rows.next();
     }
@@ -80,8 +79,10 @@ mod tests {
         let transaction = database.begin_write().unwrap();
         let mut table = transaction.open_table(TableDefinition::new("rows")).unwrap();
         let keys: Vec<_> = ["last".to_owned()].into_iter().chain((0..2000).map(|key| format!("{key:016}"))).collect();
-        let (rows, mut bytes) = (keys.iter().map(|key| (key.as_bytes(), Some(&[0; 100][..]))), 0);
-        write_rows(&mut table, &mut bytes, rows, |_, value, row| value.clone_into(row)).unwrap();
+        let rows = keys.iter().map(|key| (key.as_bytes(), Some(&[0; 100][..])));
+        let mut usage = crate::usage::Usage::empty();
+        write_rows(&mut table, &mut usage.tally("rows"), rows, |_, value, row| value.clone_into(row)).unwrap();
+        let bytes = usage.table_bytes("rows");
         assert_eq!((table.len().unwrap(), bytes), (2001, 2000 * 124 + 112));
         let pages = table.stats().unwrap().leaf_pages();
         assert!(pages * 4096 < bytes * 5 / 4, "{pages} pages for {bytes} bytes");

@@ -20,8 +20,9 @@ use redb::{
 
 use crate::{
     checksums::HEADER_BYTES,
-    database::{GROUPS, View, check},
+    database::{GROUPS, View},
     device::{DataFile, read_or_damage},
+    row::{self, Pointer, Stored},
     usage::row_bytes,
 };
 
@@ -46,6 +47,11 @@ pub(crate) struct Position {
 }
 
 impl Position {
+    /// Returns the start of a walk through some tables.
+    pub(crate) fn over(tables: BTreeSet<String>) -> Position {
+        Position { tables: Some(tables), ..Position::default() }
+    }
+
     /// Returns whether the walk has passed a key.
     pub(crate) fn covers(&self, table: &str, key: &[u8]) -> bool {
         (table, Some(key)) <= (&self.table[..], self.key.as_deref())
@@ -105,8 +111,13 @@ impl Reader {
     }
 
     /// Reads and verifies the next rows of one table, until they reach `bytes_max`. Returns `None` after the last
-    /// table.
-    pub(crate) fn next(&self, position: &mut Position, bytes_max: u64) -> Result<Option<Slice>, redb::Error> {
+    /// table. A value in the value log counts towards the size if `is_counted` accepts its pointer.
+    pub(crate) fn next(
+        &self,
+        position: &mut Position,
+        bytes_max: u64,
+        is_counted: impl Fn(&Pointer) -> bool,
+    ) -> Result<Option<Slice>, redb::Error> {
         if position.tables.is_none() {
             self.list_tables(position)?;
         }
@@ -123,7 +134,11 @@ impl Reader {
         for found in table.range((after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))? {
             let (key, row) = found?;
             let (key, row) = (key.value(), row.value());
-            check(key, row).ok_or_else(|| damaged_row(&name))?;
+            if let Stored::Pointer(pointer) = row::decode(key, row).ok_or_else(|| damaged_row(&name))?
+                && is_counted(&pointer)
+            {
+                slice.bytes += u64::from(pointer.len);
+            }
             slice.rows.push((key.to_vec(), Some(row.to_vec())));
             slice.bytes += row_bytes(key, row);
             if slice.bytes >= bytes_max {
@@ -140,7 +155,7 @@ impl Reader {
         let mut groups = Vec::new();
         for found in self.transaction.open_table(GROUPS)?.iter()? {
             let (group, row) = found?;
-            check(&group.value().to_le_bytes(), row.value()).ok_or_else(|| damaged_row("groups"))?;
+            row::inline(&group.value().to_le_bytes(), row.value()).ok_or_else(|| damaged_row("groups"))?;
             groups.push((group.value(), row.value().to_vec()));
         }
         Ok(groups)

@@ -16,7 +16,7 @@ use crate::{
 /// Suffix of the copy's name until it is complete.
 pub(crate) const COPY_SUFFIX: &str = ".copy";
 /// Free space that a copy always leaves for the log and for commits.
-const MARGIN_BYTES: u64 = 2 << 20;
+pub(crate) const MARGIN_BYTES: u64 = 2 << 20;
 
 /// A rewrite in progress. Dropping it deletes an incomplete copy.
 pub(crate) struct Rewrite<'a> {
@@ -66,7 +66,9 @@ impl Shared {
         self.read_file(|| {
             let reader = commit.open(true)?;
             let (mut position, mut live) = (Position::default(), 0);
-            while let Some(slice) = reader.next(&mut position, self.pacing.copy_bytes)?.filter(|_| known.is_none()) {
+            while let Some(slice) =
+                reader.next(&mut position, self.pacing.copy_bytes, |_| false)?.filter(|_| known.is_none())
+            {
                 live += slice.bytes;
             }
             Ok(known.unwrap_or(live))
@@ -121,7 +123,9 @@ impl<'a> Rewrite<'a> {
                 return Err(full(&self.target, self.needed));
             }
             let bytes_max = shared.pacing.copy_bytes.min(available / 4);
-            let Some(slice) = shared.read_file(|| reader.next(&mut copy.position, bytes_max))? else { break };
+            let Some(slice) = shared.read_file(|| reader.next(&mut copy.position, bytes_max, |_| false))? else {
+                break;
+            };
             copy.change(&slice.table, &slice.rows);
             copied += slice.bytes.max(PAGE as u64);
             if copied >= bytes_max {

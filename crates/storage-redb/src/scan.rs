@@ -8,8 +8,9 @@ use redb::{Range, ReadableTable};
 
 use crate::{
     changes::Changes,
-    database::{Database, Row, Table, check, check_bounds},
+    database::{Database, Row, Table, check_bounds},
     group::Frozen,
+    row::{Changed, Stored},
 };
 
 /// Copy of the newest changes in a range. With it, the changes need not stay locked while committed rows are read.
@@ -44,6 +45,8 @@ impl Chunk {
             if chunk.is_cut {
                 break;
             }
+            // Only frozen buffers contain pointers.
+            let value = value.and_then(|value| if let Stored::Inline(value) = value { Some(value) } else { None });
             values += usize::from(value.is_some());
             chunk.buffer.extend_from_slice(key);
             chunk.buffer.extend_from_slice(value.unwrap_or_default());
@@ -53,7 +56,9 @@ impl Chunk {
     }
 
     fn iter(&self) -> impl Iterator<Item = Changed<'_>> {
-        self.rows.iter().map(|(key, end)| (&self.buffer[key.clone()], end.map(|end| &self.buffer[key.end..end])))
+        self.rows
+            .iter()
+            .map(|(key, end)| (&self.buffer[key.clone()], end.map(|end| Stored::Inline(&self.buffer[key.end..end]))))
     }
 
     /// Returns the part of the range whose changes were all copied.
@@ -83,7 +88,7 @@ impl Chunk {
 
 /// A row of a layer.
 enum Item<'a> {
-    Changed(&'a [u8], Option<&'a [u8]>),
+    Changed(&'a [u8], Option<Stored<'a>>),
     Committed(Row<'a>, Row<'a>),
 }
 
@@ -95,9 +100,6 @@ impl Item<'_> {
         }
     }
 }
-
-/// A key and its changed value, or `None` if the key was deleted.
-pub(crate) type Changed<'a> = (&'a [u8], Option<&'a [u8]>);
 
 enum Source<'a> {
     Changed(Box<dyn Iterator<Item = Changed<'a>> + 'a>),
@@ -185,18 +187,17 @@ pub(crate) fn visit(
         sources.push(Source::Committed(Box::new(rows)));
     }
     let mut merge = Merge::new(database, sources, range.reverse)?;
-    let (mut first, mut count, mut bytes) = (None, 0, 0);
+    let (mut first, mut count, mut bytes, mut buffer) = (None, 0, 0, Vec::new());
     while let Some(item) = merge.next()? {
-        let value = match &item {
+        let stored = match &item {
             Item::Changed(_, None) => {
                 *skipped += usize::from(count == 0);
                 continue;
             }
-            Item::Changed(_, Some(value)) => value,
-            Item::Committed(key, row) => {
-                check(key.value(), row.value()).ok_or_else(|| database.damaged_row(key.value()))?
-            }
+            Item::Changed(_, Some(value)) => *value,
+            Item::Committed(key, row) => database.decode(key.value(), row.value())?,
         };
+        let value = database.value(item.key(), stored, &mut buffer)?;
         first.get_or_insert_with(|| Bytes::copy_from_slice(item.key()));
         visit(item.key(), value);
         (count, bytes) = (count + 1, bytes + item.key().len() + value.len());

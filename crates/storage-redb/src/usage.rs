@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, mem};
 
 use redb::{ReadTransaction, ReadableTable, TableDefinition, TableError, WriteTransaction};
 
-use crate::checksums::PAGE;
+use crate::{
+    checksums::PAGE,
+    references::{References, pointers},
+};
 
 /// Size of each table's rows under the table's name, and the peak under [`PEAK`].
 const SIZES: TableDefinition<'_, &str, u64> = TableDefinition::new("sizes");
@@ -25,6 +28,8 @@ pub(crate) struct Usage {
     totals: Totals,
     /// Largest size that the groups' rows have had in this file.
     peak: u64,
+    /// Unlike the sizes, these are exact in every file.
+    pub(crate) references: References,
 }
 
 #[derive(Debug, Default)]
@@ -58,11 +63,12 @@ impl Usage {
     }
 
     pub(crate) fn load(transaction: &ReadTransaction) -> Result<Usage, redb::Error> {
+        let references = References::load(transaction)?;
         let sizes = match transaction.open_table(SIZES) {
-            Err(TableError::TableDoesNotExist(_)) => return Ok(Usage::default()),
+            Err(TableError::TableDoesNotExist(_)) => return Ok(Usage { references, ..Usage::default() }),
             sizes => sizes?,
         };
-        let mut usage = Usage::empty();
+        let mut usage = Usage { references, ..Usage::empty() };
         for row in sizes.iter()? {
             let (name, bytes) = row?;
             usage.tables.insert(name.value().to_owned(), bytes.value());
@@ -74,6 +80,7 @@ impl Usage {
 
     /// Updates the peak, and writes the sizes that have changed.
     pub(crate) fn save(&mut self, transaction: &WriteTransaction) -> Result<(), redb::Error> {
+        self.references.save(transaction)?;
         let changed = mem::take(&mut self.changed);
         if !self.is_known {
             self.tables.clear();
@@ -97,8 +104,25 @@ impl Usage {
         Ok(())
     }
 
+    /// Returns the accounts of a table, for changing its rows.
+    pub(crate) fn tally<'a>(&'a mut self, name: &'a str) -> Tally<'a> {
+        Tally { bytes: *self.table(name), name, usage: self }
+    }
+
+    /// Accounts for a deleted table.
+    pub(crate) fn clear(&mut self, name: &str) {
+        *self.table(name) = 0;
+        self.references.take(name);
+    }
+
+    /// Accounts for a table that has replaced an empty one.
+    pub(crate) fn rename(&mut self, from: &str, to: &str) {
+        *self.table(to) = mem::take(self.table(from));
+        self.references.rename(from, to);
+    }
+
     /// Returns the size of a table, for changing it.
-    pub(crate) fn table(&mut self, name: &str) -> &mut u64 {
+    fn table(&mut self, name: &str) -> &mut u64 {
         let bytes = self.tables.entry(name.to_owned()).or_default();
         self.changed.entry(name.to_owned()).or_insert(*bytes);
         bytes
@@ -130,6 +154,31 @@ impl Usage {
         let spare = file_bytes.saturating_sub(gain_min);
         let is_halved = self.totals.all <= self.peak / 2 && live < spare / 2;
         self.totals.incoming == 0 && (is_halved || live < spare / 16)
+    }
+}
+
+/// Accounts for the rows that are written to one table and deleted from it. Dropping it records the table's size.
+pub(crate) struct Tally<'a> {
+    usage: &'a mut Usage,
+    name: &'a str,
+    bytes: u64,
+}
+
+impl Tally<'_> {
+    pub(crate) fn add(&mut self, key: &[u8], row: &[u8]) {
+        self.bytes = self.bytes.saturating_add(row_bytes(key, row));
+        pointers(self.name, key, row).for_each(|(_, pointer)| self.usage.references.add(self.name, pointer));
+    }
+
+    pub(crate) fn remove(&mut self, key: &[u8], row: &[u8]) -> Result<(), redb::Error> {
+        self.bytes = self.bytes.saturating_sub(row_bytes(key, row));
+        pointers(self.name, key, row).try_for_each(|(_, pointer)| self.usage.references.remove(self.name, pointer))
+    }
+}
+
+impl Drop for Tally<'_> {
+    fn drop(&mut self) {
+        *self.usage.table(self.name) = self.bytes;
     }
 }
 

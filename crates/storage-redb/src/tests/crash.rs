@@ -1,5 +1,5 @@
-//! Power cuts that tear and reorder writes: during commits, merges, snapshots, the migration, shrinking, closing and
-//! recovery.
+//! Power cuts that tear and reorder writes: during commits, merges, snapshots, the migration, shrinking, value log
+//! collection, closing and recovery.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,6 +12,7 @@ use coracle_core::Index;
 use coracle_storage::{KvOp, KvStore, ScanRange};
 
 use super::{
+    GROUP,
     disk::{Cut, Dice, Image, SimDisk},
     test_factor,
 };
@@ -107,6 +108,10 @@ fn work(disk: &SimDisk, history: &mut History, is_migrating: bool) -> Outcome {
     drop(rewrite);
     assert_eq!(engine.shared.database.has_checksums(), is_migrating || has_checksums);
     history.advance(disk, &kv, 5)?;
+    engine.shared.merge_all(&engine.group(GROUP)?)?;
+    disk.lock().phase = "collecting";
+    engine.shared.collect(true)?;
+    history.advance(disk, &kv, 2)?;
     disk.lock().phase = "closing";
     Ok(())
 }
@@ -142,7 +147,8 @@ fn p01_flushed_data_survives_simulated_power_cuts() {
     for seed in 0..SEEDS * test_factor() {
         phases.extend(run(seed, false).unwrap_or_else(|what| panic!("seed {seed}: {what}")));
     }
-    let expected = ["closing", "commits with checksums", "migration", "plain commits", "recovery", "shrinking"];
+    let expected =
+        ["closing", "collecting", "commits with checksums", "migration", "plain commits", "recovery", "shrinking"];
     assert_eq!(phases, expected.into());
 }
 

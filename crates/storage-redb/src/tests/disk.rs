@@ -68,6 +68,8 @@ pub(super) struct State {
     pub(super) capacity: Option<usize>,
     /// Offset at which writes find no space.
     pub(super) full_at: Option<usize>,
+    /// Whether writes find no space in any file but the database.
+    pub(super) full_segments: bool,
 }
 
 #[derive(Default)]
@@ -163,6 +165,7 @@ impl SimDisk {
     pub(super) fn start(&self, mode: Mode, cache_bytes: usize) -> Result<(Arc<Engine>, RedbKv)> {
         let options = RedbOptions { cache_bytes, buffer_bytes: 0 };
         let pacing = Pacing { merge_rows: 6, copy_bytes: 48 << 10, drop_bytes: 48 << 10, ..Pacing::default() };
+        let pacing = Pacing { segment_bytes: 64 << 10, garbage_bytes: 16 << 10, ..pacing };
         let database = Database::open(Arc::new(self.clone()), Path::new(PATH), cache_bytes, mode)?;
         let engine = Arc::new(Engine::with_database(database, PATH.into(), (options, pacing))?);
         let group = engine.group(GROUP)?;
@@ -185,6 +188,18 @@ impl Disk for SimDisk {
         state.files.push(Content::default());
         state.names.insert(path.to_owned(), number);
         Ok(Arc::new(SimFile { disk: self.clone(), number }))
+    }
+
+    fn create_durably(&self, path: &Path) -> Result<Arc<dyn DataFile>> {
+        let file = self.create(path)?;
+        let mut state = self.lock();
+        let number = state.names[path];
+        state.durable_names.insert(path.to_owned(), number);
+        Ok(file)
+    }
+
+    fn list(&self, directory: &Path) -> Result<Vec<PathBuf>> {
+        Ok(self.lock().names.keys().filter(|name| name.parent() == Some(directory)).cloned().collect())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
@@ -235,7 +250,8 @@ impl DataFile for SimFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.lock();
         let (from, end, free) = (offset as usize, offset as usize + bytes.len(), state.free_pages());
-        let is_full = state.full_at == Some(from);
+        let is_full =
+            state.full_at == Some(from) || (state.full_segments && state.names[Path::new(PATH)] != self.number);
         let (file, pages) = (&mut state.files[self.number], from / PAGE..end.div_ceil(PAGE));
         if is_full || pages.clone().filter(|page| !file.occupied.contains(page)).count() > free {
             return Err(io::ErrorKind::StorageFull.into());

@@ -5,6 +5,7 @@ mod flips;
 mod groups;
 mod journal;
 mod rewrite;
+mod values;
 
 use std::{
     path::PathBuf,

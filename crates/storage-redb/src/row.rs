@@ -1,0 +1,99 @@
+//! The encoding of rows. A row holds its value, or a pointer into the [value log](crate::values).
+
+/// Size of the CRC-32 of key and value at the end of a row.
+const CHECKSUM_BYTES: usize = 4;
+const POINTER_BYTES: usize = 20;
+
+/// A value as buffers, the journal and rows store it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stored<'a> {
+    Inline(&'a [u8]),
+    Pointer(Pointer),
+}
+
+impl Stored<'_> {
+    /// Returns the size of the value or of the pointer.
+    pub(crate) fn len(self) -> usize {
+        if let Stored::Inline(value) = self { value.len() } else { POINTER_BYTES }
+    }
+}
+
+/// A key and its changed value, or `None` if the key was deleted.
+pub(crate) type Changed<'a> = (&'a [u8], Option<Stored<'a>>);
+
+/// The location of a value in the value log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pointer {
+    pub(crate) segment: u32,
+    pub(crate) offset: u64,
+    pub(crate) len: u32,
+    /// Checksum of the key and the value.
+    pub(crate) checksum: u32,
+}
+
+impl Pointer {
+    pub(crate) fn to_bytes(self) -> [u8; POINTER_BYTES] {
+        let mut bytes = [0; POINTER_BYTES];
+        bytes[..4].copy_from_slice(&self.segment.to_le_bytes());
+        bytes[4..12].copy_from_slice(&self.offset.to_le_bytes());
+        bytes[12..16].copy_from_slice(&self.len.to_le_bytes());
+        bytes[16..].copy_from_slice(&self.checksum.to_le_bytes());
+        bytes
+    }
+
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Pointer> {
+        let (segment, rest) = bytes.split_first_chunk()?;
+        let (offset, rest) = rest.split_first_chunk()?;
+        let (len, checksum) = rest.split_first_chunk()?;
+        Some(Pointer {
+            segment: u32::from_le_bytes(*segment),
+            offset: u64::from_le_bytes(*offset),
+            len: u32::from_le_bytes(*len),
+            checksum: u32::from_le_bytes(checksum.try_into().ok()?),
+        })
+    }
+}
+
+/// Replaces the content of `row` with the value or pointer and its checksum. An inverted checksum marks a pointer.
+pub(crate) fn encode(key: &[u8], value: Stored<'_>, row: &mut Vec<u8>) {
+    row.clear();
+    let sum = match value {
+        Stored::Inline(value) => {
+            row.extend_from_slice(value);
+            checksum(key, row)
+        }
+        Stored::Pointer(pointer) => {
+            row.extend_from_slice(&pointer.to_bytes());
+            !checksum(key, row)
+        }
+    };
+    row.extend_from_slice(&sum.to_le_bytes());
+}
+
+/// Returns the content of a row, or `None` if the row is damaged.
+pub(crate) fn decode<'a>(key: &[u8], row: &'a [u8]) -> Option<Stored<'a>> {
+    let (value, sum) = row.split_last_chunk::<CHECKSUM_BYTES>()?;
+    match u32::from_le_bytes(*sum) ^ checksum(key, value) {
+        0 => Some(Stored::Inline(value)),
+        u32::MAX => Pointer::from_bytes(value).map(Stored::Pointer),
+        _ => None,
+    }
+}
+
+/// Returns the value in a row that never holds a pointer, or `None` if the row is damaged.
+pub(crate) fn inline<'a>(key: &[u8], row: &'a [u8]) -> Option<&'a [u8]> {
+    if let Stored::Inline(value) = decode(key, row)? { Some(value) } else { None }
+}
+
+/// Returns the pointer in a row. Only rows of a pointer's size are decoded.
+pub(crate) fn pointer(key: &[u8], row: &[u8]) -> Option<Pointer> {
+    let row = Some(row).filter(|row| row.len() == POINTER_BYTES + CHECKSUM_BYTES)?;
+    if let Stored::Pointer(pointer) = decode(key, row)? { Some(pointer) } else { None }
+}
+
+pub(crate) fn checksum(key: &[u8], value: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(key);
+    hasher.update(value);
+    hasher.finalize()
+}

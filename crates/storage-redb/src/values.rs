@@ -1,0 +1,244 @@
+//! The value log: append-only segment files that hold large values, so that the B-tree stays small.
+//!
+//! Values are appended within a database transaction and synced before it commits, so no durable row points to a value
+//! that a power cut can lose. A segment is deleted after the commit that removes its last
+//! [reference](crate::references); readers of older commits keep it open.
+
+use std::{
+    collections::HashMap,
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use coracle_storage::{Result, StorageError, files};
+use parking_lot::{Mutex, RwLock};
+
+use crate::{
+    checksums::PAGE,
+    device::{DataFile, read_or_damage},
+    disk::{Disk, with_suffix},
+    references::Counts,
+    row::{Pointer, checksum},
+};
+
+/// Values of at least this size go to the value log.
+pub(crate) const LARGE_BYTES: usize = 1024;
+/// Size of the writes to a segment.
+const WRITE_BYTES: usize = 256 << 10;
+/// A segment may grow to the size of the value log divided by this number, which limits the number of open files.
+const SEGMENT_DIVISOR: u64 = 32;
+
+pub(crate) struct Segment {
+    pub(crate) number: u32,
+    file: Arc<dyn DataFile>,
+    len: AtomicU64,
+}
+
+impl Segment {
+    pub(crate) fn len(&self) -> u64 {
+        self.len.load(Ordering::Relaxed)
+    }
+}
+
+/// Keeps segments readable after they are deleted. Whatever holds pointers also holds their segments.
+pub(crate) type Segments = Arc<[Arc<Segment>]>;
+
+pub(crate) struct ValueLog {
+    disk: Arc<dyn Disk>,
+    directory: PathBuf,
+    /// The segments that are not deleted.
+    live: Mutex<Segments>,
+    /// All segments that are open.
+    open: RwLock<HashMap<u32, Weak<Segment>>>,
+    /// Total size of the live segments.
+    bytes: AtomicU64,
+    /// Only used by the holder of the database's writer lock.
+    tail: Mutex<Tail>,
+    /// Whether the directory may belong to another database now. Locked while files are created or deleted.
+    is_detached: Mutex<bool>,
+}
+
+struct Tail {
+    /// The segment that receives values. Segments from before a restart never do.
+    segment: Option<Arc<Segment>>,
+    is_unsynced: bool,
+    last_number: u32,
+}
+
+/// Returns the value log's directory for the database file at `database`.
+pub(crate) fn directory(database: &Path) -> PathBuf {
+    with_suffix(database, ".values")
+}
+
+impl ValueLog {
+    pub(crate) fn new(disk: Arc<dyn Disk>, database: &Path) -> ValueLog {
+        let tail = Mutex::new(Tail { segment: None, is_unsynced: false, last_number: 0 });
+        let (live, open, bytes, is_detached) = Default::default();
+        ValueLog { disk, directory: directory(database), live, open, bytes, tail, is_detached }
+    }
+
+    /// Opens the referenced segments. With `deletes_others`, deletes those that a crash has left behind.
+    pub(crate) fn open(&self, referenced: &Counts, deletes_others: bool) -> Result<()> {
+        let mut segments = Vec::new();
+        for path in self.disk.list(&self.directory)? {
+            let number = path.file_stem().and_then(|stem| u32::from_str_radix(stem.to_str()?, 16).ok());
+            let Some(number) = number.filter(|number| self.path(*number) == path) else { continue };
+            let last = &mut self.tail.lock().last_number;
+            *last = number.max(*last);
+            if referenced.contains_key(&number) {
+                let file = self.disk.open(&path)?;
+                let len = AtomicU64::new(file.len().map_err(files::io("read", &path))?);
+                segments.push(Arc::new(Segment { number, file, len }));
+            } else if deletes_others {
+                self.disk.remove(&path)?;
+            }
+        }
+        self.set_live(segments);
+        match referenced.keys().find(|number| !self.open.read().contains_key(number)) {
+            Some(missing) => Err(self.damaged(*missing, "the value log segment is missing")),
+            None => Ok(()),
+        }
+    }
+
+    fn path(&self, number: u32) -> PathBuf {
+        self.directory.join(format!("{number:08x}.segment"))
+    }
+
+    fn damaged(&self, number: u32, what: impl Into<String>) -> StorageError {
+        StorageError::damaged(self.path(number).display().to_string(), what)
+    }
+
+    fn set_live(&self, segments: Vec<Arc<Segment>>) {
+        let mut open = self.open.write();
+        open.retain(|_, segment| segment.strong_count() > 0);
+        open.extend(segments.iter().map(|segment| (segment.number, Arc::downgrade(segment))));
+        drop(open);
+        self.bytes.store(segments.iter().map(|segment| segment.len()).sum(), Ordering::Relaxed);
+        // Closing a deleted file frees its blocks, which must not delay readers.
+        let old = std::mem::replace(&mut *self.live.lock(), segments.into());
+        drop(old);
+    }
+
+    /// Returns the total size of the segments.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the live segments.
+    pub(crate) fn segments(&self) -> Segments {
+        self.live.lock().clone()
+    }
+
+    /// Calls `begin_read`, and also returns every segment that the commit it sees can reference.
+    pub(crate) fn pin<T>(&self, begin_read: impl FnOnce() -> T) -> (T, Segments) {
+        let live = self.live.lock();
+        (begin_read(), live.clone())
+    }
+
+    /// Reads and verifies a key's value. The caller must hold the segment.
+    pub(crate) fn read(&self, key: &[u8], pointer: Pointer, value: &mut Vec<u8>) -> Result<()> {
+        let damaged = |what: &str| self.damaged(pointer.segment, format!("{what} of key {}", key.escape_ascii()));
+        let segment = self.open.read().get(&pointer.segment).and_then(Weak::upgrade);
+        let segment = segment.filter(|segment| pointer.offset.saturating_add(pointer.len.into()) <= segment.len());
+        let segment = segment.ok_or_else(|| damaged("missing value"))?;
+        value.resize(pointer.len as usize, 0);
+        match read_or_damage(&*segment.file, value, pointer.offset) {
+            Err(error) if crate::device::is_damage(&error) => Err(damaged("unreadable value")),
+            Err(error) => Err(files::io("read", &self.path(pointer.segment))(error)),
+            Ok(()) if checksum(key, value) != pointer.checksum => Err(damaged("checksum mismatch in the value")),
+            Ok(()) => Ok(()),
+        }
+    }
+
+    /// Appends the values of some rows, and returns their pointers and segment. Returns `None` if the disk is full.
+    pub(crate) fn append(
+        &self,
+        rows: &[(&[u8], &[u8])],
+        segment_bytes: u64,
+    ) -> io::Result<Option<(Vec<Pointer>, Segments)>> {
+        let mut tail = self.tail.lock();
+        let segment_bytes = segment_bytes.max(self.bytes() / SEGMENT_DIVISOR);
+        let segment = match tail.segment.clone().filter(|segment| tail.is_unsynced || segment.len() < segment_bytes) {
+            Some(segment) => segment,
+            None => match self.create(&mut tail) {
+                Ok(segment) => segment,
+                Err(StorageError::Io { source, .. }) if files::is_full(&source) => return Ok(None),
+                Err(error) => return Err(io::Error::other(error.to_string())),
+            },
+        };
+        // A torn write must not touch a page with committed values.
+        let start = if tail.is_unsynced { segment.len() } else { segment.len().next_multiple_of(PAGE as u64) };
+        let end = start + rows.iter().map(|(_, value)| value.len() as u64).sum::<u64>();
+        let pointers = match segment.file.set_len(end).and_then(|()| write(&segment, start, rows)) {
+            Err(error) if files::is_full(&error) => return segment.file.set_len(segment.len()).map(|()| None),
+            pointers => pointers?,
+        };
+        self.bytes.fetch_add(end - segment.len.swap(end, Ordering::Relaxed), Ordering::Relaxed);
+        tail.is_unsynced = true;
+        Ok(Some((pointers, [segment].into())))
+    }
+
+    fn create(&self, tail: &mut Tail) -> Result<Arc<Segment>> {
+        let is_detached = self.is_detached.lock();
+        let number = tail.last_number.checked_add(1).filter(|_| !*is_detached);
+        let number = number.ok_or_else(|| StorageError::Stopped("the value log is no longer in use".into()))?;
+        let file = self.disk.create_durably(&self.path(number))?;
+        let segment = Arc::new(Segment { number, file, len: AtomicU64::new(0) });
+        self.set_live(self.segments().iter().chain([&segment]).cloned().collect());
+        (tail.segment, tail.last_number) = (Some(segment.clone()), number);
+        Ok(segment)
+    }
+
+    /// Makes the appended values durable.
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        let Tail { segment, is_unsynced, .. } = &mut *self.tail.lock();
+        let Some(segment) = segment.as_ref().filter(|_| std::mem::take(is_unsynced)) else { return Ok(()) };
+        let named = |error: io::Error| {
+            io::Error::new(error.kind(), format!("sync {}: {error}", self.path(segment.number).display()))
+        };
+        segment.file.sync().map_err(named)
+    }
+
+    /// Stops appending to the current segment if `is_sealed` accepts its number. No transaction may be running.
+    pub(crate) fn seal(&self, is_sealed: impl Fn(u32) -> bool) {
+        self.tail.lock().segment.take_if(|segment| is_sealed(segment.number));
+    }
+
+    /// Deletes the segments that the last commit does not reference. No transaction may be running.
+    pub(crate) fn delete_unreferenced(&self, referenced: &Counts) -> Result<()> {
+        let segments = self.segments();
+        if segments.len() == referenced.len() {
+            return Ok(());
+        }
+        self.seal(|number| !referenced.contains_key(&number));
+        let (used, unused) = segments.iter().cloned().partition(|segment| referenced.contains_key(&segment.number));
+        self.set_live(used);
+        let is_detached = self.is_detached.lock();
+        unused.iter().filter(|_| !*is_detached).try_for_each(|segment| self.disk.remove(&self.path(segment.number)))
+    }
+
+    /// Calls `rename`, which may move the directory. If it succeeds, no files are created or deleted any more.
+    pub(crate) fn detach(&self, rename: impl FnOnce() -> Result<()>) -> Result<()> {
+        let mut is_detached = self.is_detached.lock();
+        rename().map(|()| *is_detached = true)
+    }
+}
+
+fn write(segment: &Segment, mut written: u64, rows: &[(&[u8], &[u8])]) -> io::Result<Vec<Pointer>> {
+    let (mut pointers, mut buffer) = (Vec::with_capacity(rows.len()), Vec::new());
+    for (key, value) in rows {
+        let (offset, len) = (written + buffer.len() as u64, u32::try_from(value.len()).map_err(io::Error::other)?);
+        pointers.push(Pointer { segment: segment.number, offset, len, checksum: checksum(key, value) });
+        buffer.extend_from_slice(value);
+        if buffer.len() >= WRITE_BYTES || pointers.len() == rows.len() {
+            segment.file.write_at(&buffer, written)?;
+            written += buffer.len() as u64;
+            buffer.clear();
+        }
+    }
+    Ok(pointers)
+}
