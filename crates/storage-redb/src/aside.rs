@@ -45,15 +45,10 @@ pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<
     if files::exists(&kept)? {
         kept = path.with_extension("aside.newest");
         if files::exists(&kept)? {
-            rename(&kept, &kept, &unused(path, "aside")?)?;
+            rename(&kept, &unused(path, "aside")?)?;
         }
     }
-    // An older engine's directory has no value log.
-    if damaged.is_dir() {
-        files::rename(damaged, &kept)?
-    } else {
-        rename(path, damaged, &kept)?
-    }
+    rename(damaged, &kept)?;
     tracing::warn!(error = reason, kept = %kept.display(), "set damaged key-value data aside; rebuilding the state from snapshots, the log and other nodes");
     Ok(())
 }
@@ -87,8 +82,8 @@ fn export(kv: &RedbKv, group: GroupId, to: &Path) -> Result<()> {
 }
 
 fn rename_diverged(from: &Path, kept: &Path, reason: &str) -> Result<()> {
-    rename(from, from, kept)?;
-    tracing::warn!(reason, kept = %kept.display(), "set key-value data aside; delete the file when you no longer need it");
+    rename(from, kept)?;
+    tracing::warn!(reason, kept = %kept.display(), "set key-value data aside; delete the file and its .values directory when you no longer need them");
     Ok(())
 }
 
@@ -115,7 +110,7 @@ pub(crate) fn delete_diverged(path: &Path, group: GroupId) -> Result<()> {
 
 /// Returns whether [`delete_superseded`] has anything to delete.
 pub(crate) fn has_superseded(path: &Path) -> bool {
-    numbered(path, "aside").any(|old| old.exists())
+    numbered(path, "aside").any(|old| old.exists() || values::directory(&old).exists())
 }
 
 /// Deletes the numbered damaged databases. The first and the newest stay.
@@ -123,16 +118,22 @@ pub(crate) fn delete_superseded(path: &Path) -> Result<()> {
     numbered(path, "aside").try_for_each(|old| remove(&old))
 }
 
-/// Renames the database file `from`, and the value log that it had under the name `original`.
+/// Renames a database file and its value log.
 ///
-/// The value log goes first. After a crash in between, the database is found damaged and set aside again, whereas a new
+/// The value log goes first. After a crash in between, the database is found damaged and set aside, whereas a new
 /// database would delete a value log that was left behind.
-fn rename(original: &Path, from: &Path, to: &Path) -> Result<()> {
-    if files::exists(&values::directory(original))? {
-        remove_values(to)?;
-        files::rename(&values::directory(original), &values::directory(to))?;
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
+    let (old, new) = (values::directory(from), values::directory(to));
+    if !files::exists(&old)? {
+        return files::rename(from, to);
     }
-    files::rename(from, to)
+    remove_values(to)?;
+    files::rename(&old, &new).and_then(|()| files::rename(from, to)).inspect_err(|_| {
+        if from.exists() {
+            // The first error is the one to report.
+            let _ = files::rename(&new, &old);
+        }
+    })
 }
 
 /// Deletes a database file and its value log.
@@ -154,7 +155,7 @@ fn numbered(path: &Path, kind: &str) -> impl Iterator<Item = PathBuf> {
 
 fn unused(path: &Path, kind: &str) -> Result<PathBuf> {
     for name in numbered(path, kind) {
-        if !files::exists(&name)? {
+        if !files::exists(&name)? && !files::exists(&values::directory(&name))? {
             return Ok(name);
         }
     }

@@ -1,7 +1,8 @@
 //! Changes in memory that are not committed to the database yet.
 
-use std::{ops::Bound, sync::OnceLock};
+use std::{mem, ops::Bound, sync::OnceLock};
 
+use bytes::Bytes;
 use coracle_core::Index;
 use coracle_storage::Rows;
 
@@ -17,6 +18,8 @@ const ROW_BYTES: usize = 32;
 const PRESENT: u8 = 1;
 /// Last byte of a row with a pointer.
 const POINTER: u8 = 2;
+/// Last byte of a row with the position of its value in `Changes::shared`.
+const SHARED: u8 = 3;
 /// Only byte of a row for a deleted key.
 const DELETED: u8 = 0;
 
@@ -24,6 +27,8 @@ const DELETED: u8 = 0;
 #[derive(Default)]
 pub(crate) struct Changes {
     rows: Rows,
+    /// Large values of batches, which are not copied. Those that were replaced are empty.
+    shared: Vec<Bytes>,
     size: Size,
     applied: Index,
     /// Built once the changes are frozen, if they stay in memory for long.
@@ -86,7 +91,7 @@ impl Changes {
 
     /// Returns the changed value of a key, `Some(None)` if the key was deleted, and `None` if it did not change.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Option<Stored<'_>>> {
-        self.rows.get(key).map(value)
+        self.rows.get(key).map(|row| value(row, &self.shared))
     }
 
     /// Speeds up lookups of unchanged keys. No changes may follow.
@@ -100,11 +105,20 @@ impl Changes {
     }
 
     /// Sets a key, or deletes it if `value` is `None`.
-    pub(crate) fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
-        self.store(key, value.map(Stored::Inline));
+    pub(crate) fn set(&mut self, key: &[u8], value: Option<&Bytes>) {
+        let Some(large) = value.filter(|value| value.len() >= LARGE_BYTES) else {
+            return self.store(key, value.map(|value| Stored::Inline(value)));
+        };
+        self.row.clear();
+        self.row.extend_from_slice(&self.shared.len().to_ne_bytes());
+        self.row.push(SHARED);
+        self.shared.push(large.clone());
+        self.size.bytes += large.len() + size_of::<Bytes>();
+        self.size.has_large = true;
+        self.insert_row(key);
     }
 
-    /// Like [`Changes::set`], but also accepts a pointer.
+    /// Like [`Changes::set`], but copies the value, and also accepts a pointer.
     pub(crate) fn store(&mut self, key: &[u8], value: Option<Stored<'_>>) {
         self.row.clear();
         match value {
@@ -119,9 +133,13 @@ impl Changes {
             }
             None => self.row.push(DELETED),
         }
-        let Changes { rows, size, row, .. } = self;
+        self.insert_row(key);
+    }
+
+    fn insert_row(&mut self, key: &[u8]) {
+        let Changes { rows, shared, size, row, .. } = self;
         rows.change(key, |old| {
-            size.count(key, old, row);
+            size.count(key, old, row, shared);
             Some(&row[..])
         });
     }
@@ -133,14 +151,14 @@ impl Changes {
         key: &[u8],
         make: impl FnOnce(Option<Option<Stored<'_>>>, &mut Vec<u8>) -> bool,
     ) -> bool {
-        let Changes { rows, size, row, .. } = self;
+        let Changes { rows, shared, size, row, .. } = self;
         row.clear();
         rows.change(key, |old| {
-            if !make(old.map(value), row) {
+            if !make(old.map(|old| value(old, shared)), row) {
                 return None;
             }
             row.push(PRESENT);
-            size.count(key, old, row);
+            size.count(key, old, row, shared);
             Some(&row[..])
         })
     }
@@ -151,7 +169,7 @@ impl Changes {
         from: Bound<&'a [u8]>,
         to: Bound<&'a [u8]>,
     ) -> impl DoubleEndedIterator<Item = Changed<'a>> {
-        self.rows.range(from, to).map(|(key, row)| (key, value(row)))
+        self.rows.range(from, to).map(|(key, row)| (key, value(row, &self.shared)))
     }
 
     /// Returns all changed keys.
@@ -161,16 +179,23 @@ impl Changes {
 }
 
 /// Returns the value in a row, or `None` if the key was deleted.
-fn value(row: &[u8]) -> Option<Stored<'_>> {
+fn value<'a>(row: &'a [u8], shared: &'a [Bytes]) -> Option<Stored<'a>> {
     match row.split_last() {
         Some((&PRESENT, value)) => Some(Stored::Inline(value)),
         Some((&POINTER, pointer)) => Pointer::from_bytes(pointer).map(Stored::Pointer),
-        _ => None,
+        _ => shared_at(row).map(|at| Stored::Inline(&shared[at])),
     }
 }
 
+/// Returns the position of a row's value among the shared ones.
+fn shared_at(row: &[u8]) -> Option<usize> {
+    row.strip_suffix(&[SHARED])?.try_into().ok().map(usize::from_ne_bytes)
+}
+
 impl Size {
-    fn count(&mut self, key: &[u8], old: Option<&[u8]>, new: &[u8]) {
+    /// Counts a change to a row, and frees a shared value that it replaces.
+    fn count(&mut self, key: &[u8], old: Option<&[u8]>, new: &[u8], shared: &mut [Bytes]) {
+        self.bytes -= old.and_then(shared_at).map_or(0, |at| mem::take(&mut shared[at]).len());
         self.rows += usize::from(old.is_none());
         self.has_large |= new.len() > LARGE_BYTES;
         self.deletes += usize::from(new == [DELETED]);
@@ -188,8 +213,8 @@ mod tests {
     #[test]
     fn deleted_and_unchanged_keys_differ() {
         let mut changes = Changes::after(Index(3));
-        changes.set(b"a", Some(b"1"));
-        changes.set(b"b", Some(b""));
+        changes.set(b"a", Some(&"1".into()));
+        changes.set(b"b", Some(&Bytes::new()));
         changes.set(b"c", None);
         assert_eq!(changes.get(b"a"), Some(Some(Stored::Inline(b"1"))));
         assert_eq!(
@@ -202,10 +227,10 @@ mod tests {
     #[test]
     fn memory_size_follows_changes_to_rows() {
         let mut changes = Changes::default();
-        changes.set(b"a", Some(&[1; 100]));
+        changes.set(b"a", Some(&vec![1; 100].into()));
         let one = changes.bytes();
         assert!(one > 100);
-        changes.set(b"a", Some(&[1; 200]));
+        changes.set(b"a", Some(&vec![1; 200].into()));
         assert_eq!(changes.bytes(), one + 100);
         assert!(!changes.update(b"a", |_, _| false));
         assert!(changes.update(b"a", |old, new| {
@@ -216,5 +241,17 @@ mod tests {
         assert_eq!(changes.bytes(), one);
         changes.set(b"a", None);
         assert_eq!(changes.bytes(), one - 100);
+    }
+
+    #[test]
+    fn large_values_are_shared_until_they_are_replaced() {
+        let (mut changes, large) = (Changes::default(), Bytes::from(vec![SHARED; LARGE_BYTES]));
+        [b"a", b"b", b"a", b"c"].into_iter().for_each(|key| changes.set(key, Some(&large)));
+        assert!(changes.iter().all(|(_, value)| value == Some(Stored::Inline(&large))));
+        assert!(changes.has_large_values() && (3 * LARGE_BYTES..4 * LARGE_BYTES).contains(&changes.bytes()));
+        changes.set(b"a", None);
+        changes.set(b"b", Some(&large.slice(..0)));
+        assert!(changes.update(b"c", |old, _| old == Some(Some(Stored::Inline(&large)))));
+        assert!(large.is_unique() && changes.bytes() < LARGE_BYTES);
     }
 }

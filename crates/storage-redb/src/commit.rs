@@ -151,8 +151,8 @@ impl Shared {
         transaction: &Transaction<'_>,
         changes: &mut Arc<Changes>,
     ) -> std::result::Result<(), redb::Error> {
-        if self.has_journal()
-            && changes.has_large_values()
+        if changes.has_large_values()
+            && self.prefers_value_log()
             && let Some((rows, segments)) = transaction.separate(changes.iter(), self.pacing.segment_bytes)?
         {
             let mut separated = Changes::after(changes.applied());

@@ -26,7 +26,6 @@ use crate::{
     device::{Backing, Device, Space, is_damage},
     disk::{Disk, with_suffix},
     reader::Commit,
-    references::pointers,
     rewrite::COPY_SUFFIX,
     row::{self, Stored},
     transaction::Transaction,
@@ -171,7 +170,7 @@ impl Database {
         let file = Mutex::new(OpenFile::new(Backing::new(file, has_checksums), &place, &space, &builder)?);
         let (replaced, turnstile, reusable) = Default::default();
         let writer = Mutex::new(Writer { is_intact: true, ..Writer::default() });
-        let values = ValueLog::new(disk.clone(), found.as_deref().unwrap_or(path));
+        let values = ValueLog::new(disk.clone(), path)?;
         let database =
             Database { place, cache_bytes, disk, space, values, file, replaced, turnstile, writer, reusable };
         database
@@ -230,9 +229,7 @@ impl Database {
             let table = self.read("verify the data", || Ok(view.transaction.open_table(definition)?))?;
             let mut rows = self.read("verify the data", || Ok(table.iter()?))?;
             while let Some((key, row)) = self.read("verify the data", || Ok(rows.next().transpose()?))? {
-                for (key, pointer) in pointers(&name, key.value(), row.value()) {
-                    self.values.read(key, pointer, &mut buffer)?;
-                }
+                self.values.verify(&name, key.value(), row.value(), &mut buffer)?;
             }
         }
         Ok(())

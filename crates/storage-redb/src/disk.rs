@@ -10,7 +10,7 @@ use std::{
 
 use coracle_storage::{Result, StorageError, files};
 
-use crate::device::DataFile;
+use crate::{aside, device::DataFile};
 
 /// Maximum time to wait for an engine that another owner is closing.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
@@ -30,6 +30,8 @@ pub(crate) trait Disk: Send + Sync {
     fn list(&self, directory: &Path) -> Result<Vec<PathBuf>>;
     /// Renames a file durably.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
+    /// Renames a database file and its value log durably.
+    fn rename_database(&self, from: &Path, to: &Path) -> Result<()>;
     /// Deletes a file if it exists.
     fn remove(&self, path: &Path) -> Result<()>;
     /// Returns the free space on the volume of a file.
@@ -74,6 +76,8 @@ impl Disk for FileSystem {
             files::ensure_dir(directory)?;
         }
         let file = self.create(path)?;
+        // An earlier process may have died between creating the directory and syncing its parent.
+        files::sync_dir(&directory.join(".."))?;
         files::sync_dir(directory).map(|()| file)
     }
 
@@ -87,6 +91,10 @@ impl Disk for FileSystem {
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         files::rename(from, to)
+    }
+
+    fn rename_database(&self, from: &Path, to: &Path) -> Result<()> {
+        aside::rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> Result<()> {

@@ -302,6 +302,13 @@ impl Shared {
         self.has_journal.load(Ordering::Relaxed)
     }
 
+    /// Returns whether large values should go to the value log now. The disk reserve counts the database's free pages as
+    /// available, so values must fill those before they use up the disk.
+    pub(crate) fn prefers_value_log(&self) -> bool {
+        let is_ample = |available| available >= self.database.reusable_bytes();
+        self.has_journal() && self.database.disk.available_bytes(&self.path).map_or(true, is_ample)
+    }
+
     pub(crate) fn file_bytes(&self) -> u64 {
         self.space.len()
     }
@@ -358,9 +365,8 @@ impl Shared {
             tracing::error!(place = %self.database.place(), %error, "key-value store stopped");
             if error.is_damage() {
                 self.database.detach();
-                // The value log keeps its name until the database is set aside.
-                let detached = self.database.values.detach(|| Ok(()));
-                if let Err(error) = detached.and(self.database.disk.rename(&self.path, &damaged_path(&self.path))) {
+                self.database.values.detach();
+                if let Err(error) = self.database.disk.rename_database(&self.path, &damaged_path(&self.path)) {
                     tracing::warn!(%error, "failed to rename the damaged key-value data");
                 }
             }
@@ -374,7 +380,7 @@ impl Shared {
         let renaming = self.renaming.lock();
         match self.check() {
             Ok(()) => {
-                self.database.values.detach(|| aside::keep_diverged(&self.path, reason))?;
+                self.database.values.detach_after(|| aside::keep_diverged(&self.path, reason))?;
                 let what = format!("the database was set aside: {reason}");
                 self.stopped.get_or_init(|| StorageError::damaged(self.database.place(), what));
             }

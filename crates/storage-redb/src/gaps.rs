@@ -168,7 +168,7 @@ mod tests {
             let (mut gaps, mut changed) = (Gaps::default(), Changes::default());
             let version = gaps.version();
             changed.set(b"c", None);
-            changed.set(key, Some(b""));
+            changed.set(key, Some(&Bytes::new()));
             if is_frozen {
                 gaps.end_version();
             }

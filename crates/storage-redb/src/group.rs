@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn merge_admits_writes_in_proportion_to_its_progress() {
         let mut layers = Layers::default();
-        layers.changed.set(b"old", Some(&[0; 5000]));
+        layers.changed.set(b"old", Some(&vec![0; 5000].into()));
         layers.freeze();
         assert_eq!(layers.merge_allowance(4000), None);
         let mut allowance = |merged_rows| {
@@ -248,7 +248,7 @@ mod tests {
             layers.merge_allowance(4000)
         };
         assert_eq!([0, 2, 10].map(&mut allowance), [Some(1000), Some(2000), Some(6000)]);
-        layers.changed.set(b"new", Some(&[0; 6000]));
+        layers.changed.set(b"new", Some(&vec![0; 6000].into()));
         assert_eq!(layers.merge_allowance(4000), Some(0));
     }
 }

@@ -156,8 +156,11 @@ impl RedbKv {
 
     /// Calls `see` with a stored value, which may have to be read from the value log.
     fn resolve<T>(&self, key: &[u8], stored: Option<Stored<'_>>, see: impl FnOnce(Option<&[u8]>) -> T) -> Result<T> {
-        let Some(stored) = stored else { return Ok(see(None)) };
-        Ok(see(Some(self.engine.shared.database.value(key, stored, &mut Vec::new())?)))
+        match stored {
+            None => Ok(see(None)),
+            Some(Stored::Inline(value)) => Ok(see(Some(value))),
+            Some(Stored::Pointer(at)) => self.engine.shared.database.values.look_up(key, at, |value| see(Some(value))),
+        }
     }
 
     /// Stops the engine if a read failed. The caller must not hold the lock of the group.
@@ -216,7 +219,7 @@ impl RedbKv {
         let (shared, id) = (&self.engine.shared, self.group.id);
         let rows = rows.iter().map(|(key, value)| (&key[..], Some(Stored::Inline(value))));
         shared.transact("write a snapshot", |transaction| {
-            if shared.has_journal()
+            if shared.prefers_value_log()
                 && let Some((rows, _)) = transaction.separate(rows.clone(), shared.pacing.segment_bytes)?
             {
                 return transaction.change(id, Part::Incoming, rows.into_iter());

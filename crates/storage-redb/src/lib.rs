@@ -16,6 +16,8 @@
 //! | `NAME.damaged` | A database in which damage was found while it was open |
 //! | `STEM.aside*`, `STEM.diverged.*` | Databases that were [set aside](KvStore::set_aside) |
 //!
+//! A database that is renamed takes its `.values` directory along.
+//!
 //! Every row has a checksum, and after [`KvStore::enable_checksums`] so does every page. A background thread scrubs the
 //! file and shrinks it after deletes. If the disk is full, commits wait for space and [`KvEngine::check_space`] returns
 //! an error in the meantime. After any other write or sync failure, the engine rejects all calls.
@@ -125,8 +127,8 @@ impl RedbEngine {
         Ok(RedbEngine { engines: Arc::new(Engines::open(path, options, Mode::Plain)?) })
     }
 
-    /// Opens a stopped node's database and verifies every page and value in use. No background scrubbing, shrinking or migration
-    /// takes place.
+    /// Opens a stopped node's database and verifies every page and value in use. No background scrubbing, shrinking or
+    /// migration takes place.
     ///
     /// # Errors
     /// Same as [`RedbEngine::open`].
@@ -135,7 +137,7 @@ impl RedbEngine {
     }
 
     /// Returns the path that the database at `path` is renamed to if damage is found while it is open. Move that file
-    /// away to start over with an empty database.
+    /// and its `.values` directory away to start over with an empty database.
     pub fn damaged_path(path: &Path) -> PathBuf {
         engine::damaged_path(path)
     }

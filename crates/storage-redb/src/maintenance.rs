@@ -16,7 +16,6 @@ use crate::{
     engine::Shared,
     group::Group,
     reader::{Commit, Position},
-    row,
 };
 
 /// Interval of the checks while there is nothing to do.
@@ -105,8 +104,9 @@ impl Shared {
                 return;
             }
             self.database.close_replaced();
-            // After a full disk, the next pass picks fewer segments. Other errors have stopped the engine.
-            let _ = self.collect(false);
+            if let Err(error) = self.collect(false) {
+                tracing::debug!(%error, "cannot collect the value log yet");
+            }
             // An error has stopped the engine.
             if Instant::now() >= pass_start && self.scrub(&mut position, SCRUB_BYTES).unwrap_or(false) {
                 tracing::debug!(place = self.database.place(), "scrubbed the key-value data");
@@ -151,8 +151,8 @@ impl Shared {
         self.database.writer().usage.is_wasteful(self.file_bytes(), SHRINK_BYTES_MIN)
     }
 
-    /// Verifies the next rows in the file, their values, and the pages that lead to them. Returns whether that has completed a pass.
-    /// An error stops the engine.
+    /// Verifies the next rows in the file, their values, and the pages that lead to them. Returns whether that has
+    /// completed a pass. An error stops the engine.
     pub(crate) fn scrub(&self, position: &mut Position, bytes_max: u64) -> Result<bool> {
         let commit = self.last_commit(&self.database.writer())?;
         let (reader, mut bytes, mut value) = (self.read_file(|| commit.open(false))?, 0, Vec::new());
@@ -162,9 +162,8 @@ impl Shared {
                 return self.read_file(|| reader.groups().map(|_| true));
             };
             for (key, row) in &slice.rows {
-                if let Some(pointer) = row.as_ref().and_then(|row| row::pointer(key, row)) {
-                    self.database.values.read(key, pointer, &mut value).map_err(|error| self.fail(error))?;
-                }
+                let row = row.as_deref().unwrap_or_default();
+                self.database.values.verify(&slice.table, key, row, &mut value).map_err(|error| self.fail(error))?;
             }
             bytes += slice.bytes.max(SCRUB_TABLE_BYTES);
         }
@@ -178,16 +177,14 @@ impl Shared {
         dirty.iter().for_each(|group| self.request_merge(group, &mut group.lock()));
         dirty.iter().try_for_each(|group| self.merge_all(group))?;
         self.check_open()?;
-        for _ in 0..DEFRAGMENT_PASSES_MAX {
-            if !self.collect(true)? {
-                break;
-            }
-        }
+        let last_pass = (0..DEFRAGMENT_PASSES_MAX).map(|_| self.collect(true)).find(|pass| !matches!(pass, Ok(true)));
+        // There may be space for a rewrite even if there was none for the values.
+        self.check_open()?;
         let live = self.database.writer().usage.live_bytes();
-        if live.is_some_and(|live| self.file_bytes() <= live.saturating_add(live / 4 + DEFRAGMENT_SLACK)) {
-            return Ok(());
+        if live.is_none_or(|live| self.file_bytes() > live.saturating_add(live / 4 + DEFRAGMENT_SLACK)) {
+            self.rewrite()?;
         }
-        self.rewrite()
+        last_pass.transpose().map(drop)
     }
 
     /// Waits until the changes that a group has written so far are merged into its rows.

@@ -22,7 +22,8 @@ use crate::{
     checksums::HEADER_BYTES,
     database::{GROUPS, View},
     device::{DataFile, read_or_damage},
-    row::{self, Pointer, Stored},
+    references::pointers,
+    row::{self, Pointer},
     usage::row_bytes,
 };
 
@@ -134,11 +135,9 @@ impl Reader {
         for found in table.range((after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))? {
             let (key, row) = found?;
             let (key, row) = (key.value(), row.value());
-            if let Stored::Pointer(pointer) = row::decode(key, row).ok_or_else(|| damaged_row(&name))?
-                && is_counted(&pointer)
-            {
-                slice.bytes += u64::from(pointer.len);
-            }
+            row::decode(key, row).ok_or_else(|| damaged_row(&name))?;
+            let counted = pointers(&name, key, row).filter(|(_, pointer)| is_counted(pointer));
+            slice.bytes += counted.map(|(_, pointer)| u64::from(pointer.len)).sum::<u64>();
             slice.rows.push((key.to_vec(), Some(row.to_vec())));
             slice.bytes += row_bytes(key, row);
             if slice.bytes >= bytes_max {

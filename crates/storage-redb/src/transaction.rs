@@ -53,7 +53,7 @@ impl Transaction<'_> {
     }
 
     /// Appends the large values among `rows` to the value log, and returns the rows with pointers in their place.
-    /// Returns `None` if there are none, or if the disk is full: the database may still have free pages for them.
+    /// Returns `None` if there are none, or if the value log has no room: the database may have free pages for them.
     pub(crate) fn separate<'a>(
         &self,
         rows: impl Iterator<Item = Changed<'a>>,
@@ -75,11 +75,12 @@ impl Transaction<'_> {
         Ok(Some((rows, segments)))
     }
 
-    /// Appends values to the value log again, except those whose rows have changed. Returns `false` if the disk is full.
+    /// Appends values to the value log again, except those whose rows have changed. Returns `false` if they found no
+    /// room.
     pub(crate) fn move_values(
         &self,
         name: &str,
-        values: &[(&[u8], Pointer, Vec<u8>)],
+        values: &[(Vec<u8>, Pointer, Vec<u8>)],
         segment_bytes: u64,
     ) -> Result<bool, redb::Error> {
         // The group may have been deleted, and opening its table would create it again.
@@ -88,8 +89,8 @@ impl Transaction<'_> {
         }
         let (table, mut unchanged) = (self.inner.open_table(TableDefinition::<&[u8], &[u8]>::new(name))?, Vec::new());
         for (key, pointer, value) in values {
-            if table.get(key)?.is_some_and(|row| row::pointer(key, row.value()) == Some(*pointer)) {
-                unchanged.push((*key, Some(Stored::Inline(value))));
+            if table.get(&key[..])?.is_some_and(|row| row::pointer(key, row.value()) == Some(*pointer)) {
+                unchanged.push((&key[..], Some(Stored::Inline(value))));
             }
         }
         drop(table);

@@ -6,7 +6,8 @@
 
 use std::{
     collections::HashMap,
-    io,
+    io, mem,
+    ops::Range,
     path::{Path, PathBuf},
     sync::{
         Arc, Weak,
@@ -21,7 +22,7 @@ use crate::{
     checksums::PAGE,
     device::{DataFile, read_or_damage},
     disk::{Disk, with_suffix},
-    references::Counts,
+    references::{Counts, pointers},
     row::{Pointer, checksum},
 };
 
@@ -31,6 +32,10 @@ pub(crate) const LARGE_BYTES: usize = 1024;
 const WRITE_BYTES: usize = 256 << 10;
 /// A segment may grow to the size of the value log divided by this number, which limits the number of open files.
 const SEGMENT_DIVISOR: u64 = 32;
+/// Size at which any segment is full. Collecting one must fit into the default disk reserve.
+const SEGMENT_BYTES_MAX: u64 = 512 << 20;
+/// Maximum size of the value that is kept for the next read.
+const RECENT_BYTES_MAX: usize = 256 << 10;
 
 pub(crate) struct Segment {
     pub(crate) number: u32,
@@ -58,6 +63,9 @@ pub(crate) struct ValueLog {
     bytes: AtomicU64,
     /// Only used by the holder of the database's writer lock.
     tail: Mutex<Tail>,
+    /// The last value that was looked up. A write often reads its key several times: for a condition, for the key's
+    /// header, and for the history.
+    recent: Mutex<(Option<Pointer>, Vec<u8>)>,
     /// Whether the directory may belong to another database now. Locked while files are created or deleted.
     is_detached: Mutex<bool>,
 }
@@ -75,15 +83,18 @@ pub(crate) fn directory(database: &Path) -> PathBuf {
 }
 
 impl ValueLog {
-    pub(crate) fn new(disk: Arc<dyn Disk>, database: &Path) -> ValueLog {
+    /// If `database` is a link, the directory is next to its target, unless there already are segments next to the link.
+    pub(crate) fn new(disk: Arc<dyn Disk>, database: &Path) -> Result<ValueLog> {
+        let target = if disk.list(&directory(database))?.is_empty() { disk.find(database)? } else { None };
+        let directory = directory(target.as_deref().unwrap_or(database));
         let tail = Mutex::new(Tail { segment: None, is_unsynced: false, last_number: 0 });
-        let (live, open, bytes, is_detached) = Default::default();
-        ValueLog { disk, directory: directory(database), live, open, bytes, tail, is_detached }
+        let (live, open, bytes, recent, is_detached) = Default::default();
+        Ok(ValueLog { disk, directory, live, open, bytes, tail, recent, is_detached })
     }
 
     /// Opens the referenced segments. With `deletes_others`, deletes those that a crash has left behind.
     pub(crate) fn open(&self, referenced: &Counts, deletes_others: bool) -> Result<()> {
-        let mut segments = Vec::new();
+        let (mut segments, mut others) = (Vec::new(), Vec::new());
         for path in self.disk.list(&self.directory)? {
             let number = path.file_stem().and_then(|stem| u32::from_str_radix(stem.to_str()?, 16).ok());
             let Some(number) = number.filter(|number| self.path(*number) == path) else { continue };
@@ -94,13 +105,13 @@ impl ValueLog {
                 let len = AtomicU64::new(file.len().map_err(files::io("read", &path))?);
                 segments.push(Arc::new(Segment { number, file, len }));
             } else if deletes_others {
-                self.disk.remove(&path)?;
+                others.push(path);
             }
         }
         self.set_live(segments);
         match referenced.keys().find(|number| !self.open.read().contains_key(number)) {
             Some(missing) => Err(self.damaged(*missing, "the value log segment is missing")),
-            None => Ok(()),
+            None => others.iter().try_for_each(|path| self.disk.remove(path)),
         }
     }
 
@@ -119,7 +130,7 @@ impl ValueLog {
         drop(open);
         self.bytes.store(segments.iter().map(|segment| segment.len()).sum(), Ordering::Relaxed);
         // Closing a deleted file frees its blocks, which must not delay readers.
-        let old = std::mem::replace(&mut *self.live.lock(), segments.into());
+        let old = mem::replace(&mut *self.live.lock(), segments.into());
         drop(old);
     }
 
@@ -154,26 +165,47 @@ impl ValueLog {
         }
     }
 
-    /// Appends the values of some rows, and returns their pointers and segment. Returns `None` if the disk is full.
+    /// Calls `see` with a key's value. The caller must hold the segment.
+    pub(crate) fn look_up<T>(&self, key: &[u8], pointer: Pointer, see: impl FnOnce(&[u8]) -> T) -> Result<T> {
+        let (recent, mut value) = mem::take(&mut *self.recent.lock());
+        if recent != Some(pointer) {
+            self.read(key, pointer, &mut value)?;
+        }
+        let seen = see(&value);
+        if value.len() <= RECENT_BYTES_MAX {
+            *self.recent.lock() = (Some(pointer), value);
+        }
+        Ok(seen)
+    }
+
+    /// Verifies the values that a row of `table` references. The caller must hold their segments.
+    pub(crate) fn verify(&self, table: &str, key: &[u8], row: &[u8], buffer: &mut Vec<u8>) -> Result<()> {
+        pointers(table, key, row).try_for_each(|(key, pointer)| self.read(key, pointer, buffer))
+    }
+
+    /// Appends the values of some rows, and returns their pointers and segment. Returns `None` if the disk is full, or if
+    /// the process cannot open another file.
     pub(crate) fn append(
         &self,
         rows: &[(&[u8], &[u8])],
         segment_bytes: u64,
     ) -> io::Result<Option<(Vec<Pointer>, Segments)>> {
         let mut tail = self.tail.lock();
-        let segment_bytes = segment_bytes.max(self.bytes() / SEGMENT_DIVISOR);
+        let segment_bytes = (self.bytes() / SEGMENT_DIVISOR).clamp(segment_bytes, SEGMENT_BYTES_MAX);
         let segment = match tail.segment.clone().filter(|segment| tail.is_unsynced || segment.len() < segment_bytes) {
             Some(segment) => segment,
             None => match self.create(&mut tail) {
                 Ok(segment) => segment,
-                Err(StorageError::Io { source, .. }) if files::is_full(&source) => return Ok(None),
+                Err(StorageError::Io { source, .. }) if files::is_full(&source) || is_file_limit(&source) => {
+                    return Ok(None);
+                }
                 Err(error) => return Err(io::Error::other(error.to_string())),
             },
         };
         // A torn write must not touch a page with committed values.
         let start = if tail.is_unsynced { segment.len() } else { segment.len().next_multiple_of(PAGE as u64) };
         let end = start + rows.iter().map(|(_, value)| value.len() as u64).sum::<u64>();
-        let pointers = match segment.file.set_len(end).and_then(|()| write(&segment, start, rows)) {
+        let pointers = match segment.file.set_len(end).and_then(|()| write(&segment, start..end, rows)) {
             Err(error) if files::is_full(&error) => return segment.file.set_len(segment.len()).map(|()| None),
             pointers => pointers?,
         };
@@ -196,7 +228,7 @@ impl ValueLog {
     /// Makes the appended values durable.
     pub(crate) fn sync(&self) -> io::Result<()> {
         let Tail { segment, is_unsynced, .. } = &mut *self.tail.lock();
-        let Some(segment) = segment.as_ref().filter(|_| std::mem::take(is_unsynced)) else { return Ok(()) };
+        let Some(segment) = segment.as_ref().filter(|_| mem::take(is_unsynced)) else { return Ok(()) };
         let named = |error: io::Error| {
             io::Error::new(error.kind(), format!("sync {}: {error}", self.path(segment.number).display()))
         };
@@ -221,15 +253,26 @@ impl ValueLog {
         unused.iter().filter(|_| !*is_detached).try_for_each(|segment| self.disk.remove(&self.path(segment.number)))
     }
 
-    /// Calls `rename`, which may move the directory. If it succeeds, no files are created or deleted any more.
-    pub(crate) fn detach(&self, rename: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// Stops creating and deleting files, because the directory is about to move.
+    pub(crate) fn detach(&self) {
+        *self.is_detached.lock() = true;
+    }
+
+    /// Calls `rename`, which moves the directory, and detaches if it succeeds.
+    pub(crate) fn detach_after(&self, rename: impl FnOnce() -> Result<()>) -> Result<()> {
         let mut is_detached = self.is_detached.lock();
         rename().map(|()| *is_detached = true)
     }
 }
 
-fn write(segment: &Segment, mut written: u64, rows: &[(&[u8], &[u8])]) -> io::Result<Vec<Pointer>> {
-    let (mut pointers, mut buffer) = (Vec::with_capacity(rows.len()), Vec::new());
+/// Returns whether too many files are open: ENFILE or EMFILE, whose numbers are the same on all Unix systems.
+fn is_file_limit(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(23 | 24))
+}
+
+fn write(segment: &Segment, place: Range<u64>, rows: &[(&[u8], &[u8])]) -> io::Result<Vec<Pointer>> {
+    let mut buffer = Vec::with_capacity((place.end - place.start).min(2 * WRITE_BYTES as u64) as usize);
+    let (mut pointers, mut written) = (Vec::with_capacity(rows.len()), place.start);
     for (key, value) in rows {
         let (offset, len) = (written + buffer.len() as u64, u32::try_from(value.len()).map_err(io::Error::other)?);
         pointers.push(Pointer { segment: segment.number, offset, len, checksum: checksum(key, value) });

@@ -20,7 +20,7 @@ const DISK_BYTES: u64 = 4 << 30;
 /// Maximum time from the growth of a file to the cut.
 const GROWTH_MS: usize = 300;
 /// Names of the key-value data: in the default storage, in that of version 0.1.0, and in sled.
-const DATA: [&str; 3] = ["state.redb", "state", "db"];
+const DATA: [&str; 4] = ["state.redb", "state.redb.values", "state", "db"];
 /// Number of values that are checked after a cut. Reading more would take most of the time.
 const CHECKED: usize = 8000;
 

@@ -1,6 +1,6 @@
 //! A running node whose key-value data gets flipped bits repairs itself, and never gives a wrong answer (P7, C31).
 
-use std::{fs, os::unix::fs::FileExt, path::Path};
+use std::{fs, io::Read, os::unix::fs::FileExt, path::Path};
 
 use bytes::Bytes;
 use coracle::{
@@ -37,16 +37,21 @@ async fn fill(level: &Level) {
     }
 }
 
-/// Flips one bit in each value in the database file, while the node has it open.
+/// Flips one bit in each value in the database file and its value log, while the node has them open.
 fn flip_bits(directory: &Path) {
-    let path = directory.join("state.redb");
-    let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
-    let (bytes, mut flipped) = (fs::read(&path).unwrap(), 0);
-    for at in (0..bytes.len()).filter(|at| bytes[*at] == MARKER[0] && bytes[*at..].starts_with(MARKER)) {
-        file.write_all_at(&[MARKER[0] ^ 1], at as u64).unwrap();
-        flipped += 1;
+    let segments = fs::read_dir(directory.join("state.redb.values")).into_iter().flatten();
+    let mut flipped = 0;
+    for path in segments.map(|entry| entry.unwrap().path()).chain([directory.join("state.redb")]) {
+        // The node may have collected the segment.
+        let Ok(mut file) = fs::OpenOptions::new().read(true).write(true).open(&path) else { continue };
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).unwrap();
+        for at in (0..bytes.len()).filter(|at| bytes[*at] == MARKER[0] && bytes[*at..].starts_with(MARKER)) {
+            file.write_all_at(&[MARKER[0] ^ 1], at as u64).unwrap();
+            flipped += 1;
+        }
     }
-    assert!(flipped >= KEYS / 2, "only {flipped} values are in the file");
+    assert!(flipped >= KEYS / 2, "only {flipped} values are in the files");
 }
 
 /// Reads all keys from one node. Returns whether it answered every read, and panics at a wrong answer.

@@ -21,6 +21,7 @@ use crate::{
     disk::Disk,
     engine::Engine,
     kv::RedbKv,
+    values,
 };
 
 /// Size of a sector, which a device writes completely or not at all.
@@ -70,6 +71,8 @@ pub(super) struct State {
     pub(super) full_at: Option<usize>,
     /// Whether writes find no space in any file but the database.
     pub(super) full_segments: bool,
+    /// Whether syncs fail for all files but the database.
+    pub(super) failing_segments: bool,
 }
 
 #[derive(Default)]
@@ -213,6 +216,13 @@ impl Disk for SimDisk {
         Ok(())
     }
 
+    fn rename_database(&self, from: &Path, to: &Path) -> Result<()> {
+        for segment in self.list(&values::directory(from))? {
+            self.rename(&segment, &values::directory(to).join(segment.file_name().unwrap()))?;
+        }
+        self.rename(from, to)
+    }
+
     fn remove(&self, path: &Path) -> Result<()> {
         self.lock().names.remove(path);
         Ok(())
@@ -264,6 +274,9 @@ impl DataFile for SimFile {
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.disk.lock();
+        if state.failing_segments && state.names[Path::new(PATH)] != self.number {
+            return Err(io::Error::other("a test"));
+        }
         state.maybe_cut();
         if state.ignores_syncs {
             return Ok(());

@@ -1,6 +1,11 @@
 //! Damage to the file: no read returns a wrong answer, and the scrub finds what no read touches.
 
-use std::{collections::BTreeMap, ops::Bound, path::Path, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    ops::Bound,
+    path::Path,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::Bytes;
 use coracle_core::Index;
@@ -23,13 +28,15 @@ type Rows = BTreeMap<Bytes, Bytes>;
 fn database(mode: Mode) -> ([Image; 2], Rows) {
     let disk = SimDisk::default();
     let (engine, kv) = disk.start(mode, 1 << 20).unwrap();
+    // Keeps large values in the rows, as after a migration.
+    engine.shared.has_journal.store(false, Ordering::Relaxed);
     let value = |number: usize| Bytes::from(vec![number as u8; if number % 50 == 7 { 9000 } else { 200 }]);
     let mut rows: Rows = (0..150).map(|number| (format!("key-{number:03}").into(), value(number))).collect();
     kv.replace_begin().unwrap();
     kv.replace_add(rows.clone().into_iter().collect()).unwrap();
     kv.replace_end(Index(1)).unwrap();
     let mut changes = Changes::default();
-    changes.set(b"key-020", Some(b"from the journal"));
+    changes.set(b"key-020", Some(&"from the journal".into()));
     rows.insert("key-020".into(), "from the journal".into());
     let appended = engine.shared.transact("write the journal", |transaction| {
         journal::append(transaction, GROUP, &changes, 0)?;

@@ -148,6 +148,8 @@ fn plain_redb_opens_the_file_only_until_checksums_are_enabled() {
 fn shrinking_needs_space_only_for_the_live_data() {
     let disk = SimDisk::default();
     let (engine, kv) = disk.start(Mode::Checksums, 1 << 20).unwrap();
+    // Keeps large values in the rows, as after a migration.
+    engine.shared.has_journal.store(false, Ordering::Relaxed);
     fill(&kv, 0..200, 1);
     delete(&kv, 0..190);
     engine.shared.groups().iter().for_each(|group| engine.shared.merge_all(group).unwrap());

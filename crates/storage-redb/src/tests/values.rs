@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
     thread,
 };
@@ -10,13 +10,25 @@ use std::{
 use coracle_core::{GroupId, Index};
 use coracle_storage::{KvEngine, KvOp, KvStore, ScanRange, StorageError};
 use proptest::prelude::*;
+use redb::ReadableTable;
 
 use super::{
     GROUP,
     disk::{Image, PATH, SimDisk},
     new_engine, put,
 };
-use crate::{RedbEngine, RedbOptions, database::Mode, journal, kv::RedbKv, reader::Position, row, row::Stored, values};
+use crate::{
+    RedbEngine, RedbOptions,
+    checksums::PAGE,
+    database::{FORMAT_WITH_VALUE_LOG, METADATA, Mode},
+    journal,
+    kv::RedbKv,
+    reader::Position,
+    rewrite::MARGIN_BYTES,
+    row::{self, Stored},
+    transaction::Transaction,
+    values,
+};
 
 const VALUE_BYTES: usize = 3000;
 const CACHE_BYTES: usize = 1 << 20;
@@ -85,6 +97,56 @@ fn overwrites_take_at_most_twice_the_live_space_after_a_collection() {
     assert!(segment_bytes(&disk) <= 2 * 60 * VALUE_BYTES, "{}", segment_bytes(&disk));
     assert!(!engine.shared.collect(false).unwrap());
     assert_eq!(first_bytes(&kv), (0..60).map(|number| number.min(39)).collect::<Vec<u8>>());
+}
+
+#[test]
+fn collection_of_many_small_groups_comes_to_rest() {
+    let disk = SimDisk::default();
+    let (engine, _kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    let groups: Vec<_> = (2..42).map(|id| RedbKv::new(engine.clone(), engine.group(GroupId(id)).unwrap())).collect();
+    groups.iter().for_each(|kv| write(kv, [put("a", vec![1; values::LARGE_BYTES])].into_iter()));
+    assert!(engine.shared.collect(false).unwrap());
+    assert!(!engine.shared.collect(true).unwrap());
+    assert!(segment_bytes(&disk) <= 44 * values::LARGE_BYTES, "{}", segment_bytes(&disk));
+    assert!(groups.iter().all(|kv| kv.get(b"a").unwrap().unwrap() == vec![1; values::LARGE_BYTES]));
+}
+
+#[test]
+fn scattered_deletes_free_space_on_a_nearly_full_disk() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    (0..10).for_each(|batch| fill(&kv, batch * 20..(batch + 1) * 20, 1));
+    delete(&kv, (0..200).step_by(3));
+    engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
+    assert!(!engine.shared.collect(false).unwrap());
+    let (before, used) = (segment_bytes(&disk), disk.lock().occupied_pages());
+    let leave = |pages: usize| disk.lock().capacity = Some(used + MARGIN_BYTES as usize / PAGE + pages);
+
+    leave(5);
+    assert!(matches!(engine.shared.defragment(), Err(StorageError::Full { .. })));
+    // One segment's live values fit, but not twice.
+    leave(25);
+    engine.shared.defragment().unwrap();
+    assert!(segment_bytes(&disk) <= before * 3 / 4, "{} of {before}", segment_bytes(&disk));
+    assert_eq!(first_bytes(&kv), [1; 133]);
+}
+
+#[test]
+fn rewritten_file_keeps_its_references() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    (0..3).for_each(|batch| fill(&kv, batch * 30..(batch + 1) * 30, 1));
+    let before = engine.shared.database.writer().usage.references.totals().clone();
+    engine.shared.rewrite().unwrap();
+    assert_eq!(engine.shared.database.writer().usage.references.totals(), &before);
+    drop((engine, kv));
+    let (engine, kv) = disk.start(Mode::Inspect, CACHE_BYTES).unwrap();
+    assert_eq!(first_bytes(&kv), [1; 90]);
+    let has_new_format = |transaction: &Transaction<'_>| {
+        assert_eq!(transaction.inner.open_table(METADATA)?.get("format")?.unwrap().value(), FORMAT_WITH_VALUE_LOG);
+        Ok(())
+    };
+    engine.shared.transact("read the format", has_new_format).unwrap();
 }
 
 #[test]
@@ -165,6 +227,38 @@ fn values_stay_in_the_database_when_their_segment_finds_no_space() {
 }
 
 #[test]
+fn values_fill_the_free_pages_of_the_database_before_the_last_space_on_the_disk() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    write(&kv, (0..400).map(|number| put(key(number), vec![1; 1000])));
+    delete(&kv, 0..400);
+    engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
+    let used = disk.lock().occupied_pages();
+    disk.lock().capacity = Some(used + 50);
+    fill(&kv, 0..3, 1);
+    assert_eq!(segment_bytes(&disk), 0);
+    disk.lock().capacity = None;
+    fill(&kv, 3..6, 2);
+    assert_eq!((segment_bytes(&disk), first_bytes(&kv)), (3 * VALUE_BYTES, vec![1, 1, 1, 2, 2, 2]));
+}
+
+#[test]
+fn failed_sync_of_a_segment_stops_the_engine_before_it_commits() {
+    let disk = SimDisk::default();
+    let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
+    fill(&kv, 0..3, 1);
+    disk.lock().failing_segments = true;
+    kv.write(vec![put(key(0), vec![2; VALUE_BYTES])], Index(2)).unwrap();
+    let error = kv.flush().unwrap_err().to_string();
+    assert!(error.contains("sync /simulated/state.redb.values/00000001.segment"), "{error}");
+    disk.lock().failing_segments = false;
+    assert!(kv.flush().is_err());
+    drop((engine, kv));
+    let (_engine, kv) = disk.start(Mode::Inspect, CACHE_BYTES).unwrap();
+    assert_eq!((kv.applied().unwrap(), first_bytes(&kv)), (Some(Index(1)), vec![1; 3]));
+}
+
+#[test]
 fn damaged_short_or_missing_segment_is_reported() {
     let disk = SimDisk::default();
     let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
@@ -192,19 +286,66 @@ fn damaged_short_or_missing_segment_is_reported() {
     }
 }
 
-#[test]
-fn value_log_is_set_aside_with_its_database() {
+/// Returns a database on the real disk with five large values.
+fn filled_engine() -> (tempfile::TempDir, PathBuf, RedbEngine) {
     let (directory, path, engine) = new_engine();
     let kv = engine.kv(GROUP).unwrap();
     kv.enable_checksums();
     engine.engines.current().shared.rewrite().unwrap();
     fill(&*kv, 0..5, 1);
+    (directory, path, engine)
+}
+
+fn read(path: &Path) -> Vec<u8> {
+    first_bytes(&*RedbEngine::open_verified(path, RedbOptions::default()).unwrap().kv(GROUP).unwrap())
+}
+
+#[test]
+fn new_database_leaves_the_values_of_a_damaged_one_alone() {
+    let (_directory, path, engine) = filled_engine();
+    engine.engines.current().shared.stop(&StorageError::damaged("the state", "a test"));
+    drop(engine);
+    let (damaged, elsewhere) = (RedbEngine::damaged_path(&path), path.with_extension("elsewhere"));
+    fs::rename(&damaged, &elsewhere).unwrap();
+    drop(RedbEngine::open(&path, RedbOptions::default()).unwrap());
+    fs::rename(&elsewhere, &damaged).unwrap();
+    assert_eq!(read(&damaged), [1; 5]);
+}
+
+#[test]
+fn crash_between_the_renames_deletes_no_values() {
+    let (_directory, path, engine) = filled_engine();
+    drop(engine);
+    let moved = values::directory(&path.with_extension("diverged.1"));
+    fs::rename(values::directory(&path), &moved).unwrap();
+    assert!(RedbEngine::open(&path, RedbOptions::default()).unwrap_err().is_damage());
+    RedbEngine::set_aside(&path, &path, "damaged").unwrap();
+    let kv = RedbEngine::open(&path, RedbOptions::default()).unwrap().kv(GROUP).unwrap();
+    assert!(kv.set_aside("diverged").unwrap());
+    fs::rename(path.with_extension("aside"), path.with_extension("diverged.1")).unwrap();
+    assert_eq!(read(&path.with_extension("diverged.1")), [1; 5]);
+}
+
+#[test]
+#[cfg(unix)]
+fn linked_database_finds_its_values_next_to_the_link_or_the_file() {
+    let (_directory, path, engine) = filled_engine();
+    drop(engine);
+    let target = path.with_extension("moved");
+    fs::rename(&path, &target).unwrap();
+    std::os::unix::fs::symlink(&target, &path).unwrap();
+    assert_eq!(read(&path), [1; 5]);
+    fs::rename(values::directory(&path), values::directory(&target)).unwrap();
+    assert_eq!(read(&path), [1; 5]);
+}
+
+#[test]
+fn value_log_is_set_aside_with_its_database() {
+    let (directory, path, engine) = filled_engine();
+    let kv = engine.kv(GROUP).unwrap();
     assert!(kv.set_aside("diverged").unwrap());
     fill(&*kv, 0..2, 2);
     drop((kv, engine));
-    let read = |path: &Path| {
-        first_bytes(&*RedbEngine::open_verified(path, RedbOptions::default()).unwrap().kv(GROUP).unwrap())
-    };
     assert_eq!((read(&directory.path().join("state.diverged.1")), read(&path)), (vec![1; 5], vec![2; 2]));
 
     RedbEngine::set_aside(&path, &path, "damaged").unwrap();
