@@ -42,10 +42,9 @@ pub(crate) fn clients_max(addresses: usize, ports: usize) -> Outcome<usize> {
 }
 
 fn clients_below(limit: usize, addresses: usize, ports: usize) -> Outcome<usize> {
-    let reserved = open_files::reserved(addresses);
-    let left = limit.saturating_sub(reserved) / ports;
+    let left = open_files::available(limit, addresses) / ports;
     if left < CLIENTS_MIN {
-        let needed = reserved + CLIENTS_MIN * ports;
+        let needed = open_files::reserved(addresses) + CLIENTS_MIN * ports;
         let text = format!("open file limit too low: {limit}, need at least {needed}");
         return Err(Failure::new(Code::Configuration, text).hint(HOW_TO_RAISE));
     }
@@ -58,9 +57,9 @@ mod tests {
 
     #[test]
     fn clients_get_the_open_files_that_the_node_does_not_need() {
-        assert_eq!(clients_below(1024, 1, 1), Ok(848));
-        assert_eq!(clients_below(1024, 2, 1), Ok(784));
-        assert_eq!(clients_below(1024, 1, 2), Ok(424));
+        assert_eq!(clients_below(1024, 1, 1), Ok(730));
+        assert_eq!(clients_below(1024, 2, 1), Ok(679));
+        assert_eq!(clients_below(1024, 1, 2), Ok(365));
         assert_eq!(clients_below(256, 1, 1), Ok(80));
         assert_eq!(clients_below(1 << 20, 1, 2), Ok(CLIENTS_MAX));
         let failure = clients_below(191, 1, 1).unwrap_err();

@@ -22,7 +22,14 @@ pub fn reserved(addresses: usize) -> usize {
     NODE_FILES + HANDSHAKES_PER_ADDRESS * addresses + coracle_listener::SURPLUS_MAX
 }
 
+/// Returns how many of `limit` descriptors remain for clients. Beyond the first 256, a fifth is kept for the value log,
+/// which needs more as it grows.
+pub fn available(limit: usize, addresses: usize) -> usize {
+    let left = limit.saturating_sub(reserved(addresses));
+    left - left.saturating_sub(256) / 5
+}
+
 /// Returns the default connection limit for each of `ports` ports.
 pub(crate) fn default_connections_max(ports: usize) -> usize {
-    (limit().unwrap_or(usize::MAX).saturating_sub(reserved(1)) / ports).clamp(CLIENTS_MIN, CLIENTS_MAX)
+    (available(limit().unwrap_or(usize::MAX), 1) / ports).clamp(CLIENTS_MIN, CLIENTS_MAX)
 }
