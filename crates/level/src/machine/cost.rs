@@ -40,8 +40,13 @@ impl Estimate<'_> {
     }
 
     pub(super) fn entries(&mut self, entries: &[EntryBatch]) -> Option<()> {
-        entries.iter().flat_map(EntryBatch::entries).try_for_each(|entry| match entry.kind {
-            EntryKind::Command => self.command(command::split_user(command::split_previous(&entry.data).1).1),
+        let entries = || entries.iter().flat_map(EntryBatch::entries);
+        // Decode no update if their sizes alone exceed the budget.
+        let commands = entries().filter(|it| it.kind == EntryKind::Command).map(|it| bare_command(&it.data));
+        let update_bytes: usize = commands.filter(|data| command::is_update(data)).map(<[u8]>::len).sum();
+        self.remaining.checked_sub(update_bytes / REQUEST_BYTES)?;
+        entries().try_for_each(|entry| match entry.kind {
+            EntryKind::Command => self.command(bare_command(&entry.data)),
             _ => entry.log_time().map_or(Some(()), |time| self.expiry(time)),
         })
     }
@@ -219,6 +224,11 @@ impl Estimate<'_> {
         // The real access reports a storage error.
         visited.ok().filter(|()| is_quick)
     }
+}
+
+/// Returns a command without the prefixes for its order and its user.
+fn bare_command(data: &[u8]) -> &[u8] {
+    command::split_user(command::split_previous(data).1).1
 }
 
 #[cfg(test)]
