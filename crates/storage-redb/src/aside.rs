@@ -3,7 +3,6 @@
 //! A damaged database may be the last copy of something, so setting one aside never deletes another.
 
 use std::{
-    fs,
     ops::Bound,
     path::{Path, PathBuf},
     sync::Arc,
@@ -15,7 +14,7 @@ use coracle_storage::{KvStore, Result, ScanRange, StorageError, files};
 use crate::{
     RedbOptions,
     database::{Database, Mode},
-    disk::FileSystem,
+    disk::{Disk, FileSystem},
     engine::{Engine, damaged_path},
     kv::RedbKv,
     values,
@@ -48,7 +47,14 @@ pub(crate) fn keep_damaged(path: &Path, damaged: &Path, reason: &str) -> Result<
             rename(&kept, &unused(path, "aside")?)?;
         }
     }
-    rename(damaged, &kept)?;
+    // After a crash while the database was marked as damaged, only its value log has the new name.
+    let marked = damaged_path(path);
+    if damaged == path && !has_values(path)? && has_values(&marked)? && !files::exists(&marked)? {
+        files::rename(path, &marked)?;
+        rename(&marked, &kept)?;
+    } else {
+        rename(damaged, &kept)?;
+    }
     tracing::warn!(error = reason, kept = %kept.display(), "set damaged key-value data aside; rebuilding the state from snapshots, the log and other nodes");
     Ok(())
 }
@@ -118,35 +124,28 @@ pub(crate) fn delete_superseded(path: &Path) -> Result<()> {
     numbered(path, "aside").try_for_each(|old| remove(&old))
 }
 
-/// Renames a database file and its value log.
-///
-/// The value log goes first. After a crash in between, the database is found damaged and set aside, whereas a new
-/// database would delete a value log that was left behind.
-pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
-    let (old, new) = (values::directory(from), values::directory(to));
-    if !files::exists(&old)? {
-        return files::rename(from, to);
+/// Renames a value log that has lost its database, because a new database would delete it.
+pub(crate) fn keep_orphaned_values(path: &Path) -> Result<()> {
+    let (values, kept) = (values::directory(path), values::directory(&path.with_extension("orphaned")));
+    if has_values(path)? {
+        FileSystem.remove_directory(&kept)?;
+        files::rename(&values, &kept)?;
+        tracing::warn!(kept = %kept.display(), "found a value log without its database; delete the directory when you no longer need it");
     }
-    remove_values(to)?;
-    files::rename(&old, &new).and_then(|()| files::rename(from, to)).inspect_err(|_| {
-        if from.exists() {
-            // The first error is the one to report.
-            let _ = files::rename(&new, &old);
-        }
-    })
+    Ok(())
+}
+
+fn has_values(database: &Path) -> Result<bool> {
+    Ok(!FileSystem.list(&values::directory(database))?.is_empty())
+}
+
+fn rename(from: &Path, to: &Path) -> Result<()> {
+    values::rename_database(&FileSystem, from, to)
 }
 
 /// Deletes a database file and its value log.
 fn remove(path: &Path) -> Result<()> {
-    remove_values(path).and_then(|()| files::remove(path))
-}
-
-fn remove_values(database: &Path) -> Result<()> {
-    let directory = values::directory(database);
-    if files::exists(&directory)? {
-        fs::remove_dir_all(&directory).map_err(files::io("delete", &directory))?;
-    }
-    Ok(())
+    FileSystem.remove_directory(&values::directory(path)).and_then(|()| files::remove(path))
 }
 
 fn numbered(path: &Path, kind: &str) -> impl Iterator<Item = PathBuf> {
@@ -160,7 +159,7 @@ fn unused(path: &Path, kind: &str) -> Result<PathBuf> {
         }
     }
     Err(StorageError::Invalid(format!(
-        "cannot set more key-value data aside: {}.1 to .{NUMBERED_MAX} already exist; move or delete them",
+        "cannot set more key-value data aside: {}.1 to .{NUMBERED_MAX} or their .values directories already exist; move or delete them",
         path.with_extension(kind).display()
     )))
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coracle_storage::{Result, StorageError};
+use coracle_storage::Result;
 
 use crate::{
     engine::Shared,
@@ -14,45 +14,57 @@ use crate::{
     row::{self, Pointer},
 };
 
-/// A segment is collected once at most this percentage of it is live, so a pass writes no more than it frees.
-const LIVE_PERCENT_MAX: u64 = 50;
-/// The same for a thorough pass.
-const THOROUGH_LIVE_PERCENT_MAX: u64 = 90;
-/// All passes are thorough while the free space is below the size of the value log divided by this number. A commit that
-/// waits for space also blocks the collector.
-const FREE_DIVISOR: u64 = 8;
+/// A routine pass collects segments of which at most this percentage is live, so it writes no more than it frees.
+const ROUTINE_LIVE_PERCENT: u64 = 50;
+/// The same on a disk that is nearly full.
+const LOW_SPACE_LIVE_PERCENT: u64 = 90;
+/// The same for a pass that an operator has requested.
+const REQUESTED_LIVE_PERCENT: u64 = 98;
 /// A routine pass must free at least the size of the rows that it walks, divided by this number.
 const WALK_DIVISOR: u64 = 4;
+/// A pass frees little before it ends, so it normally moves no more than the free space divided by this number.
+const ROOM_DIVISOR: u64 = 4;
 
 impl Shared {
-    /// Runs a pass if that is worthwhile, and returns whether it did. A routine pass waits until half of the value log is
-    /// garbage. A thorough pass accepts smaller gains, as does any pass on a disk that is nearly full.
+    /// Runs a pass if that is worthwhile, and returns whether it did. Unless it was requested or the disk is nearly
+    /// full, a pass waits until half of the value log is garbage.
     ///
-    /// Fails with [`StorageError::Full`] if the values to move do not fit on the disk.
-    pub(crate) fn collect(&self, is_thorough: bool) -> Result<bool> {
+    /// Fails with [`StorageError::Full`](coracle_storage::StorageError::Full) if the values to move do not fit on the
+    /// disk.
+    pub(crate) fn collect(&self, is_requested: bool) -> Result<bool> {
         let _one = self.maintenance.rewriting.lock();
-        let Some((victims, tables)) = self.plan_collection(is_thorough)? else { return Ok(false) };
+        let Some((victims, tables)) = self.plan_collection(is_requested)? else { return Ok(false) };
         let mut position = Position::over(tables);
         while self.move_next_values(&victims, &mut position)? {}
         tracing::debug!(place = self.database.place(), segments = victims.len(), "collected value log segments");
         Ok(true)
     }
 
+    /// Returns the free space below which a pass stops. Its own commit must never wait for space, because only a later
+    /// commit would free any.
+    fn collection_margin(&self) -> u64 {
+        MARGIN_BYTES + 2 * self.pacing.copy_bytes
+    }
+
     /// Returns the segments to collect, and the tables that reference them.
-    fn plan_collection(&self, is_thorough: bool) -> Result<Option<(BTreeSet<u32>, BTreeSet<String>)>> {
-        let values = &self.database.values;
+    fn plan_collection(&self, is_requested: bool) -> Result<Option<(BTreeSet<u32>, BTreeSet<String>)>> {
+        let (values, disk) = (&self.database.values, &self.database.disk);
         if values.bytes() == 0 {
             return Ok(None);
         }
-        let available = self.database.disk.available_bytes(&self.path)?;
+        let (available, reserve) = (disk.available_bytes(&self.path)?, disk.reserve_bytes(&self.path)?);
         let writer = self.database.writer();
         let references = &writer.usage.references;
         let garbage = values.bytes().saturating_sub(references.totals().values().sum());
-        let is_thorough = is_thorough || available < garbage.max(values.bytes() / FREE_DIVISOR);
-        if garbage < self.pacing.garbage_bytes || (!is_thorough && garbage < values.bytes() / 2) {
+        let is_routine = !is_requested && available >= garbage.max(2 * reserve);
+        if garbage < self.pacing.garbage_bytes || (is_routine && garbage < values.bytes() / 2) {
             return Ok(None);
         }
-        let percent_max = if is_thorough { THOROUGH_LIVE_PERCENT_MAX } else { LIVE_PERCENT_MAX };
+        let percent_max = match (is_requested, is_routine) {
+            (true, _) => REQUESTED_LIVE_PERCENT,
+            (false, false) => LOW_SPACE_LIVE_PERCENT,
+            (false, true) => ROUTINE_LIVE_PERCENT,
+        };
         let (unsettled, mut sparse) = (references.unsettled(), Vec::new());
         for segment in values.segments().iter().filter(|segment| !unsettled.contains(&segment.number)) {
             let live = references.totals().get(&segment.number).copied().unwrap_or_default();
@@ -60,25 +72,24 @@ impl Shared {
                 sparse.push((live, segment.len() - live, segment.number));
             }
         }
-        // A pass frees little before it ends, so the moved values must fit into the free space. It takes
-        // more than half of that only if it would otherwise free too little.
-        sparse.sort_unstable();
-        let (mut victims, mut moved, mut gain) = (BTreeSet::new(), 0, 0);
-        let room = available.saturating_sub(MARGIN_BYTES);
+        sparse.sort_unstable_by_key(|(live, garbage, _)| live * 1000 / (live + garbage).max(1));
+        let (mut victims, mut moved, mut gain, mut skipped) = (BTreeSet::new(), 0, 0, None);
+        let room = available.saturating_sub(self.collection_margin());
         for (live, garbage, number) in sparse {
-            moved += live;
-            if victims.is_empty() && moved > room {
-                return Err(self.full(moved + MARGIN_BYTES));
+            let moved_max = if gain < self.pacing.garbage_bytes { room } else { room / ROOM_DIVISOR };
+            if moved + live <= moved_max {
+                victims.insert(number);
+                (moved, gain) = (moved + live, gain + garbage);
+            } else {
+                skipped.get_or_insert(live);
             }
-            if moved > if gain < self.pacing.garbage_bytes { room } else { room / 2 } {
-                break;
-            }
-            victims.insert(number);
-            gain += garbage;
+        }
+        if let Some(live) = skipped.filter(|_| gain < self.pacing.garbage_bytes) {
+            return Err(self.full(moved + live + self.collection_margin()));
         }
         let tables = references.tables_using(&victims);
         let walked: u64 = tables.iter().map(|name| writer.usage.table_bytes(name)).sum();
-        let gain_min = if is_thorough { 0 } else { walked / WALK_DIVISOR };
+        let gain_min = if is_routine { walked / WALK_DIVISOR } else { 0 };
         if gain < gain_min.max(self.pacing.garbage_bytes) {
             return Ok(None);
         }
@@ -112,6 +123,9 @@ impl Shared {
         drop(reader);
         let mut has_room = true;
         if !tables.is_empty() {
+            if self.database.disk.available_bytes(&self.path)? < self.collection_margin() {
+                return Err(self.full(self.collection_margin()));
+            }
             self.transact("collect the value log", |transaction| {
                 for (table, moved) in &tables {
                     has_room = has_room && transaction.move_values(table, moved, self.pacing.segment_bytes)?;
@@ -121,9 +135,5 @@ impl Shared {
             self.close_tables();
         }
         if has_room { Ok(left == 0) } else { Err(self.full(self.pacing.copy_bytes)) }
-    }
-
-    fn full(&self, needed: u64) -> StorageError {
-        StorageError::Full { place: self.database.place().to_owned(), needed }
     }
 }

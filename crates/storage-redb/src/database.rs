@@ -303,10 +303,11 @@ impl Database {
         self.load_usage(writer)
     }
 
-    /// Closes the replaced files that nobody reads any more. Freeing their space takes too long to leave it to the last
-    /// reader.
+    /// Closes the replaced files and deleted segments that nobody reads any more. Freeing their space takes too long to
+    /// leave it to the last reader.
     pub(crate) fn close_replaced(&self) {
         self.replaced.lock().retain(|file| Arc::strong_count(file) > 1);
+        self.values.close_deleted();
     }
 
     /// Verifies a row, and returns its content.

@@ -10,7 +10,7 @@ use std::{
 
 use coracle_storage::{Result, StorageError, files};
 
-use crate::{aside, device::DataFile};
+use crate::device::DataFile;
 
 /// Maximum time to wait for an engine that another owner is closing.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
@@ -28,14 +28,16 @@ pub(crate) trait Disk: Send + Sync {
     fn create_durably(&self, path: &Path) -> Result<Arc<dyn DataFile>>;
     /// Returns the files in a directory, which need not exist.
     fn list(&self, directory: &Path) -> Result<Vec<PathBuf>>;
-    /// Renames a file durably.
+    /// Renames a file or directory durably.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
-    /// Renames a database file and its value log durably.
-    fn rename_database(&self, from: &Path, to: &Path) -> Result<()>;
     /// Deletes a file if it exists.
     fn remove(&self, path: &Path) -> Result<()>;
+    /// Deletes a directory and its files if it exists.
+    fn remove_directory(&self, directory: &Path) -> Result<()>;
     /// Returns the free space on the volume of a file.
     fn available_bytes(&self, path: &Path) -> Result<u64>;
+    /// Returns the space that a node keeps free on that volume by default.
+    fn reserve_bytes(&self, path: &Path) -> Result<u64>;
 }
 
 pub(crate) struct FileSystem;
@@ -93,12 +95,19 @@ impl Disk for FileSystem {
         files::rename(from, to)
     }
 
-    fn rename_database(&self, from: &Path, to: &Path) -> Result<()> {
-        aside::rename(from, to)
-    }
-
     fn remove(&self, path: &Path) -> Result<()> {
         files::remove(path)
+    }
+
+    fn remove_directory(&self, directory: &Path) -> Result<()> {
+        if files::exists(directory)? {
+            fs::remove_dir_all(directory).map_err(files::io("delete", directory))?;
+        }
+        Ok(())
+    }
+
+    fn reserve_bytes(&self, path: &Path) -> Result<u64> {
+        Ok((files::disk_space(path)?.size_bytes / 20).clamp(32 << 20, 1 << 30))
     }
 
     fn available_bytes(&self, path: &Path) -> Result<u64> {

@@ -26,6 +26,7 @@ use crate::{
     journal,
     maintenance::Maintenance,
     transaction::Transaction,
+    values,
 };
 
 /// Minimum size of a group's buffer.
@@ -78,8 +79,11 @@ struct Queue {
 impl Engine {
     pub(crate) fn open(path: &Path, options: RedbOptions, mode: Mode) -> Result<Engine> {
         let damaged = damaged_path(path);
-        if !files::exists(path)? && files::exists(&damaged)? {
-            return Err(StorageError::damaged(damaged.display().to_string(), "damage was found earlier"));
+        if !files::exists(path)? {
+            if files::exists(&damaged)? {
+                return Err(StorageError::damaged(damaged.display().to_string(), "damage was found earlier"));
+            }
+            aside::keep_orphaned_values(path)?;
         }
         let database = Database::open(Arc::new(FileSystem), path, options.cache_bytes, mode)?;
         let mut engine = Engine::with_database(database, path.to_owned(), (options, Pacing::default()))?;
@@ -327,6 +331,7 @@ impl Shared {
     pub(crate) fn close_tables(&self) {
         let readers = mem::take(&mut *self.readers.lock());
         readers.iter().for_each(|group| group.lock().close_table());
+        self.database.values.close_deleted();
     }
 
     /// Runs a read operation of redb. An error stops the engine. The caller must not hold the lock of a group.
@@ -366,7 +371,8 @@ impl Shared {
             if error.is_damage() {
                 self.database.detach();
                 self.database.values.detach();
-                if let Err(error) = self.database.disk.rename_database(&self.path, &damaged_path(&self.path)) {
+                if let Err(error) = values::rename_database(&*self.database.disk, &self.path, &damaged_path(&self.path))
+                {
                     tracing::warn!(%error, "failed to rename the damaged key-value data");
                 }
             }
@@ -406,10 +412,14 @@ impl Shared {
 
     /// Returns [`StorageError::Full`] while a commit waits for space.
     pub(crate) fn check_space(&self) -> Result<()> {
-        match self.space.missing() {
-            Some(needed) => Err(StorageError::Full { place: self.database.place().to_owned(), needed }),
-            None => Ok(()),
-        }
+        let Some(needed) = self.space.missing() else { return Ok(()) };
+        // The threads that normally do this are waiting for the commit.
+        self.database.values.close_deleted();
+        Err(self.full(needed))
+    }
+
+    pub(crate) fn full(&self, needed: u64) -> StorageError {
+        StorageError::Full { place: self.database.place().to_owned(), needed }
     }
 
     /// Ends the maintenance, and stops waiting for space. A commit that waits fails.

@@ -15,6 +15,7 @@
 //! | `NAME.copy` | A copy that replaces the database when it is complete |
 //! | `NAME.damaged` | A database in which damage was found while it was open |
 //! | `STEM.aside*`, `STEM.diverged.*` | Databases that were [set aside](KvStore::set_aside) |
+//! | `STEM.orphaned.values/` | The last value log that was found without its database |
 //!
 //! A database that is renamed takes its `.values` directory along.
 //!
@@ -88,6 +89,7 @@ pub struct RedbOptions {
     pub cache_bytes: usize,
     /// Write buffer size in bytes, across all groups. A merge into the database starts no later than when this much is
     /// buffered. Writes continue during a merge, so buffered changes can use up to about three times this much memory.
+    /// Values of 1 KiB or more are buffered without a copy, so they should not be slices of much larger buffers.
     pub buffer_bytes: usize,
 }
 

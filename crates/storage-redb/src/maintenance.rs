@@ -1,6 +1,7 @@
 //! The background thread that scrubs the database, shrinks its file and value log, and migrates it to page checksums.
 
 use std::{
+    mem,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -8,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coracle_storage::{Result, StorageError, files};
+use coracle_storage::{Result, StorageError};
 use parking_lot::{Condvar, Mutex};
 
 use crate::{
@@ -28,9 +29,9 @@ const SCRUB_TABLE_BYTES: u64 = 32 << 10;
 const SCRUB_INTERVAL: Duration = Duration::from_millis(125);
 /// Minimum pause before each pass of the scrub.
 const SCRUB_PAUSE_MIN: Duration = Duration::from_secs(10);
-/// The pause after a scrub pass or a failed rewrite is this many times as long as that work took.
+/// The pause after a scrub pass or a failed job is this many times as long as that work took.
 const PAUSE_FACTOR: u32 = 10;
-/// Minimum pause after a failed rewrite.
+/// Minimum pause after a failed rewrite or collection.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 /// Time for which a file must be wasteful before it is shrunk. A queue that refills sooner keeps its space.
 const SHRINK_DELAY: Duration = Duration::from_secs(2);
@@ -39,7 +40,7 @@ const SHRINK_BYTES_MIN: u64 = 16 << 20;
 /// Free space that an explicit request to defragment tolerates, in addition to a quarter of the data.
 const DEFRAGMENT_SLACK: u64 = 2 << 20;
 /// Maximum number of passes over the value log for such a request. On a full disk, each makes room for a larger one.
-const DEFRAGMENT_PASSES_MAX: usize = 8;
+const DEFRAGMENT_PASSES_MAX: usize = 32;
 /// Files below this size are migrated without regard to the disk reserve.
 const SMALL_BYTES: u64 = 16 << 20;
 
@@ -84,17 +85,37 @@ impl Maintenance {
     }
 }
 
+/// Delays a job after it has failed.
+#[derive(Default)]
+struct Backoff {
+    not_before: Option<Instant>,
+}
+
+impl Backoff {
+    /// Runs `job` unless it is too early. Returns its error if the previous attempt did not fail.
+    fn run<T>(&mut self, job: impl FnOnce() -> Result<T>) -> Option<StorageError> {
+        let begun = Instant::now();
+        if self.not_before.is_some_and(|time| begun < time) {
+            return None;
+        }
+        let error = job().err();
+        let next = error.as_ref().map(|_| Instant::now() + RETRY_MIN.max(begun.elapsed() * PAUSE_FACTOR));
+        let has_failed = mem::replace(&mut self.not_before, next).is_some();
+        error.filter(|_| !has_failed)
+    }
+}
+
 /// Decides when to rewrite the file.
+#[derive(Default)]
 struct Rewrites {
     wasteful_since: Option<Instant>,
-    not_before: Instant,
-    has_failed: bool,
+    backoff: Backoff,
 }
 
 impl Shared {
     /// Runs the maintenance thread, until the engine stops or closes.
     pub(crate) fn maintain(&self) {
-        let mut rewrites = Rewrites { wasteful_since: None, not_before: Instant::now(), has_failed: false };
+        let (mut rewrites, mut collections) = (Rewrites::default(), Backoff::default());
         let (mut position, mut pass_start) = (Position::default(), Instant::now() + SCRUB_PAUSE_MIN);
         while self.check().is_ok() {
             // A node that stops right after the format switch still migrates a small file.
@@ -104,8 +125,8 @@ impl Shared {
                 return;
             }
             self.database.close_replaced();
-            if let Err(error) = self.collect(false) {
-                tracing::debug!(%error, "cannot collect the value log yet");
+            if let Some(error) = collections.run(|| self.collect(false)).filter(|_| self.check_open().is_ok()) {
+                tracing::warn!(%error, "cannot shrink the value log yet; will keep trying");
             }
             // An error has stopped the engine.
             if Instant::now() >= pass_start && self.scrub(&mut position, SCRUB_BYTES).unwrap_or(false) {
@@ -123,19 +144,18 @@ impl Shared {
         let is_shrink_due = rewrites.wasteful_since.is_some_and(|since| since.elapsed() >= SHRINK_DELAY);
         let is_migration_due =
             self.maintenance.wants_checksums.load(Ordering::SeqCst) && !self.database.has_checksums();
-        if begun < rewrites.not_before || !(is_shrink_due || is_migration_due) {
+        if !(is_shrink_due || is_migration_due) {
             return;
         }
-        // A shrink may use the reserve, because it frees space.
-        let result = if is_wasteful { self.rewrite() } else { self.migrate() };
-        if let Err(error) = &result {
-            rewrites.not_before = Instant::now() + RETRY_MIN.max(begun.elapsed() * PAUSE_FACTOR);
-            if !rewrites.has_failed && self.check_open().is_ok() {
-                let goal = if is_migration_due { "add page checksums to" } else { "shrink" };
-                tracing::warn!(%error, "cannot {goal} the key-value data yet; will keep trying");
-            }
+        let error = rewrites.backoff.run(|| {
+            rewrites.wasteful_since = None;
+            // A shrink may use the reserve, because it frees space.
+            if is_wasteful { self.rewrite() } else { self.migrate() }
+        });
+        if let Some(error) = error.filter(|_| self.check_open().is_ok()) {
+            let goal = if is_migration_due { "add page checksums to" } else { "shrink" };
+            tracing::warn!(%error, "cannot {goal} the key-value data yet; will keep trying");
         }
-        (rewrites.has_failed, rewrites.wasteful_since) = (result.is_err(), None);
     }
 
     /// Adds page checksums. All nodes do that at once, so it leaves as much space free as the default disk reserve.
@@ -143,7 +163,7 @@ impl Shared {
         if self.file_bytes() < SMALL_BYTES {
             return self.rewrite();
         }
-        self.rewrite_leaving((files::disk_space(&self.path)?.size_bytes / 20).clamp(32 << 20, 1 << 30))
+        self.rewrite_leaving(self.database.disk.reserve_bytes(&self.path)?)
     }
 
     /// Returns whether the file should be shrunk.

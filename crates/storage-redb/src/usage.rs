@@ -172,6 +172,10 @@ impl Tally<'_> {
 
     pub(crate) fn remove(&mut self, key: &[u8], row: &[u8]) -> Result<(), redb::Error> {
         self.bytes = self.bytes.saturating_sub(row_bytes(key, row));
+        // This saves decoding journal chunks.
+        if !self.usage.references.has_any(self.name) {
+            return Ok(());
+        }
         pointers(self.name, key, row).try_for_each(|(_, pointer)| self.usage.references.remove(self.name, pointer))
     }
 }

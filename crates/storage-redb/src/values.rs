@@ -59,6 +59,8 @@ pub(crate) struct ValueLog {
     live: Mutex<Segments>,
     /// All segments that are open.
     open: RwLock<HashMap<u32, Weak<Segment>>>,
+    /// Deleted segments that readers may still use.
+    deleted: Mutex<Vec<Arc<Segment>>>,
     /// Total size of the live segments.
     bytes: AtomicU64,
     /// Only used by the holder of the database's writer lock.
@@ -82,14 +84,31 @@ pub(crate) fn directory(database: &Path) -> PathBuf {
     with_suffix(database, ".values")
 }
 
+/// Renames a database file and its value log durably.
+///
+/// The value log goes first. After a crash in between, the database is found damaged and set aside.
+pub(crate) fn rename_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
+    let (old, new) = (directory(from), directory(to));
+    if disk.list(&old)?.is_empty() {
+        return disk.rename(from, to);
+    }
+    disk.remove_directory(&new)?;
+    disk.rename(&old, &new).and_then(|()| disk.rename(from, to)).inspect_err(|_| {
+        if matches!(disk.find(from), Ok(Some(_))) {
+            // The first error is the one to report.
+            let _ = disk.rename(&new, &old);
+        }
+    })
+}
+
 impl ValueLog {
     /// If `database` is a link, the directory is next to its target, unless there already are segments next to the link.
     pub(crate) fn new(disk: Arc<dyn Disk>, database: &Path) -> Result<ValueLog> {
         let target = if disk.list(&directory(database))?.is_empty() { disk.find(database)? } else { None };
         let directory = directory(target.as_deref().unwrap_or(database));
         let tail = Mutex::new(Tail { segment: None, is_unsynced: false, last_number: 0 });
-        let (live, open, bytes, recent, is_detached) = Default::default();
-        Ok(ValueLog { disk, directory, live, open, bytes, tail, recent, is_detached })
+        let (live, open, deleted, bytes, recent, is_detached) = Default::default();
+        Ok(ValueLog { disk, directory, live, open, deleted, bytes, tail, recent, is_detached })
     }
 
     /// Opens the referenced segments. With `deletes_others`, deletes those that a crash has left behind.
@@ -129,9 +148,7 @@ impl ValueLog {
         open.extend(segments.iter().map(|segment| (segment.number, Arc::downgrade(segment))));
         drop(open);
         self.bytes.store(segments.iter().map(|segment| segment.len()).sum(), Ordering::Relaxed);
-        // Closing a deleted file frees its blocks, which must not delay readers.
-        let old = mem::replace(&mut *self.live.lock(), segments.into());
-        drop(old);
+        *self.live.lock() = segments.into();
     }
 
     /// Returns the total size of the segments.
@@ -249,8 +266,16 @@ impl ValueLog {
         self.seal(|number| !referenced.contains_key(&number));
         let (used, unused) = segments.iter().cloned().partition(|segment| referenced.contains_key(&segment.number));
         self.set_live(used);
+        self.deleted.lock().extend_from_slice(&unused);
         let is_detached = self.is_detached.lock();
         unused.iter().filter(|_| !*is_detached).try_for_each(|segment| self.disk.remove(&self.path(segment.number)))
+    }
+
+    /// Closes the deleted segments that nobody reads any more. Freeing their space takes too long to leave it to the
+    /// last reader.
+    pub(crate) fn close_deleted(&self) {
+        let unused: Vec<_> = self.deleted.lock().extract_if(.., |segment| Arc::strong_count(segment) == 1).collect();
+        drop(unused);
     }
 
     /// Stops creating and deleting files, because the directory is about to move.

@@ -13,7 +13,9 @@ const OTHER_FILES: u64 = 500;
 /// # Errors
 /// If the system does not allow it.
 pub(super) fn raise_limit(connections: usize) -> Result<(), Failure> {
-    let (Rlimit { current, maximum }, needed) = (getrlimit(Resource::Nofile), connections as u64 + OTHER_FILES);
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    // A node keeps up to a fifth for its value log.
+    let needed = connections as u64 + connections as u64 / 4 + OTHER_FILES;
     if let Some(maximum) = maximum.filter(|maximum| *maximum < needed) {
         return Err(format!(
             "open file limit too low: {connections} connections need {needed}, but the limit is {maximum}; raise it with `ulimit -Hn`, or reduce --idle, --slow and --misbehaving"

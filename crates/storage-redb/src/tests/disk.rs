@@ -21,7 +21,6 @@ use crate::{
     disk::Disk,
     engine::Engine,
     kv::RedbKv,
-    values,
 };
 
 /// Size of a sector, which a device writes completely or not at all.
@@ -207,8 +206,12 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         let mut state = self.lock();
-        let file = state.names.remove(from).unwrap();
-        state.names.insert(to.to_owned(), file);
+        let moved: BTreeMap<_, _>;
+        (moved, state.names) = mem::take(&mut state.names).into_iter().partition(|(name, _)| name.starts_with(from));
+        assert!(!moved.is_empty(), "{} does not exist", from.display());
+        for (name, file) in moved {
+            state.names.insert(to.iter().chain(name.strip_prefix(from).unwrap()).collect(), file);
+        }
         if state.cut_odds.is_some() {
             state.cut();
         }
@@ -216,11 +219,12 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn rename_database(&self, from: &Path, to: &Path) -> Result<()> {
-        for segment in self.list(&values::directory(from))? {
-            self.rename(&segment, &values::directory(to).join(segment.file_name().unwrap()))?;
-        }
-        self.rename(from, to)
+    fn remove_directory(&self, directory: &Path) -> Result<()> {
+        self.list(directory)?.iter().try_for_each(|path| self.remove(path))
+    }
+
+    fn reserve_bytes(&self, _: &Path) -> Result<u64> {
+        Ok(2 << 20)
     }
 
     fn remove(&self, path: &Path) -> Result<()> {

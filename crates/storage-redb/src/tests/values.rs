@@ -3,7 +3,10 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
 };
 
@@ -120,12 +123,15 @@ fn scattered_deletes_free_space_on_a_nearly_full_disk() {
     engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
     assert!(!engine.shared.collect(false).unwrap());
     let (before, used) = (segment_bytes(&disk), disk.lock().occupied_pages());
-    let leave = |pages: usize| disk.lock().capacity = Some(used + MARGIN_BYTES as usize / PAGE + pages);
+    let leave = |pages: usize| {
+        disk.lock().capacity = Some(used + (MARGIN_BYTES + 2 * engine.shared.pacing.copy_bytes) as usize / PAGE + pages)
+    };
 
     leave(5);
     assert!(matches!(engine.shared.defragment(), Err(StorageError::Full { .. })));
     // One segment's live values fit, but not twice.
     leave(25);
+    assert!(engine.shared.collect(false).unwrap());
     engine.shared.defragment().unwrap();
     assert!(segment_bytes(&disk) <= before * 3 / 4, "{} of {before}", segment_bytes(&disk));
     assert_eq!(first_bytes(&kv), [1; 133]);
@@ -136,6 +142,7 @@ fn rewritten_file_keeps_its_references() {
     let disk = SimDisk::default();
     let (engine, kv) = disk.start(Mode::Checksums, CACHE_BYTES).unwrap();
     (0..3).for_each(|batch| fill(&kv, batch * 30..(batch + 1) * 30, 1));
+    engine.shared.merge_all(&engine.group(GROUP).unwrap()).unwrap();
     let before = engine.shared.database.writer().usage.references.totals().clone();
     engine.shared.rewrite().unwrap();
     assert_eq!(engine.shared.database.writer().usage.references.totals(), &before);
@@ -310,6 +317,41 @@ fn new_database_leaves_the_values_of_a_damaged_one_alone() {
     drop(RedbEngine::open(&path, RedbOptions::default()).unwrap());
     fs::rename(&elsewhere, &damaged).unwrap();
     assert_eq!(read(&damaged), [1; 5]);
+}
+
+#[test]
+fn new_database_keeps_a_value_log_whose_file_was_moved_away() {
+    let (_directory, path, engine) = filled_engine();
+    drop(engine);
+    fs::rename(&path, path.with_extension("orphaned")).unwrap();
+    assert_eq!((read(&path), read(&path.with_extension("orphaned"))), (vec![], vec![1; 5]));
+}
+
+#[test]
+fn crash_while_a_database_is_marked_as_damaged_keeps_it_with_its_values() {
+    let (_directory, path, engine) = filled_engine();
+    drop(engine);
+    fs::rename(values::directory(&path), values::directory(&RedbEngine::damaged_path(&path))).unwrap();
+    assert!(RedbEngine::open(&path, RedbOptions::default()).unwrap_err().is_damage());
+    RedbEngine::set_aside(&path, &path, "damaged").unwrap();
+    assert_eq!(read(&path.with_extension("aside")), [1; 5]);
+}
+
+#[test]
+fn readers_never_close_a_deleted_segment() {
+    let (engine, kv) = SimDisk::default().start(Mode::Checksums, CACHE_BYTES).unwrap();
+    fill(&kv, 0..3, 1);
+    let database = &engine.shared.database;
+    let (view, segment) = (database.view().unwrap(), Arc::downgrade(&database.values.segments()[0]));
+    kv.replace_begin().unwrap();
+    kv.replace_end(Index(9)).unwrap();
+    // The commit thread also closes deleted segments.
+    drop(kv);
+    let shared = engine.shared.clone();
+    drop((engine, view));
+    assert!(shared.database.values.bytes() == 0 && segment.upgrade().is_some());
+    shared.database.close_replaced();
+    assert!(segment.upgrade().is_none());
 }
 
 #[test]
