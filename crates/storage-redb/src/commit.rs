@@ -1,7 +1,7 @@
 //! Work of the commit thread: makes full buffers durable, and merges them into the committed rows.
 //!
-//! A small buffer is merged at once, in one transaction. Others go to the [journal](crate::journal) first. In both cases,
-//! its large values go to the [value log](crate::values), and only their pointers stay in memory.
+//! A small buffer is merged at once, in one transaction. Others go to the [journal](crate::journal) first. In both
+//! cases, its large values go to the [value log](crate::values), and only their pointers stay in memory.
 
 use std::{
     mem,

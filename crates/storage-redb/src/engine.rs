@@ -306,8 +306,8 @@ impl Shared {
         self.has_journal.load(Ordering::Relaxed)
     }
 
-    /// Returns whether large values should go to the value log now. The disk reserve counts the database's free pages as
-    /// available, so values must fill those before they use up the disk.
+    /// Returns whether large values should go to the value log now. The disk reserve counts the database's free pages
+    /// as available, so values must fill those before they use up the disk.
     pub(crate) fn prefers_value_log(&self) -> bool {
         let is_ample = |available| available >= self.database.reusable_bytes();
         self.has_journal() && self.database.disk.available_bytes(&self.path).map_or(true, is_ample)

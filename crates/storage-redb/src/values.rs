@@ -102,7 +102,8 @@ pub(crate) fn rename_database(disk: &dyn Disk, from: &Path, to: &Path) -> Result
 }
 
 impl ValueLog {
-    /// If `database` is a link, the directory is next to its target, unless there already are segments next to the link.
+    /// If `database` is a link, the directory is next to its target, unless there already are segments next to the
+    /// link.
     pub(crate) fn new(disk: Arc<dyn Disk>, database: &Path) -> Result<ValueLog> {
         let target = if disk.list(&directory(database))?.is_empty() { disk.find(database)? } else { None };
         let directory = directory(target.as_deref().unwrap_or(database));
@@ -200,8 +201,8 @@ impl ValueLog {
         pointers(table, key, row).try_for_each(|(key, pointer)| self.read(key, pointer, buffer))
     }
 
-    /// Appends the values of some rows, and returns their pointers and segment. Returns `None` if the disk is full, or if
-    /// the process cannot open another file.
+    /// Appends the values of some rows, and returns their pointers and segment. Returns `None` if the disk is full, or
+    /// if the process cannot open another file.
     pub(crate) fn append(
         &self,
         rows: &[(&[u8], &[u8])],
